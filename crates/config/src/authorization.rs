@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use authorization::Authorization;
 
 use super::table::Parse;
-use super::{ConfigError, Serving, Values};
+use super::{ConfigError, ServingKeys, Values};
 
 /// A comma-separated list of roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Parse for Provider {
 }
 
 /// Returns the authorization settings, or `None` if authorization is disabled.
-pub(crate) fn authorization(keys: &Serving) -> Option<Authorization> {
+pub(crate) fn authorization(keys: &ServingKeys) -> Option<Authorization> {
     let Provider = keys.authorization_provider;
     keys.authorization_enabled.then(|| Authorization {
         super_users: keys.super_user_roles.0.clone(),
@@ -43,7 +43,7 @@ pub(crate) fn authorization(keys: &Serving) -> Option<Authorization> {
 }
 
 /// Security keys that an operator relies on, each with the switch without which it is not enforced.
-const DETAILS: [(&str, &str); 7] = [
+const DEPENDENT_KEYS: [(&str, &str); 7] = [
     ("authenticateMetricsEndpoint", "authenticationEnabled"),
     ("authenticationProviders", "authenticationEnabled"),
     ("tokenSecretKey", "authenticationEnabled"),
@@ -58,11 +58,11 @@ const DETAILS: [(&str, &str); 7] = [
 pub(crate) fn check(values: &Values) -> Result<(), ConfigError> {
     let is_on = |key| values.text(key).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     if is_on("authorizationEnabled") && !is_on("authenticationEnabled") {
-        return Err(ConfigError::RightsOfNobody);
+        return Err(ConfigError::AuthorizationWithoutAuthentication);
     }
     let is_set = |key| values.text(key).is_some_and(|text| !text.is_empty());
-    match DETAILS.into_iter().find(|(key, switch)| is_set(*key) && !values.is_off(key) && !is_set(*switch)) {
-        Some((key, switch)) => Err(ConfigError::Unsaid { key, switch }),
+    match DEPENDENT_KEYS.into_iter().find(|(key, switch)| is_set(*key) && !values.is_off(key) && !is_set(*switch)) {
+        Some((key, switch)) => Err(ConfigError::SwitchNotSet { key, switch }),
         None => Ok(()),
     }
 }
@@ -70,17 +70,18 @@ pub(crate) fn check(values: &Values) -> Result<(), ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Of;
+    use crate::ProcessKind;
 
     fn read(sets: &str) -> Result<Option<Authorization>, String> {
         let all: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
-        let values = Values::collect(Of::Broker, None, std::iter::empty(), &all).map_err(|error| error.to_string())?;
-        Serving::parse(&values).map(|keys| authorization(&keys)).map_err(|error| error.to_string())
+        let values =
+            Values::collect(ProcessKind::Broker, None, std::iter::empty(), &all).map_err(|error| error.to_string())?;
+        ServingKeys::parse(&values).map(|keys| authorization(&keys)).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn rights_are_asked_for_when_it_is_known_who_asks() {
-        for (key, switch) in DETAILS {
+    fn security_keys_need_their_switches_and_the_default_provider() {
+        for (key, switch) in DEPENDENT_KEYS {
             let refusal = read(&format!("{key}=a")).unwrap_err();
             assert!(refusal.contains(&format!("{switch}=true")), "{refusal}");
             assert_eq!(read(&format!("{key}=a {switch}=false")), Ok(None));
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_stand_between_commas() {
+    fn roles_are_separated_by_commas() {
         let roles = |text| Roles::parse(text).unwrap().0.into_iter().collect::<Vec<_>>();
         assert_eq!(roles(" a, b ,,a "), ["a", "b"]);
         assert!(roles("").is_empty());

@@ -1,7 +1,7 @@
 //! The keys of `hulse bookie`, named as in BookKeeper's `bookkeeper.conf`.
 
 use super::table::{AtLeastOne, Host, Parse, Threshold, keys};
-use super::tls_keys::Switch;
+use super::tls_keys::OptionalBool;
 
 /// A comma-separated list of directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,9 +22,9 @@ impl Parse for Folders {
 
 /// A fraction from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Share(pub f64);
+pub struct Fraction(pub f64);
 
-impl Parse for Share {
+impl Parse for Fraction {
     const EXPECTED: &'static str = "a fraction from 0 to 1";
     fn parse(text: &str) -> Option<Self> {
         text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(Self)
@@ -33,12 +33,12 @@ impl Parse for Share {
 
 /// A fraction from 0 to 1, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct OptionalShare(pub Option<f64>);
+pub struct OptionalFraction(pub Option<f64>);
 
-impl Parse for OptionalShare {
+impl Parse for OptionalFraction {
     const EXPECTED: &'static str = "a fraction from 0 to 1, or an empty value";
     fn parse(text: &str) -> Option<Self> {
-        if text.is_empty() { Some(Self(None)) } else { Share::parse(text).map(|share| Self(Some(share.0))) }
+        if text.is_empty() { Some(Self(None)) } else { Fraction::parse(text).map(|share| Self(Some(share.0))) }
     }
 }
 
@@ -121,7 +121,7 @@ keys! {
     "gcWaitTime" gc_wait_time: Interval = "600000", "ms", "Interval between garbage collection runs, which look for deleted ledgers. 0 disables them.";
     "gcOverreplicatedLedgerWaitTime" gc_overreplicated_ledger_wait_time: Interval = "86400000", "ms", "Interval between searches for over-replicated ledgers: closed ledgers whose metadata no longer lists this bookie. 0 disables them.";
     "gcMetadataOpRateLimit" gc_metadata_op_rate_limit: AtLeastOne = "1000", "1/s", "Rate limit for the metadata reads of garbage collection.";
-    "gcMaxShareOfLedgersAtOnce" gc_max_share_of_ledgers_at_once: Share = "0.5", "share", "Maximum fraction of this bookie's ledgers that one garbage collection run may delete. A run that would delete more deletes nothing and logs an error; up to 100 ledgers are always allowed. Not in BookKeeper.";
+    "gcMaxShareOfLedgersAtOnce" gc_max_share_of_ledgers_at_once: Fraction = "0.5", "share", "Maximum fraction of this bookie's ledgers that one garbage collection run may delete. A run that would delete more deletes nothing and logs an error; up to 100 ledgers are always allowed. Not in BookKeeper.";
     "minorCompactionThreshold" minor_compaction_threshold: Threshold = "0.2", "share", "Minor compaction rewrites segments whose fraction of live bytes is below this value. 0 disables minor compaction.";
     "minorCompactionInterval" minor_compaction_interval: i64 = "3600", "s", "Interval between minor compactions. 0 or less disables them.";
     "minorCompactionMaxTimeMillis" minor_compaction_max_time_ms: i64 = "-1", "ms", "Time after which a running minor compaction starts no further merges. -1 means no limit.";
@@ -134,9 +134,9 @@ keys! {
     "isForceGCAllowWhenNoSpace" is_force_gc_allow_when_no_space: bool = "false", "", "Keep compacting segments while the disk is full, using reserved space.";
     "readOnlyModeEnabled" read_only_mode_enabled: bool = "true", "", "Keep serving reads when the bookie cannot accept writes. If false, the bookie shuts down instead.";
     "forceReadOnlyBookie" force_read_only_bookie: bool = "false", "", "Always run the bookie in read-only mode.";
-    "diskUsageThreshold" disk_usage_threshold: Share = "0.95", "share", "Disk usage above which a directory accepts no more entries. If all directories are above it, the bookie becomes read-only.";
-    "diskUsageLwmThreshold" disk_usage_lwm_threshold: OptionalShare = "", "share", "Disk usage below which a full disk accepts entries again (low-water mark). If empty, diskUsageThreshold is used.";
-    "diskUsageWarnThreshold" disk_usage_warn_threshold: Share = "0.90", "share", "Disk usage above which a disk is reported as nearly full.";
+    "diskUsageThreshold" disk_usage_threshold: Fraction = "0.95", "share", "Disk usage above which a directory accepts no more entries. If all directories are above it, the bookie becomes read-only.";
+    "diskUsageLwmThreshold" disk_usage_lwm_threshold: OptionalFraction = "", "share", "Disk usage below which a full disk accepts entries again (low-water mark). If empty, diskUsageThreshold is used.";
+    "diskUsageWarnThreshold" disk_usage_warn_threshold: Fraction = "0.90", "share", "Disk usage above which a disk is reported as nearly full.";
     "minUsableSizeForHighPriorityWrites" min_usable_size_for_high_priority_writes: Bytes = "1288490188", "bytes", "Minimum free disk space for high-priority writes: entries from ledger recovery and replication are accepted while this much is free.";
     "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "Make the whole bookie read-only as soon as any one of its disks is full.";
     "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "Interval between checks of the disk usage.";
@@ -178,7 +178,7 @@ keys! {
     "clientTrustStore" client_trust_store: String = "", "file", "PEM file with the CA certificates that verify other bookies. Auto-recovery and the admin API connect to them over TLS if tlsProviderFactoryClass is set. If empty, tlsTrustStore is used.";
     "clientKeyStore" client_key_store: String = "", "file", "File with the TLS private key for connections to other bookies that require a client certificate. If empty, tlsKeyStore is used.";
     "tlsClientAuthentication" tls_client_authentication: bool = "false", "", "Reject clients that have no certificate issued by a CA in tlsTrustStore (mTLS).";
-    "onlySecureClientsAllowed" only_secure_clients: Switch = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
+    "onlySecureClientsAllowed" only_secure_clients: OptionalBool = "", "", "Reject clients that do not upgrade their connection to TLS. If empty, the value of tlsClientAuthentication is used. Not in BookKeeper.";
     "tlsEnabledProtocols" tls_protocols: String = "", "", "Comma-separated TLS versions that the bookie port accepts: TLSv1.3, TLSv1.2. If empty, both are accepted.";
     "tlsEnabledCipherSuites" tls_ciphers: String = "", "", "Comma-separated TLS cipher suites that the bookie port accepts. If empty, all without known weaknesses are accepted.";
     "tlsCertFilesRefreshDurationSeconds" tls_refresh_seconds: u32 = "0", "s", "Interval between checks for changes to the bookie's TLS certificate and key files. 0 disables reloading.";
@@ -201,10 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn what_the_types_take() {
+    fn value_types_accept_only_valid_text() {
         assert_eq!(Folders::parse("/a, /b"), Some(Folders(vec!["/a".to_owned(), "/b".to_owned()])));
         assert_eq!((Folders::parse("/a,,/b"), Folders::parse("/a\t/b")), (None, None));
-        assert_eq!((Share::parse("0.95"), Share::parse("95"), Share::parse("NaN")), (Some(Share(0.95)), None, None));
+        assert_eq!(
+            (Fraction::parse("0.95"), Fraction::parse("95"), Fraction::parse("NaN")),
+            (Some(Fraction(0.95)), None, None)
+        );
         let package = "org.apache.bookkeeper.client.";
         let policy = |package: &str, name: &str| PolicyClass::parse(&format!("{package}{name}EnsemblePlacementPolicy"));
         assert_eq!(policy(package, "RegionAware"), Some(PolicyClass::RegionAware));

@@ -2,7 +2,7 @@
 
 use bookkeeper_proto::DigestType;
 
-use super::bookie_keys::Share;
+use super::bookie_keys::Fraction;
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, keys};
 
 /// The digest type that protects entries against corruption.
@@ -78,19 +78,20 @@ keys! {
     "bookkeeperClientHealthCheckErrorThresholdPerInterval" failures_per_interval: AtLeastOne = "5", "failures", "Number of failures within bookkeeperClientHealthCheckIntervalSeconds at which a bookie is quarantined.";
     "bookkeeperClientHealthCheckIntervalSeconds" failures_interval_seconds: AtLeastOne = "60", "s", "Length of the interval in which a bookie's failures are counted towards its quarantine.";
     "bookkeeperClientHealthCheckQuarantineTimeInSeconds" quarantine_seconds: AtLeastOne = "1800", "s", "Time for which a bookie that fails often stays in quarantine.";
-    "bookkeeperClientQuarantineRatio" quarantine_ratio: Share = "1.0", "share", "Probability that this broker quarantines a failing bookie. A value below 1 keeps all brokers from leaving the bookie at once.";
+    "bookkeeperClientQuarantineRatio" quarantine_ratio: Fraction = "1.0", "share", "Probability that this broker quarantines a failing bookie. A value below 1 keeps all brokers from leaving the bookie at once.";
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Serving, Values};
+    use crate::{ServingKeys, Values};
 
     #[test]
     fn every_default_is_allowed_and_no_key_is_in_two_tables() {
         let keys = Cluster::parse(&Values::default()).unwrap();
         assert_eq!((keys.write_quorum.0, keys.digest_type.0), (2, DigestType::Crc32c));
-        let both: Vec<&str> = Cluster::rows().iter().map(|row| row[0]).filter(|key| Serving::is_known(key)).collect();
+        let both: Vec<&str> =
+            Cluster::rows().iter().map(|row| row[0]).filter(|key| ServingKeys::is_known(key)).collect();
         assert!(both.is_empty(), "{both:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use broker::Listener;
-use broker::door::{BacklogPolicy, SchemaCompatibility};
+use broker::api::{BacklogPolicy, SchemaCompatibility};
 
 use super::authorization::{Provider, Roles};
 use super::table::{AtLeastOne, BindAddress, Host, Optional, Parse, Threshold, keys};
@@ -97,7 +97,7 @@ pub struct Binding {
     pub listener: String,
     pub address: SocketAddr,
     pub is_web: bool,
-    pub is_secured: bool,
+    pub is_tls: bool,
 }
 
 impl Parse for Bindings {
@@ -105,16 +105,16 @@ impl Parse for Bindings {
     fn parse(text: &str) -> Option<Self> {
         let one = |item: &str| {
             let (listener, url) = item.split_once(':')?;
-            let (scheme, place) = url.split_once("://")?;
-            let (is_web, is_secured) = match scheme {
+            let (scheme, authority) = url.split_once("://")?;
+            let (is_web, is_tls) = match scheme {
                 "pulsar" => (false, false),
                 "pulsar+ssl" => (false, true),
                 "http" => (true, false),
                 "https" => (true, true),
                 _ => return None,
             };
-            let address = place.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)?;
-            Some(Binding { listener: listener.to_owned(), address, is_web, is_secured })
+            let address = authority.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)?;
+            Some(Binding { listener: listener.to_owned(), address, is_web, is_tls })
         };
         text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(one).collect::<Option<_>>().map(Self)
     }
@@ -135,9 +135,9 @@ impl Parse for Listeners {
         let mut listeners = Self::default();
         for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
             let (name, url) = item.split_once(':')?;
-            let (scheme, place) = url.split_once("://")?;
-            let (host, port) = place.rsplit_once(':')?;
-            let is_place = port.parse::<u16>().is_ok() && Host::parse(host)?.before_port().is_some();
+            let (scheme, authority) = url.split_once("://")?;
+            let (host, port) = authority.rsplit_once(':')?;
+            let is_valid_authority = port.parse::<u16>().is_ok() && Host::parse(host)?.before_port().is_some();
             let listener = listeners.by_name.entry(name.to_owned()).or_default();
             let field = match scheme {
                 "pulsar" => &mut listener.broker_service_url,
@@ -147,7 +147,7 @@ impl Parse for Listeners {
                 _ => return None,
             };
             // A second URL with the same scheme and listener name would hide the first.
-            if field.replace(url.to_owned()).is_some() || !is_place {
+            if field.replace(url.to_owned()).is_some() || !is_valid_authority {
                 return None;
             }
             listeners.first.get_or_insert_with(|| name.to_owned());
@@ -181,7 +181,7 @@ impl Parse for SchemaStrategy {
 
 keys! {
     /// The keys for serving clients that both `hulse standalone` and `hulse broker` use.
-    Serving;
+    ServingKeys;
     "brokerServicePort" broker_service_port: u16 = "6650", "port", "Port for Pulsar's binary protocol. 0 picks a free port.";
     "webServicePort" web_service_port: u16 = "8080", "port", "HTTP port for the admin REST API, health checks and metrics. 0 picks a free port.";
     "advertisedListeners" advertised_listeners: Listeners = "", "name:url,…", "Additional broker addresses that clients can select by listener name, such as external:pulsar://pulsar.example.com:6650. Clients that name no listener get the first one (see internalListenerName).";
@@ -335,6 +335,6 @@ mod tests {
     #[test]
     fn every_default_is_allowed() {
         Standalone::parse(&Values::default()).unwrap();
-        Serving::parse(&Values::default()).unwrap();
+        ServingKeys::parse(&Values::default()).unwrap();
     }
 }

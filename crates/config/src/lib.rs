@@ -26,24 +26,24 @@
 //! - The output of `hulse config` and `docs/keys.md`: `report`.
 //! - How `--memory-limit` is divided: [`memory`].
 
+mod authentication_keys;
 mod authorization;
-mod bookie_absent;
+mod bookie_ignored;
 mod bookie_keys;
-mod broker_absent;
-mod changing;
+mod broker_ignored;
 mod cluster_keys;
-mod identity_keys;
+mod crate_settings;
+mod dynamic_keys;
 mod keys;
+mod limit_keys;
 pub mod memory;
-mod original;
-mod protection;
 mod proxy_keys;
+mod pulsar_keys;
 mod report;
-mod rooms;
 mod secrets;
+mod security_keys;
 mod table;
 mod tls_keys;
-mod web_keys;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -52,23 +52,23 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use tracing::warn;
 
-pub use bookie_absent::Absent;
+pub use authentication_keys::{AuthenticationKeys, ListenerAuthentication, OwnCredentialsError};
+pub use bookie_ignored::IgnoredKey;
 pub use bookie_keys::{Bookie, PolicyClass};
-pub use changing::CHANGING;
 pub use cluster_keys::Cluster;
-pub use identity_keys::{Doorkeepers, Identity, OwnCredentialsError};
-pub use keys::{Serving, Standalone};
+pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
+pub use dynamic_keys::DYNAMIC_KEYS;
+pub use keys::{ServingKeys, Standalone};
+pub use limit_keys::ClientLimits;
 pub use proxy_keys::Proxy;
 pub use report::explain;
-pub use rooms::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
 pub use secrets::is_secret;
-pub use table::{AtLeastOne, Host, text};
-pub use tls_keys::{Between, BookieTls, Offer, Tls};
-pub use web_keys::Strangers;
+pub use table::{AtLeastOne, Host, format_table};
+pub use tls_keys::{BookieTls, BrokerClientTls, ListenerConfig, Tls};
 
 /// The kind of process that a configuration is for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Of {
+pub enum ProcessKind {
     #[default]
     Standalone,
     Broker,
@@ -77,58 +77,65 @@ pub enum Of {
     Proxy,
 }
 
-impl Of {
+impl ProcessKind {
     /// Returns the name of the process as it is written on the command line.
     pub fn name(self) -> &'static str {
         match self {
-            Of::Standalone => "standalone",
-            Of::Broker => "broker",
-            Of::Bookie => "bookie",
-            Of::Proxy => "proxy",
+            ProcessKind::Standalone => "standalone",
+            ProcessKind::Broker => "broker",
+            ProcessKind::Bookie => "bookie",
+            ProcessKind::Proxy => "proxy",
         }
     }
 
     /// Returns the keys that this process uses, each as key, default, unit and description.
     pub fn rows(self) -> Vec<[&'static str; 4]> {
-        let serving = [Serving::rows(), Tls::rows(), Between::rows(), Strangers::rows(), Identity::rows()].concat();
+        let serving = [
+            ServingKeys::rows(),
+            Tls::rows(),
+            BrokerClientTls::rows(),
+            ClientLimits::rows(),
+            AuthenticationKeys::rows(),
+        ]
+        .concat();
         match self {
-            Of::Standalone => [Standalone::rows(), &serving].concat(),
-            Of::Broker => [Cluster::rows(), BookieTls::rows(), &serving].concat(),
-            Of::Bookie => Bookie::rows().to_vec(),
-            Of::Proxy => proxy_keys::rows().collect(),
+            ProcessKind::Standalone => [Standalone::rows(), &serving].concat(),
+            ProcessKind::Broker => [Cluster::rows(), BookieTls::rows(), &serving].concat(),
+            ProcessKind::Bookie => Bookie::rows().to_vec(),
+            ProcessKind::Proxy => proxy_keys::rows().collect(),
         }
     }
 
     /// Returns the prefixes that Pulsar's and BookKeeper's container images use to override keys in the environment.
     fn env_prefixes(self) -> &'static [&'static str] {
         match self {
-            Of::Standalone | Of::Broker | Of::Proxy => &["PULSAR_PREFIX_"],
-            Of::Bookie => &["PULSAR_PREFIX_", "BK_"],
+            ProcessKind::Standalone | ProcessKind::Broker | ProcessKind::Proxy => &["PULSAR_PREFIX_"],
+            ProcessKind::Bookie => &["PULSAR_PREFIX_", "BK_"],
         }
     }
 
-    fn acts_on(self, key: &str) -> bool {
+    fn uses_key(self, key: &str) -> bool {
         match self {
-            Of::Standalone => of_brokers(key) || Standalone::is_known(key),
-            Of::Broker => of_brokers(key) || BookieTls::is_known(key) || Cluster::is_known(key),
-            Of::Bookie => Bookie::is_known(key),
-            Of::Proxy => proxy_keys::rows().any(|row| row[0] == key),
+            ProcessKind::Standalone => is_common_broker_key(key) || Standalone::is_known(key),
+            ProcessKind::Broker => is_common_broker_key(key) || BookieTls::is_known(key) || Cluster::is_known(key),
+            ProcessKind::Bookie => Bookie::is_known(key),
+            ProcessKind::Proxy => proxy_keys::rows().any(|row| row[0] == key),
         }
     }
 }
 
-fn of_brokers(key: &str) -> bool {
-    Serving::is_known(key)
+fn is_common_broker_key(key: &str) -> bool {
+    ServingKeys::is_known(key)
         || Tls::is_known(key)
-        || Between::is_known(key)
-        || Strangers::is_known(key)
-        || Identity::is_known(key)
+        || BrokerClientTls::is_known(key)
+        || ClientLimits::is_known(key)
+        || AuthenticationKeys::is_known(key)
 }
 
 /// Raw values by key, with the source of each for error messages.
 #[derive(Debug, Default)]
 pub struct Values {
-    of: Of,
+    process: ProcessKind,
     by_key: BTreeMap<String, Value>,
 }
 
@@ -182,19 +189,19 @@ pub enum ConfigError {
     #[error(
         "authorizationEnabled=true needs authenticationEnabled=true: permissions can only be checked for authenticated clients"
     )]
-    RightsOfNobody,
+    AuthorizationWithoutAuthentication,
     #[error(
         "{key} is set but has no effect on its own: set {switch}=true to enforce it, or {switch}=false to run without it"
     )]
-    Unsaid { key: &'static str, switch: &'static str },
+    SwitchNotSet { key: &'static str, switch: &'static str },
     #[error(transparent)]
-    Unprotected(#[from] Unprotected),
+    UnsupportedSecurityKey(#[from] UnsupportedSecurityKey),
 }
 
 /// A security key that is set but that this process cannot enforce. The error omits the value, which may be a secret.
 #[derive(Debug, Error)]
 #[error("cannot start with {key} ({from}): {why}; to run without it, remove the key or add `--set {without}`")]
-pub struct Unprotected {
+pub struct UnsupportedSecurityKey {
     key: String,
     from: Source,
     why: String,
@@ -203,7 +210,7 @@ pub struct Unprotected {
 
 /// Keys that were set but that this process does not use.
 #[derive(Debug, PartialEq, Eq)]
-struct WithoutEffect<'a> {
+struct UnusedKeys<'a> {
     /// Keys that Pulsar or BookKeeper has.
     known: Vec<&'a str>,
     /// Keys that neither of them has, each with the most similar known key, if any.
@@ -212,22 +219,22 @@ struct WithoutEffect<'a> {
 
 impl Values {
     /// Reads the configuration from `file`, the process environment and the `--set` arguments.
-    pub fn read(of: Of, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
+    pub fn read(process: ProcessKind, file: Option<&Path>, sets: &[String]) -> Result<Self, ConfigError> {
         // Variables that are not valid UTF-8 belong to other programs.
         let environment =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Self::collect(of, file, environment, sets)
+        Self::collect(process, file, environment, sets)
     }
 
     /// Like [`Values::read`], but with an explicit environment, so that tests need not change that of the process.
     pub fn collect(
-        of: Of,
+        process: ProcessKind,
         file: Option<&Path>,
         environment: impl Iterator<Item = (String, String)>,
         sets: &[String],
     ) -> Result<Self, ConfigError> {
         let environment: BTreeMap<String, String> = environment.collect();
-        let mut values = Self { of, by_key: BTreeMap::new() };
+        let mut values = Self { process, by_key: BTreeMap::new() };
         if let Some(path) = file {
             let bytes =
                 std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
@@ -235,19 +242,19 @@ impl Values {
                 java_properties::parse(&bytes).map_err(|line| ConfigError::BadLine { path: path.to_owned(), line })?;
             for (key, value) in lines {
                 // If a key appears twice, a BookKeeper bookie uses the first value and a Pulsar broker the last.
-                if of != Of::Bookie || !values.by_key.contains_key(&key) {
+                if process != ProcessKind::Bookie || !values.by_key.contains_key(&key) {
                     values.insert(key, &value, Source::File(path.to_owned()));
                 }
             }
         }
         // Pulsar's container images accept variables that are named like a key. Only names with an upper-case letter
         // count: the variables of other programs are never spelled in camel case.
-        let is_key = |name: &str| name.contains(|char: char| char.is_ascii_uppercase()) && original::has(name);
+        let is_key = |name: &str| name.contains(|char: char| char.is_ascii_uppercase()) && pulsar_keys::contains(name);
         for (name, value) in environment.iter().filter(|(name, _)| is_key(name)) {
             values.insert(name.clone(), value, Source::Variable(name.clone()));
         }
         for (name, value) in &environment {
-            let key = of.env_prefixes().iter().find_map(|prefix| name.strip_prefix(prefix));
+            let key = process.env_prefixes().iter().find_map(|prefix| name.strip_prefix(prefix));
             // The container images use the same prefix for their own variables, such as `BK_DATA_DIR`.
             if let Some(key) = key.filter(|key| key.starts_with(|first: char| first.is_ascii_lowercase())) {
                 values.insert(key.to_owned(), value, Source::Variable(name.clone()));
@@ -255,15 +262,15 @@ impl Values {
         }
         for argument in sets {
             let Some((key, value)) = argument.split_once('=') else {
-                return Err(ConfigError::BadSet { argument: secrets::shown(argument, argument).to_owned() });
+                return Err(ConfigError::BadSet { argument: secrets::redacted(argument, argument).to_owned() });
             };
             values.insert(key.trim().to_owned(), value, Source::Set);
         }
         let texts: BTreeMap<String, String> =
             values.by_key.iter().map(|(key, value)| (key.clone(), value.text.clone())).collect();
         let value_of = |name: &str| environment.get(name).or_else(|| texts.get(name)).map(String::as_str);
-        values.by_key.values_mut().for_each(|value| value.fill_in(value_of));
-        values.check_protection()?;
+        values.by_key.values_mut().for_each(|value| value.substitute_variables(value_of));
+        values.check_security_keys()?;
         authorization::check(&values)?;
         Ok(values)
     }
@@ -277,15 +284,20 @@ impl Values {
         self.text(key).is_some_and(|text| text.eq_ignore_ascii_case("false"))
     }
 
-    fn check_protection(&self) -> Result<(), Unprotected> {
-        let refused = self.by_key.iter().filter(|(key, _)| !self.of.acts_on(key)).filter_map(|(key, value)| {
+    fn check_security_keys(&self) -> Result<(), UnsupportedSecurityKey> {
+        let refused = self.by_key.iter().filter(|(key, _)| !self.process.uses_key(key)).filter_map(|(key, value)| {
             // An operator who mistypes a security key relies on it just as much, so the most similar known key is
             // checked.
-            let meant = if original::has(key) { None } else { original::nearest(key) };
-            Some((key, value, meant, protection::refusal(meant.unwrap_or(key), &value.text, |key| self.is_off(key))?))
+            let meant = if pulsar_keys::contains(key) { None } else { pulsar_keys::nearest(key) };
+            Some((
+                key,
+                value,
+                meant,
+                security_keys::refusal(meant.unwrap_or(key), &value.text, |key| self.is_off(key))?,
+            ))
         });
         // Prefer to report a switch over the keys that depend on it: turning the switch off resolves those as well.
-        let Some((key, value, meant, refusal)) = refused.min_by_key(|(.., refusal)| refusal.is_detail) else {
+        let Some((key, value, meant, refusal)) = refused.min_by_key(|(.., refusal)| refusal.has_switch) else {
             return Ok(());
         };
         let (why, without) = match meant {
@@ -294,18 +306,25 @@ impl Values {
             }
             None => (refusal.why.to_owned(), refusal.without),
         };
-        Err(Unprotected { key: key.clone(), from: value.source.clone(), why, without })
+        Err(UnsupportedSecurityKey { key: key.clone(), from: value.source.clone(), why, without })
     }
 
     /// Checks that every value is valid for its key.
     pub fn check_types(&self) -> Result<(), ConfigError> {
-        match self.of {
-            Of::Standalone => drop((Serving::parse(self)?, Standalone::parse(self)?, Offer::parse(self)?)),
-            Of::Broker => {
-                drop((Serving::parse(self)?, Cluster::parse(self)?, Offer::parse(self)?, BookieTls::parse(self)?));
+        match self.process {
+            ProcessKind::Standalone => {
+                drop((ServingKeys::parse(self)?, Standalone::parse(self)?, ListenerConfig::parse(self)?))
             }
-            Of::Bookie => drop(Bookie::parse(self)?),
-            Of::Proxy => drop((Proxy::parse(self)?, Offer::parse(self)?)),
+            ProcessKind::Broker => {
+                drop((
+                    ServingKeys::parse(self)?,
+                    Cluster::parse(self)?,
+                    ListenerConfig::parse(self)?,
+                    BookieTls::parse(self)?,
+                ));
+            }
+            ProcessKind::Bookie => drop(Bookie::parse(self)?),
+            ProcessKind::Proxy => drop((Proxy::parse(self)?, ListenerConfig::parse(self)?)),
         }
         Ok(())
     }
@@ -317,9 +336,9 @@ impl Values {
 
     /// Logs warnings about suspicious values and about keys that a broker or proxy does not use. Call it after logging
     /// has started.
-    pub fn tell_without_effect(&self) {
-        self.doubts().iter().for_each(|doubt| warn!("{doubt}"));
-        let WithoutEffect { known, unknown } = self.without_effect();
+    pub fn warn_about_unused_keys(&self) {
+        self.suspicious_values().iter().for_each(|doubt| warn!("{doubt}"));
+        let UnusedKeys { known, unknown } = self.unused_keys();
         for (key, meant) in unknown {
             match meant {
                 Some(meant) => warn!(key, "unknown configuration key; did you mean {meant}?"),
@@ -334,13 +353,13 @@ impl Values {
         }
     }
 
-    fn without_effect(&self) -> WithoutEffect<'_> {
-        let mut found = WithoutEffect { known: Vec::new(), unknown: Vec::new() };
-        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.of.acts_on(key)) {
+    fn unused_keys(&self) -> UnusedKeys<'_> {
+        let mut found = UnusedKeys { known: Vec::new(), unknown: Vec::new() };
+        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.process.uses_key(key)) {
             // Pulsar's configuration files ship with hundreds of keys at their default values; those get no warning.
-            let is_untouched = matches!(source, Source::File(_)) && original::says_nothing(key, text);
-            if !original::has(key) {
-                found.unknown.push((key, original::nearest(key)));
+            let is_untouched = matches!(source, Source::File(_)) && pulsar_keys::is_neutral(key, text);
+            if !pulsar_keys::contains(key) {
+                found.unknown.push((key, pulsar_keys::nearest(key)));
             } else if !text.is_empty() && !is_untouched {
                 found.known.push(key);
             }
@@ -350,17 +369,19 @@ impl Values {
 
     /// Returns the keys that were set but that a bookie does not use, each with its value (secrets hidden) and the
     /// reason.
-    pub fn absent_of_bookie(&self) -> Vec<(&str, &str, Absent)> {
+    pub fn ignored_bookie_keys(&self) -> Vec<(&str, &str, IgnoredKey)> {
         let unknown = self.by_key.iter().filter(|(key, _)| !Bookie::is_known(key));
         unknown
-            .map(|(key, value)| (key.as_str(), secrets::shown(key, &value.text), bookie_absent::of(key, &value.text)))
+            .map(|(key, value)| {
+                (key.as_str(), secrets::redacted(key, &value.text), bookie_ignored::classify(key, &value.text))
+            })
             .collect()
     }
 }
 
 impl Value {
     /// Replaces each `${NAME}` and `${env:NAME}` with the value that `value_of` returns for the name.
-    fn fill_in<'a>(&mut self, value_of: impl Fn(&str) -> Option<&'a str>) {
+    fn substitute_variables<'a>(&mut self, value_of: impl Fn(&str) -> Option<&'a str>) {
         let mut rest = self.text.as_str();
         let mut filled = String::new();
         while let Some((before, (reference, after))) =
@@ -389,7 +410,7 @@ mod tests {
     fn collect(env: &[(&str, &str)], sets: &[&str]) -> Result<Values, ConfigError> {
         let env = env.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
         let sets: Vec<String> = sets.iter().map(|s| (*s).to_owned()).collect();
-        Values::collect(Of::Standalone, None, env, &sets)
+        Values::collect(ProcessKind::Standalone, None, env, &sets)
     }
 
     #[test]
@@ -398,8 +419,8 @@ mod tests {
         let ordinary = [("HOME", "/x"), ("throttle", "1"), ("STORAGE", "x"), ("webServicePrt", "3")];
         let check = |variables: &[(&str, &str)], sets: &[&str], port: u16| {
             let values = collect(&[variables, &ordinary].concat(), sets).unwrap();
-            assert_eq!(Serving::parse(&values).unwrap().web_service_port, port);
-            assert_eq!(values.without_effect(), WithoutEffect { known: vec![], unknown: vec![] });
+            assert_eq!(ServingKeys::parse(&values).unwrap().web_service_port, port);
+            assert_eq!(values.unused_keys(), UnusedKeys { known: vec![], unknown: vec![] });
         };
         check(&[], &[], 8080);
         check(&[plain], &[], 1);
@@ -408,11 +429,11 @@ mod tests {
     }
 
     #[test]
-    fn keys_without_effect_are_told_from_unknown_ones() {
+    fn keys_without_effect_are_distinguished_from_unknown_keys() {
         let variables = [("loadBalancerSheddingEnabled", "true"), ("PULSAR_PREFIX_kafkaListeners", "x")];
         let sets = ["zooKeeperServers=x", "brokerServicePort=6650", "brokerServicPort=1", "webSocketNumIoThreads=9"];
         let values = collect(&variables, &sets).unwrap();
-        let expected = WithoutEffect {
+        let expected = UnusedKeys {
             known: vec!["loadBalancerSheddingEnabled", "webSocketNumIoThreads"],
             unknown: vec![
                 ("brokerServicPort", Some("brokerServicePort")),
@@ -420,35 +441,35 @@ mod tests {
                 ("zooKeeperServers", Some("zookeeperServers")),
             ],
         };
-        assert_eq!(values.without_effect(), expected);
+        assert_eq!(values.unused_keys(), expected);
     }
 
     /// Pulsar's stock configuration files are accepted by `hulse standalone` and `hulse broker` without warnings.
     #[test]
-    fn files_of_the_original_are_taken_as_they_are() {
+    fn stock_pulsar_files_are_accepted_without_warnings() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("standalone.conf");
         for version in 0..3 {
-            std::fs::write(&file, original::file(version)).unwrap();
+            std::fs::write(&file, pulsar_keys::file(version)).unwrap();
             let values = |of| Values::collect(of, Some(&file), std::iter::empty(), &[]).unwrap();
-            let (standalone, broker) = (values(Of::Standalone), values(Of::Broker));
-            Serving::parse(&standalone).unwrap();
+            let (standalone, broker) = (values(ProcessKind::Standalone), values(ProcessKind::Broker));
+            ServingKeys::parse(&standalone).unwrap();
             Standalone::parse(&standalone).unwrap();
             Cluster::parse(&broker).unwrap();
             for values in [standalone, broker] {
-                assert_eq!(values.without_effect(), WithoutEffect { known: vec![], unknown: vec![] });
+                assert_eq!(values.unused_keys(), UnusedKeys { known: vec![], unknown: vec![] });
             }
         }
     }
 
     #[test]
-    fn nothing_starts_without_the_protection_that_it_was_told_to_have() {
+    fn unsupported_security_keys_prevent_startup() {
         // Brokers support this key; bookies do not.
         let key = "authenticationEnabled";
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("any.conf");
         std::fs::write(&file, format!("{key}=true\n")).unwrap();
-        for of in [Of::Standalone, Of::Broker, Of::Bookie] {
+        for of in [ProcessKind::Standalone, ProcessKind::Broker, ProcessKind::Bookie] {
             let refused = |file: Option<&Path>, variable: &str, set: &str| {
                 let variables = std::iter::once((variable.to_owned(), "true".to_owned()));
                 let sets: Vec<String> = set.split_whitespace().map(str::to_owned).collect();
@@ -456,7 +477,7 @@ mod tests {
             };
             let mistyped = refused(None, "X", "authenticatonEnabled=true").unwrap();
             assert!(mistyped.contains("if you meant authenticationEnabled, access"), "{mistyped}");
-            if of != Of::Bookie {
+            if of != ProcessKind::Bookie {
                 assert_eq!(refused(None, key, ""), None);
                 continue;
             }
@@ -477,13 +498,17 @@ mod tests {
         }
         // `tlsTrustStore` is a PEM file for a bookie, but a Java key store for a broker, which rejects it.
         let tls = |of| Values::collect(of, None, std::iter::empty(), &["tlsTrustStore=/ca.pem".to_owned()]);
-        assert!(tls(Of::Bookie).is_ok() && tls(Of::Standalone).is_err() && tls(Of::Broker).is_err());
+        assert!(
+            tls(ProcessKind::Bookie).is_ok()
+                && tls(ProcessKind::Standalone).is_err()
+                && tls(ProcessKind::Broker).is_err()
+        );
     }
 
     #[test]
     fn an_empty_value_is_the_default() {
         let values = collect(&[], &["numIOThreads=", "keepAliveIntervalSeconds=", "clusterName= "]).unwrap();
-        let parsed = Serving::parse(&values).unwrap();
+        let parsed = ServingKeys::parse(&values).unwrap();
         assert_eq!((parsed.num_io_threads, parsed.keep_alive_interval_seconds.0), (0, 30));
         let parsed = Standalone::parse(&values).unwrap();
         assert_eq!(parsed.cluster_name, "standalone");
@@ -522,12 +547,12 @@ mod tests {
         std::fs::write(&file, "bookiePort=1\nbookiePort=2\nzkTimeout=3\n").unwrap();
         let variables = [("BK_zkTimeout", "4"), ("BK_DATA_DIR", "/x"), ("PULSAR_PREFIX_allowLoopback", "true")];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let values = Values::collect(Of::Bookie, Some(&file), variables.into_iter(), &[]).unwrap();
+        let values = Values::collect(ProcessKind::Bookie, Some(&file), variables.into_iter(), &[]).unwrap();
         let keys = Bookie::parse(&values).unwrap();
         assert_eq!((keys.bookie_port, keys.zk_timeout.0, keys.allow_loopback), (1, 4, true));
-        assert!(values.absent_of_bookie().is_empty());
+        assert!(values.ignored_bookie_keys().is_empty());
         let file = Path::new("/nowhere");
-        assert!(Values::collect(Of::Bookie, Some(file), std::iter::empty(), &[]).is_err());
+        assert!(Values::collect(ProcessKind::Bookie, Some(file), std::iter::empty(), &[]).is_err());
     }
 
     #[test]
@@ -545,7 +570,7 @@ mod tests {
             ("maxMessageSize=0", "maxMessageSize=0 (--set) is not allowed: expected bytes from 1 to 1073741824"),
         ] {
             let values = collect(&[], &[set]).unwrap();
-            assert_eq!(Serving::parse(&values).unwrap_err().to_string(), message);
+            assert_eq!(ServingKeys::parse(&values).unwrap_err().to_string(), message);
         }
         assert_eq!(collect(&[], &["x"]).unwrap_err().to_string(), "cannot parse `--set x`: expected `KEY=VALUE`");
     }

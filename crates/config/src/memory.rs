@@ -70,7 +70,7 @@ pub fn parse_limit(text: &str) -> Result<ByteSize, String> {
 
 impl Budget {
     /// Divides `limit`, which must be at least [`SMALLEST_LIMIT`], into shares.
-    pub fn share_out(limit: ByteSize) -> Self {
+    pub fn divide(limit: ByteSize) -> Self {
         // Part of the limit is reserved for memory that no share counts. Measured: 17 MB for the process (12 MB of it
         // code pages) and 15 MB for 1000 topics with one producer each. The rest of the reserve is for the commit that
         // is being written.
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn parts_stay_below_the_limit() {
         for mb in [64u64, 128, 512, 16384] {
-            let budget = Budget::share_out(ByteSize(mb << 20));
+            let budget = Budget::divide(ByteSize(mb << 20));
             let sum = budget.entry_cache
                 + budget.read_cache
                 + budget.reads

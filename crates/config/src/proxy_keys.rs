@@ -3,8 +3,8 @@
 use proxy::{Hosts, Networks, PortRanges};
 
 use super::table::{AtLeastOne, BindAddress, Parse, keys};
-use super::tls_keys::{OptionalPort, Switch};
-use super::{Between, Identity, Strangers, Tls, Values};
+use super::tls_keys::{OptionalBool, OptionalPort};
+use super::{AuthenticationKeys, BrokerClientTls, ClientLimits, Tls, Values};
 
 keys! {
     /// The keys that only a proxy has, or that have a different meaning for a proxy.
@@ -17,7 +17,7 @@ keys! {
     "zookeeperServers" zookeeper_servers: String = "", "host:port,…", "ZooKeeper servers in which the brokers register. Legacy form of metadataStoreUrl.";
     "metadataStoreSessionTimeoutMillis" session_timeout_ms: AtLeastOne = "30000", "ms", "Timeout of the proxy's session with the metadata store.";
     "metadataStoreConfigPath" metadata_store_config_path: String = "", "file", "File with the TLS certificates and credentials for the metadata store: YAML for etcd, client properties for ZooKeeper.";
-    "tlsEnabledWithBroker" tls_with_brokers: Switch = "", "", "If true, the proxy connects to brokers over TLS only.";
+    "tlsEnabledWithBroker" tls_with_brokers: OptionalBool = "", "", "If true, the proxy connects to brokers over TLS only.";
     "brokerProxyAllowedHostNames" allowed_hosts: Hosts = "*", "names", "Comma-separated host names of the brokers to which the proxy may connect clients. `*` matches any text.";
     "brokerProxyAllowedIPAddresses" allowed_networks: Networks = "*", "addresses", "Comma-separated IP addresses of the brokers to which the proxy may connect clients, checked after DNS resolution: `10.0.0.5`, `10.0.0.0/8` or `10.1.*.*`.";
     "brokerProxyAllowedTargetPorts" allowed_ports: PortRanges = "*", "ports", "Broker ports to which the proxy may connect clients: `6650,6651` or `6650-6660`.";
@@ -40,7 +40,7 @@ keys! {
 }
 
 /// The keys in the shared tables that a proxy does not use.
-const OF_BROKERS_ONLY: &[&str] = &[
+const BROKER_ONLY_KEYS: &[&str] = &[
     "brokerMaxNameSize",
     "brokerMaxPropertiesSize",
     "maxConsumerMetadataSize",
@@ -53,14 +53,15 @@ const OF_BROKERS_ONLY: &[&str] = &[
 
 /// Returns all keys of a proxy, each as key, default, unit and description.
 pub(crate) fn rows() -> impl Iterator<Item = [&'static str; 4]> {
-    let shared = [Between::rows(), Tls::rows(), Strangers::rows(), Identity::rows()].into_iter().flatten();
-    let shared = shared.filter(|[key, ..]| !Proxy::is_known(key) && !OF_BROKERS_ONLY.contains(key));
+    let shared =
+        [BrokerClientTls::rows(), Tls::rows(), ClientLimits::rows(), AuthenticationKeys::rows()].into_iter().flatten();
+    let shared = shared.filter(|[key, ..]| !Proxy::is_known(key) && !BROKER_ONLY_KEYS.contains(key));
     Proxy::rows().iter().chain(shared).copied()
 }
 
 impl Proxy {
     /// Returns the plaintext ports for the binary protocol and for HTTP. `None` means that only the TLS port is open.
-    pub fn clear_ports(&self, values: &Values) -> [Option<u16>; 2] {
+    pub fn plaintext_ports(&self, values: &Values) -> [Option<u16>; 2] {
         [("servicePort", self.service_port), ("webServicePort", self.web_service_port)]
             .map(|(key, port)| (!values.closes_port(key)).then_some(port))
     }

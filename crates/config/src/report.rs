@@ -4,22 +4,23 @@ use clap::ValueEnum as _;
 
 use super::table::text_of;
 use super::{
-    Absent, CHANGING, Of, Value, Values, WithoutEffect, bookie_absent, broker_absent, original, protection, secrets,
+    DYNAMIC_KEYS, IgnoredKey, ProcessKind, UnusedKeys, Value, Values, bookie_ignored, broker_ignored, pulsar_keys,
+    secrets, security_keys,
 };
 
 impl Values {
     /// Returns the effective configuration as the lines of a properties file, grouped under comments that name each
     /// source. Secrets are hidden.
-    pub fn in_force(&self, with_defaults: bool) -> Vec<String> {
+    pub fn effective_lines(&self, with_defaults: bool) -> Vec<String> {
         let mut found = Vec::new();
-        for [key, default, ..] in self.of.rows() {
+        for [key, default, ..] in self.process.rows() {
             let source = match self.by_key.get(key) {
                 Some(value) => Some(value.source.to_string()),
                 None if with_defaults => None,
                 None => continue,
             };
             let text = if self.closes_port(key) { "" } else { text_of(self, key, default) };
-            found.push((source, key, escaped(secrets::shown(key, text))));
+            found.push((source, key, escaped(secrets::redacted(key, text))));
         }
         found.sort_unstable();
         let mut lines = Vec::new();
@@ -38,9 +39,9 @@ impl Values {
 
     /// Returns a warning for each value that contains a comment or is quoted. The value is used as written, because
     /// Pulsar does the same.
-    pub fn doubts(&self) -> Vec<String> {
+    pub fn suspicious_values(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.of.acts_on(key)) {
+        for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| self.process.uses_key(key)) {
             if text.split_whitespace().any(|word| word.starts_with('#')) {
                 lines.push(format!(
                     "{key} ({source}) has `#` and the text after it in its value: put comments on their own line"
@@ -55,30 +56,35 @@ impl Values {
     /// Returns the warnings that the process would log at startup. They omit values, because the value of a mistyped
     /// key may be a secret.
     pub fn warnings(&self) -> Vec<String> {
-        if self.of == Of::Bookie {
+        if self.process == ProcessKind::Bookie {
             let line = |(key, _, absent)| match absent {
-                Absent::Needless(_) => None,
-                Absent::NotThere(why) => Some(format!("{key} has no effect: {why}")),
-                Absent::Unknown(meant) => Some(no_such_key(key, meant)),
+                IgnoredKey::NotNeeded(_) => None,
+                IgnoredKey::Unsupported(why) => Some(format!("{key} has no effect: {why}")),
+                IgnoredKey::Unknown(meant) => Some(no_such_key(key, meant)),
             };
-            return self.absent_of_bookie().into_iter().filter_map(line).chain(self.doubts()).collect();
+            return self.ignored_bookie_keys().into_iter().filter_map(line).chain(self.suspicious_values()).collect();
         }
-        let WithoutEffect { known, unknown } = self.without_effect();
-        let known = known.into_iter().map(|key| format!("{key} has no effect: {}", why_absent(key)));
-        unknown.into_iter().map(|(key, meant)| no_such_key(key, meant)).chain(known).chain(self.doubts()).collect()
+        let UnusedKeys { known, unknown } = self.unused_keys();
+        let known = known.into_iter().map(|key| format!("{key} has no effect: {}", no_effect_reason(key)));
+        unknown
+            .into_iter()
+            .map(|(key, meant)| no_such_key(key, meant))
+            .chain(known)
+            .chain(self.suspicious_values())
+            .collect()
     }
 }
 
 /// Describes what a key means to each kind of process. Returns an error message if the key is unknown.
 pub fn explain(key: &str) -> Result<String, String> {
     let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
-    for of in Of::value_variants() {
+    for of in ProcessKind::value_variants() {
         let Some([_, default, unit, meaning]) = of.rows().into_iter().find(|row| row[0] == key) else { continue };
         let mut text = format!("{meaning}\n    default: {}", if default.is_empty() { "empty" } else { default });
         if !unit.is_empty() {
             text += &format!("\n    unit: {unit}");
         }
-        if matches!(of, Of::Standalone | Of::Broker) && CHANGING.contains(&key) {
+        if matches!(of, ProcessKind::Standalone | ProcessKind::Broker) && DYNAMIC_KEYS.contains(&key) {
             text += "\n    can be changed at runtime: hulse admin brokers update-dynamic-config";
         }
         match meanings.iter_mut().find(|(_, known)| *known == text) {
@@ -90,25 +96,26 @@ pub fn explain(key: &str) -> Result<String, String> {
         let part = |(processes, text): &(Vec<&str>, String)| format!("\n  {}: {text}", processes.join(", "));
         return Ok(format!("{key}{}", meanings.iter().map(part).collect::<String>()));
     }
-    if !original::has(key) {
-        return Err(no_such_key(key, original::nearest(key)));
+    if !pulsar_keys::contains(key) {
+        return Err(no_such_key(key, pulsar_keys::nearest(key)));
     }
-    Ok(match protection::refusal(key, "anything", |_| false) {
+    Ok(match security_keys::refusal(key, "anything", |_| false) {
         Some(refusal) => format!("{key}\n  prevents startup if set: {}", refusal.why),
-        None => format!("{key}\n  has no effect: {}", why_absent(key)),
+        None => format!("{key}\n  has no effect: {}", no_effect_reason(key)),
     })
 }
 
-fn why_absent(key: &str) -> String {
-    let others: Vec<&str> = Of::value_variants().iter().filter(|of| of.acts_on(key)).map(|of| of.name()).collect();
+fn no_effect_reason(key: &str) -> String {
+    let others: Vec<&str> =
+        ProcessKind::value_variants().iter().filter(|of| of.uses_key(key)).map(|of| of.name()).collect();
     if !others.is_empty() {
         return format!("it is used only by `hulse {}`", others.join("`, `hulse "));
     }
-    let of_bookies = match bookie_absent::of(key, "") {
-        Absent::Needless(bookie_absent::OF_OTHERS) | Absent::Unknown(_) => None,
-        Absent::Needless(why) | Absent::NotThere(why) => Some(why),
+    let bookie_reason = match bookie_ignored::classify(key, "") {
+        IgnoredKey::NotNeeded(bookie_ignored::NOT_FOR_BOOKIES) | IgnoredKey::Unknown(_) => None,
+        IgnoredKey::NotNeeded(why) | IgnoredKey::Unsupported(why) => Some(why),
     };
-    of_bookies.or(broker_absent::why(key)).unwrap_or("this version of Hulse does not support the key").to_owned()
+    bookie_reason.or(broker_ignored::reason(key)).unwrap_or("this version of Hulse does not support the key").to_owned()
 }
 
 fn no_such_key(key: &str, meant: Option<&str>) -> String {
@@ -127,14 +134,14 @@ fn escaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn values(of: Of, sets: &[&str]) -> Values {
+    fn values(of: ProcessKind, sets: &[&str]) -> Values {
         let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
         let variables = [("PULSAR_PREFIX_advertisedAddress".to_owned(), "here".to_owned())];
         Values::collect(of, None, variables.into_iter(), &sets).unwrap()
     }
 
     #[test]
-    fn values_stand_under_their_sources() {
+    fn values_are_grouped_by_source() {
         let sets = [
             "tokenSecretKey=geheim",
             "authenticationEnabled=true",
@@ -154,20 +161,20 @@ mod tests {
             "# environment variable PULSAR_PREFIX_advertisedAddress",
             "advertisedAddress=here",
         ];
-        assert_eq!(values(Of::Standalone, &[&sets[..], &tls].concat()).in_force(false), expected);
+        assert_eq!(values(ProcessKind::Standalone, &[&sets[..], &tls].concat()).effective_lines(false), expected);
     }
 
     #[test]
     fn comments_and_quotes_in_values_are_pointed_out() {
         for (value, count) in [("a  # ours", 1), ("# none", 1), ("\"a\"", 1), ("'a'", 1), ("a#b", 0), ("a'", 0)] {
-            for (of, key) in [(Of::Broker, "clusterName"), (Of::Bookie, "journalDirectories")] {
+            for (of, key) in [(ProcessKind::Broker, "clusterName"), (ProcessKind::Bookie, "journalDirectories")] {
                 assert_eq!(values(of, &[&format!("{key}={value}")]).warnings().len(), count, "{key}={value}");
             }
         }
     }
 
     #[test]
-    fn what_keys_mean() {
+    fn keys_are_explained() {
         for (key, expected) in [
             ("allowAutoTopicCreation", Ok("standalone, broker: ")),
             ("allowAutoTopicCreation", Ok("can be changed at runtime")),
@@ -182,26 +189,26 @@ mod tests {
                 (found, _) => panic!("{key}: {found:?}"),
             }
         }
-        let warnings = values(Of::Broker, &["bookiePort=1"]).warnings();
+        let warnings = values(ProcessKind::Broker, &["bookiePort=1"]).warnings();
         assert_eq!(warnings, ["bookiePort has no effect: it is used only by `hulse bookie`"]);
     }
 
     #[test]
-    fn each_process_lists_the_keys_that_it_acts_on() {
-        let all: Vec<&str> = Of::value_variants().iter().flat_map(|of| of.rows()).map(|row| row[0]).collect();
-        let file = original::file(0);
-        for of in Of::value_variants() {
+    fn each_process_lists_the_keys_that_it_uses() {
+        let all: Vec<&str> = ProcessKind::value_variants().iter().flat_map(|of| of.rows()).map(|row| row[0]).collect();
+        let file = pulsar_keys::file(0);
+        for of in ProcessKind::value_variants() {
             let rows = of.rows();
             for key in file.lines().filter_map(|line| line.split('=').next()).chain(all.iter().copied()) {
                 let listed = rows.iter().filter(|row| row[0] == key).count();
-                assert_eq!(listed, usize::from(of.acts_on(key)), "{key} of {}", of.name());
+                assert_eq!(listed, usize::from(of.uses_key(key)), "{key} of {}", of.name());
             }
         }
     }
 
     #[test]
     fn the_page_of_keys_is_current() {
-        let [standalone, broker] = [Of::Standalone, Of::Broker].map(Of::rows);
+        let [standalone, broker] = [ProcessKind::Standalone, ProcessKind::Broker].map(ProcessKind::rows);
         let (both, alone): (Vec<_>, Vec<_>) = standalone.into_iter().partition(|row| broker.contains(row));
         let clustered = broker.into_iter().filter(|row| !both.contains(row)).collect();
         let mut page = "# Configuration keys\n\nThis page lists every configuration key that Hulse supports. It is generated from the source code. \
@@ -209,11 +216,11 @@ mod tests {
             (`hulse admin brokers update-dynamic-config`).\n"
             .to_owned();
         for (title, rows, changing) in [
-            ("`hulse standalone` and `hulse broker`", both, CHANGING),
+            ("`hulse standalone` and `hulse broker`", both, DYNAMIC_KEYS),
             ("`hulse standalone` only", alone, &[]),
             ("`hulse broker` only", clustered, &[]),
-            ("`hulse bookie` and `hulse autorecovery`", Of::Bookie.rows(), &[]),
-            ("`hulse proxy`", Of::Proxy.rows(), &[]),
+            ("`hulse bookie` and `hulse autorecovery`", ProcessKind::Bookie.rows(), &[]),
+            ("`hulse proxy`", ProcessKind::Proxy.rows(), &[]),
         ] {
             page += &format!("\n## {title}\n\n| Key | Default | Unit | Description |\n|--|--|--|--|\n");
             for [key, default, unit, meaning] in rows {

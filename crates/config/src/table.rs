@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 use std::ops::Deref;
 
-use super::secrets::shown;
+use super::secrets::redacted;
 use super::{ConfigError, Source, Values};
 
 /// The type of a configuration value: how it is parsed, and a description of the valid values for error messages.
@@ -155,18 +155,18 @@ macro_rules! keys {
         impl $table {
             /// Parses the keys from `values`. A key that is not set gets its default.
             pub fn parse(values: &$crate::Values) -> Result<Self, $crate::ConfigError> {
-                use $crate::secrets::shown;
+                use $crate::secrets::redacted;
                 use $crate::table::{parse_one, text_of};
                 Ok(Self {
                     $($field: parse_one(values, $name, $default)?,)*
-                    runtime: vec![$(($name, shown($name, text_of(values, $name, $default)).to_owned())),*],
+                    runtime: vec![$(($name, redacted($name, text_of(values, $name, $default)).to_owned())),*],
                 })
             }
 
             /// Parses only the keys that are set in `values` and keeps the others. Parsing those again could fail,
             /// because host names are resolved.
             #[allow(dead_code, reason = "only one table changes while a process runs")]
-            pub fn take_over(&mut self, values: &$crate::Values) -> Result<(), $crate::ConfigError> {
+            pub fn update_from(&mut self, values: &$crate::Values) -> Result<(), $crate::ConfigError> {
                 $(if values.text($name).is_some() {
                     self.$field = $crate::table::parse_one(values, $name, $default)?;
                 })*
@@ -188,7 +188,7 @@ macro_rules! keys {
 pub(crate) use keys;
 
 /// Formats rows of key, default, unit and description as aligned columns under a header line.
-pub fn text(rows: &[[&str; 4]]) -> String {
+pub fn format_table(rows: &[[&str; 4]]) -> String {
     let head = [["key", "default", "unit", "meaning"]];
     let rows = || head.iter().chain(rows);
     let width = |column: usize| rows().map(|row| row[column].len()).max().unwrap_or(0);
@@ -211,7 +211,7 @@ pub(crate) fn parse_one<T: Parse>(values: &Values, key: &'static str, default: &
     }
     T::parse(text).ok_or_else(|| ConfigError::BadValue {
         key,
-        value: shown(key, text).to_owned(),
+        value: redacted(key, text).to_owned(),
         from: from(),
         expected: T::EXPECTED,
     })
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_stand_alone() {
+    fn hosts_have_no_scheme_port_or_path() {
         let before_port = |text: &str| Host::parse(text).map(|host| host.before_port());
         for (text, expected) in [
             ("pulsar.example.com", Some("pulsar.example.com")),

@@ -1,9 +1,9 @@
 //! The TLS keys of `hulse standalone` and `hulse broker`: for their own ports, and for connections to bookies and other
 //! brokers.
 
-use super::identity_keys::Guard;
+use super::authentication_keys::AuthenticationConfig;
+use super::limit_keys::ClientLimits;
 use super::table::{Parse, keys};
-use super::web_keys::Strangers;
 use super::{ConfigError, Values};
 
 /// A port, or `None` if the value is empty.
@@ -36,7 +36,7 @@ keys! {
 
 impl Tls {
     /// Returns these keys with the TLS versions and cipher suites of the HTTPS port.
-    pub fn of_web(&self) -> Tls {
+    pub fn for_https(&self) -> Tls {
         let or = |own: &String, common: &String| if own.is_empty() { common.clone() } else { own.clone() };
         Tls {
             tls_protocols: or(&self.web_protocols, &self.tls_protocols),
@@ -48,9 +48,9 @@ impl Tls {
 
 /// A boolean, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Switch(pub Option<bool>);
+pub struct OptionalBool(pub Option<bool>);
 
-impl Parse for Switch {
+impl Parse for OptionalBool {
     const EXPECTED: &'static str = "true, false or an empty value";
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() { Some(Self(None)) } else { bool::parse(text).map(|is_on| Self(Some(is_on))) }
@@ -60,7 +60,7 @@ impl Parse for Switch {
 keys! {
     /// The TLS keys for connections from `hulse broker` to bookies.
     BookieTls;
-    "bookkeeperTLSClientAuthentication" is_on: Switch = "", "", "If true, the broker connects to bookies over TLS.";
+    "bookkeeperTLSClientAuthentication" is_on: OptionalBool = "", "", "If true, the broker connects to bookies over TLS.";
     "bookkeeperTLSTrustCertsFilePath" trusted: String = "", "file", "PEM file with the CA certificates that verify the TLS certificates of bookies. Required for TLS to bookies.";
     "bookkeeperTLSCertificateFilePath" certificates: String = "", "file", "PEM file with the client certificate that the broker presents to bookies (mTLS), followed by its intermediate CA certificates.";
     "bookkeeperTLSKeyFilePath" key: String = "", "file", "PEM file with the unencrypted private key for bookkeeperTLSCertificateFilePath.";
@@ -77,41 +77,41 @@ keys! {
 keys! {
     /// The TLS keys for outgoing connections to the brokers of a cluster. `hulse standalone` has no other brokers to
     /// connect to.
-    Between;
-    "brokerClientTlsEnabled" is_on: Switch = "", "", "If true, the brokers of a cluster connect to each other over TLS only.";
+    BrokerClientTls;
+    "brokerClientTlsEnabled" is_on: OptionalBool = "", "", "If true, the brokers of a cluster connect to each other over TLS only.";
     "brokerClientTrustCertsFilePath" trusted: String = "", "file", "PEM file with the CA certificates that verify the brokers to which this process connects. If empty, the system's CA certificates are used.";
     "brokerClientCertificateFilePath" certificates: String = "", "file", "PEM file with the client certificate that this process presents to brokers (mTLS), followed by its intermediate CA certificates.";
     "brokerClientKeyFilePath" key: String = "", "file", "PEM file with the unencrypted private key for brokerClientCertificateFilePath.";
     "brokerClientTlsProtocols" protocols: String = "", "names", "Comma-separated TLS versions for outgoing connections to brokers: TLSv1.3, TLSv1.2. If empty, both are allowed.";
     "brokerClientTlsCiphers" ciphers: String = "", "names", "Comma-separated TLS cipher suites for outgoing connections to brokers. If empty, all without known weaknesses are allowed.";
-    "tlsHostnameVerificationEnabled" checks_host: Switch = "", "", "Verify that a broker's TLS certificate matches its host name on outgoing connections. The check is on unless this key is false, which is Pulsar's default.";
+    "tlsHostnameVerificationEnabled" checks_host: OptionalBool = "", "", "Verify that a broker's TLS certificate matches its host name on outgoing connections. The check is on unless this key is false, which is Pulsar's default.";
 }
 
 /// The configuration of a server's client-facing ports: TLS, limits and authentication.
-pub struct Offer {
+pub struct ListenerConfig {
     pub tls: Tls,
-    pub strangers: Strangers,
-    pub guard: Guard,
-    pub between: Between,
+    pub limits: ClientLimits,
+    pub authentication: AuthenticationConfig,
+    pub broker_client_tls: BrokerClientTls,
     /// Whether the plaintext binary-protocol port is open. As in Pulsar, `brokerServicePort=` leaves only the TLS port
     /// open.
-    pub has_clear_port: bool,
+    pub has_plaintext_port: bool,
     /// Whether the plaintext HTTP port is open. `webServicePort=` leaves only the HTTPS port open.
-    pub has_clear_web_port: bool,
+    pub has_plaintext_web_port: bool,
 }
 
-impl Offer {
+impl ListenerConfig {
     /// Parses the keys of the client-facing ports. A plaintext port is closed only if its TLS port is set.
-    pub fn parse(values: &Values) -> Result<Offer, ConfigError> {
-        let (tls, strangers) = (Tls::parse(values)?, Strangers::parse(values)?);
+    pub fn parse(values: &Values) -> Result<ListenerConfig, ConfigError> {
+        let (tls, limits) = (Tls::parse(values)?, ClientLimits::parse(values)?);
         let is_open = |key, tls: OptionalPort| values.text(key) != Some("") || tls.0.is_none();
-        Ok(Offer {
-            has_clear_port: is_open("brokerServicePort", tls.broker_service_port_tls),
-            has_clear_web_port: is_open("webServicePort", strangers.web_service_port_tls),
+        Ok(ListenerConfig {
+            has_plaintext_port: is_open("brokerServicePort", tls.broker_service_port_tls),
+            has_plaintext_web_port: is_open("webServicePort", limits.web_service_port_tls),
             tls,
-            strangers,
-            guard: Guard::parse(values)?,
-            between: Between::parse(values)?,
+            limits,
+            authentication: AuthenticationConfig::parse(values)?,
+            broker_client_tls: BrokerClientTls::parse(values)?,
         })
     }
 }

@@ -8,12 +8,12 @@ use bookie_server::cluster;
 use bookie_server::http::{self, AutoRecoveryPages};
 use bookie_server::identity::{IdentitySettings, ThisMachine};
 use clap::Parser;
-use hulse_config::{Bookie as Keys, Of, Values};
+use hulse_config::{Bookie as Keys, ProcessKind, Values};
 use tracing::info;
 
-use crate::bookie::{Doors, Site, explain_absent, process_metrics, remote_config};
-use crate::process::{self, AnyError, Log, Operator};
-use crate::recovering::{self, Departures};
+use crate::bookie::{ClusterSettings, HttpPorts, log_ignored_keys, process_metrics, remote_config};
+use crate::process::{self, AnyError, Log, ShutdownSignal};
+use crate::recovery_daemon::{self, BookieDecommissioner};
 
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
@@ -29,50 +29,50 @@ pub(crate) struct Args {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(Of::Bookie, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
     let keys = Keys::parse(&values)?;
     args.log.start();
-    explain_absent(&values);
+    log_ignored_keys(&values);
     process::start_and_serve(async |operator| serve(&keys, operator).await)
 }
 
-async fn serve(keys: &Keys, operator: Operator) -> Result<(), AnyError> {
-    let site = Site::of(keys)?;
+async fn serve(keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
+    let site = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys)?;
-    let doors = Doors::bind(keys)?;
+    let doors = HttpPorts::bind(keys)?;
     // Use the id that a bookie with this configuration would have. That bookie need not be running, here or elsewhere,
     // and no client connects to this address, so loopback is allowed.
     let settings = IdentitySettings { allow_loopback: true, ..site.identity.clone() };
     let identity = settings.identity(&ThisMachine, keys.bookie_port)?;
-    let store = metadata::connect(&site.metadata.store, &site.connecting).await?;
+    let store = metadata::connect(&site.metadata.store, &site.connect_options).await?;
     let cluster = cluster::join(&*store, &site.root, site.layout).await?;
-    let config = recovering::settings(keys, &identity.id, &identity.host);
+    let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let stats = Arc::new(Stats::default());
-    let departures = Departures {
+    let departures = BookieDecommissioner {
         store: store.clone(),
         root: cluster.root.clone(),
         worker: config.worker.clone(),
         remote: Ok(remote.clone()),
     };
-    let daemon = recovering::start(&store, &cluster.root, remote, config, &stats).await?;
+    let daemon = recovery_daemon::start(&store, &cluster.root, remote, config, &stats).await?;
     let counted = stats.clone();
     let pages = AutoRecoveryPages {
         store: store.clone(),
         root: cluster.root,
-        leaving: Arc::new(departures),
+        removal: Arc::new(departures),
         settings: keys.runtime.clone().into(),
-        metrics: Arc::new(move || recovering::families(&counted).into_iter().chain(process_metrics()).collect()),
+        metrics: Arc::new(move || recovery_daemon::families(&counted).into_iter().chain(process_metrics()).collect()),
     };
     let web = doors.serve(http::auto_recovery_pages(pages.clone()), http::auto_recovery_metrics(pages))?;
 
-    cli_tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-    cli_tools::say(&format!("  recovery  {}", identity.id));
-    cli_tools::say(&format!("  metadata  {}", site.metadata));
+    cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+    cli_tools::print_line(&format!("  recovery  {}", identity.id));
+    cli_tools::print_line(&format!("  metadata  {}", site.metadata));
     if let Some(address) = web.address {
-        cli_tools::say(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
+        cli_tools::print_line(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
     }
 
-    let signal = operator.ends_it().await;
+    let signal = operator.wait().await;
     info!(signal, "stopping");
     daemon.stop().await;
     web.stop().await;

@@ -16,9 +16,9 @@ use disk::{OpenDiskError, RealDisk};
 use hulse_config::memory::ByteSize;
 use thiserror::Error;
 
-use crate::control::{self, OrderError};
+use crate::consistency;
+use crate::control::{self, ControlError};
 use crate::data_folder;
-use crate::halves;
 use crate::process::AnyError;
 
 mod copying;
@@ -26,7 +26,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::copying::Running;
+pub(crate) use self::copying::RunningServer;
 
 #[derive(Debug, Parser)]
 #[command(
@@ -57,12 +57,12 @@ pub(crate) enum BackupError {
     #[error("cannot copy to `{}`, which is inside the data directory `{}`: choose another target", target.display(), root.display())]
     Inside { target: PathBuf, root: PathBuf },
     #[error("cannot copy to `{}`: {needed} of free disk space is needed, but only {available} is available", target.display())]
-    NoRoom { target: PathBuf, needed: ByteSize, available: ByteSize },
+    NoSpace { target: PathBuf, needed: ByteSize, available: ByteSize },
     #[error(
         "backup aborted because the disk of `{}` is nearly full and the backup kept deleted data from being freed: free some space, or retry under less load",
         root.display()
     )]
-    InTheWay { root: PathBuf },
+    SourceDiskFull { root: PathBuf },
     #[error("cannot {tried} `{}`", path.display())]
     Io { tried: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot take a snapshot of the metadata")]
@@ -72,7 +72,7 @@ pub(crate) enum BackupError {
     #[error(transparent)]
     Disk(#[from] OpenDiskError),
     #[error(transparent)]
-    Halves(#[from] halves::OpenError),
+    Consistency(#[from] consistency::OpenError),
 }
 
 /// The progress of a backup, in bytes.
@@ -83,25 +83,25 @@ pub(crate) struct Progress {
 }
 
 /// A progress callback, called about once per megabyte. Returning an error aborts the backup.
-pub(crate) type Report<'a> = &'a mut dyn FnMut(Progress) -> io::Result<()>;
+pub(crate) type ProgressCallback<'a> = &'a mut dyn FnMut(Progress) -> io::Result<()>;
 
 /// How long the command waits for a server that is starting or stopping before it gives up.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     let Args { data_dir: root, target } = args;
     // The server may have a different working directory.
     let target = std::path::absolute(target)?;
-    if !root.join(crate::halves::STORE_FOLDER).is_dir() {
+    if !root.join(crate::consistency::STORE_FOLDER).is_dir() {
         return Err(BackupError::NoData { root: root.clone() }.into());
     }
     data_folder::check_format(root)?;
     let began = now();
-    let mut meter = Meter { printed: began, is_terminal: io::stderr().is_terminal() };
+    let mut meter = ProgressMeter { printed: began, is_terminal: io::stderr().is_terminal() };
     let copied = copy(root, &target, &mut meter)?;
     meter.end();
     let seconds = now().duration_since(began).as_secs_f64();
-    cli_tools::say(&format!(
+    cli_tools::print_line(&format!(
         "copied `{}` to `{}`: {} in {seconds:.1} s",
         root.display(),
         target.display(),
@@ -110,12 +110,12 @@ pub(crate) fn run(args: &Args) -> Result<(), AnyError> {
     Ok(())
 }
 
-fn copy(root: &Path, target: &Path, meter: &mut Meter) -> Result<u64, AnyError> {
+fn copy(root: &Path, target: &Path, meter: &mut ProgressMeter) -> Result<u64, AnyError> {
     let began = now();
     loop {
         match RealDisk::open(root) {
             Ok(disk) => {
-                halves::check_files(root).map_err(BackupError::from)?;
+                consistency::check_files(root).map_err(BackupError::from)?;
                 let report = &mut |progress| {
                     meter.show(progress);
                     Ok(())
@@ -123,12 +123,12 @@ fn copy(root: &Path, target: &Path, meter: &mut Meter) -> Result<u64, AnyError> 
                 return Ok(copying::copy_stopped(&disk, target, report)?);
             }
             Err(in_use @ OpenDiskError::InUse { .. }) => {
-                match control::order_copy(root, target, &mut |progress| meter.show(progress)) {
+                match control::request_copy(root, target, &mut |progress| meter.show(progress)) {
                     // The server is starting or about to exit.
-                    Err(OrderError::NobodyListens { .. }) if now().duration_since(began) < PATIENCE => {
+                    Err(ControlError::Unreachable { .. }) if now().duration_since(began) < SERVER_TIMEOUT => {
                         std::thread::sleep(Duration::from_millis(50));
                     }
-                    Err(error @ OrderError::NobodyListens { .. }) => {
+                    Err(error @ ControlError::Unreachable { .. }) => {
                         return Err(format!("{}: {in_use}", cli_tools::chain(&error)).into());
                     }
                     copied => return Ok(copied?),
@@ -154,12 +154,12 @@ impl fmt::Display for Megabytes {
 }
 
 /// Prints the progress of a backup to stderr.
-struct Meter {
+struct ProgressMeter {
     printed: Instant,
     is_terminal: bool,
 }
 
-impl Meter {
+impl ProgressMeter {
     fn show(&mut self, Progress { copied, total }: Progress) {
         let interval = if self.is_terminal { Duration::from_millis(200) } else { Duration::from_secs(10) };
         let now = now();

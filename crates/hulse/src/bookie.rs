@@ -21,27 +21,27 @@ use auto_recovery::Stats;
 use bookie::{DiskUseConfig, Storage, StorageConfig};
 use bookie_server::cluster::{self, Cluster};
 use bookie_server::cookies;
-use bookie_server::garbage::{Collector, GarbageConfig, GarbageKeeper, Intervals};
+use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
-use bookie_server::http::{self, Life, Pages};
+use bookie_server::http::{self, Lifecycle, Pages};
 use bookie_server::identity::ThisMachine;
-use bookie_server::registration::{Entry, Registrar};
+use bookie_server::registration::{Registrar, RegistrationConfig};
 use bookie_server::wire::{Server, WireStats};
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::{BookieId, ServiceInfo};
 use clap::Parser;
-use hulse_config::{Absent, Bookie as Keys, Of, Values};
+use hulse_config::{Bookie as Keys, IgnoredKey, ProcessKind, Values};
 use metadata::{Address, MetadataStore};
 use thiserror::Error;
 use tracing::{info, warn};
 
 use self::folders::{Folders, Tiers};
 use self::settings::Budget;
-pub(crate) use self::settings::{Site, remote_config};
-pub(crate) use self::web::{Doors, process_metrics};
-use crate::process::{self, AnyError, Log, MemoryLimit, Operator};
-use crate::recovering::Departures;
-use crate::{found, recovering};
+pub(crate) use self::settings::{ClusterSettings, remote_config};
+pub(crate) use self::web::{HttpPorts, process_metrics};
+use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
+use crate::recovery_daemon::BookieDecommissioner;
+use crate::{recovery_daemon, recovery_report};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -89,17 +89,17 @@ struct EndError {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(Of::Bookie, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(ProcessKind::Bookie, args.conf.as_deref(), &args.sets)?;
     let keys = Keys::parse(&values)?;
     args.log.start();
-    explain_absent(&values);
+    log_ignored_keys(&values);
     process::start_and_serve(async |operator| serve(&args, &keys, operator).await)
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     let keys = Keys::parse(values)?;
-    Site::of(&keys)?;
+    ClusterSettings::from_keys(&keys)?;
     settings::tls(&keys)?;
     if keys.auto_recovery_daemon_enabled {
         remote_config(&keys)?;
@@ -108,17 +108,17 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
 }
 
 /// Logs suspicious values and the keys that the bookie ignores, with the reasons.
-pub(crate) fn explain_absent(values: &Values) {
-    values.doubts().iter().for_each(|doubt| warn!("{doubt}"));
+pub(crate) fn log_ignored_keys(values: &Values) {
+    values.suspicious_values().iter().for_each(|doubt| warn!("{doubt}"));
     let mut needless: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, value, absent) in values.absent_of_bookie() {
+    for (key, value, absent) in values.ignored_bookie_keys() {
         match absent {
-            Absent::Needless(why) => needless.entry(why).or_default().push(key),
-            Absent::NotThere(why) => {
+            IgnoredKey::NotNeeded(why) => needless.entry(why).or_default().push(key),
+            IgnoredKey::Unsupported(why) => {
                 warn!(key, value, why, "this configuration key asks for an unsupported feature and is ignored")
             }
-            Absent::Unknown(Some(meant)) => warn!(key, "unknown configuration key; did you mean {meant}?"),
-            Absent::Unknown(None) => warn!(key, "unknown configuration key"),
+            IgnoredKey::Unknown(Some(meant)) => warn!(key, "unknown configuration key; did you mean {meant}?"),
+            IgnoredKey::Unknown(None) => warn!(key, "unknown configuration key"),
         }
     }
     for (why, keys) in needless {
@@ -126,20 +126,20 @@ pub(crate) fn explain_absent(values: &Values) {
     }
 }
 
-async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyError> {
-    let site = Site::of(keys)?;
+async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
+    let site = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys).map_err(|error| cli_tools::chain(&error));
     if keys.auto_recovery_daemon_enabled {
         remote.as_ref().map_err(String::clone)?;
     }
     let (reserved, address) = bind(keys, &site)?;
     // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
-    let web = web::Doors::bind(keys)?;
+    let web = web::HttpPorts::bind(keys)?;
     let identity = site.identity.identity(&ThisMachine, address.port())?;
-    let store = metadata::connect(&site.metadata.store, &site.connecting).await?;
+    let store = metadata::connect(&site.metadata.store, &site.connect_options).await?;
     if matches!(site.metadata.store, Address::Memory { .. }) {
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
-        cluster::found(&*store, &site.root, &uuid::Uuid::new_v4().to_string()).await?;
+        cluster::initialize(&*store, &site.root, &uuid::Uuid::new_v4().to_string()).await?;
     }
     let cluster = cluster::join(&*store, &site.root, site.layout).await?;
 
@@ -157,7 +157,7 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
         cookies::check(&*store, &cluster.root, &cookie, other_ids, &folders.all, keys.allow_storage_expansion).await?;
     info!(bookie = %identity.id, cluster = cluster.instance_id.as_deref().unwrap_or("none"), ?decision, "cookies checked");
 
-    let budget = Budget::share_out(args.limit.memory_limit);
+    let budget = Budget::divide(args.limit.memory_limit);
     let tiers = folders.tiers(keys)?;
     let storage = open_storage(args, keys, &folders, tiers, &budget).await?;
     let health = Arc::new(Health::start(
@@ -177,19 +177,19 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     let server = starting.await??;
     drop(reserved);
 
-    let entry = Entry {
+    let entry = RegistrationConfig {
         root: cluster.root.clone(),
         bookie: identity.id.clone(),
         info: service_info(keys, &identity.host, address.port(), has_tls),
         // The metadata store expires a session up to two ticks late, and this restart may have taken only milliseconds.
-        patience: site.connecting.session_timeout + Duration::from_secs(5),
+        session_timeout: site.connect_options.session_timeout + Duration::from_secs(5),
     };
     let mut states = health.watch();
     let registrar = Registrar::register(Arc::clone(&store), entry, states.borrow_and_update().mode()).await?;
     let garbage = collect_garbage(keys, Arc::clone(&store), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
-    let life = Arc::new(Life::default());
-    let config = recovering::settings(keys, &identity.id, &identity.host);
-    let departures = Departures {
+    let life = Arc::new(Lifecycle::default());
+    let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
+    let departures = BookieDecommissioner {
         store: store.clone(),
         root: cluster.root.clone(),
         worker: config.worker.clone(),
@@ -197,25 +197,25 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     };
     let recovery_stats = Arc::new(Stats::default());
     let recovery = match keys.auto_recovery_daemon_enabled {
-        true => Some(recovering::start(&store, &cluster.root, remote.clone()?, config, &recovery_stats).await?),
+        true => Some(recovery_daemon::start(&store, &cluster.root, remote.clone()?, config, &recovery_stats).await?),
         false => None,
     };
     let counted = recovery.is_some().then_some(recovery_stats);
     let more_metrics = move || {
-        let recovery = counted.iter().flat_map(|stats| recovering::families(stats));
+        let recovery = counted.iter().flat_map(|stats| recovery_daemon::families(stats));
         recovery.chain(web::process_metrics()).collect()
     };
     let pages = Pages {
         bookie: identity.id.clone(),
-        leaving: Arc::new(departures),
-        peers: Arc::new(peers::Remote { store: Arc::clone(&store), root: cluster.root.clone(), remote }),
+        removal: Arc::new(departures),
+        peers: Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote }),
         store,
         root: cluster.root,
         storage: Arc::clone(&storage),
         health,
         garbage: Arc::new(garbage),
         status: registrar.watch(),
-        life: Arc::clone(&life),
+        lifecycle: Arc::clone(&life),
         wire: wire_stats,
         settings: keys.runtime.clone().into(),
         folders: folders.paths().into(),
@@ -224,20 +224,20 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
     let web = web.serve(http::bookie_pages(pages.clone()), http::bookie_metrics(pages))?;
     life.is_ready.store(true, Ordering::Relaxed);
 
-    cli_tools::say(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
-    cli_tools::say(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
-    cli_tools::say(&format!("  metadata  {}", site.metadata));
+    cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+    cli_tools::print_line(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
+    cli_tools::print_line(&format!("  metadata  {}", site.metadata));
     if let Some(address) = web.address {
-        cli_tools::say(&format!("  admin     http://{address}/api/v1/bookie/state"));
+        cli_tools::print_line(&format!("  admin     http://{address}/api/v1/bookie/state"));
     }
 
     // Either branch shuts the process down, so nothing is lost when the other one is dropped.
     let reason = tokio::select! {
-        signal = operator.ends_it() => {
+        signal = operator.wait() => {
             info!(signal, "stopping");
             None
         }
-        reason = follow(&mut states, &registrar) => Some(reason),
+        reason = track_health(&mut states, &registrar) => Some(reason),
     };
     life.is_stopping.store(true, Ordering::Relaxed);
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
@@ -261,11 +261,11 @@ async fn serve(args: &Args, keys: &Keys, operator: Operator) -> Result<(), AnyEr
 
 /// Keeps the registration in step with the bookie's mode (writable or read-only). Returns the reason when the bookie
 /// must shut down.
-async fn follow(states: &mut tokio::sync::watch::Receiver<State>, registrar: &Registrar) -> Arc<str> {
+async fn track_health(states: &mut tokio::sync::watch::Receiver<State>, registrar: &Registrar) -> Arc<str> {
     loop {
         match &*states.borrow_and_update() {
-            State::Serving(mode) => registrar.want(*mode),
-            State::MustEnd { reason } => return Arc::clone(reason),
+            State::Serving(mode) => registrar.set_mode(*mode),
+            State::MustShutDown { reason } => return Arc::clone(reason),
         }
         if states.changed().await.is_err() {
             // The storage is only dropped when the process is exiting anyway.
@@ -280,7 +280,7 @@ fn collect_garbage(
     cluster: Cluster,
     bookie: BookieId,
     storage: Arc<Storage>,
-) -> GarbageKeeper {
+) -> GarbageTask {
     let config = GarbageConfig {
         passes: 2,
         max_share: keys.gc_max_share_of_ledgers_at_once.0,
@@ -291,7 +291,7 @@ fn collect_garbage(
         dead: keys.gc_wait_time.0.map(Duration::from_millis),
         over_replicated: keys.gc_overreplicated_ledger_wait_time.0.map(Duration::from_millis),
     };
-    GarbageKeeper::start(Collector::new(store, cluster, bookie, storage, config), intervals)
+    GarbageTask::start(Collector::new(store, cluster, bookie, storage, config), intervals)
 }
 
 /// How long a new bookie waits for DNS to resolve its other possible ids.
@@ -299,7 +299,7 @@ const OTHER_IDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Binds the port without listening on it. Until the bookie serves, connections are refused, so clients try another
 /// bookie at once.
-fn bind(keys: &Keys, site: &Site) -> Result<(socket2::Socket, SocketAddr), AnyError> {
+fn bind(keys: &Keys, site: &ClusterSettings) -> Result<(socket2::Socket, SocketAddr), AnyError> {
     let listening = site.identity.listening_address(&ThisMachine)?;
     let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), keys.bookie_port);
     let failed = |source| StartError::Listen { key: "bookiePort", address, source };
@@ -323,12 +323,12 @@ async fn open_storage(
     let log = bookie::BookieConfig {
         recent_bytes: budget.recent,
         index_cache_bytes: budget.indexes,
-        read_ahead_bytes: budget.ahead,
+        read_ahead_bytes: budget.read_ahead,
         // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
         // limit does.
         queue_bytes: budget.requests + keys.netty_max_frame_size_bytes.0 as usize,
-        accept_damage: args.accept_log_loss,
-        compaction: settings::compaction(keys, budget, tiers.are_apart),
+        accept_corruption: args.accept_log_loss,
+        compaction: settings::compaction(keys, budget, tiers.on_separate_disks),
         ..bookie::BookieConfig::default()
     };
     let disk_use = DiskUseConfig {
@@ -350,7 +350,7 @@ async fn open_storage(
     let opening = tokio::task::spawn_blocking(move || Storage::open_on(&config, logs, tiers.disks));
     let (storage, folders) = opening.await??;
     for recovered in folders.iter().filter_map(|folder| folder.found.as_ref().ok()) {
-        found::report(
+        recovery_report::report(
             recovered,
             "ledgers that may have had entries there return an error for them instead of reporting that they do not exist",
         );

@@ -27,7 +27,11 @@ impl InProcess {
     }
 
     /// Posts a request with a completion callback and awaits the result without blocking the thread.
-    async fn ask(&self, ledger: LedgerId, request: impl FnOnce(bookie::Done) -> Request) -> Result<(), BookieError> {
+    async fn submit(
+        &self,
+        ledger: LedgerId,
+        request: impl FnOnce(bookie::RequestCallback) -> Request,
+    ) -> Result<(), BookieError> {
         let (reply, answer) = oneshot::channel();
         self.bookie.post(request(Box::new(move |result| {
             // The caller may have stopped waiting, which is not an error.
@@ -37,7 +41,7 @@ impl InProcess {
     }
 
     /// Runs a read that may wait for the disk on the blocking pool, so that it does not block the shard's thread.
-    async fn read_aside<T: Send + 'static>(
+    async fn read_blocking<T: Send + 'static>(
         &self,
         ledger: LedgerId,
         max_bytes: usize,
@@ -64,8 +68,8 @@ impl BookieAccess for InProcess {
         self.bookie.add_all(ops, sink);
     }
 
-    fn add_all_at_leisure(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
-        self.bookie.add_all_at_leisure(ops, sink);
+    fn add_all_when_idle(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        self.bookie.add_all_maybe_inline(ops, sink);
     }
 
     fn is_read_only(&self) -> bool {
@@ -79,19 +83,19 @@ impl BookieAccess for InProcess {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        self.read_aside(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes)).await
+        self.read_blocking(ledger, max_bytes, move |bookie| bookie.read_many(ledger, first, last, max_bytes)).await
     }
 
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
-        self.ask(ledger, |done| Request::Fence { ledger, key, done }).await?;
-        self.read_aside(ledger, 0, move |bookie| bookie.reader().fenced(ledger)).await
+        self.submit(ledger, |done| Request::Fence { ledger, key, done }).await?;
+        self.read_blocking(ledger, 0, move |bookie| bookie.reader().fenced(ledger)).await
     }
 
     async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
-        self.read_aside(ledger, 0, move |bookie| bookie.read_lac(ledger).map(|lac| lac.last_add_confirmed)).await
+        self.read_blocking(ledger, 0, move |bookie| bookie.read_lac(ledger).map(|lac| lac.last_add_confirmed)).await
     }
 
     async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
-        self.ask(ledger, |done| Request::Delete { ledger, done }).await
+        self.submit(ledger, |done| Request::Delete { ledger, done }).await
     }
 }

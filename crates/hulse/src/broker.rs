@@ -16,15 +16,15 @@ use std::time::Duration;
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use clap::Parser;
 use hulse_config::memory::Budget;
-use hulse_config::{BookieTls, Cluster, Host, Of, Offer, Serving, Values};
+use hulse_config::{BookieTls, Cluster, Host, ListenerConfig, ProcessKind, ServingKeys, Values};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use tracing::info;
 
-use self::settings::Site;
+use self::settings::ClusterSettings;
 use self::stores::Stores;
-use crate::dialling;
-use crate::front::{self, Front, Place, Ports};
-use crate::process::{self, AnyError, Log, MemoryLimit, Operator};
+use crate::frontend::{self, Deployment, Frontend, Ports};
+use crate::outbound_tls;
+use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 
 #[derive(Debug, Parser)]
 #[command(after_help = "\
@@ -53,37 +53,38 @@ pub(crate) struct Args {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(Of::Broker, args.conf.as_deref(), &args.sets)?;
-    let (serving, keys, offer) = (Serving::parse(&values)?, Cluster::parse(&values)?, Offer::parse(&values)?);
+    let values = Values::read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
+    let (serving, keys, offer) =
+        (ServingKeys::parse(&values)?, Cluster::parse(&values)?, ListenerConfig::parse(&values)?);
     let bookie_tls = BookieTls::parse(&values)?;
     args.log.start();
-    values.tell_without_effect();
+    values.warn_about_unused_keys();
     process::start_and_serve(async |operator| serve(&args, &serving, &keys, &offer, &bookie_tls, operator).await)
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
-    Site::of(&Cluster::parse(values)?)?;
-    dialling::to_bookies(&BookieTls::parse(values)?)?;
-    front::check(&Serving::parse(values)?, &Offer::parse(values)?)
+    ClusterSettings::from_keys(&Cluster::parse(values)?)?;
+    outbound_tls::to_bookies(&BookieTls::parse(values)?)?;
+    frontend::check(&ServingKeys::parse(values)?, &ListenerConfig::parse(values)?)
 }
 
 async fn serve(
     args: &Args,
-    serving: &Serving,
+    serving: &ServingKeys,
     keys: &Cluster,
-    offer: &Offer,
+    offer: &ListenerConfig,
     bookie_tls: &BookieTls,
-    operator: Operator,
+    operator: ShutdownSignal,
 ) -> Result<(), AnyError> {
-    let site = Site::of(keys)?;
-    let tls_to_bookies = dialling::to_bookies(bookie_tls)?;
-    let ports = Ports::take(keys.bind_address.0, serving, offer)?;
+    let site = ClusterSettings::from_keys(keys)?;
+    let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
+    let ports = Ports::bind(keys.bind_address.0, serving, offer)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
     let stores = Stores::connect(&site, keys).await?;
     stores.check_cluster(&site).await?;
 
-    let budget = Budget::share_out(args.limit.memory_limit);
+    let budget = Budget::divide(args.limit.memory_limit);
     let bookies = bookies::connect(&stores, &site, &host, serving, keys, tls_to_bookies, &budget).await?;
     let cache = CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64);
     let explicit_lac_interval = match keys.explicit_lac_interval_ms {
@@ -97,10 +98,10 @@ async fn serve(
         config: Arc::new(ManagedLedgerConfig { explicit_lac_interval, ..hulse_config::managed_ledger_config(serving) }),
         cache: Arc::new(cache.without_blocks()),
     };
-    let place = Place {
+    let place = Deployment {
         cluster: site.cluster.clone(),
         host,
-        is_alone: false,
+        is_standalone: false,
         web_sockets: keys.web_sockets,
         transactions: keys.transactions,
         metadata_url: site.metadata.to_string(),
@@ -109,18 +110,18 @@ async fn serve(
         runtime: [
             &serving.runtime[..],
             &offer.tls.runtime,
-            &offer.between.runtime,
-            &offer.strangers.runtime,
-            &offer.guard.keys.runtime,
+            &offer.broker_client_tls.runtime,
+            &offer.limits.runtime,
+            &offer.authentication.keys.runtime,
             &bookie_tls.runtime,
             &keys.runtime,
         ]
         .concat(),
     };
-    let front = Front::open(ports, place, serving, &budget, context, || {}, Vec::new).await?;
+    let front = Frontend::open(ports, place, serving, &budget, context, || {}, Vec::new).await?;
     front.announce(&format!("cluster   {} at {}", site.cluster, site.metadata));
 
-    let signal = operator.ends_it().await;
+    let signal = operator.wait().await;
     info!(signal, "stopping");
     front.stop().await;
     stores.close().await;

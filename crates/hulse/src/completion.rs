@@ -48,12 +48,12 @@ pub(crate) fn text<T: CommandFactory>(args: Args) -> String {
         Shell::Bash => BASH.to_owned(),
         Shell::Zsh => ZSH.to_owned(),
         Shell::Fish => FISH.to_owned(),
-        Shell::Words => next(T::command(), &args.words).join("\n"),
+        Shell::Words => candidates(T::command(), &args.words).join("\n"),
     }
 }
 
-fn next(mut command: clap::Command, words: &[String]) -> Vec<String> {
-    let words = cli_tools::called_as(words.iter().map(Into::into));
+fn candidates(mut command: clap::Command, words: &[String]) -> Vec<String> {
+    let words = cli_tools::expand_program_name(words.iter().map(Into::into));
     let words: Vec<String> = words.into_iter().skip(1).filter_map(|word| word.into_string().ok()).collect();
     command.build();
     for (at, word) in words.iter().enumerate() {

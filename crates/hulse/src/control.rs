@@ -23,14 +23,14 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::backup::{BackupError, Progress, Running};
+use crate::backup::{BackupError, Progress, RunningServer};
 
 /// The name of the socket in the data directory.
 const SOCKET: &str = "CONTROL";
 /// The maximum length of a command: one word and a path.
-const MAX_ORDER_BYTES: usize = 8 << 10;
+const MAX_COMMAND_BYTES: usize = 8 << 10;
 /// The timeout for receiving a command, and for sending its result.
-const ORDER_TIME: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -51,12 +51,12 @@ pub(crate) struct Control {
 impl Control {
     /// Starts serving commands for the storage in `data`. The server works without the socket, so a failure is only
     /// logged as a warning.
-    pub(crate) fn serve(data: Running) -> Option<Control> {
+    pub(crate) fn serve(data: RunningServer) -> Option<Control> {
         let socket = data.root.join(SOCKET);
         match listen(&data.root) {
             Ok((listener, owner)) => {
                 let (stop, stopped) = watch::channel(false);
-                let serving = tokio::spawn(take_orders(listener, owner, Arc::new(data), stopped));
+                let serving = tokio::spawn(accept_commands(listener, owner, Arc::new(data), stopped));
                 Some(Control { socket, stop, serving })
             }
             Err(error) => {
@@ -92,7 +92,12 @@ fn listen(root: &Path) -> io::Result<(UnixListener, u32)> {
     Ok((UnixListener::from_std(listener)?, fs::metadata(&path)?.uid()))
 }
 
-async fn take_orders(listener: UnixListener, owner: u32, data: Arc<Running>, mut stopped: watch::Receiver<bool>) {
+async fn accept_commands(
+    listener: UnixListener,
+    owner: u32,
+    data: Arc<RunningServer>,
+    mut stopped: watch::Receiver<bool>,
+) {
     let copying = Arc::new(Mutex::new(()));
     let mut connections = JoinSet::new();
     loop {
@@ -114,7 +119,7 @@ async fn take_orders(listener: UnixListener, owner: u32, data: Arc<Running>, mut
             // Check the peer's uid: another user may have connected between binding the socket and restricting its
             // permissions.
             let is_owner = connection.peer_cred().is_ok_and(|peer| [0, owner].contains(&peer.uid()));
-            if is_owner && let Err(error) = answer(connection, data, &copying, stopped).await {
+            if is_owner && let Err(error) = serve_command(connection, data, &copying, stopped).await {
                 info!(%error, "the control socket client disconnected before it got a response");
             }
         });
@@ -123,16 +128,16 @@ async fn take_orders(listener: UnixListener, owner: u32, data: Arc<Running>, mut
 }
 
 /// Reads one command and executes it.
-async fn answer(
+async fn serve_command(
     mut connection: UnixStream,
-    data: Arc<Running>,
+    data: Arc<RunningServer>,
     copying: &Mutex<()>,
     mut stopped: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let mut order = Vec::new();
-    let read = tokio::time::timeout(ORDER_TIME, async {
-        while order.last() != Some(&0) && order.len() < MAX_ORDER_BYTES {
-            if connection.read_buf(&mut order).await? == 0 {
+    let mut command = Vec::new();
+    let read = tokio::time::timeout(COMMAND_TIMEOUT, async {
+        while command.last() != Some(&0) && command.len() < MAX_COMMAND_BYTES {
+            if connection.read_buf(&mut command).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -144,7 +149,7 @@ async fn answer(
         _ = stopped.changed() => return Ok(()),
         read = read => read??,
     }
-    let target = order.strip_prefix(b"copy ").and_then(|order| order.strip_suffix(b"\0"));
+    let target = command.strip_prefix(b"copy ").and_then(|order| order.strip_suffix(b"\0"));
     let Some(target) = target.map(|path| PathBuf::from(std::ffi::OsString::from_vec(path.to_vec()))) else {
         return connection.write_all(b"failed this version of the server does not support the command\n").await;
     };
@@ -155,26 +160,26 @@ async fn answer(
         Ok(copied) => format!("done {copied}\n"),
         Err(error) => format!("failed {}\n", cli_tools::chain(&error).replace('\n', " ")),
     };
-    tokio::time::timeout(ORDER_TIME, connection.write_all(answer.as_bytes())).await?
+    tokio::time::timeout(COMMAND_TIMEOUT, connection.write_all(answer.as_bytes())).await?
 }
 
 /// Runs the backup on its own thread and reports its progress. A cancelled backup is still awaited, until it has
 /// removed its partial copy.
 async fn copy(
     connection: &mut UnixStream,
-    data: Arc<Running>,
+    data: Arc<RunningServer>,
     target: PathBuf,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<u64, BackupError> {
-    let is_called_off = Arc::new(AtomicBool::new(false));
+    let is_cancelled = Arc::new(AtomicBool::new(false));
     let (progress, seen) = watch::channel(Progress::default());
     let (done, mut copied) = oneshot::channel();
     info!(target = %target.display(), "backup started");
     let thread = {
-        let (is_called_off, target) = (is_called_off.clone(), target.clone());
+        let (is_cancelled, target) = (is_cancelled.clone(), target.clone());
         let report = move |now: Progress| {
             progress.send_replace(now);
-            if is_called_off.load(Ordering::Relaxed) {
+            if is_cancelled.load(Ordering::Relaxed) {
                 Err(io::Error::other("the backup was cancelled"))
             } else {
                 Ok(())
@@ -197,11 +202,11 @@ async fn copy(
         tokio::select! {
             biased;
             result = &mut copied => break result,
-            _ = stopped.changed(), if !is_called_off.load(Ordering::Relaxed) => {
-                is_called_off.store(true, Ordering::Relaxed);
+            _ = stopped.changed(), if !is_cancelled.load(Ordering::Relaxed) => {
+                is_cancelled.store(true, Ordering::Relaxed);
             }
-            _ = connection.read(&mut rest), if !is_called_off.load(Ordering::Relaxed) => {
-                is_called_off.store(true, Ordering::Relaxed);
+            _ = connection.read(&mut rest), if !is_cancelled.load(Ordering::Relaxed) => {
+                is_cancelled.store(true, Ordering::Relaxed);
             }
             _ = tick.tick() => {
                 let Progress { copied, total } = *seen.borrow();
@@ -220,28 +225,32 @@ async fn copy(
 
 /// The reason why a command on the control socket failed.
 #[derive(Debug, Error)]
-pub(crate) enum OrderError {
+pub(crate) enum ControlError {
     #[error("cannot reach the server that uses the data directory `{}`: it is still starting, or its version does not support `hulse backup`; stop it to take a backup", root.display())]
-    NobodyListens { root: PathBuf, source: io::Error },
+    Unreachable { root: PathBuf, source: io::Error },
     #[error("{text}")]
     Failed { text: String },
     #[error("the server exited before the backup was complete: `{}` is unusable; delete it and take a new backup", target.display())]
-    Ended { target: PathBuf },
+    ServerExited { target: PathBuf },
 }
 
 /// Asks the server that holds the data directory for a backup and waits for it. Returns the size of the copy in bytes.
-pub(crate) fn order_copy(root: &Path, target: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<u64, OrderError> {
-    let nobody = |source| OrderError::NobodyListens { root: root.to_owned(), source };
-    let folder = File::open(root).map_err(nobody)?;
-    let mut server = net::UnixStream::connect(short_path(root, &folder)).map_err(nobody)?;
-    let ended = || OrderError::Ended { target: target.to_owned() };
-    let order = [b"copy ", target.as_os_str().as_bytes(), b"\0"].concat();
-    server.write_all(&order).map_err(|_| ended())?;
+pub(crate) fn request_copy(
+    root: &Path,
+    target: &Path,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<u64, ControlError> {
+    let unreachable = |source| ControlError::Unreachable { root: root.to_owned(), source };
+    let folder = File::open(root).map_err(unreachable)?;
+    let mut server = net::UnixStream::connect(short_path(root, &folder)).map_err(unreachable)?;
+    let ended = || ControlError::ServerExited { target: target.to_owned() };
+    let command = [b"copy ", target.as_os_str().as_bytes(), b"\0"].concat();
+    server.write_all(&command).map_err(|_| ended())?;
     for line in BufReader::new(server).lines() {
         let Ok(line) = line else { break };
         match line.split_once(' ') {
             Some(("done", copied)) => return Ok(copied.parse().unwrap_or(0)),
-            Some(("failed", text)) => return Err(OrderError::Failed { text: text.to_owned() }),
+            Some(("failed", text)) => return Err(ControlError::Failed { text: text.to_owned() }),
             Some(("progress", numbers)) => {
                 let number = |text: &str| text.parse().unwrap_or(0);
                 let (copied, total) = numbers.split_once(' ').unwrap_or(("", ""));

@@ -51,7 +51,7 @@ pub(crate) enum DataFolderError {
 }
 
 /// Name prefixes of the files that a directory contains before any data is stored in it.
-pub(crate) const MARKS: &[&str] = &[LOCK_FILE, FORMAT_FILE, "direct-io.probe"];
+pub(crate) const HOUSEKEEPING_FILES: &[&str] = &[LOCK_FILE, FORMAT_FILE, "direct-io.probe"];
 
 /// Locks the directory for this process, creating it if needed. With `wipe`, the data of earlier runs is removed first.
 /// A directory that is not a Hulse data directory is never wiped.
@@ -209,10 +209,10 @@ mod tests {
         let whole = format!("{FORMAT_NAME} {FORMAT_VERSION}\n").into_bytes();
         for at in 0..whole.len() {
             for byte in [0, b' ', b'+', b'0', b'5', b'x', 255] {
-                let mut damaged = whole.clone();
-                damaged[at] = byte;
-                fs::write(folder.path().join(FORMAT_FILE), &damaged).unwrap();
-                let words = String::from_utf8_lossy(&damaged);
+                let mut corrupt = whole.clone();
+                corrupt[at] = byte;
+                fs::write(folder.path().join(FORMAT_FILE), &corrupt).unwrap();
+                let words = String::from_utf8_lossy(&corrupt);
                 let number =
                     words.strip_prefix(FORMAT_NAME).map(|rest| rest.trim_start_matches([' ', '+', '0']).trim_end());
                 let is_same = number == Some("1");

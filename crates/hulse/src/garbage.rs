@@ -34,12 +34,12 @@ impl LocalLedgers for Local {
 
 /// A background task that runs once after startup and deletes the entries of ledgers that are proven to be deleted. One
 /// pass is enough: no other process writes to this metadata store, so its listing is never stale.
-pub(crate) struct Collecting {
+pub(crate) struct StartupCollection {
     stop: oneshot::Sender<()>,
     ended: JoinHandle<()>,
 }
 
-impl Collecting {
+impl StartupCollection {
     /// Starts the task on the blocking pool, because the store is read on the calling thread and the main thread must
     /// accept clients.
     pub(crate) fn begin(

@@ -40,21 +40,21 @@ mod backup;
 mod bookie;
 mod bookie_access;
 mod broker;
+mod cluster_init;
 mod completion;
-mod configuring;
+mod config_command;
+mod consistency;
 mod control;
 mod data_folder;
-mod dialling;
-mod found;
-mod founding;
-mod front;
+mod frontend;
 mod garbage;
-mod halves;
 mod logging;
+mod outbound_tls;
 mod process;
 mod process_list;
 mod proxy;
-mod recovering;
+mod recovery_daemon;
+mod recovery_report;
 mod samples;
 mod shell;
 mod standalone;
@@ -81,7 +81,7 @@ enum Command {
     /// Run a broker of a cluster, using ZooKeeper or etcd for metadata and remote bookies for storage
     Broker(broker::Args),
     /// Initialize the metadata of a new cluster; run once, before its first broker starts
-    InitializeClusterMetadata(founding::Args),
+    InitializeClusterMetadata(cluster_init::Args),
     /// Run a bookie: a storage node that is compatible with Apache BookKeeper
     Bookie(bookie::Args),
     /// Run auto-recovery as a separate process, to re-replicate the entries of lost bookies
@@ -106,7 +106,7 @@ enum Command {
     Completion(completion::Args),
     /// Show, check and explain a configuration without starting anything
     #[command(subcommand)]
-    Config(configuring::Command),
+    Config(config_command::Command),
     /// List the supported configuration keys with their defaults, units and descriptions
     Keys,
 }
@@ -119,20 +119,22 @@ struct AdminArgs {
 }
 
 fn main() -> ExitCode {
-    match Cli::parse_from(cli_tools::long_options(cli_tools::called_as(process_list::take_arguments()))).command {
-        Command::Standalone(args) => ended(standalone::run(args)),
+    match Cli::parse_from(cli_tools::long_options(cli_tools::expand_program_name(process_list::take_arguments())))
+        .command
+    {
+        Command::Standalone(args) => exit_code(standalone::run(args)),
         Command::Backup(args) => {
             logging::start_for_tool();
-            ended(backup::run(&args))
+            exit_code(backup::run(&args))
         }
-        Command::Broker(args) => ended(broker::run(args)),
+        Command::Broker(args) => exit_code(broker::run(args)),
         Command::InitializeClusterMetadata(args) => {
             logging::start_for_tool();
-            ended(founding::run(args))
+            exit_code(cluster_init::run(args))
         }
-        Command::Bookie(args) => ended(bookie::run(args)),
-        Command::AutoRecovery(args) => ended(autorecovery::run(args)),
-        Command::Proxy(args) => ended(proxy::run(args)),
+        Command::Bookie(args) => exit_code(bookie::run(args)),
+        Command::AutoRecovery(args) => exit_code(autorecovery::run(args)),
+        Command::Proxy(args) => exit_code(proxy::run(args)),
         Command::Admin(args) => {
             logging::start_for_tool();
             admin_cli::run(&args.arguments)
@@ -151,18 +153,21 @@ fn main() -> ExitCode {
             shell::run(args)
         }
         Command::Completion(args) => {
-            cli_tools::say(&completion::text::<Cli>(args));
+            cli_tools::print_line(&completion::text::<Cli>(args));
             ExitCode::SUCCESS
         }
         Command::Config(command) => {
             logging::start_for_tool();
-            ended(configuring::run(command))
+            exit_code(config_command::run(command))
         }
         Command::Keys => {
-            for (at, of) in hulse_config::Of::value_variants().iter().enumerate() {
+            for (at, of) in hulse_config::ProcessKind::value_variants().iter().enumerate() {
                 let (process, rows) = (of.name(), of.rows());
                 let gap = if at == 0 { "" } else { "\n" };
-                if !cli_tools::say(&format!("{gap}# hulse {process}\n{}", hulse_config::text(&rows).trim_end())) {
+                if !cli_tools::print_line(&format!(
+                    "{gap}# hulse {process}\n{}",
+                    hulse_config::format_table(&rows).trim_end()
+                )) {
                     break;
                 }
             }
@@ -177,11 +182,11 @@ fn version() -> &'static str {
 }
 
 /// Converts a command's result into an exit code, and prints the error chain if it failed.
-fn ended(result: Result<(), Box<dyn std::error::Error + Send + Sync>>) -> ExitCode {
+fn exit_code(result: Result<(), Box<dyn std::error::Error + Send + Sync>>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            cli_tools::complain(&format!("hulse: {}", cli_tools::chain(&*error)));
+            cli_tools::print_error(&format!("hulse: {}", cli_tools::chain(&*error)));
             ExitCode::FAILURE
         }
     }

@@ -61,29 +61,29 @@ pub(crate) fn block_on(serving: impl Future<Output = Result<(), AnyError>>) -> R
 fn runtime() -> std::io::Result<Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
     // The task ends with the runtime.
-    runtime.spawn(give_back_memory());
+    runtime.spawn(release_memory_when_idle());
     Ok(runtime)
 }
 
 /// The interval at which the process checks whether it is nearly idle.
-const LOOK: Duration = Duration::from_secs(10);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The process counts as idle if it used less CPU time than this since the last check.
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_CPU_TIME: Duration = Duration::from_secs(1);
 /// The CPU time that must be used between two releases of memory. With less work than this, little memory has been
 /// freed.
-const WORTH: Duration = Duration::from_millis(200);
+const MIN_CPU_TIME_BETWEEN_RELEASES: Duration = Duration::from_millis(200);
 
 /// Returns free memory to the operating system when the process is idle. Under load, the allocator keeps it because
 /// that is faster.
-async fn give_back_memory() {
-    let (mut looked_at, mut given_back_at) = (Duration::ZERO, Duration::ZERO);
+async fn release_memory_when_idle() {
+    let (mut checked_at, mut released_at) = (Duration::ZERO, Duration::ZERO);
     while let Some(used) = samples::cpu_time() {
-        if used - looked_at < QUIET && used - given_back_at > WORTH {
+        if used - checked_at < IDLE_CPU_TIME && used - released_at > MIN_CPU_TIME_BETWEEN_RELEASES {
             allocator::give_back_free_pages();
-            given_back_at = used;
+            released_at = used;
         }
-        looked_at = used;
-        tokio::time::sleep(LOOK).await;
+        checked_at = used;
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
     }
 }
 
@@ -91,12 +91,14 @@ async fn give_back_memory() {
 ///
 /// If a shutdown signal arrives before `serving` waits on its [`ShutdownSignal`], startup is abandoned wherever it is.
 /// This is safe because every step of startup must survive a crash anyway.
-pub(crate) fn start_and_serve(serving: impl AsyncFnOnce(Operator) -> Result<(), AnyError>) -> Result<(), AnyError> {
+pub(crate) fn start_and_serve(
+    serving: impl AsyncFnOnce(ShutdownSignal) -> Result<(), AnyError>,
+) -> Result<(), AnyError> {
     let runtime = runtime()?;
     let result = runtime.block_on(async {
-        let (tell, told) = oneshot::channel();
+        let (signal_sender, receiver) = oneshot::channel();
         let listens = Rc::new(Cell::new(false));
-        let mut serving = pin!(serving(Operator { listens: listens.clone(), told }));
+        let mut serving = pin!(serving(ShutdownSignal { listens: listens.clone(), receiver }));
         // Poll the signal first, so that its handler is installed from the very beginning.
         let signal = tokio::select! {
             biased;
@@ -108,7 +110,7 @@ pub(crate) fn start_and_serve(serving: impl AsyncFnOnce(Operator) -> Result<(), 
             return Ok(());
         }
         // If the receiver is gone, the server is about to exit anyway.
-        let _ = tell.send(signal);
+        let _ = signal_sender.send(signal);
         serving.await
     });
     // An abandoned startup may have left a blocking task behind, such as a DNS lookup.
@@ -117,16 +119,16 @@ pub(crate) fn start_and_serve(serving: impl AsyncFnOnce(Operator) -> Result<(), 
 }
 
 /// The handle through which a running server learns of SIGTERM or SIGINT.
-pub(crate) struct Operator {
+pub(crate) struct ShutdownSignal {
     listens: Rc<Cell<bool>>,
-    told: oneshot::Receiver<&'static str>,
+    receiver: oneshot::Receiver<&'static str>,
 }
 
-impl Operator {
+impl ShutdownSignal {
     /// Waits for a shutdown signal and returns its name. Call this once the server is serving.
-    pub(crate) async fn ends_it(self) -> &'static str {
+    pub(crate) async fn wait(self) -> &'static str {
         self.listens.set(true);
-        match self.told.await {
+        match self.receiver.await {
             Ok(signal) => signal,
             Err(_) => std::future::pending().await,
         }

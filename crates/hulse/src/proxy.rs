@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use clap::Parser;
 use client::Credentials;
-use hulse_config::{AtLeastOne, Of, Offer, Proxy as Keys, Values};
+use hulse_config::{AtLeastOne, ListenerConfig, ProcessKind, Proxy as Keys, Values};
 use metadata::{Address, ConnectOptions};
-use proxy::{Allowed, Authentication, Door, Listener, Place, Settings};
+use proxy::{Allowed, Authentication, BrokerAddress, Listener, Protocol, Settings};
 use thiserror::Error;
 use tls::ServerTls;
 use tracing::{debug, info};
 
-use crate::process::{self, AnyError, Log, Operator};
-use crate::{dialling, front, samples, tls_ports};
+use crate::process::{self, AnyError, Log, ShutdownSignal};
+use crate::{frontend, outbound_tls, samples, tls_ports};
 
 #[derive(Debug, Parser)]
 #[command(after_help = "\
@@ -42,48 +42,51 @@ enum SettingsError {
     #[error("{key} is invalid: expected {scheme}://HOST:PORT[,HOST:PORT…]")]
     Url { key: &'static str, scheme: &'static str },
     #[error("{key} is set, but tlsEnabledWithBroker is not set: set it to true or to false to enable or disable TLS")]
-    Unsaid { key: &'static str },
+    SwitchNotSet { key: &'static str },
     #[error("metadataStoreUrl is an in-memory store, where no broker registers: expected zk: or etcd:")]
-    Alone,
+    InMemoryStore,
     #[error("{key} needs TLS, but there is no TLS port: set servicePortTls or webServicePortTls, or remove {key}")]
     NoTlsPort { key: &'static str },
     #[error(
         "{key} would lend the proxy's identity to unauthenticated clients: set authenticationEnabled=true (anonymousUserRole admits clients without credentials), or remove {key} so that brokers see the clients' own credentials"
     )]
-    Lent { key: &'static str },
+    IdentityWithoutAuthentication { key: &'static str },
 }
 
 /// The validated configuration of a proxy: everything that can be prepared without opening a socket.
-struct Plan {
+struct ProxyConfig {
     keys: Keys,
     settings: Settings,
     store: Option<(Address, ConnectOptions)>,
     /// The ports to bind, each with its protocol, configuration key, number and TLS settings.
-    ports: Vec<(Door, &'static str, u16, Option<ServerTls>)>,
+    ports: Vec<(Protocol, &'static str, u16, Option<ServerTls>)>,
 }
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(Of::Proxy, args.conf.as_deref(), &args.sets)?;
+    let values = Values::read(ProcessKind::Proxy, args.conf.as_deref(), &args.sets)?;
     args.log.start();
-    values.tell_without_effect();
-    process::start_and_serve(async |operator| serve(Plan::of(&values)?, operator).await)
+    values.warn_about_unused_keys();
+    process::start_and_serve(async |operator| serve(ProxyConfig::from_values(&values)?, operator).await)
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
-    Plan::of(values).map(drop)
+    ProxyConfig::from_values(values).map(drop)
 }
 
-async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) -> Result<(), AnyError> {
+async fn serve(
+    ProxyConfig { keys, settings, store, ports }: ProxyConfig,
+    operator: ShutdownSignal,
+) -> Result<(), AnyError> {
     debug!(keys = ?keys.runtime, "starting");
     let mut ready = concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready").to_owned();
     let mut listeners = Vec::new();
-    for (door, key, port, tls) in ports {
-        let socket = front::listen(keys.bind_address.0, port, key)?;
-        let name = if door == Door::Binary { "clients" } else { "REST" };
-        ready += &format!("\n  {name:9} {}://{}", door.scheme(tls.is_some()), socket.local_addr()?);
-        listeners.push((door, Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls }));
+    for (protocol, key, port, tls) in ports {
+        let socket = frontend::listen(keys.bind_address.0, port, key)?;
+        let name = if protocol == Protocol::Binary { "clients" } else { "REST" };
+        ready += &format!("\n  {name:9} {}://{}", protocol.scheme(tls.is_some()), socket.local_addr()?);
+        listeners.push((protocol, Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls }));
     }
     if settings.authentication.is_none() && !keys.bind_address.0.is_loopback() {
         ready += "\n  WARNING   anyone who can reach this address can reach the brokers: set authenticationEnabled=true on the proxy or the brokers";
@@ -93,9 +96,9 @@ async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) 
         None => None,
     };
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
-    cli_tools::say(&ready);
+    cli_tools::print_line(&ready);
 
-    let signal = operator.ends_it().await;
+    let signal = operator.wait().await;
     info!(signal, "stopping");
     proxy.stop().await;
     if let Some(store) = store {
@@ -105,50 +108,52 @@ async fn serve(Plan { keys, settings, store, ports }: Plan, operator: Operator) 
     Ok(())
 }
 
-impl Plan {
-    fn of(values: &Values) -> Result<Plan, AnyError> {
-        let (keys, offer) = (Keys::parse(values)?, Offer::parse(values)?);
+impl ProxyConfig {
+    fn from_values(values: &Values) -> Result<ProxyConfig, AnyError> {
+        let (keys, offer) = (Keys::parse(values)?, ListenerConfig::parse(values)?);
         let store = store(&keys)?;
-        let own = Credentials::from_plugin(&offer.guard.keys.own_plugin, &offer.guard.keys.own_parameters)
-            .map_err(hulse_config::OwnCredentialsError::from)?;
+        let own =
+            Credentials::from_plugin(&offer.authentication.keys.own_plugin, &offer.authentication.keys.own_parameters)
+                .map_err(hulse_config::OwnCredentialsError::from)?;
         let switch = ("tlsEnabledWithBroker", keys.tls_with_brokers.0);
         let count = |number| hulse_config::limit(number).map(|count| count as usize);
         let max_files = process::max_open_files();
         let settings = Settings {
-            brokers: brokers(&keys, Door::Binary, store.is_some())?,
-            web_brokers: brokers(&keys, Door::Web, store.is_some())?,
+            brokers: brokers(&keys, Protocol::Binary, store.is_some())?,
+            web_brokers: brokers(&keys, Protocol::Web, store.is_some())?,
             allowed: Allowed {
                 hosts: keys.allowed_hosts.clone(),
                 networks: keys.allowed_networks.clone(),
                 ports: keys.allowed_ports.clone(),
             },
             authentication: authentication(&keys, &offer, own.clone())?,
-            tls: dialling::to_brokers_by(switch, &offer.between, own)?.tls,
+            tls: outbound_tls::to_brokers_with_switch(switch, &offer.broker_client_tls, own)?.tls,
             connect_timeout: milliseconds(keys.connect_timeout_ms),
             http_timeout: milliseconds(keys.http_timeout_ms),
             threads: count(keys.threads),
             connections: proxy::ConnectionLimits {
-                in_all: count(keys.max_connections),
-                by_address: count(keys.max_connections_per_ip),
-                waiting: offer.strangers.half_open(max_files),
+                total: count(keys.max_connections),
+                per_address: count(keys.max_connections_per_ip),
+                idle: offer.limits.half_open(max_files),
             },
-            web_limits: offer.strangers.of_web(max_files),
+            web_limits: offer.limits.http_limits(max_files),
             max_lookups: keys.max_lookups.0 as usize,
             web_sockets: keys.web_sockets,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
             has_metrics: keys.has_metrics,
             process_samples: || samples::process().iter().map(|one| (one.name, one.kind, one.value)).collect(),
         };
-        let [clear, clear_web] = keys.clear_ports(values);
-        let (tls, web_tls) = offered(&keys, &offer)?.unzip();
+        let [clear, clear_web] = keys.plaintext_ports(values);
+        let (tls, web_tls) = server_tls(&keys, &offer)?.unzip();
         let ports = [
-            (Door::Binary, "servicePort", clear, None),
-            (Door::Binary, "servicePortTls", keys.service_port_tls.0, tls),
-            (Door::Web, "webServicePort", clear_web, None),
-            (Door::Web, "webServicePortTls", offer.strangers.web_service_port_tls.0, web_tls),
+            (Protocol::Binary, "servicePort", clear, None),
+            (Protocol::Binary, "servicePortTls", keys.service_port_tls.0, tls),
+            (Protocol::Web, "webServicePort", clear_web, None),
+            (Protocol::Web, "webServicePortTls", offer.limits.web_service_port_tls.0, web_tls),
         ];
-        let ports = ports.into_iter().filter_map(|(door, key, port, tls)| Some((door, key, port?, tls))).collect();
-        Ok(Plan { keys, settings, store, ports })
+        let ports =
+            ports.into_iter().filter_map(|(protocol, key, port, tls)| Some((protocol, key, port?, tls))).collect();
+        Ok(ProxyConfig { keys, settings, store, ports })
     }
 }
 
@@ -163,7 +168,7 @@ fn store(keys: &Keys) -> Result<Option<(Address, ConnectOptions)>, AnyError> {
     };
     let address = text.parse()?;
     if matches!(address, Address::Memory { .. }) {
-        return Err(SettingsError::Alone.into());
+        return Err(SettingsError::InMemoryStore.into());
     }
     let config_path = Some(&keys.metadata_store_config_path).filter(|path| !path.is_empty()).map(PathBuf::from);
     let options =
@@ -171,33 +176,33 @@ fn store(keys: &Keys) -> Result<Option<(Address, ConnectOptions)>, AnyError> {
     Ok(Some((address, options)))
 }
 
-fn brokers(keys: &Keys, door: Door, has_store: bool) -> Result<Vec<Place>, SettingsError> {
-    let (clear, secured) = match door {
-        Door::Binary => (("brokerServiceURL", &keys.broker_url), ("brokerServiceURLTLS", &keys.broker_url_tls)),
-        Door::Web => {
+fn brokers(keys: &Keys, protocol: Protocol, has_store: bool) -> Result<Vec<BrokerAddress>, SettingsError> {
+    let (clear, secured) = match protocol {
+        Protocol::Binary => (("brokerServiceURL", &keys.broker_url), ("brokerServiceURLTLS", &keys.broker_url_tls)),
+        Protocol::Web => {
             (("brokerWebServiceURL", &keys.broker_web_url), ("brokerWebServiceURLTLS", &keys.broker_web_url_tls))
         }
     };
     let ((key, url), is_tls) = match keys.tls_with_brokers.0 {
         Some(true) => (secured, true),
-        None if !secured.1.is_empty() => return Err(SettingsError::Unsaid { key: secured.0 }),
+        None if !secured.1.is_empty() => return Err(SettingsError::SwitchNotSet { key: secured.0 }),
         Some(false) | None => (clear, false),
     };
-    let scheme = door.scheme(is_tls);
+    let scheme = protocol.scheme(is_tls);
     match url.as_str() {
         "" if has_store => Ok(Vec::new()),
         "" => Err(SettingsError::NoBrokers { key, scheme }),
-        url => Place::all_of(url, door, is_tls).ok_or(SettingsError::Url { key, scheme }),
+        url => BrokerAddress::parse_url(url, protocol, is_tls).ok_or(SettingsError::Url { key, scheme }),
     }
 }
 
-fn authentication(keys: &Keys, offer: &Offer, own: Credentials) -> Result<Option<Authentication>, AnyError> {
-    let Some((binary, web)) = offer.guard.doorkeepers()? else {
+fn authentication(keys: &Keys, offer: &ListenerConfig, own: Credentials) -> Result<Option<Authentication>, AnyError> {
+    let Some((binary, web)) = offer.authentication.listener_authentication()? else {
         if own.method() != "none" {
-            return Err(SettingsError::Lent { key: "brokerClientAuthenticationPlugin" }.into());
+            return Err(SettingsError::IdentityWithoutAuthentication { key: "brokerClientAuthenticationPlugin" }.into());
         }
-        if keys.tls_with_brokers.0 == Some(true) && !offer.between.certificates.is_empty() {
-            return Err(SettingsError::Lent { key: "brokerClientCertificateFilePath" }.into());
+        if keys.tls_with_brokers.0 == Some(true) && !offer.broker_client_tls.certificates.is_empty() {
+            return Err(SettingsError::IdentityWithoutAuthentication { key: "brokerClientCertificateFilePath" }.into());
         }
         return Ok(None);
     };
@@ -205,7 +210,7 @@ fn authentication(keys: &Keys, offer: &Offer, own: Credentials) -> Result<Option
     Ok(Some(Authentication {
         authenticator: binary.authenticator,
         renewal_time: binary.renewal_time,
-        of_request: Box::new(move |headers, certificate| {
+        authenticate_request: Box::new(move |headers, certificate| {
             let web = Arc::clone(&web);
             Box::pin(async move { web.identity(headers, certificate).await })
         }),
@@ -216,11 +221,11 @@ fn authentication(keys: &Keys, offer: &Offer, own: Credentials) -> Result<Option
 }
 
 /// Builds the TLS settings for the binary protocol and for HTTPS. Returns `None` if there is no TLS port.
-fn offered(keys: &Keys, offer: &Offer) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
-    if keys.service_port_tls.0.or(offer.strangers.web_service_port_tls.0).is_some() {
-        return Ok(Some((tls_ports::offered(&offer.tls)?, tls_ports::offered(&offer.tls.of_web())?)));
+fn server_tls(keys: &Keys, offer: &ListenerConfig) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
+    if keys.service_port_tls.0.or(offer.limits.web_service_port_tls.0).is_some() {
+        return Ok(Some((tls_ports::server_tls(&offer.tls)?, tls_ports::server_tls(&offer.tls.for_https())?)));
     }
-    match tls_ports::counted_on(&offer.tls).or(keys.tls_enabled.then_some("tlsEnabledInProxy")) {
+    match tls_ports::key_requiring_tls(&offer.tls).or(keys.tls_enabled.then_some("tlsEnabledInProxy")) {
         Some(key) => Err(SettingsError::NoTlsPort { key }.into()),
         None => Ok(None),
     }
@@ -231,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be() {
+    fn invalid_settings_are_rejected() {
         for (sets, expected) in [
             ("brokerServiceURL=", "set brokerServiceURL=pulsar://HOST:PORT, or metadataStoreUrl"),
             ("brokerServiceURL=http://b", "brokerServiceURL is invalid: expected pulsar://"),
@@ -248,7 +253,7 @@ mod tests {
         ] {
             let all = format!("brokerServiceURL=pulsar://b brokerWebServiceURL=http://b {sets}");
             let all: Vec<String> = all.split(' ').map(str::to_owned).collect();
-            let values = Values::collect(Of::Proxy, None, std::iter::empty(), &all);
+            let values = Values::collect(ProcessKind::Proxy, None, std::iter::empty(), &all);
             let error = values.map_err(AnyError::from).and_then(|values| check(&values)).unwrap_err().to_string();
             assert!(error.contains(expected), "{sets}: {error}");
         }

@@ -14,19 +14,19 @@ fn counter(name: &'static str, value: u64) -> Sample {
 }
 
 /// Returns the connection metrics of a Pulsar listener. `host` is the advertised host of this broker.
-pub(crate) fn connections(native: &pulsar_listener::NativeStats, host: &str) -> Vec<Sample> {
+pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &str) -> Vec<Sample> {
     // Pulsar exports these as gauges, even the ones that only increase.
     let connection = |name, value| {
         let labels = vec![("broker", host.to_owned()), ("metric", "broker_connection".to_owned())];
         Sample { labels, ..gauge(name, value) }
     };
     vec![
-        connection("pulsar_active_connections", native.active),
-        connection("pulsar_connection_created_total_count", native.opened),
-        connection("pulsar_connection_closed_total_count", native.closed),
-        connection("pulsar_connection_create_success_count", native.handshakes),
-        connection("pulsar_connection_create_fail_count", native.refused),
-        gauge("pulsar_broker_throttled_connections", native.paused),
+        connection("pulsar_active_connections", stats.active),
+        connection("pulsar_connection_created_total_count", stats.opened),
+        connection("pulsar_connection_closed_total_count", stats.closed),
+        connection("pulsar_connection_create_success_count", stats.handshakes),
+        connection("pulsar_connection_create_fail_count", stats.refused),
+        gauge("pulsar_broker_throttled_connections", stats.paused),
     ]
 }
 
@@ -70,11 +70,11 @@ pub(crate) fn process() -> Vec<Sample> {
     });
     let Some(stat) = Stat::parse(&stat) else { return all };
     let mut push = |kind, name, value| all.push(Sample { name, kind, labels: Vec::new(), value });
-    push("counter", "process_cpu_seconds_total", stat.cpu_ticks as f64 / TICKS_A_SECOND);
+    push("counter", "process_cpu_seconds_total", stat.cpu_ticks as f64 / TICKS_PER_SECOND);
     push("gauge", "process_virtual_memory_bytes", stat.virtual_bytes as f64);
     push("gauge", "process_resident_memory_bytes", (stat.resident_pages * PAGE_BYTES) as f64);
     if let Some(boot) = boot {
-        push("gauge", "process_start_time_seconds", boot as f64 + stat.started_ticks as f64 / TICKS_A_SECOND);
+        push("gauge", "process_start_time_seconds", boot as f64 + stat.started_ticks as f64 / TICKS_PER_SECOND);
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         push("gauge", "process_open_fds", files.count() as f64);
@@ -85,11 +85,11 @@ pub(crate) fn process() -> Vec<Sample> {
 /// Returns the CPU time that this process has used so far, or `None` if there is no `/proc`.
 pub(crate) fn cpu_time() -> Option<Duration> {
     let stat = Stat::parse(&std::fs::read_to_string("/proc/self/stat").ok()?)?;
-    Some(Duration::from_secs_f64(stat.cpu_ticks as f64 / TICKS_A_SECOND))
+    Some(Duration::from_secs_f64(stat.cpu_ticks as f64 / TICKS_PER_SECOND))
 }
 
 /// The tick rate of the times in `/proc`. It is fixed by the interface, regardless of the kernel's internal rate.
-const TICKS_A_SECOND: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 const PAGE_BYTES: u64 = 4096;
 
 /// A few fields of `/proc/self/stat`.
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_is_read_behind_its_name() {
+    fn stat_fields_are_parsed_after_the_process_name() {
         let text = "7 (a) b) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 5 0 12345 999424 321 18446744073709551615 1";
         let expected = Stat { cpu_ticks: 300, started_ticks: 12_345, virtual_bytes: 999_424, resident_pages: 321 };
         assert_eq!(Stat::parse(text), Some(expected));

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use bookie_server::identity::{IdentityError, IdentitySettings, ThisMachine};
 use bookie_shell::{Console, Failure, Invocation, Settings};
-use hulse_config::{Of, Values};
+use hulse_config::{ProcessKind, Values};
 
 /// The arguments of `hulse shell`. As in BookKeeper, options take one or two dashes and may come before or after the
 /// command.
@@ -19,7 +19,7 @@ pub(crate) fn run(args: Args) -> ExitCode {
     match serve(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err((text, code)) => {
-            cli_tools::complain(&format!("hulse shell: {text}"));
+            cli_tools::print_error(&format!("hulse shell: {text}"));
             ExitCode::from(code)
         }
     }
@@ -29,11 +29,11 @@ pub(crate) fn run(args: Args) -> ExitCode {
 fn serve(args: Args) -> Result<(), (String, u8)> {
     let failed = |failure: Failure| (cli_tools::chain(&failure), failure.exit_code());
     let invocation = Invocation::parse(args.arguments).map_err(failed)?;
-    let values = Values::read(Of::Bookie, invocation.conf.as_deref(), &invocation.sets);
+    let values = Values::read(ProcessKind::Bookie, invocation.conf.as_deref(), &invocation.sets);
     let values = values.map_err(|error| (cli_tools::chain(&error), 1))?;
     let value_of = |key: &str| values.text(key).map(str::to_owned);
     let mut settings = Settings::parse(value_of).map_err(|error| failed(error.into()))?;
-    if settings.bookie_id.is_none() && invocation.is_about_this_bookie() {
+    if settings.bookie_id.is_none() && invocation.needs_bookie_id() {
         settings.bookie_id = Some(own_id(value_of).map_err(|error| (cli_tools::chain(&error), 1))?);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

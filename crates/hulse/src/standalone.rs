@@ -11,7 +11,7 @@ use bookkeeper_proto::DigestType;
 use clap::Parser;
 use disk::RealDisk;
 use hulse_config::memory::Budget;
-use hulse_config::{Host, Of, Offer, Serving, Standalone, Values};
+use hulse_config::{Host, ListenerConfig, ProcessKind, ServingKeys, Standalone, Values};
 use ledger::{BookieAccess, Ledgers};
 use managed_ledger::{CacheBudget, Context};
 use metadata::EmbeddedStore;
@@ -20,11 +20,11 @@ use thiserror::Error;
 use tracing::{info, warn};
 
 use self::switches::Switches;
-use crate::backup::Running;
+use crate::backup::RunningServer;
 use crate::bookie_access::InProcess;
+use crate::consistency::{self, AcceptedLoss};
 use crate::control::Control;
-use crate::front::{self, Front, Place, Ports};
-use crate::halves::{self, Accepted};
+use crate::frontend::{self, Deployment, Frontend, Ports};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, samples};
 
@@ -74,29 +74,30 @@ struct MetadataStopped {
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let values = Values::read(Of::Standalone, args.conf.as_deref(), &sets)?;
-    let (serving, keys, offer) = (Serving::parse(&values)?, Standalone::parse(&values)?, Offer::parse(&values)?);
+    let values = Values::read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let (serving, keys, offer) =
+        (ServingKeys::parse(&values)?, Standalone::parse(&values)?, ListenerConfig::parse(&values)?);
     args.log.start();
-    values.tell_without_effect();
-    args.original.tell_without_effect();
+    values.warn_about_unused_keys();
+    args.original.warn_about_unused_ports();
     process::block_on(serve(&args, &serving, &keys, &offer))
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
 pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
-    front::check(&Serving::parse(values)?, &Offer::parse(values)?)
+    frontend::check(&ServingKeys::parse(values)?, &ListenerConfig::parse(values)?)
 }
 
-async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer) -> Result<(), AnyError> {
-    let ports = Ports::take(keys.bind_address.0, serving, offer)?;
-    let budget = Budget::share_out(args.limit.memory_limit);
+async fn serve(args: &Args, serving: &ServingKeys, keys: &Standalone, offer: &ListenerConfig) -> Result<(), AnyError> {
+    let ports = Ports::bind(keys.bind_address.0, serving, offer)?;
+    let budget = Budget::divide(args.limit.memory_limit);
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url =
-        format!("embedded://{}", std::path::absolute(args.data_dir.join(halves::STORE_FOLDER))?.display());
-    let place = Place {
+        format!("embedded://{}", std::path::absolute(args.data_dir.join(consistency::STORE_FOLDER))?.display());
+    let deployment = Deployment {
         cluster: keys.cluster_name.clone(),
         host: advertised_host(&keys.advertised_address, ports.address),
-        is_alone: true,
+        is_standalone: true,
         web_sockets: keys.web_sockets,
         transactions: keys.transactions,
         configuration_url: metadata_url.clone(),
@@ -105,26 +106,31 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
         runtime: [
             &serving.runtime[..],
             &offer.tls.runtime,
-            &offer.between.runtime,
-            &offer.strangers.runtime,
-            &offer.guard.keys.runtime,
+            &offer.broker_client_tls.runtime,
+            &offer.limits.runtime,
+            &offer.authentication.keys.runtime,
             &keys.runtime,
         ]
         .concat(),
     };
     let bookie = Arc::clone(&storage.bookie);
     let context = storage.context(serving, &budget);
-    let founded = || halves::introduce(&storage.metadata, &storage.bookie);
+    let on_initialized = || consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
     let log_samples = move || samples::log(&bookie.stats());
-    let front = Front::open(ports, place, serving, &budget, context, founded, log_samples).await?;
+    let frontend = Frontend::open(ports, deployment, serving, &budget, context, on_initialized, log_samples).await?;
 
-    front.announce(&format!("data      {}", args.data_dir.display()));
+    frontend.announce(&format!("data      {}", args.data_dir.display()));
     let (bookie, access) = (Arc::clone(&storage.bookie), Arc::clone(&storage.access));
-    let following = tokio::spawn(halves::follow(Arc::clone(&bookie), storage.metadata.clone(), halves::LOOK));
-    let collecting = garbage::Collecting::begin(bookie, access, storage.metadata.clone(), storage.instance_id.clone());
+    let log_end_tracker = tokio::spawn(consistency::track_log_end(
+        Arc::clone(&bookie),
+        storage.metadata.clone(),
+        consistency::RECORD_INTERVAL,
+    ));
+    let collecting =
+        garbage::StartupCollection::begin(bookie, access, storage.metadata.clone(), storage.instance_id.clone());
 
     let data =
-        Running { root: args.data_dir.clone(), metadata: storage.metadata.clone(), log: storage.bookie.reader() };
+        RunningServer { root: args.data_dir.clone(), metadata: storage.metadata.clone(), log: storage.bookie.reader() };
     let control = Control::serve(data);
 
     // Either branch ends the process, so nothing is lost when the other one is dropped.
@@ -139,8 +145,8 @@ async fn serve(args: &Args, serving: &Serving, keys: &Standalone, offer: &Offer)
         control.stop().await;
     }
     collecting.stop().await;
-    following.abort();
-    front.stop().await;
+    log_end_tracker.abort();
+    frontend.stop().await;
     storage.close().await;
     info!("stopped");
     Ok(())
@@ -169,13 +175,13 @@ pub(crate) struct Storage {
 impl Storage {
     pub(crate) async fn open(
         args: &Args,
-        serving: &Serving,
+        serving: &ServingKeys,
         keys: &Standalone,
         budget: &Budget,
     ) -> Result<Self, AnyError> {
         let max_message_bytes = serving.max_message_size.0;
         if !args.wipe_data {
-            halves::check_files(&args.data_dir)?;
+            consistency::check_files(&args.data_dir)?;
         }
         let disk: Arc<RealDisk> = data_folder::open(&args.data_dir, args.wipe_data)?;
         if !disk.supports_direct() {
@@ -189,13 +195,13 @@ impl Storage {
             index_cache_bytes: budget.index_cache,
             // No read-ahead is needed, because the broker reads many entries at once.
             read_ahead_bytes: 0,
-            lends_log: keys.commit_on_io_threads,
+            allow_inline_commits: keys.commit_on_io_threads,
             queue_bytes: budget.publish_buffer + (max_message_bytes as usize),
             compaction: hulse_config::compaction_config(keys, budget),
             ..BookieConfig::default()
         };
-        let accepted = Accepted { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
-        let (metadata, bookie) = halves::open(disk, &args.data_dir, bookie_config, accepted).await?;
+        let accepted = AcceptedLoss { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
+        let (metadata, bookie) = consistency::open(disk, &args.data_dir, bookie_config, accepted).await?;
         let access: Arc<dyn BookieAccess> =
             Arc::new(InProcess::new(Arc::clone(&bookie), budget.reads, max_message_bytes as usize));
         let instance_id = ledger::initialize(&*metadata, &uuid::Uuid::new_v4().to_string()).await?;
@@ -208,7 +214,7 @@ impl Storage {
         Ok(Self { metadata, bookie, access, ledgers, instance_id })
     }
 
-    fn context(&self, keys: &Serving, budget: &Budget) -> Context {
+    fn context(&self, keys: &ServingKeys, budget: &Budget) -> Context {
         Context {
             metadata: self.metadata.clone(),
             ledgers: Arc::clone(&self.ledgers),
@@ -222,7 +228,7 @@ impl Storage {
     pub(crate) async fn close(self) {
         self.bookie.close();
         if let Some(end) = self.bookie.end() {
-            halves::note(end, &*self.metadata).await;
+            consistency::record_log_end(end, &*self.metadata).await;
         }
         if let Err(error) = self.metadata.close() {
             tracing::error!(%error, "the metadata store did not close cleanly; the next start checks it");

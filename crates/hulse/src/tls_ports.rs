@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hulse_config::Tls as Keys;
 use thiserror::Error;
-use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
+use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls, TlsError};
 
 /// The reason why the TLS ports cannot be opened.
 #[derive(Debug, Error)]
@@ -19,13 +19,13 @@ pub(crate) enum TlsPortError {
     #[error(
         "tlsRequireTrustedClientCertOnConnect needs tlsTrustCertsFilePath: a PEM file with the CA certificates that verify clients"
     )]
-    NobodyTrusted,
+    NoTrustedCertificates,
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
 }
 
 /// Loads the certificates and builds the TLS settings for a server's ports.
-pub(crate) fn offered(keys: &Keys) -> Result<ServerTls, TlsPortError> {
+pub(crate) fn server_tls(keys: &Keys) -> Result<ServerTls, TlsPortError> {
     let needed = |key, path: &str| match path {
         "" => Err(TlsPortError::NoFile { key }),
         path => Ok(PathBuf::from(path)),
@@ -36,16 +36,16 @@ pub(crate) fn offered(keys: &Keys) -> Result<ServerTls, TlsPortError> {
     };
     let trusted = Some(PathBuf::from(&keys.tls_trust_certs_file_path)).filter(|path| !path.as_os_str().is_empty());
     let clients = match (keys.tls_allow_insecure_connection, keys.tls_require_client_certificate) {
-        (true, must_show) => Clients::Any { must_show },
-        (false, true) if trusted.is_none() => return Err(TlsPortError::NobodyTrusted),
-        (false, true) => Clients::Required,
-        (false, false) => Clients::Wanted,
+        (true, required) => ClientAuth::Any { required },
+        (false, true) if trusted.is_none() => return Err(TlsPortError::NoTrustedCertificates),
+        (false, true) => ClientAuth::Required,
+        (false, false) => ClientAuth::Optional,
     };
     let settings = ServerSettings {
         identity,
         trusted,
         clients,
-        speaking: Speaking::parse(&keys.tls_protocols, &keys.tls_ciphers)?,
+        protocol_settings: ProtocolSettings::parse(&keys.tls_protocols, &keys.tls_ciphers)?,
         refresh: Some(Duration::from_secs(u64::from(keys.tls_refresh_seconds))),
         protocols: Vec::new(),
     };
@@ -53,20 +53,20 @@ pub(crate) fn offered(keys: &Keys) -> Result<ServerTls, TlsPortError> {
 }
 
 /// Rejects keys that only make sense with TLS if there is no TLS port, because the operator relies on them.
-pub(crate) fn check_counted_on(keys: &Keys, has_port: bool) -> Result<(), TlsPortError> {
-    match counted_on(keys) {
+pub(crate) fn check_tls_port_exists(keys: &Keys, has_port: bool) -> Result<(), TlsPortError> {
+    match key_requiring_tls(keys) {
         Some(key) if !has_port => Err(TlsPortError::NoPort { key }),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Returns the first key that is set and requires a TLS port, if any.
-pub(crate) fn counted_on(keys: &Keys) -> Option<&'static str> {
-    let counted_on = [
+pub(crate) fn key_requiring_tls(keys: &Keys) -> Option<&'static str> {
+    let keys_requiring_tls = [
         ("tlsEnabled", keys.tls_enabled),
         ("tlsRequireTrustedClientCertOnConnect", keys.tls_require_client_certificate),
         ("tlsCertificateFilePath", !keys.tls_certificate_file_path.is_empty()),
         ("tlsKeyFilePath", !keys.tls_key_file_path.is_empty()),
     ];
-    counted_on.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
+    keys_requiring_tls.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
 }

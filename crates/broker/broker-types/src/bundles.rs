@@ -52,7 +52,7 @@ impl Bundle {
     }
 
     /// Parses the result of [`Self::owner_path`].
-    pub fn of_owner_path(path: &str) -> Option<Bundle> {
+    pub fn from_owner_path(path: &str) -> Option<Bundle> {
         let (namespace, range) = path.strip_prefix("/namespace/")?.rsplit_once('/')?;
         let (low, high) = parse_range(range)?;
         Some(Bundle { namespace: namespace.into(), low, high })
@@ -123,7 +123,7 @@ impl Bundles {
     }
 
     /// Replaces a bundle with the parts it was split into.
-    pub fn with(mut self, parts: &[Bundle]) -> Self {
+    pub fn with_split(mut self, parts: &[Bundle]) -> Self {
         self.boundaries.extend(parts.iter().map(|part| part.low));
         self.boundaries.sort_unstable();
         self.boundaries.dedup();
@@ -131,7 +131,7 @@ impl Bundles {
     }
 
     /// Whether a boundary lies inside `bundle`, which means that it has been split.
-    pub fn divide(&self, bundle: &Bundle) -> bool {
+    pub fn is_split(&self, bundle: &Bundle) -> bool {
         self.boundaries.iter().any(|boundary| bundle.low < *boundary && *boundary < bundle.high)
     }
 
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundles_follow_the_originals_boundaries() {
+    fn bundle_boundaries_match_pulsar() {
         let four = Bundles::even(4);
         assert_eq!(four.data().boundaries, ["0x00000000", "0x40000000", "0x80000000", "0xc0000000", "0xffffffff"]);
         assert_eq!(Bundles::parse(&four.data()), Ok(four.clone()));
@@ -173,8 +173,8 @@ mod tests {
         ];
         let all: Vec<Bundle> = four.all("t/n").collect();
         assert_eq!(four.named("t/n", "0x40000000_0x80000000").as_ref(), Some(&all[1]));
-        assert_eq!(Bundle::of_owner_path(&all[1].owner_path()).as_ref(), Some(&all[1]));
-        assert_eq!(Bundle::of_owner_path("/namespace/t/n"), None);
+        assert_eq!(Bundle::from_owner_path(&all[1].owner_path()).as_ref(), Some(&all[1]));
+        assert_eq!(Bundle::from_owner_path("/namespace/t/n"), None);
         for wrong in ["0x40000000_0x80000001", "40000000_80000000", "0x40000000", "x"] {
             assert_eq!(four.named("t/n", wrong), None, "{wrong}");
         }

@@ -138,7 +138,7 @@ pub struct BrokerConfig {
     /// `clusterName`
     pub cluster: String,
     /// Initialize the cluster's metadata at startup. This is for a standalone node, which is a cluster by itself.
-    pub founds_cluster: bool,
+    pub initializes_cluster: bool,
     /// `<advertised host>:<web port>`: the broker's name in load balancer paths and in statistics.
     pub broker_id: String,
     /// `pulsar://host:port` as clients reach it.
@@ -294,7 +294,7 @@ impl BrokerConfig {
     pub fn policies(&self) -> Defaults {
         let limit = |limit: Option<u32>| limit.filter(|limit| *limit > 0);
         let inactive = self.inactive_topics.unwrap_or_default();
-        let in_force = Effective {
+        let effective = Effective {
             max_producers: limit(self.max_producers_per_topic),
             max_consumers: limit(self.max_consumers_per_topic),
             max_consumers_per_subscription: limit(self.max_consumers_per_subscription),
@@ -329,7 +329,7 @@ impl BrokerConfig {
             auto_subscription_creation: self.allow_auto_subscription_creation,
             ..Effective::default()
         };
-        Defaults { cluster: self.cluster.clone(), in_force }
+        Defaults { cluster: self.cluster.clone(), in_force: effective }
     }
 }
 
@@ -337,7 +337,7 @@ impl Default for BrokerConfig {
     fn default() -> Self {
         Self {
             cluster: "standalone".into(),
-            founds_cluster: true,
+            initializes_cluster: true,
             broker_id: "localhost:8080".into(),
             service_url: "pulsar://localhost:6650".into(),
             service_url_tls: None,

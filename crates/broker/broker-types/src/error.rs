@@ -56,7 +56,7 @@ pub struct BrokerError {
     pub kind: BrokerErrorKind,
     pub message: String,
     /// The admin REST address of the broker that can serve the request.
-    pub elsewhere: Option<Arc<WebAddress>>,
+    pub redirect_to: Option<Arc<WebAddress>>,
 }
 
 /// The address of a broker's admin REST API.
@@ -75,13 +75,13 @@ impl fmt::Display for BrokerError {
 
 impl BrokerError {
     pub fn new(kind: BrokerErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), elsewhere: None }
+        Self { kind, message: message.into(), redirect_to: None }
     }
 
     /// A `ServiceNotReady` error that redirects to the broker at `there`.
     pub fn served_elsewhere(message: impl Into<String>, there: WebAddress) -> Self {
-        let elsewhere = Some(there).filter(|there| !there.url.is_empty() || there.url_tls.is_some()).map(Arc::new);
-        Self { elsewhere, ..Self::new(BrokerErrorKind::ServiceNotReady, message) }
+        let redirect_to = Some(there).filter(|there| !there.url.is_empty() || there.url_tls.is_some()).map(Arc::new);
+        Self { redirect_to, ..Self::new(BrokerErrorKind::ServiceNotReady, message) }
     }
 
     /// The `ServiceNotReady` error for requests that arrive while the broker is stopping.

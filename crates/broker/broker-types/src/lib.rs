@@ -7,8 +7,8 @@
 mod bundle_host;
 mod bundles;
 mod config;
+mod effective_policies;
 mod error;
-mod in_force;
 mod limits;
 mod namespace;
 mod schema;
@@ -21,11 +21,11 @@ pub use self::config::{
     BrokerConfig, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics, Listener, TopicCompaction, TopicType,
     TransactionsConfig,
 };
+pub use self::effective_policies::EffectivePolicies;
 pub use self::error::{BrokerError, BrokerErrorKind, WebAddress, topic_not_found};
-pub use self::in_force::InForce;
 pub use self::limits::{RatesConfig, SharedLimits, since_start};
 pub use self::namespace::Namespace;
-pub use self::schema::{Schema, SchemaCompatibility, SchemaPlace, SchemaType, SchemaVersion};
+pub use self::schema::{Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion};
 pub use self::system_topics::{is_coordinator, is_coordinator_log, is_pending_ack_log, is_system};
 pub use self::time_text::{iso, iso_opt, parse_iso};
 

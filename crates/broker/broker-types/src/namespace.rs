@@ -25,7 +25,7 @@ impl Namespace {
     }
 
     /// The effective policies of topics that have no topic-level policies.
-    pub fn in_force(&self, defaults: &Defaults) -> Effective {
+    pub fn effective_policies(&self, defaults: &Defaults) -> Effective {
         Effective { bookie_affinity: self.local.bookie_affinity_group.clone(), ..defaults.in_namespace(&self.policies) }
     }
 

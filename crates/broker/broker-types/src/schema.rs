@@ -133,7 +133,7 @@ pub struct SchemaVersion {
 
 /// The ledger entry in which a schema version is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SchemaPlace {
+pub struct SchemaLocation {
     pub version: i64,
     pub ledger: i64,
     pub entry: i64,
@@ -183,7 +183,7 @@ impl SchemaCompatibility {
 
     /// The strategy for checking a consumer's schema. A consumer only needs to be able to read, so `Forward`,
     /// `ForwardTransitive` and `Full` become `Backward`; the other strategies are unchanged.
-    pub fn of_consumer(self) -> Self {
+    pub fn for_consumer(self) -> Self {
         use SchemaCompatibility::{Backward, Forward, ForwardTransitive, Full};
         match self {
             Backward | Forward | ForwardTransitive | Full => Backward,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use broker_types::{
     BrokerError, BrokerErrorKind, Bundle, Namespace, is_coordinator_log, is_pending_ack_log, is_system,
 };
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::Position;
 use packages::Packages;
 use policies::{
@@ -17,7 +17,7 @@ use tenancy::{BookieInfo, BookieRacks};
 use topics::stats::{StatsDetail, TopicInternalStats, TopicStats};
 use topics::{PropertyChanges, TopicRequest};
 
-use crate::neighbours::{Errand, asked_at};
+use crate::peer_brokers::{ForwardedRequest, peer_url};
 use crate::serving::{Broker, Creation};
 
 /// Selects which topics a list includes.
@@ -127,8 +127,8 @@ impl Broker {
 
     /// Fails with `NotFound` unless the namespace exists and is not being deleted. A deletion that starts later finds
     /// everything that was stored before this call.
-    pub async fn check_namespace_stays(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        self.inner().tenancy.check_staying(namespace).await
+    pub async fn check_namespace_not_deleted(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        self.inner().tenancy.check_not_deleted(namespace).await
     }
 
     /// Returns the package store, or `None` if package management is disabled.
@@ -177,7 +177,7 @@ impl Broker {
             topics.extend(tenancy.persistent_topics(namespace).await?);
         }
         if mode != TopicsMode::Persistent {
-            topics.extend(self.passing_topics(namespace).await);
+            topics.extend(self.non_persistent_topics(namespace).await);
         }
         // Operations on all topics of a namespace must skip the transaction logs, except when the namespace is being
         // deleted.
@@ -202,7 +202,7 @@ impl Broker {
 
     /// Returns the policies that would be in effect for a topic if it had no topic-level policies.
     pub async fn inherited_policies(&self, topic: &TopicName) -> Result<Effective, BrokerError> {
-        let policies = self.namespace_of(topic).await?.in_force(&self.settings().policies());
+        let policies = self.namespace_of(topic).await?.effective_policies(&self.settings().policies());
         Ok(if is_system(topic) { policies.of_system_topic() } else { policies })
     }
 
@@ -215,12 +215,12 @@ impl Broker {
     /// Creates a non-partitioned topic. Fails with `AlreadyExists` if any topic has that name, or with `TopicNotFound`
     /// if the namespace does not exist.
     pub async fn create_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        self.growing_namespace_of(topic).await?;
-        self.check_free(topic).await?;
+        self.namespace_for_new_topic(topic).await?;
+        self.check_topic_name_unused(topic).await?;
         self.ask_topic(topic, Creation::Always, |reply| TopicRequest::Touch { reply }).await
     }
 
-    pub(super) async fn check_free(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub(super) async fn check_topic_name_unused(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if self.topic_exists(topic).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
@@ -263,7 +263,7 @@ impl Broker {
     /// not set.
     pub async fn delete_topic(&self, topic: &TopicName, force: bool) -> Result<(), BrokerError> {
         let deleted = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Delete { force, reply }).await;
-        self.or_there(topic, deleted, || Errand::Delete { force }).await?;
+        self.or_forward(topic, deleted, || ForwardedRequest::Delete { force }).await?;
         // The partitions of a topic share one schema and one set of policies, which are deleted after the last
         // partition.
         if !topic.is_partition() {
@@ -282,8 +282,8 @@ impl Broker {
     pub async fn topic_stats_with(&self, topic: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
         let ask = |reply| TopicRequest::Stats { detail, reply };
         let here = self.ask_topic(topic, Creation::Never, ask).await.map(|stats| *stats);
-        if matches!(&here, Err(error) if error.elsewhere.is_some()) {
-            return self.or_there(topic, here, || Errand::Stats(detail)).await;
+        if matches!(&here, Err(error) if error.redirect_to.is_some()) {
+            return self.or_forward(topic, here, || ForwardedRequest::Stats(detail)).await;
         }
         let mut stats = here?;
         if detail.earliest_time && topic.is_persistent() {
@@ -311,7 +311,7 @@ impl Broker {
     /// Returns the state of a topic's ledgers and cursors, asking the owning broker if necessary.
     pub async fn topic_internal_stats(&self, topic: &TopicName) -> Result<TopicInternalStats, BrokerError> {
         let here = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await;
-        self.or_there(topic, here.map(|stats| *stats), || Errand::InternalStats).await
+        self.or_forward(topic, here.map(|stats| *stats), || ForwardedRequest::InternalStats).await
     }
 
     /// Adds each ledger's metadata (the bookies that store it) to `stats`. Ledgers that were deleted in the meantime
@@ -320,7 +320,7 @@ impl Broker {
         for ledger in &mut stats.ledgers {
             let found = self.inner().ledgers.metadata(Position::new(ledger.ledger_id, 0).ledger).await;
             let found =
-                found.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, Chain(&error).to_string()))?;
+                found.map_err(|error| BrokerError::new(BrokerErrorKind::Metadata, ErrorChain(&error).to_string()))?;
             ledger.metadata = found.map(|metadata| metadata.public_line());
         }
         Ok(())
@@ -329,15 +329,15 @@ impl Broker {
     /// Unloads all bundles of a namespace. Their topics are closed, and reopen on whichever broker their clients reach.
     /// Fails with `NotFound`.
     pub async fn unload_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        let known = self.known_namespace(namespace).await?;
+        let known = self.existing_namespace(namespace).await?;
         let ownership = &self.inner().ownership;
         for bundle in known.bundles.all(namespace.as_str()) {
-            match (ownership.other_owner(&bundle).await?, self.inner().neighbours.get()) {
-                (Some(other), Some(neighbours)) => {
-                    let url = asked_at(&**neighbours, &other.http_url, other.http_url_tls.as_deref())?;
-                    neighbours.unload_bundle(url, namespace, &bundle.range()).await?;
+            match (ownership.other_owner(&bundle).await?, self.inner().peers.get()) {
+                (Some(other), Some(peers)) => {
+                    let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
+                    peers.unload_bundle(url, namespace, &bundle.range()).await?;
                 }
-                _ => self.give_back(&bundle).await,
+                _ => self.release_bundle(&bundle).await,
             }
         }
         Ok(())
@@ -347,14 +347,14 @@ impl Broker {
     /// `ServiceNotReady` if another broker owns it.
     pub async fn unload_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
-        self.give_back(&bundle).await;
+        self.release_bundle(&bundle).await;
         Ok(())
     }
 
     /// Finds a bundle by its range. Fails with `NotFound` if the namespace does not exist, or with `InvalidArgument` if
     /// the range is not a bundle.
     pub async fn bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
-        let found = self.known_namespace(namespace).await?.bundles.named(namespace.as_str(), range);
+        let found = self.existing_namespace(namespace).await?.bundles.named(namespace.as_str(), range);
         found
             .ok_or_else(|| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("Invalid bundle range: {range}")))
     }
@@ -371,7 +371,7 @@ impl Broker {
         }
     }
 
-    pub(crate) async fn known_namespace(&self, namespace: &NamespaceName) -> Result<Arc<Namespace>, BrokerError> {
+    pub(crate) async fn existing_namespace(&self, namespace: &NamespaceName) -> Result<Arc<Namespace>, BrokerError> {
         match self.inner().tenancy.namespace(namespace).await? {
             Some(known) => Ok(known),
             None => Err(BrokerError::new(BrokerErrorKind::NotFound, "Namespace does not exist")),

@@ -4,7 +4,7 @@ use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use topics::{CompactionStatus, TopicRequest};
 
-use crate::neighbours::Errand;
+use crate::peer_brokers::ForwardedRequest;
 use crate::serving::{Broker, Creation};
 
 impl Broker {
@@ -12,9 +12,9 @@ impl Broker {
     /// compaction is running.
     pub async fn compact_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Compact { reply }).await;
-            error = error.or(self.or_there(&part, here, || Errand::Compact).await.err());
+            error = error.or(self.or_forward(&part, here, || ForwardedRequest::Compact).await.err());
         }
         error.map_or(Ok(()), Err)
     }

@@ -24,34 +24,34 @@
 //! | how topic-level policies are read and written | `topic_policies` |
 //! | how transaction coordinators are found and started, and reach topics | `transactions` |
 
-pub mod door;
+pub mod api;
 
 mod admin;
 mod backlog_quotas;
-mod changing_settings;
 mod compaction;
+mod dynamic_settings;
 mod moves;
 mod namespace_deletion;
-mod neighbours;
 mod partitioned;
+mod peer_brokers;
+mod permission_checks;
 mod placement;
 mod registration;
-mod rights;
 mod schema_checks;
 mod serving;
 mod splitting;
+mod stats_collection;
 mod stored_message;
 mod subscriptions;
-mod surveys;
 mod topic_list;
 mod topic_policies;
 mod transactions;
 
-pub use self::changing_settings::{Changes, ChangingSettings};
+pub use self::dynamic_settings::{DynamicSettings, SettingOverrides};
 pub use self::serving::Broker;
 pub use broker_types::{
     BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig, DelayLimits, InactiveMode, InactiveTopics,
     Listener, RatesConfig, TopicCompaction, TopicType, TransactionsConfig,
 };
-pub use tenancy::{NewCluster, clusters_in, found_cluster};
+pub use tenancy::{NewCluster, clusters_in, initialize_cluster};
 pub use topics::stats;

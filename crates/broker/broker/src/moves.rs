@@ -8,7 +8,7 @@ use topics::{Command, Move, Moved, Moving};
 use crate::serving::{Broker, Lookup};
 
 /// How long to wait for the next owner. After that the client is better off doing its own lookup.
-const PATIENCE: Duration = Duration::from_secs(1);
+const NEXT_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Announces that topics are about to move. Call this before closing them, and keep the returned guard until their
@@ -28,7 +28,7 @@ impl Broker {
     /// Waits for a move to end and returns the topic's new owner. Returns `None` if the owner is unknown or its address
     /// depends on the client.
     pub async fn owner_after(&self, Moved { topic, end }: Moved) -> Option<Lookup> {
-        let found = tokio::time::timeout(PATIENCE, async {
+        let found = tokio::time::timeout(NEXT_OWNER_TIMEOUT, async {
             end.reached().await;
             self.lookup(&topic).await.ok()
         });
@@ -37,8 +37,8 @@ impl Broker {
 
     /// Releases a bundle to whichever broker its clients reach next. Only a standalone broker knows in advance which
     /// one that is.
-    pub(crate) async fn give_back(&self, bundle: &Bundle) {
-        let _move = self.config().founds_cluster.then(|| self.begin_move(Moving::Bundle(bundle.clone())));
+    pub(crate) async fn release_bundle(&self, bundle: &Bundle) {
+        let _move = self.config().initializes_cluster.then(|| self.begin_move(Moving::Bundle(bundle.clone())));
         self.inner().ownership.unload(bundle).await;
     }
 }

@@ -9,7 +9,7 @@ use policies::Policies;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 
 use crate::admin::TopicsMode;
-use crate::neighbours::asked_at;
+use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
 impl Broker {
@@ -56,18 +56,18 @@ impl Broker {
             self.delete_partitioned_topic(&parse(&topic)?, true).await?;
         }
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
-            if_there(self.delete_topic(&parse(&topic)?, true).await)?;
+            ignore_not_found(self.delete_topic(&parse(&topic)?, true).await)?;
         }
         Ok(())
     }
 
     async fn give_up_bundles(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let ownership = &self.inner().ownership;
-        for bundle in self.known_namespace(namespace).await?.bundles.all(namespace.as_str()) {
-            match (ownership.other_owner(&bundle).await?, self.inner().neighbours.get()) {
-                (Some(other), Some(neighbours)) => {
-                    let url = asked_at(&**neighbours, &other.http_url, other.http_url_tls.as_deref())?;
-                    neighbours.delete_bundle(url, namespace, &bundle.range()).await?;
+        for bundle in self.existing_namespace(namespace).await?.bundles.all(namespace.as_str()) {
+            match (ownership.other_owner(&bundle).await?, self.inner().peers.get()) {
+                (Some(other), Some(peers)) => {
+                    let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
+                    peers.delete_bundle(url, namespace, &bundle.range()).await?;
                 }
                 _ => ownership.unload(&bundle).await,
             }
@@ -90,7 +90,7 @@ impl Broker {
         for topic in self.topics(namespace, TopicsMode::All, true).await? {
             let topic = parse(&topic)?;
             match bundle.covers(&topic) {
-                true if force => if_there(self.delete_topic(&topic, true).await)?,
+                true if force => ignore_not_found(self.delete_topic(&topic, true).await)?,
                 true => {
                     let message = "Cannot delete non empty bundle";
                     return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
@@ -112,7 +112,7 @@ fn is_system_name(topic: &str) -> bool {
 }
 
 /// Treats `TopicNotFound` as success: a concurrent request may have deleted the topic first.
-fn if_there(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
+fn ignore_not_found(deleted: Result<(), BrokerError>) -> Result<(), BrokerError> {
     match deleted {
         Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
         deleted => deleted,

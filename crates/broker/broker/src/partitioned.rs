@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
 use topics::{Command, Moving, SubscriptionStart, TopicRequest};
 
-use crate::neighbours::Errand;
+use crate::peer_brokers::ForwardedRequest;
 use crate::serving::{Broker, Creation};
 
 impl Broker {
@@ -27,10 +27,10 @@ impl Broker {
         topic: &TopicName,
         metadata: PartitionedTopicMetadata,
     ) -> Result<(), BrokerError> {
-        let namespace = self.growing_namespace_of(topic).await?;
+        let namespace = self.namespace_for_new_topic(topic).await?;
         self.check_partitions(metadata.partitions)?;
-        self.check_free(topic).await?;
-        self.check_room_for_topics(topic, &namespace, metadata.partitions).await?;
+        self.check_topic_name_unused(topic).await?;
+        self.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
         if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
@@ -52,7 +52,9 @@ impl Broker {
             let partition = topic.partition(index);
             match self.ask_topic(&partition, Creation::Always, |reply| TopicRequest::Touch { reply }).await {
                 // The owning broker creates the partition for its first client.
-                Err(error) if error.elsewhere.is_some() => self.inner().tenancy.promise(&partition).await?,
+                Err(error) if error.redirect_to.is_some() => {
+                    self.inner().tenancy.create_partition_placeholder(&partition).await?
+                }
                 created => created?,
             }
         }
@@ -134,7 +136,7 @@ impl Broker {
         let partitions: Vec<TopicName> = (0..metadata.partitions).map(|index| topic.partition(index)).collect();
         if !force {
             for partition in &partitions {
-                let stats = self.part_stats(partition, StatsDetail::default()).await?;
+                let stats = self.partition_stats(partition, StatsDetail::default()).await?;
                 if !stats.publishers.is_empty() || stats.subscriptions.values().any(|one| !one.consumers.is_empty()) {
                     let message = format!("Topic {partition} has active producers/subscriptions");
                     return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
@@ -149,7 +151,7 @@ impl Broker {
                     tenancy.undelete_partitioned(topic).await?;
                     return Err(error);
                 }
-                Err(_) => tenancy.break_promise(partition).await?,
+                Err(_) => tenancy.delete_partition_placeholder(partition).await?,
                 Ok(()) => {}
             }
         }
@@ -165,9 +167,9 @@ impl Broker {
     /// Closes the topic, or all its partitions, and disconnects their clients, which reconnect and reopen them. Fails
     /// with `TopicNotFound`.
     pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let here = self.unload_part(&part).await;
-            self.or_there(&part, here, || Errand::Unload).await?;
+            self.or_forward(&part, here, || ForwardedRequest::Unload).await?;
         }
         Ok(())
     }
@@ -183,7 +185,7 @@ impl Broker {
     }
 
     /// Returns the statistics of a partition, or empty ones if it does not exist yet.
-    async fn part_stats(&self, partition: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
+    async fn partition_stats(&self, partition: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
         if !self.is_stored_or_open(partition).await? {
             return Ok(TopicStats::default());
         }
@@ -205,7 +207,7 @@ impl Broker {
         let mut all = PartitionedTopicStats::default();
         for index in 0..metadata.partitions {
             let partition = topic.partition(index);
-            let stats = self.part_stats(&partition, detail).await?;
+            let stats = self.partition_stats(&partition, detail).await?;
             all.sum.add(&stats);
             if per_partition {
                 all.partitions.insert(partition.to_string(), stats);

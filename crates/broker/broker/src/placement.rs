@@ -17,19 +17,19 @@ use tenancy::{NamespaceEphemeralData, Owner};
 use tokio::time::timeout;
 use topics::Moving;
 
-use self::rules::{Patterns, Rivals, Rule};
-use crate::neighbours::asked_at;
+use self::rules::{AntiAffinityLoad, Patterns, Rule};
+use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
 pub use self::rules::Isolation;
 
 /// Timeout for the metadata store, and for each broker that is asked to take a bundle. After it, clients should try
 /// another broker.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether this broker may still pass a bundle on to a better broker.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(crate) enum BrokerChoice {
     Open,
     /// This broker has already been chosen. It never passes the bundle on, so requests cannot loop.
     Made,
@@ -38,19 +38,19 @@ pub(crate) enum Choice {
 impl Broker {
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
     pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
-        self.owner_by(topic, Choice::Open).await
+        self.owner_by(topic, BrokerChoice::Open).await
     }
 
     pub(crate) async fn owner_by(
         &self,
         topic: &TopicName,
-        choice: Choice,
+        choice: BrokerChoice,
     ) -> Result<(Arc<Namespace>, Owner), BrokerError> {
         let ownership = &self.inner().ownership;
         loop {
             let namespace = self.namespace_of(topic).await?;
             let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
-            if let Some(owner) = ownership.ours(&bundle)? {
+            if let Some(owner) = ownership.local_ownership(&bundle)? {
                 return Ok((namespace, owner));
             }
             // The future is boxed because this path is rare, and every topic request would otherwise carry its size.
@@ -64,7 +64,7 @@ impl Broker {
             }
             let owner = ownership.owner(&bundle).await?;
             // A split that this broker learns of after this check is handled by `give_up_split_bundles`.
-            if !self.namespace_of(topic).await?.bundles.divide(&bundle) {
+            if !self.namespace_of(topic).await?.bundles.is_split(&bundle) {
                 return Ok((namespace, owner));
             }
             ownership.unload(&bundle).await;
@@ -78,18 +78,18 @@ impl Broker {
         topic: &TopicName,
         namespace: &Namespace,
         bundle: &Bundle,
-        choice: Choice,
+        choice: BrokerChoice,
     ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
         let (config, tenancy, ownership) = (self.config(), &self.inner().tenancy, &self.inner().ownership);
         let name = topic.namespace();
-        if config.founds_cluster || self.is_heartbeat(&name) {
+        if config.initializes_cluster || self.is_heartbeat(&name) {
             return Ok(None);
         }
-        if let Some(other) = patiently(ownership.other_owner(bundle)).await? {
+        if let Some(other) = with_metadata_timeout(ownership.other_owner(bundle)).await? {
             return Ok(Some(other));
         }
         let isolation = self.isolation().await?;
-        let group = namespace.local.apart().filter(|_| choice == Choice::Open);
+        let group = namespace.local.anti_affinity_group().filter(|_| choice == BrokerChoice::Open);
         if isolation.0.is_empty() && group.is_none() {
             return Ok(None);
         }
@@ -98,22 +98,22 @@ impl Broker {
         brokers.entry(config.broker_id.clone()).or_default();
         let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
         let mut allowed = isolation.allowed(name.as_str(), &running);
-        allowed.retain(|id| choice == Choice::Open || *id == config.broker_id);
-        let rivals = match group {
-            Some(group) => self.rivals(&name, &group, &brokers).await?,
-            None => Rivals::default(),
+        allowed.retain(|id| choice == BrokerChoice::Open || *id == config.broker_id);
+        let load = match group {
+            Some(group) => self.anti_affinity_load(&name, &group, &brokers).await?,
+            None => AntiAffinityLoad::default(),
         };
         // Rotating by the bundle's hash spreads bundles over equally good brokers.
         let first = crc32c::crc32c(bundle.to_string().as_bytes()) as usize % allowed.len().max(1);
         allowed.rotate_left(first);
-        allowed.sort_by_cached_key(|id| (rivals.near(id), *id != config.broker_id));
+        allowed.sort_by_cached_key(|id| (load.count_near(id), *id != config.broker_id));
 
         let mut reason = "the isolation policies allow none of the running brokers".to_owned();
         for id in allowed {
             if id == config.broker_id {
                 return Ok(None);
             }
-            match self.tell_to_take(&brokers[id], topic).await {
+            match self.ask_to_take_bundle(&brokers[id], topic).await {
                 Ok(()) => {
                     let changing = || not_ready(format!("the owner of bundle `{bundle}` is changing"));
                     return ownership.other_owner(bundle).await?.ok_or_else(changing).map(Some);
@@ -124,16 +124,16 @@ impl Broker {
         Err(not_ready(format!("no broker can take bundle `{bundle}`: {reason}")))
     }
 
-    async fn rivals(
+    async fn anti_affinity_load(
         &self,
         of: &NamespaceName,
         group: &str,
         brokers: &BTreeMap<String, WebAddress>,
-    ) -> Result<Rivals, BrokerError> {
-        let (tenancy, mut rivals) = (&self.inner().tenancy, Rivals::default());
+    ) -> Result<AntiAffinityLoad, BrokerError> {
+        let (tenancy, mut load) = (&self.inner().tenancy, AntiAffinityLoad::default());
         for name in tenancy.all_namespaces().await? {
             let Some(other) = tenancy.namespace(&name).await? else { continue };
-            if name == *of || other.local.apart().as_deref() != Some(group) {
+            if name == *of || other.local.anti_affinity_group().as_deref() != Some(group) {
                 continue;
             }
             let mut owners = BTreeSet::new();
@@ -141,19 +141,18 @@ impl Broker {
                 let owner = tenancy.address_of_owner(&bundle).await?;
                 owners.extend(brokers.iter().filter(|(_, at)| Some(*at) == owner.as_ref()).map(|(id, _)| id.clone()));
             }
-            rivals.at.extend(owners);
+            load.owners.extend(owners);
         }
         if self.config().failure_domains {
-            rivals.domains = tenancy.failure_domains(&self.config().cluster).await?;
+            load.domains = tenancy.failure_domains(&self.config().cluster).await?;
         }
-        Ok(rivals)
+        Ok(load)
     }
 
-    async fn tell_to_take(&self, broker: &WebAddress, topic: &TopicName) -> Result<(), BrokerError> {
-        let neighbours =
-            self.inner().neighbours.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
-        let url = asked_at(&**neighbours, &broker.url, broker.url_tls.as_deref())?;
-        let taken = timeout(PATIENCE, neighbours.take_bundle(url, topic)).await;
+    async fn ask_to_take_bundle(&self, broker: &WebAddress, topic: &TopicName) -> Result<(), BrokerError> {
+        let peers = self.inner().peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
+        let url = peer_url(&**peers, &broker.url, broker.url_tls.as_deref())?;
+        let taken = timeout(PLACEMENT_TIMEOUT, peers.take_bundle(url, topic)).await;
         taken.map_err(|_| not_ready(format!("the broker at {url} does not answer")))?
     }
 
@@ -176,8 +175,8 @@ impl Broker {
         let _move = self.begin_move(Moving::Bundle(bundle.clone()));
         self.inner().ownership.unload(&bundle).await;
         match topic {
-            Some(topic) if to == self.config().broker_id => drop(self.owner_by(&topic, Choice::Made).await?),
-            Some(topic) => self.tell_to_take(&brokers[to], &topic).await?,
+            Some(topic) if to == self.config().broker_id => drop(self.owner_by(&topic, BrokerChoice::Made).await?),
+            Some(topic) => self.ask_to_take_bundle(&brokers[to], &topic).await?,
             None => return Ok(()),
         }
         if self.inner().tenancy.address_of_owner(&bundle).await?.is_some_and(|owner| owner != brokers[to]) {
@@ -191,7 +190,8 @@ impl Broker {
     /// Returns this cluster's isolation policies. While a separate configuration store is down, the policies that were
     /// read last are used.
     pub async fn isolation(&self) -> Result<Arc<Isolation>, BrokerError> {
-        let read = patiently(self.isolation_policies(&self.config().cluster)).await.map(Option::unwrap_or_default);
+        let read =
+            with_metadata_timeout(self.isolation_policies(&self.config().cluster)).await.map(Option::unwrap_or_default);
         let mut last = self.inner().isolation.lock();
         if let Some((stored, isolation)) = &*last
             && read.as_ref().ok().is_none_or(|now| now == stored)
@@ -281,7 +281,7 @@ impl Broker {
 
     /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound`.
     pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
-        Ok(self.known_namespace(namespace).await?.local.clone())
+        Ok(self.existing_namespace(namespace).await?.local.clone())
     }
 
     /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound`.
@@ -290,7 +290,7 @@ impl Broker {
         namespace: &NamespaceName,
         change: impl Fn(&mut LocalPolicies) + Sync,
     ) -> Result<(), BrokerError> {
-        self.known_namespace(namespace).await?;
+        self.existing_namespace(namespace).await?;
         let change = |local: &mut LocalPolicies| {
             change(local);
             Ok(())
@@ -299,8 +299,8 @@ impl Broker {
     }
 }
 
-async fn patiently<T>(read: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
-    timeout(PATIENCE, read).await.map_err(|_| not_ready("the metadata store does not answer".to_owned()))?
+async fn with_metadata_timeout<T>(read: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
+    timeout(PLACEMENT_TIMEOUT, read).await.map_err(|_| not_ready("the metadata store does not answer".to_owned()))?
 }
 
 fn not_ready(message: String) -> BrokerError {

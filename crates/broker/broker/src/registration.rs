@@ -9,10 +9,10 @@ use metadata::{CreateMode, Expected, MetadataError, MetadataStore, SessionState}
 use serde_json::json;
 
 /// Delay between attempts to register after a failure.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The metadata store counts as unavailable if it takes longer than this to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ephemeral node through which other brokers and tools find this broker. The broker serves clients even without
 /// it.
@@ -65,7 +65,7 @@ impl Registration {
     ///
     /// The watch starts with this call rather than with the first poll, so that a session loss in between is not
     /// missed.
-    pub(super) fn keep(self: Arc<Self>) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn keep_registered(self: Arc<Self>) -> impl Future<Output = ()> + Send + 'static {
         let mut watch = self.store.session();
         let mut generation = watch.current().generation;
         async move {
@@ -76,7 +76,7 @@ impl Registration {
                 }
                 generation = session.generation;
                 while watch.current() == session && !self.register().await {
-                    tokio::time::sleep(AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -96,13 +96,15 @@ impl Registration {
                 _ => Ok(()),
             }
         };
-        tokio::time::timeout(ANSWER_WITHIN, check).await.unwrap_or_else(|_| {
-            Err(MetadataError::Unreachable { reason: format!("it has not answered for {ANSWER_WITHIN:?}").into() })
+        tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await.unwrap_or_else(|_| {
+            Err(MetadataError::Unreachable {
+                reason: format!("it has not answered for {STORE_CHECK_TIMEOUT:?}").into(),
+            })
         })
     }
 
     /// Deletes the node, so that no more clients are sent to this broker.
-    pub(super) async fn leave(&self) {
+    pub(super) async fn unregister(&self) {
         // A node that is not deleted here disappears with the session.
         if let Err(error) = self.store.delete(&self.path, Expected::Any).await {
             tracing::debug!(path = self.path, %error, "broker not unregistered");

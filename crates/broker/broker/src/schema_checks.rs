@@ -1,6 +1,6 @@
 //! Schemas of topics: the registry operations, and the checks of producers and consumers.
 
-use broker_types::{BrokerError, Schema, SchemaCompatibility, SchemaPlace, SchemaVersion};
+use broker_types::{BrokerError, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
 use pulsar_proto::TopicName;
 use schemas::SchemaRules;
 use topics::{NewConsumer, NewProducer, TopicRequest};
@@ -19,8 +19,8 @@ impl Broker {
     }
 
     /// Returns the storage locations of the versions, oldest first.
-    pub async fn schema_places(&self, topic: &TopicName) -> Result<Vec<SchemaPlace>, BrokerError> {
-        self.inner().schemas.places(&topic.schema_id()).await
+    pub async fn schema_locations(&self, topic: &TopicName) -> Result<Vec<SchemaLocation>, BrokerError> {
+        self.inner().schemas.locations(&topic.schema_id()).await
     }
 
     /// Finds the version that has this definition. Fails with `InvalidSchema`.

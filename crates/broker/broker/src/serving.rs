@@ -14,7 +14,7 @@ use broker_types::{
     is_coordinator_log, is_pending_ack_log, is_system, topic_not_found,
 };
 use bytes::Bytes;
-use ledger::{Chain, LedgerError, Ledgers};
+use ledger::{ErrorChain, LedgerError, Ledgers};
 use managed_ledger::{Context, quorums_of_policy};
 use metadata::CreateMode;
 use packages::Packages;
@@ -22,25 +22,26 @@ use parking_lot::{Mutex, RwLock};
 use policies::events::CHANGE_EVENTS;
 use policies::{IsolationPolicies, PartitionedTopicMetadata, PersistencePolicies};
 use pulsar_proto::{NamespaceName, TopicName};
-use rate_limit::{Attempts, Rate};
+use rate_limit::{AttemptLimiter, Rate};
 use schemas::SchemaRegistry;
 use tenancy::{
-    Changed, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipShell, Tenancy, TenancyLimits, metadata_error,
+    ChangedNamespaces, ClusterUrls, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits,
+    metadata_error,
 };
 use tokio::runtime::RuntimeMetrics;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::stats::QuotaChecks;
 use topics::{
-    Command, ConsumerHandle, Env, Grant, Mailbox, NewConsumer, NewProducer, OutboundBudget, Outbox, ProducerCreated,
-    ProducerHandle, ProducerNames, ProducerOutcome, PublishLatencies, Reply, Retired, SubscriptionType, TopicRequest,
-    start_shard,
+    Command, ConsumerHandle, Env, InactiveTopicDeletion, Mailbox, NewConsumer, NewProducer, OutboundBudget, Outbox,
+    OwnershipGrant, ProducerCreated, ProducerHandle, ProducerNames, ProducerOutcome, PublishLatencies, Reply,
+    SubscriptionType, TopicRequest, start_shard,
 };
 use transactions::formats::snapshots::SNAPSHOTS;
 
 use crate::admin::TopicsMode;
-use crate::changing_settings::{ChangingSettings, CurrentSettings};
-use crate::neighbours::Neighbours;
-use crate::placement::{Choice, Isolation};
+use crate::dynamic_settings::{CurrentSettings, DynamicSettings};
+use crate::peer_brokers::PeerBrokers;
+use crate::placement::{BrokerChoice, Isolation};
 use crate::registration::Registration;
 use crate::topic_policies::FollowedNamespaces;
 use crate::transactions::Coordinators;
@@ -71,7 +72,7 @@ pub struct Lookup {
 
 impl Lookup {
     /// Returns the result for a topic that another broker owns.
-    fn at(other: &NamespaceEphemeralData) -> Self {
+    fn of_other_broker(other: &NamespaceEphemeralData) -> Self {
         Self {
             service_url: other.native_url.clone(),
             service_url_tls: other.native_url_tls.clone(),
@@ -85,7 +86,7 @@ impl Lookup {
 
     /// Replaces the service URLs with those of the named advertised listener. Returns `None` if the owner has no such
     /// listener.
-    pub fn through(self, listener: &str) -> Option<Lookup> {
+    pub fn for_listener(self, listener: &str) -> Option<Lookup> {
         let Some(listeners) = &self.listeners else { return Some(self) };
         let Listener { broker_service_url, broker_service_url_tls, .. } = listeners.get(listener)?.clone();
         let service_url = broker_service_url.unwrap_or_default();
@@ -106,10 +107,10 @@ pub(crate) struct Inner {
     pub(crate) config: BrokerConfig,
     pub(crate) followed: FollowedNamespaces,
     pub(crate) settings: RwLock<CurrentSettings>,
-    pub(crate) changing: OnceLock<ChangingSettings>,
-    pub(crate) taking_over: tokio::sync::Mutex<()>,
+    pub(crate) dynamic_settings: OnceLock<DynamicSettings>,
+    pub(crate) settings_reload_lock: tokio::sync::Mutex<()>,
     pub(crate) tenancy: Arc<Tenancy>,
-    pub(crate) ownership: Arc<OwnershipShell>,
+    pub(crate) ownership: Arc<OwnershipDriver>,
     pub(crate) schemas: SchemaRegistry,
     pub(crate) packages: Packages,
     /// The isolation policies that were read last, and their compiled form.
@@ -117,12 +118,12 @@ pub(crate) struct Inner {
     pub(crate) ledgers: Arc<Ledgers>,
     pub(crate) registration: Arc<Registration>,
     pub(crate) coordinators: Coordinators,
-    pub(crate) neighbours: OnceLock<Arc<dyn Neighbours>>,
+    pub(crate) peers: OnceLock<Arc<dyn PeerBrokers>>,
     outbound: Arc<OutboundBudget>,
     pub(crate) quota_checks: Mutex<QuotaChecks>,
-    pub(crate) rights: watch::Sender<()>,
+    pub(crate) permission_changes: watch::Sender<()>,
     /// Rate limit for the log lines about denied requests.
-    pub(crate) refusals: Mutex<Attempts>,
+    pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
     shards: Arc<[Arc<Mailbox>]>,
     /// One receiver per shard, which resolves when the shard's thread has ended.
     ended: Mutex<Vec<oneshot::Receiver<()>>>,
@@ -144,7 +145,7 @@ impl Broker {
             web_service_url_tls: config.web_service_url_tls.as_deref(),
             service_url_tls: config.service_url_tls.as_deref(),
         };
-        let initialise = async { if config.founds_cluster { tenancy.initialise(urls).await } else { Ok(()) } };
+        let initialise = async { if config.initializes_cluster { tenancy.initialise(urls).await } else { Ok(()) } };
         let counter = "/counters/producer-name/-";
         let registration = Arc::new(Registration::new(store.clone(), &config));
         // These writes run concurrently so that they share one commit.
@@ -170,7 +171,7 @@ impl Broker {
             advertised_listeners: config.listeners.clone(),
         };
         let ownership =
-            Arc::new(OwnershipShell::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
+            Arc::new(OwnershipDriver::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
         let (retired, mut retiring) = mpsc::channel(MAX_RETIRED);
         let (mut ended, mut threads) = (Vec::new(), Vec::new());
@@ -189,13 +190,13 @@ impl Broker {
             ended.push(thread.ended);
             threads.push(thread.metrics);
         }
-        let (news, mut newly_followed) = mpsc::unbounded_channel();
+        let (refresh_requests, mut newly_followed) = mpsc::unbounded_channel();
         let inner = Inner {
-            followed: FollowedNamespaces::new(news),
+            followed: FollowedNamespaces::new(refresh_requests),
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
             settings: RwLock::new(CurrentSettings::at_start(&config, limits)),
-            changing: OnceLock::new(),
-            taking_over: tokio::sync::Mutex::default(),
+            dynamic_settings: OnceLock::new(),
+            settings_reload_lock: tokio::sync::Mutex::default(),
             config,
             tenancy: tenancy.clone(),
             ownership: ownership.clone(),
@@ -205,11 +206,11 @@ impl Broker {
             ledgers: storage.ledgers.clone(),
             registration: registration.clone(),
             coordinators: Coordinators::default(),
-            neighbours: OnceLock::new(),
+            peers: OnceLock::new(),
             outbound,
             quota_checks: Mutex::default(),
-            rights: watch::Sender::new(()),
-            refusals: Mutex::new(Attempts::new(Rate::per_second(10))),
+            permission_changes: watch::Sender::new(()),
+            denial_log_limit: Mutex::new(AttemptLimiter::new(Rate::per_second(10))),
             shards,
             ended: Mutex::new(ended),
             threads,
@@ -220,7 +221,7 @@ impl Broker {
         // All background tasks below end when shard 0 stops.
         let cleaner = broker.clone();
         broker.spawn_on(0, move || async move {
-            while let Some(Retired { topic, deleted }) = retiring.recv().await {
+            while let Some(InactiveTopicDeletion { topic, deleted }) = retiring.recv().await {
                 // The partitions of a topic share one schema and one set of policies, which are kept for partitions
                 // that are recreated.
                 if topic.is_partition() || !matches!(deleted.await, Ok(Ok(()))) {
@@ -237,20 +238,20 @@ impl Broker {
             broker.spawn_on(0, move || checked.keep_checking_quotas(interval));
         }
         let (session, nodes) = (ownership.clone().follow_session(tokio::time::sleep), ownership.follow_nodes());
-        let registered = registration.keep();
+        let registered = registration.keep_registered();
         broker.spawn_on(0, move || session);
         broker.spawn_on(0, move || nodes);
         broker.spawn_on(0, move || registered);
         if broker.has_transactions() {
             let keeper = broker.clone();
-            broker.spawn_on(0, move || keeper.keep_coordinators());
+            broker.spawn_on(0, move || keeper.supervise_coordinators());
         }
-        if broker.asks_for_rights() {
+        if broker.is_authorization_enabled() {
             let follower = broker.clone();
-            broker.spawn_on(0, move || follower.follow_rights());
+            broker.spawn_on(0, move || follower.follow_permission_changes());
         }
         let mut watch = tenancy.watch_policies();
-        let teller = broker.clone();
+        let policy_broker = broker.clone();
         broker.spawn_on(0, move || async move {
             loop {
                 // Both branches are cancel-safe. A single task pushes all changes, so that no topic receives old
@@ -260,13 +261,13 @@ impl Broker {
                         Some(event) => tenancy.on_event(&event),
                         None => break,
                     },
-                    Some(name) = newly_followed.recv() => Changed::Namespace(name),
+                    Some(name) = newly_followed.recv() => ChangedNamespaces::Namespace(name),
                 };
                 let result = match changed {
-                    Changed::Nothing => Ok(()),
-                    Changed::Namespace(name) => teller.tell_policies(&[name]).await,
-                    Changed::Anything => match tenancy.all_namespaces().await {
-                        Ok(names) => teller.tell_policies(&names).await,
+                    ChangedNamespaces::Nothing => Ok(()),
+                    ChangedNamespaces::Namespace(name) => policy_broker.push_namespace_policies(&[name]).await,
+                    ChangedNamespaces::Anything => match tenancy.all_namespaces().await {
+                        Ok(names) => policy_broker.push_namespace_policies(&names).await,
                         Err(error) => Err(error),
                     },
                 };
@@ -294,7 +295,7 @@ impl Broker {
         self.inner.ledgers.check_writable(quorums).map_err(|error| {
             refused(match error {
                 LedgerError::NotEnoughBookies(too_few) => too_few.to_string(),
-                error => Chain(&error).to_string(),
+                error => ErrorChain(&error).to_string(),
             })
         })
     }
@@ -305,11 +306,11 @@ impl Broker {
     /// producers and consumers are closed. Stop the listeners after this call and not before, because clients resend
     /// messages for which they have no receipt. The call takes one commit, or at most a few seconds if a bookie does
     /// not answer.
-    pub async fn send_clients_away(&self) {
+    pub async fn close_clients(&self) {
         self.inner.stopping.store(true, Ordering::SeqCst);
         let asked = self.inner.shards.iter().map(|shard| {
             let (reply, gone) = oneshot::channel();
-            shard.post(Command::SendClientsAway { reply });
+            shard.post(Command::DisconnectClients { reply });
             gone
         });
         for gone in asked.collect::<Vec<_>>() {
@@ -331,7 +332,7 @@ impl Broker {
         }
         self.inner.shards.iter().for_each(|shard| shard.post(Command::Stop));
         let all = async {
-            self.inner.registration.leave().await;
+            self.inner.registration.unregister().await;
             for shard in ended {
                 // A dropped sender also means that the shard has ended.
                 let _ = shard.await;
@@ -346,15 +347,15 @@ impl Broker {
     }
 
     /// Sets the client for other brokers. Without it, this broker cannot reach partitions that other brokers serve.
-    pub fn meet(&self, neighbours: Arc<dyn Neighbours>) {
+    pub fn set_peer_brokers(&self, peers: Arc<dyn PeerBrokers>) {
         // If this is called twice, the first client is kept: both reach the same brokers.
-        let _ = self.inner.neighbours.set(neighbours);
+        let _ = self.inner.peers.set(peers);
     }
 
     /// Returns a handle to the same broker whose lookups answer with the addresses of this advertised listener, unless
     /// a client asks for another one.
     #[must_use]
-    pub fn behind(&self, listener: &str) -> Broker {
+    pub fn with_default_listener(&self, listener: &str) -> Broker {
         Broker { inner: self.inner.clone(), listener: Some(listener.into()) }
     }
 
@@ -409,19 +410,19 @@ impl Broker {
     /// `TopicNotFound` if the namespace does not exist; `TooManyRequests`; `NotAllowed` for a transaction coordinator
     /// if transactions are disabled here and no other broker owns it.
     pub async fn lookup(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        let found = self.find(topic, Choice::Open).await?;
+        let found = self.find(topic, BrokerChoice::Open).await?;
         let Some(listener) = &self.listener else { return Ok(found) };
         let missing = || format!("the broker of {topic} has no `{listener}` among its advertisedListeners");
-        found.through(listener).ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
+        found.for_listener(listener).ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
     }
 
     /// Like [`Self::lookup`], after another broker has chosen this one: only an isolation policy keeps it from taking
     /// an unowned bundle.
     pub async fn lookup_as_chosen(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        self.find(topic, Choice::Made).await
+        self.find(topic, BrokerChoice::Made).await
     }
 
-    async fn find(&self, topic: &TopicName, choice: Choice) -> Result<Lookup, BrokerError> {
+    async fn find(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
         let Ok(_permit) = self.inner.lookups.try_acquire() else {
             return Err(BrokerError::new(BrokerErrorKind::TooManyRequests, "too many concurrent lookup requests"));
         };
@@ -429,11 +430,11 @@ impl Broker {
             // The lookup must not acquire the bundle, so that a broker with transactions enabled can take it.
             let other = self.other_owner_of(topic).await?;
             let none = || BrokerError::new(BrokerErrorKind::NotAllowed, NO_TRANSACTIONS);
-            return other.map(|other| Lookup::at(&other)).ok_or_else(none);
+            return other.map(|other| Lookup::of_other_broker(&other)).ok_or_else(none);
         }
         let config = &self.inner.config;
         // The bundles of a namespace that is being deleted are being released, and must not be acquired again.
-        self.growing_namespace_of(topic).await?;
+        self.namespace_for_new_topic(topic).await?;
         let (_, owner) = self.owner_by(topic, choice).await?;
         Ok(match owner {
             Owner::Us { .. } => Lookup {
@@ -444,9 +445,10 @@ impl Broker {
                 authoritative: true,
                 local: true,
                 // Clients of a standalone broker keep using the address that they connected to.
-                listeners: Some(config.listeners.clone()).filter(|known| !known.is_empty() || !config.founds_cluster),
+                listeners: Some(config.listeners.clone())
+                    .filter(|known| !known.is_empty() || !config.initializes_cluster),
             },
-            Owner::Other(other) => Lookup::at(&other),
+            Owner::Other(other) => Lookup::of_other_broker(&other),
         })
     }
 
@@ -474,7 +476,7 @@ impl Broker {
             _ if !allowed || !auto_create => Err(topic_not_found(topic)),
             None => Ok(0),
             Some(partitions) => {
-                self.check_room_for_topics(topic, &namespace, partitions).await?;
+                self.check_topic_limit_for(topic, &namespace, partitions).await?;
                 let metadata = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
                 if self.inner.tenancy.create_partitioned(topic, &metadata).await? {
                     return Ok(partitions);
@@ -493,7 +495,7 @@ impl Broker {
         request: NewProducer,
     ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
         let topic = request.topic.clone();
-        check_holds_messages(&topic)?;
+        check_not_coordinator_log(&topic)?;
         let schema_version = self.schema_of_producer(&request).await?;
         let mut request = Box::new(request);
         loop {
@@ -517,7 +519,7 @@ impl Broker {
     /// way, that connection is closed and the request is retried.
     pub async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
         let topic = request.topic.clone();
-        check_holds_messages(&topic)?;
+        check_not_coordinator_log(&topic)?;
         let creation = if request.force_topic_creation { Creation::IfAllowed } else { Creation::Never };
         self.check_schema_of_consumer(&request, creation).await?;
         let can_be_alone = !matches!(request.sub_type, SubscriptionType::Shared | SubscriptionType::Failover);
@@ -534,7 +536,7 @@ impl Broker {
             let Some(same) = again.as_ref() else { return Err(refused) };
             let (subscription, sub_type) = (same.subscription.clone(), same.sub_type);
             let keys = same.key_shared.clone();
-            let ask = |reply| TopicRequest::Rival { subscription, sub_type, keys, reply };
+            let ask = |reply| TopicRequest::ConflictingConsumer { subscription, sub_type, keys, reply };
             match self.ask_topic(&topic, Creation::Never, ask).await {
                 // The liveness check closes a dead connection, and its consumers with it.
                 Ok(Some(rival))
@@ -562,19 +564,19 @@ impl Broker {
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
-    async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<Grant, BrokerError> {
+    async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<OwnershipGrant, BrokerError> {
         if self.inner.stopping.load(Ordering::Relaxed) {
             return Err(BrokerError::stopping());
         }
         let (namespace, owner) = self.owner(topic).await?;
         let (term, tenure) = match owner {
             Owner::Us { term, tenure } => (term, tenure),
-            Owner::Other(other) => return Err(elsewhere(topic, &other)),
+            Owner::Other(other) => return Err(served_elsewhere_error(topic, &other)),
         };
         // A pending-ack log is opened as a topic only so that the deletion of its namespace can remove what a crash
         // left behind.
         if is_pending_ack_log(topic) && !namespace.policies.deleted {
-            return Err(no_messages(topic));
+            return Err(reserved_name_error(topic));
         }
         let may_create = match (creation, self.may_exist(topic, &namespace, creation).await?) {
             (Creation::Always, _) => true,
@@ -587,10 +589,10 @@ impl Broker {
         };
         let create = may_create && !namespace.policies.deleted;
         if create {
-            self.check_room_for_topic(topic, &namespace).await?;
+            self.check_topic_limit(topic, &namespace).await?;
         }
         let policies = self.in_force(topic, &namespace).await;
-        Ok(Grant { term, tenure, namespace, policies, create })
+        Ok(OwnershipGrant { term, tenure, namespace, policies, create })
     }
 
     /// Returns whether exactly this topic exists. A non-persistent topic exists while it is open.
@@ -605,8 +607,8 @@ impl Broker {
     }
 
     /// Returns the open non-persistent topics of a namespace.
-    pub(crate) async fn passing_topics(&self, namespace: &NamespaceName) -> Vec<TopicName> {
-        let found = self.ask_shards(|reply| Command::Passing { namespace: namespace.clone(), reply }).await;
+    pub(crate) async fn non_persistent_topics(&self, namespace: &NamespaceName) -> Vec<TopicName> {
+        let found = self.ask_shards(|reply| Command::NonPersistentTopics { namespace: namespace.clone(), reply }).await;
         found.into_iter().flatten().collect()
     }
 
@@ -623,7 +625,7 @@ impl Broker {
     }
 
     /// Succeeds if the topic already exists or its namespace may have one more topic.
-    async fn check_room_for_topic(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
+    async fn check_topic_limit(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
         // The partitions of a partitioned topic were counted when it was created.
         let Some(_) = self.max_topics(topic, namespace) else { return Ok(()) };
         if self.is_stored_or_open(topic).await?
@@ -631,11 +633,11 @@ impl Broker {
         {
             return Ok(());
         }
-        self.check_room_for_topics(topic, namespace, 1).await
+        self.check_topic_limit_for(topic, namespace, 1).await
     }
 
     /// Fails with `TooManyRequests` if `more` additional topics would exceed the namespace's topic limit.
-    pub(crate) async fn check_room_for_topics(
+    pub(crate) async fn check_topic_limit_for(
         &self,
         topic: &TopicName,
         namespace: &Namespace,
@@ -715,7 +717,7 @@ impl Broker {
     }
 
     /// Like [`Self::namespace_of`], for a topic that is to be created: fails if the namespace is being deleted.
-    pub(crate) async fn growing_namespace_of(&self, topic: &TopicName) -> Result<Arc<Namespace>, BrokerError> {
+    pub(crate) async fn namespace_for_new_topic(&self, topic: &TopicName) -> Result<Arc<Namespace>, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
         if namespace.policies.deleted {
             return Err(BrokerError::new(BrokerErrorKind::TopicNotFound, "Namespace not found"));
@@ -730,7 +732,7 @@ impl Broker {
 
     /// Returns the redirect error if another broker owns the topic. Never acquires the bundle.
     pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<BrokerError>, BrokerError> {
-        Ok(self.other_owner_of(topic).await?.map(|other| elsewhere(topic, &other)))
+        Ok(self.other_owner_of(topic).await?.map(|other| served_elsewhere_error(topic, &other)))
     }
 
     async fn other_owner_of(&self, topic: &TopicName) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
@@ -753,11 +755,11 @@ impl Broker {
     }
 }
 
-fn check_holds_messages(topic: &TopicName) -> Result<(), BrokerError> {
-    if is_coordinator_log(topic) { Err(no_messages(topic)) } else { Ok(()) }
+fn check_not_coordinator_log(topic: &TopicName) -> Result<(), BrokerError> {
+    if is_coordinator_log(topic) { Err(reserved_name_error(topic)) } else { Ok(()) }
 }
 
-fn no_messages(topic: &TopicName) -> BrokerError {
+fn reserved_name_error(topic: &TopicName) -> BrokerError {
     BrokerError::new(BrokerErrorKind::NotAllowed, format!("the name {topic} is reserved for a transaction log"))
 }
 
@@ -792,7 +794,7 @@ enum Existence {
     Unknown { auto: bool },
 }
 
-pub(crate) fn elsewhere(topic: &TopicName, owner: &NamespaceEphemeralData) -> BrokerError {
+pub(crate) fn served_elsewhere_error(topic: &TopicName, owner: &NamespaceEphemeralData) -> BrokerError {
     let message = format!("Namespace bundle for topic ({topic}) not served by this instance");
     BrokerError::served_elsewhere(message, owner.web_address())
 }

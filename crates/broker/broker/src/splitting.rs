@@ -14,7 +14,7 @@ use crate::serving::Broker;
 
 /// Selects where a bundle is split.
 #[derive(Clone, Debug)]
-pub enum Cut {
+pub enum SplitPoint {
     InTheMiddle,
     /// At the hash that gives both parts the same number of topics.
     BetweenTopics,
@@ -29,14 +29,14 @@ impl Broker {
         &self,
         namespace: &NamespaceName,
         range: &str,
-        cut: Cut,
+        cut: SplitPoint,
         unload: bool,
     ) -> Result<(), BrokerError> {
         let bundle = self.own_bundle(namespace, range).await?;
         let cuts = match cut {
-            Cut::InTheMiddle => vec![bundle.middle()],
-            Cut::At(hashes) => hashes,
-            Cut::BetweenTopics => {
+            SplitPoint::InTheMiddle => vec![bundle.middle()],
+            SplitPoint::At(hashes) => hashes,
+            SplitPoint::BetweenTopics => {
                 let topics = self.all_topics(namespace).await?;
                 let mut hashes: Vec<u32> =
                     topics.iter().filter(|topic| bundle.covers(topic)).map(TopicName::bundle_hash).collect();
@@ -54,7 +54,7 @@ impl Broker {
         self.spawn_on(0, move || async move {
             let ownership = &broker.inner().ownership;
             // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
-            let was_ours = matches!(ownership.ours(&bundle), Ok(Some(_)));
+            let was_ours = matches!(ownership.local_ownership(&bundle), Ok(Some(_)));
             let _move = (!unload).then(|| broker.begin_move(Moving::Bundle(bundle.clone())));
             let split = broker.commit_split(&namespace, &bundle, &parts).await;
             ownership.unload(&bundle).await;
@@ -85,17 +85,17 @@ impl Broker {
                 return Err(changed());
             }
         }
-        let before = self.known_namespace(namespace).await?.bundles.data();
+        let before = self.existing_namespace(namespace).await?.bundles.data();
         let split = |local: &mut LocalPolicies| {
             let bundles = Bundles::parse(local.bundles.as_ref().unwrap_or(&before)).ok();
-            let bundles = bundles.filter(|bundles| !bundles.divide(bundle)).ok_or_else(changed)?;
-            local.bundles = Some(bundles.with(parts).data());
+            let bundles = bundles.filter(|bundles| !bundles.is_split(bundle)).ok_or_else(changed)?;
+            local.bundles = Some(bundles.with_split(parts).data());
             Ok(())
         };
         self.inner().tenancy.update_local_policies(namespace, &split).await?;
         tracing::info!(%bundle, parts = parts.len(), "bundle split");
         // Pulsar's tools and brokers read this copy of the boundaries.
-        let now = self.known_namespace(namespace).await?.bundles.data();
+        let now = self.existing_namespace(namespace).await?.bundles.data();
         let copy = |policies: &mut Policies| {
             policies.bundles = Some(now.clone());
             Ok(())
@@ -107,7 +107,7 @@ impl Broker {
     /// after its owner released it.
     pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
         for bundle in self.inner().ownership.owned_in(name.as_str()) {
-            if self.inner().tenancy.namespace(name).await?.is_some_and(|now| now.bundles.divide(&bundle)) {
+            if self.inner().tenancy.namespace(name).await?.is_some_and(|now| now.bundles.is_split(&bundle)) {
                 let ownership = self.inner().ownership.clone();
                 self.spawn_on(0, move || async move { ownership.unload(&bundle).await });
             }
@@ -117,7 +117,7 @@ impl Broker {
 
     /// Returns the range of the bundle with the most topics. Fails with `NotFound`.
     pub async fn largest_bundle(&self, namespace: &NamespaceName) -> Result<String, BrokerError> {
-        let (known, topics) = (self.known_namespace(namespace).await?, self.all_topics(namespace).await?);
+        let (known, topics) = (self.existing_namespace(namespace).await?, self.all_topics(namespace).await?);
         let size = |bundle: &Bundle| topics.iter().filter(|topic| bundle.covers(topic)).count();
         Ok(known.bundles.all(namespace.as_str()).max_by_key(size).expect("a namespace has a bundle").range())
     }
@@ -125,7 +125,7 @@ impl Broker {
     /// Returns the stored topics of a namespace, and the non-persistent ones that are open on this broker.
     pub(crate) async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
         let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
-        topics.extend(self.passing_topics(namespace).await);
+        topics.extend(self.non_persistent_topics(namespace).await);
         Ok(topics)
     }
 }

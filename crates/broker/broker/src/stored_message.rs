@@ -30,18 +30,18 @@ pub struct StoredMessage {
 impl StoredMessage {
     /// Decodes an entry. Fails with `Metadata` if it is corrupt.
     pub(super) fn of(entry: &Entry, max_bytes: usize) -> Result<Self, BrokerError> {
-        let damaged = |why: String| {
+        let corrupt = |why: String| {
             BrokerError::new(BrokerErrorKind::Metadata, format!("cannot decode entry {}: {why}", entry.position))
         };
         let broker = entry.broker_metadata();
-        let block = PayloadBlock::parse(entry.payload()).map_err(|error| damaged(error.to_string()))?;
-        let metadata = block.metadata().map_err(|error| damaged(error.to_string()))?;
+        let block = PayloadBlock::parse(entry.payload()).map_err(|error| corrupt(error.to_string()))?;
+        let metadata = block.metadata().map_err(|error| corrupt(error.to_string()))?;
         let stored_bytes = block.bytes().len() - metadata.len();
-        let metadata = MessageMetadata::decode(metadata).map_err(|error| damaged(error.to_string()))?;
-        let stored = block.payload().map_err(|error| damaged(error.to_string()))?;
+        let metadata = MessageMetadata::decode(metadata).map_err(|error| corrupt(error.to_string()))?;
+        let stored = block.payload().map_err(|error| corrupt(error.to_string()))?;
         let payload = if metadata.encryption_keys.is_empty() {
             let size = metadata.uncompressed_size() as usize;
-            decompress(metadata.compression(), &stored, size, max_bytes).map_err(|error| damaged(error.to_string()))?
+            decompress(metadata.compression(), &stored, size, max_bytes).map_err(|error| corrupt(error.to_string()))?
         } else {
             stored
         };

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
-use managed_ledger::{Entry, Kept, Position, Scanned};
+use managed_ledger::{Entry, Position, Scanned, TrimKeeps};
 use pulsar_proto::TopicName;
 use serde::Deserialize;
 use tenancy::StoredTopicInfo;
 use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequest, SubscriptionStart, TopicRequest};
 use transactions::TxnId;
 
-use crate::neighbours::Errand;
+use crate::peer_brokers::ForwardedRequest;
 use crate::serving::{Broker, Creation};
 use crate::stored_message::StoredMessage;
 
@@ -33,7 +33,7 @@ const MAX_SCANNED_ENTRIES: u64 = 10_000;
 
 impl Broker {
     /// Returns the partitions of a partitioned topic, or else the topic itself.
-    pub(super) async fn parts(&self, topic: &TopicName) -> Result<Vec<TopicName>, BrokerError> {
+    pub(super) async fn partitions_or_self(&self, topic: &TopicName) -> Result<Vec<TopicName>, BrokerError> {
         Ok(match self.partitioned_metadata(topic).await? {
             Some(metadata) => (0..metadata.partitions).map(|index| topic.partition(index)).collect(),
             None => vec![topic.clone()],
@@ -41,7 +41,7 @@ impl Broker {
     }
 
     /// Fails with `NotAllowed` and the message `refusal` if the topic is partitioned.
-    async fn check_single(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
+    async fn check_not_partitioned(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
         match self.partitioned_metadata(topic).await? {
             Some(_) => Err(BrokerError::new(BrokerErrorKind::NotAllowed, refusal)),
             None => Ok(()),
@@ -62,9 +62,9 @@ impl Broker {
     /// Lists the subscription names, sorted. For a partitioned topic this is the union over its partitions.
     pub async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
         let mut names = Vec::new();
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await;
-            names.extend(self.or_there(&part, here, || Errand::Subscriptions).await?);
+            names.extend(self.or_forward(&part, here, || ForwardedRequest::Subscriptions).await?);
         }
         names.sort_unstable();
         names.dedup();
@@ -90,14 +90,14 @@ impl Broker {
         subscription: &str,
         start: SubscriptionStart,
     ) -> Result<(), BrokerError> {
-        let parts = self.parts(topic).await?;
+        let parts = self.partitions_or_self(topic).await?;
         let (mut exists, mut error) = (0, None);
         for part in &parts {
             let (name, start) = (subscription.to_owned(), start.clone());
-            let errand = || Errand::CreateSubscription { name: name.clone(), start: start.clone() };
+            let request = || ForwardedRequest::CreateSubscription { name: name.clone(), start: start.clone() };
             let ask = |reply| TopicRequest::CreateSubscription { name: name.clone(), start: start.clone(), reply };
             let here = self.ask_topic(part, Creation::IfAllowed, ask).await;
-            match self.or_there(part, here, errand).await {
+            match self.or_forward(part, here, request).await {
                 Err(refused) if refused.kind == BrokerErrorKind::AlreadyExists => {
                     exists += 1;
                     if exists == parts.len() {
@@ -118,11 +118,11 @@ impl Broker {
         subscription: &str,
     ) -> Result<BTreeMap<String, String>, BrokerError> {
         let mut properties = BTreeMap::new();
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Properties { reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
-            let errand = || Errand::SubscriptionProperties { name: subscription.to_owned() };
-            properties.append(&mut self.or_there(&part, here, errand).await?);
+            let request = || ForwardedRequest::SubscriptionProperties { name: subscription.to_owned() };
+            properties.append(&mut self.or_forward(&part, here, request).await?);
         }
         Ok(properties)
     }
@@ -134,11 +134,11 @@ impl Broker {
         subscription: &str,
         properties: BTreeMap<String, String>,
     ) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetProperties { properties: properties.clone(), reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             let (name, properties) = (subscription.to_owned(), properties.clone());
-            self.or_there(&part, here, || Errand::SetSubscriptionProperties { name, properties }).await?;
+            self.or_forward(&part, here, || ForwardedRequest::SetSubscriptionProperties { name, properties }).await?;
         }
         Ok(())
     }
@@ -151,27 +151,27 @@ impl Broker {
         subscription: &str,
         force: bool,
     ) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Delete { force, reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
-            let errand = || Errand::DeleteSubscription { name: subscription.to_owned(), force };
-            self.or_there(&part, here, errand).await?;
+            let request = || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force };
+            self.or_forward(&part, here, request).await?;
         }
         Ok(())
     }
 
     /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let here = self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply }).await;
-            self.or_there(&part, here, || Errand::SkipAll { name: subscription.to_owned() }).await?;
+            self.or_forward(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
         }
         Ok(())
     }
 
     /// Acknowledges the oldest `entries` unacknowledged entries. Fails with `NotAllowed` on a partitioned topic.
     pub async fn skip(&self, topic: &TopicName, subscription: &str, entries: u64) -> Result<(), BrokerError> {
-        self.check_single(topic, "Skip messages on a partitioned topic is not allowed").await?;
+        self.check_not_partitioned(topic, "Skip messages on a partitioned topic is not allowed").await?;
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Skip { entries, reply }).await
     }
 
@@ -183,11 +183,12 @@ impl Broker {
         subscription: &str,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let to = SeekTo::PublishTime(time_ms);
             let here =
                 self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await;
-            self.or_there(&part, here, || Errand::ResetToTime { name: subscription.to_owned(), time_ms }).await?;
+            self.or_forward(&part, here, || ForwardedRequest::ResetToTime { name: subscription.to_owned(), time_ms })
+                .await?;
         }
         Ok(())
     }
@@ -195,7 +196,7 @@ impl Broker {
     /// Resets the cursor to a message, and tells consumers to reconnect. Fails with `ConsumerBusy` while another reset
     /// is in progress, or with `NotAllowed` on a partitioned topic.
     pub async fn reset_cursor(&self, topic: &TopicName, subscription: &str, to: ResetTo) -> Result<(), BrokerError> {
-        self.check_single(topic, "Reset-cursor at position is not allowed for partitioned-topic").await?;
+        self.check_not_partitioned(topic, "Reset-cursor at position is not allowed for partitioned-topic").await?;
         let to = self.seek_to(topic, to).await?;
         self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await
     }
@@ -230,16 +231,18 @@ impl Broker {
         expiry: Expiry,
     ) -> Result<(), BrokerError> {
         if matches!(expiry, Expiry::Through(_)) {
-            self.check_single(topic, "Expire message at position is not supported for partitioned-topic").await?;
+            self.check_not_partitioned(topic, "Expire message at position is not supported for partitioned-topic")
+                .await?;
         }
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
             // forwarded.
             let Expiry::OlderThan(age) = expiry else { return here };
-            let errand = || Errand::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
-            self.or_there(&part, here, errand).await?;
+            let request =
+                || ForwardedRequest::Expire { name: subscription.to_owned(), older_than_seconds: age.as_secs() };
+            self.or_forward(&part, here, request).await?;
         }
         Ok(())
     }
@@ -247,7 +250,7 @@ impl Broker {
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             for name in self.subscriptions(&part).await? {
                 error = error.or(self.expire_messages(&part, &name, expiry).await.err());
             }
@@ -263,7 +266,7 @@ impl Broker {
         subscription: &str,
         n: u64,
     ) -> Result<Option<StoredMessage>, BrokerError> {
-        self.check_single(topic, "Peek messages on a partitioned topic is not allowed").await?;
+        self.check_not_partitioned(topic, "Peek messages on a partitioned topic is not allowed").await?;
         let entry = self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::Peek { n, reply }).await;
         let entry = match entry {
             Err(error) if error.kind == BrokerErrorKind::SubscriptionNotFound => {
@@ -289,7 +292,7 @@ impl Broker {
         from_oldest: bool,
     ) -> Result<Option<StoredMessage>, BrokerError> {
         let refusal = "Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition";
-        self.check_single(topic, refusal).await?;
+        self.check_not_partitioned(topic, refusal).await?;
         if self.read_entry(topic, EntryChoice::Nth(1)).await?.is_none() {
             let message = "Could not examine messages due to the total message is zero";
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
@@ -324,7 +327,7 @@ impl Broker {
     /// returns the position of the next message to be published.
     pub async fn message_id_by_time(&self, topic: &TopicName, at_ms: u64) -> Result<Position, BrokerError> {
         let refusal = "Get message ID by timestamp on a partitioned topic is not allowed, please try do it on specific topic partition";
-        self.check_single(topic, refusal).await?;
+        self.check_not_partitioned(topic, refusal).await?;
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::FindPublished { at_ms, reply }).await
     }
 
@@ -342,7 +345,7 @@ impl Broker {
     ) -> Result<Scanned, BrokerError> {
         let refusal =
             "Analyze backlog on a partitioned topic is not allowed, please try do it on specific topic partition";
-        self.check_single(topic, refusal).await?;
+        self.check_not_partitioned(topic, refusal).await?;
         let ask = |reply| SubscriptionRequest::Scan { from, max_entries: MAX_SCANNED_ENTRIES, reply };
         self.ask_subscription(topic, subscription, ask).await
     }
@@ -355,7 +358,7 @@ impl Broker {
             return tenancy.stored_info(topic).await?.ok_or_else(|| topic_not_found(topic));
         }
         let mut partitions = BTreeMap::new();
-        for part in self.parts(topic).await? {
+        for part in self.partitions_or_self(topic).await? {
             partitions.extend(tenancy.stored_info(&part).await?.map(|info| (part.to_string(), info)));
         }
         Ok(StoredTopicInfo { partitions: Some(partitions), ..StoredTopicInfo::default() })
@@ -364,10 +367,10 @@ impl Broker {
     /// Deletes consumed ledgers that retention does not keep, immediately rather than with the next periodic check
     /// (within a second).
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for part in self.parts(topic).await? {
-            let ask = |reply| TopicRequest::Trim { kept: Kept::Retained, reply };
+        for part in self.partitions_or_self(topic).await? {
+            let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply };
             let here = self.ask_topic(&part, Creation::Never, ask).await;
-            self.or_there(&part, here, || Errand::Trim).await?;
+            self.or_forward(&part, here, || ForwardedRequest::Trim).await?;
         }
         Ok(())
     }
@@ -375,10 +378,10 @@ impl Broker {
     /// Acknowledges everything on all subscriptions and deletes the stored messages, regardless of retention. The
     /// ledger that is being written is kept with its contents, and so is a compacted ledger.
     pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        check_not_of_system(topic, "Truncation")?;
-        for part in self.parts(topic).await? {
+        check_not_system_topic(topic, "Truncation")?;
+        for part in self.partitions_or_self(topic).await? {
             let here = self.truncate_here(&part).await;
-            self.or_there(&part, here, || Errand::Truncate).await?;
+            self.or_forward(&part, here, || ForwardedRequest::Truncate).await?;
         }
         Ok(())
     }
@@ -393,15 +396,15 @@ impl Broker {
             }
         }
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::SkipUncompacted { reply }).await?;
-        let ask = |reply| TopicRequest::Trim { kept: Kept::Unconsumed, reply };
+        let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Unconsumed, reply };
         self.ask_topic(topic, Creation::Never, ask).await
     }
 
     /// Terminates the topic permanently, and returns its last position (entry -1 if it has none). Durable on return,
     /// and idempotent. Fails with `NotAllowed` for a partitioned topic.
     pub async fn terminate_topic(&self, topic: &TopicName) -> Result<Position, BrokerError> {
-        check_not_of_system(topic, "Termination")?;
-        self.check_single(topic, "Termination of a partitioned topic is not allowed").await?;
+        check_not_system_topic(topic, "Termination")?;
+        self.check_not_partitioned(topic, "Termination of a partitioned topic is not allowed").await?;
         self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Terminate { reply }).await
     }
 
@@ -414,8 +417,9 @@ impl Broker {
         for index in 0..metadata.partitions {
             let partition = topic.partition(index);
             let here = self.terminate_topic(&partition).await;
-            let here = here.map(|end| End { ledger_id: end.ledger.0, entry_id: end.entry.0 });
-            let End { ledger_id, entry_id } = self.or_there(&partition, here, || Errand::Terminate).await?;
+            let here = here.map(|end| RestPosition { ledger_id: end.ledger.0, entry_id: end.entry.0 });
+            let RestPosition { ledger_id, entry_id } =
+                self.or_forward(&partition, here, || ForwardedRequest::Terminate).await?;
             ends.push(Position::new(ledger_id, entry_id));
         }
         Ok(ends)
@@ -425,7 +429,7 @@ impl Broker {
 /// A position in the JSON form of the admin REST API.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct End {
+struct RestPosition {
     ledger_id: i64,
     entry_id: i64,
 }
@@ -438,7 +442,7 @@ fn bits(first: u32, end: u32) -> Box<[i64]> {
 }
 
 /// Refuses an operation on a system topic, because it would break topic policies or transactions.
-fn check_not_of_system(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
+fn check_not_system_topic(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
     if broker_types::is_system(topic) {
         return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{what} of a system topic is not allowed")));
     }
@@ -450,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bit_sets_are_java_s() {
+    fn bit_sets_have_the_layout_of_java() {
         assert_eq!(*bits(0, 3), [0b111]);
         assert_eq!(*bits(2, 5), [0b11100]);
         assert_eq!(*bits(63, 66), [i64::MIN, 0b11]);

@@ -92,7 +92,7 @@ impl TopicWatcher {
         let mut flipped = BTreeSet::new();
         while flipped.is_empty() {
             let first = self.watch.next().await?;
-            self.take(first, &mut flipped).await;
+            self.apply_event(first, &mut flipped).await;
             let gathering = Duration::from_millis((self.topics.len() / TOPICS_PER_GATHERING_MS) as u64);
             if flipped.is_empty() || gathering.is_zero() {
                 continue;
@@ -101,7 +101,7 @@ impl TopicWatcher {
             while Instant::now() < until
                 && let Ok(Some(event)) = timeout_at(until, self.watch.next()).await
             {
-                self.take(event, &mut flipped).await;
+                self.apply_event(event, &mut flipped).await;
             }
         }
         let (new, deleted) = flipped.into_iter().partition(|topic| self.topics.contains(topic));
@@ -109,7 +109,7 @@ impl TopicWatcher {
     }
 
     /// Applies a metadata event. `flipped` collects the topics that have appeared or disappeared.
-    async fn take(&mut self, event: Event, flipped: &mut BTreeSet<String>) {
+    async fn apply_event(&mut self, event: Event, flipped: &mut BTreeSet<String>) {
         let flip = |topic: String| {
             if !flipped.remove(&topic) {
                 flipped.insert(topic);

@@ -1,12 +1,12 @@
 //! Transactions: the coordinators that run on this broker, and their connection to the participating topics.
 
-mod announcing;
-mod coordinating;
-mod given_out;
-mod looking;
+mod driver;
+mod issued_ids;
+mod participants;
 mod record_log;
 mod recovering;
-mod telling;
+mod snapshot_stub;
+mod stats;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,17 +20,17 @@ use pulsar_proto::transaction::TxnId;
 use tenancy::Owner;
 use tokio::sync::{Notify, mpsc, oneshot};
 use topics::Command;
-use transactions::coordinator::{Refusal, Request};
+use transactions::coordinator::{CoordinatorRefusal, Request};
 
-use self::coordinating::{Asked, Coordinating};
-use self::given_out::GivenOut;
-use crate::serving::{Broker, elsewhere};
+use self::driver::{CoordinatorCommand, CoordinatorDriver};
+use self::issued_ids::IssuedIds;
+use crate::serving::{Broker, served_elsewhere_error};
 
-pub use self::looking::{ActiveTransaction, CoordinatorStats};
+pub use self::stats::{ActiveTransaction, CoordinatorStats};
 
 /// How often open topics are told which transactions have ended, so that they abort messages that arrived after the
 /// end.
-const ROUND: Duration = Duration::from_secs(2);
+const LOW_WATER_MARK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Once in this many intervals, the broker looks for coordinators that no broker runs.
 const RESUME_ROUNDS: u64 = 3;
@@ -41,15 +41,15 @@ const MAX_WAITING: usize = 1000;
 /// The transaction coordinators that run on this broker, by id.
 #[derive(Default)]
 pub(crate) struct Coordinators {
-    running: Mutex<HashMap<u64, mpsc::Sender<Asked>>>,
+    running: Mutex<HashMap<u64, mpsc::Sender<CoordinatorCommand>>>,
     /// Ensures that only one coordinator starts at a time.
-    beginning: tokio::sync::Mutex<()>,
-    begun: Notify,
-    given_out: Mutex<GivenOut>,
+    start_lock: tokio::sync::Mutex<()>,
+    started: Notify,
+    issued_ids: Mutex<IssuedIds>,
     /// Topics whose snapshot this broker has written.
     announced: Mutex<HashSet<TopicName>>,
     /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
-    others: Mutex<HashMap<(String, Option<String>), client::Client>>,
+    peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
 }
 
 impl Coordinators {
@@ -58,7 +58,7 @@ impl Coordinators {
     }
 
     /// Sends a command to a coordinator. Returns `None` if it does not run on this broker or stopped without answering.
-    async fn ask<T>(&self, id: u64, ask: impl FnOnce(oneshot::Sender<T>) -> Asked) -> Option<T> {
+    async fn ask<T>(&self, id: u64, ask: impl FnOnce(oneshot::Sender<T>) -> CoordinatorCommand) -> Option<T> {
         let running = self.running.lock().get(&id).cloned()?;
         let (reply, answer) = oneshot::channel();
         running.send(ask(reply)).await.ok()?;
@@ -83,7 +83,7 @@ pub enum CoordinatorError {
     #[error("{0}")]
     NotHere(String),
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] CoordinatorRefusal),
 }
 
 impl Broker {
@@ -95,7 +95,7 @@ impl Broker {
     /// Returns false if no coordinator has issued the id. Only a standalone broker can know that; any other returns
     /// true.
     pub fn may_have_transaction(&self, id: TxnId) -> bool {
-        !self.config().founds_cluster || self.inner().coordinators.given_out.lock().may_have(id)
+        !self.config().initializes_cluster || self.inner().coordinators.issued_ids.lock().may_have(id)
     }
 
     /// Returns the number of transaction coordinators in the cluster.
@@ -131,18 +131,18 @@ impl Broker {
         }
         let log = log_of(id);
         if let (_, Owner::Other(other)) = self.owner(&log).await? {
-            return Err(elsewhere(&log, &other));
+            return Err(served_elsewhere_error(&log, &other));
         }
-        let _turn = coordinators.beginning.lock().await;
+        let _start_guard = coordinators.start_lock.lock().await;
         if coordinators.runs(id) {
             return Ok(());
         }
-        let coordinating = Coordinating::begin(self, id, config.max_active).await?;
+        let driver = CoordinatorDriver::start(self, id, config.max_active).await?;
         let (running, asked) = mpsc::channel(MAX_WAITING);
         coordinators.running.lock().insert(id, running);
-        coordinators.begun.notify_one();
+        coordinators.started.notify_one();
         // The task ends when its log is closed, which happens with the broker's other topics.
-        self.spawn_on(self.shard_index(&log), move || coordinating.run(asked));
+        self.spawn_on(self.shard_index(&log), move || driver.run(asked));
         Ok(())
     }
 
@@ -153,19 +153,19 @@ impl Broker {
     /// [`CoordinatorError::NotHere`] means that the outcome is unknown.
     pub async fn ask_coordinator(&self, id: u64, what: Request) -> Result<TxnId, CoordinatorError> {
         let gone = || CoordinatorError::NotHere(format!("coordinator {id} does not run here"));
-        let answer = self.inner().coordinators.ask(id, |reply| Asked::Request { what, reply }).await;
+        let answer = self.inner().coordinators.ask(id, |reply| CoordinatorCommand::Request { what, reply }).await;
         Ok(answer.ok_or_else(gone)??)
     }
 
     /// Keeps coordinators running, so that transactions end even if no client returns for them. Runs until its shard
     /// stops.
-    pub(crate) async fn keep_coordinators(self) {
+    pub(crate) async fn supervise_coordinators(self) {
         let mut rounds = 0u64;
         loop {
             if rounds.is_multiple_of(RESUME_ROUNDS) {
                 match self.resume_coordinators().await {
                     // No other broker creates a log for a standalone broker, so wait until a coordinator starts here.
-                    Ok(0) if self.config().founds_cluster => self.inner().coordinators.begun.notified().await,
+                    Ok(0) if self.config().initializes_cluster => self.inner().coordinators.started.notified().await,
                     Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
                         tracing::warn!(%error, "cannot start a transaction coordinator, retrying");
                     }
@@ -178,7 +178,7 @@ impl Broker {
             if !oldest.is_empty() {
                 self.all_shards().iter().for_each(|shard| shard.post(Command::OldestTransactions(oldest.clone())));
             }
-            tokio::time::sleep(ROUND).await;
+            tokio::time::sleep(LOW_WATER_MARK_INTERVAL).await;
         }
     }
 
@@ -189,10 +189,10 @@ impl Broker {
             if self.inner().coordinators.runs(id) || self.is_stored_or_open(&log_of(id)).await? {
                 logs += 1;
                 let begun = self.connect_coordinator(id).await;
-                failed = begun.err().filter(|error| error.elsewhere.is_none()).or(failed);
+                failed = begun.err().filter(|error| error.redirect_to.is_none()).or(failed);
             }
         }
-        self.inner().coordinators.given_out.lock().is_complete |= failed.is_none();
+        self.inner().coordinators.issued_ids.lock().is_complete |= failed.is_none();
         failed.map_or(Ok(logs), Err)
     }
 }

@@ -10,7 +10,7 @@ use pulsar_proto::proto::{CompressionType, SingleMessageMetadata};
 
 /// The result of filtering a batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Left {
+pub(crate) enum Remainder {
     Everything,
     Nothing,
     /// A new payload block in which the removed messages are marked as compacted out.
@@ -22,12 +22,12 @@ pub(crate) enum Left {
 pub(crate) struct Unreadable;
 
 /// Keeps the messages for which `stays` returns true. It is not called for messages that an earlier compaction removed.
-pub(crate) fn thin_out(
+pub(crate) fn filter_batch(
     block: &PayloadBlock,
     metadata: &MetadataPeek<'_>,
     max_batch_bytes: usize,
     mut stays: impl FnMut(u32, &SingleMessageMetadata) -> bool,
-) -> Result<Left, Unreadable> {
+) -> Result<Remainder, Unreadable> {
     let payload = block.payload().map_err(|_| Unreadable)?;
     let size = metadata.uncompressed_size_bytes as usize;
     let batch = decompress(metadata.compression, &payload, size, max_batch_bytes).map_err(|_| Unreadable)?;
@@ -37,7 +37,7 @@ pub(crate) fn thin_out(
         return Err(Unreadable);
     }
     // Created at the first removed message; until then the batch is unchanged.
-    let mut thinned: Option<BytesMut> = None;
+    let mut filtered: Option<BytesMut> = None;
     let mut left = 0;
     for index in 0.. {
         let start = batch.len() - reader.rest().len();
@@ -49,19 +49,19 @@ pub(crate) fn thin_out(
         let stays = !was_out && stays(index, &single);
         left += u32::from(stays);
         if stays || was_out {
-            if let Some(thinned) = &mut thinned {
+            if let Some(thinned) = &mut filtered {
                 thinned.put_slice(record);
             }
         } else {
-            put_compacted_out(thinned.get_or_insert_with(|| BytesMut::from(&batch[..start])));
+            put_compacted_out(filtered.get_or_insert_with(|| BytesMut::from(&batch[..start])));
         }
     }
-    match thinned {
-        _ if left == 0 => Ok(Left::Nothing),
-        None => Ok(Left::Everything),
+    match filtered {
+        _ if left == 0 => Ok(Remainder::Nothing),
+        None => Ok(Remainder::Everything),
         Some(thinned) => {
             let encoded = block.metadata().map_err(|_| Unreadable)?;
-            Ok(Left::Some(build(encoded, metadata.compression, payload.len(), &thinned.freeze())))
+            Ok(Remainder::Some(build(encoded, metadata.compression, payload.len(), &thinned.freeze())))
         }
     }
 }

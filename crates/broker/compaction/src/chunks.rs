@@ -2,7 +2,7 @@
 
 use rustc_hash::FxHashMap;
 
-use crate::walk::{Key, Place};
+use crate::walk::{Key, MessageNumber};
 
 /// One chunk, as its metadata describe it.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ pub(crate) struct OpenChunks {
 #[derive(Debug)]
 struct Open {
     /// The number of the first chunk, which identifies the whole message.
-    first: Place,
+    first: MessageNumber,
     next_id: i32,
 }
 
@@ -29,11 +29,11 @@ impl OpenChunks {
     /// Returns the number of the message that the chunk belongs to, and whether that message is now complete.
     ///
     /// Returns `None` for a chunk that no client would use: a duplicate, or one whose predecessor is missing.
-    pub(crate) fn add(&mut self, chunk: Chunk<'_>, place: Place) -> Option<(Place, bool)> {
+    pub(crate) fn add(&mut self, chunk: Chunk<'_>, number: MessageNumber) -> Option<(MessageNumber, bool)> {
         let message = Key::of(chunk.uuid);
         if chunk.id == 0 {
             // A producer that lost its connection restarts at the first chunk.
-            self.open.insert(message, Open { first: place, next_id: 0 });
+            self.open.insert(message, Open { first: number, next_id: 0 });
         }
         let open = self.open.get_mut(&message)?;
         if chunk.id < open.next_id {
@@ -53,7 +53,7 @@ impl OpenChunks {
         self.open.len()
     }
 
-    pub(crate) fn places(&self) -> impl Iterator<Item = Place> + '_ {
+    pub(crate) fn message_numbers(&self) -> impl Iterator<Item = MessageNumber> + '_ {
         self.open.values().map(|open| open.first)
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     const HEAD: [u8; 23] = *b"\0\0\0\x0f\x08\x14\x10\x08\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\x2e";
 
     #[test]
-    fn bytes_are_those_of_the_original() {
+    fn encoding_matches_pulsar() {
         let at = MessageId::new(20, 8, -1);
         let block = Bytes::from_static(&[0x0e; 46]);
         let entry = encode(&at, &block);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_entries_are_refused() {
+    fn corrupt_entries_are_rejected() {
         let whole = encode(&MessageId::new(20, 16, -1), b"block");
         for bytes in 0..whole.len() {
             assert_eq!(decode(whole.slice(..bytes)), Err(EntryError::Truncated { bytes }));

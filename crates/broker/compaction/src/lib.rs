@@ -18,5 +18,7 @@ pub mod entry;
 mod passes;
 mod walk;
 
-pub use passes::{BYTES_PER_KEY, CompactionError, FirstPass, MAX_PASSES, Next, Rules, SecondPass, Summary};
+pub use passes::{
+    BYTES_PER_KEY, CompactionError, CompactionRules, FirstPass, MAX_PASSES, NextPass, SecondPass, Summary,
+};
 pub use walk::last_message;

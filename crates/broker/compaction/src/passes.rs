@@ -9,11 +9,11 @@ use pulsar_proto::MessageId;
 use rustc_hash::FxHashMap;
 
 use crate::entry;
-use crate::walk::{Key, Keyed, Kind, Place, Walk};
+use crate::walk::{Key, KeyedMessage, Kind, MessageNumber, Walk};
 
 /// The settings of one compaction.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
+pub struct CompactionRules {
     /// `topicCompactionRetainNullKey`: keep messages without a key instead of removing them.
     pub retain_keyless: bool,
     /// How many keys one pass tracks; each takes up to [`BYTES_PER_KEY`].
@@ -49,15 +49,15 @@ pub enum CompactionError {
 /// Feed it the entries of the previous compacted ledger, then the topic's entries after them.
 #[derive(Debug)]
 pub struct FirstPass {
-    rules: Rules,
+    rules: CompactionRules,
     walk: Walk,
     /// The latest message of each key in `subset`.
-    newest: FxHashMap<Key, Place>,
-    share: Share,
+    newest: FxHashMap<Key, MessageNumber>,
+    subset: KeySubset,
     /// The subsets left for later passes.
-    shares: Vec<Share>,
+    remaining_subsets: Vec<KeySubset>,
     /// The messages to keep, as found by earlier passes.
-    stays: Places,
+    retained: MessageSet,
     seen: Option<Seen>,
 }
 
@@ -66,45 +66,45 @@ type Seen = (u64, Option<MessageId>);
 
 /// The pass that follows a first pass.
 #[derive(Debug)]
-pub enum Next {
+pub enum NextPass {
     /// Another first pass over the same entries, for other keys.
     Again(FirstPass),
     Second(SecondPass),
 }
 
 impl FirstPass {
-    pub fn new(rules: Rules) -> Self {
+    pub fn new(rules: CompactionRules) -> Self {
         FirstPass {
             rules,
             walk: Walk::new(rules),
             newest: FxHashMap::default(),
-            share: Share::ALL,
-            shares: Vec::new(),
-            stays: Places::default(),
+            subset: KeySubset::ALL,
+            remaining_subsets: Vec::new(),
+            retained: MessageSet::default(),
             seen: None,
         }
     }
 
     /// Processes the next entry. `block` is the entry as stored, with or without broker entry metadata.
-    pub fn see(&mut self, at: MessageId, block: &Bytes) -> Result<(), CompactionError> {
-        let (newest, share) = (&mut self.newest, self.share);
-        self.walk.next(at, block, |Keyed { key, place, kind }| {
+    pub fn process(&mut self, at: MessageId, block: &Bytes) -> Result<(), CompactionError> {
+        let (newest, share) = (&mut self.newest, self.subset);
+        self.walk.next(at, block, |KeyedMessage { key, number, kind }| {
             let key = Key::of(key);
             match kind {
                 _ if !share.has(key) => {}
-                Kind::Value => drop(newest.insert(key, place)),
+                Kind::Value => drop(newest.insert(key, number)),
                 Kind::Tombstone => drop(newest.remove(&key)),
-                Kind::Beginning => {}
+                Kind::EarlierChunk => {}
             }
             true
         })?;
         let keys_per_pass = self.rules.keys_per_pass;
         while self.newest.len() + self.walk.chunks().len() > keys_per_pass {
-            let Some(others) = self.share.halve() else {
+            let Some(others) = self.subset.halve() else {
                 return Err(CompactionError::TooManyKeys { max_keys: keys_per_pass * MAX_PASSES });
             };
-            self.shares.push(others);
-            let share = self.share;
+            self.remaining_subsets.push(others);
+            let share = self.subset;
             self.newest.retain(|key, _| share.has(*key));
         }
         // The bitmap of messages may use no more memory than the keys.
@@ -119,15 +119,17 @@ impl FirstPass {
     ///
     /// # Errors
     /// [`CompactionError::Changed`] if this pass saw different entries than the previous one.
-    pub fn finish(mut self) -> Result<Next, CompactionError> {
+    pub fn finish(mut self) -> Result<NextPass, CompactionError> {
         let seen = self.walk.seen();
         check_same(self.seen.unwrap_or(seen), seen)?;
-        self.newest.drain().for_each(|(_, place)| self.stays.add(place));
+        self.newest.drain().for_each(|(_, place)| self.retained.add(place));
         // The last chunks of these messages come after the compacted range, so their earlier chunks are still needed.
-        self.walk.chunks().places().for_each(|place| self.stays.add(place));
-        Ok(match self.shares.pop() {
-            Some(share) => Next::Again(FirstPass { walk: Walk::new(self.rules), share, seen: Some(seen), ..self }),
-            None => Next::Second(SecondPass { walk: Walk::new(self.rules), stays: self.stays, seen }),
+        self.walk.chunks().message_numbers().for_each(|place| self.retained.add(place));
+        Ok(match self.remaining_subsets.pop() {
+            Some(subset) => {
+                NextPass::Again(FirstPass { walk: Walk::new(self.rules), subset, seen: Some(seen), ..self })
+            }
+            None => NextPass::Second(SecondPass { walk: Walk::new(self.rules), retained: self.retained, seen }),
         })
     }
 }
@@ -136,7 +138,7 @@ impl FirstPass {
 #[derive(Debug)]
 pub struct SecondPass {
     walk: Walk,
-    stays: Places,
+    retained: MessageSet,
     seen: Seen,
 }
 
@@ -150,10 +152,10 @@ pub struct Summary {
 
 impl SecondPass {
     /// Processes the next entry. Returns the entry to append to the compacted ledger, if any of its messages is kept.
-    pub fn see(&mut self, at: MessageId, block: &Bytes) -> Result<Option<Bytes>, CompactionError> {
-        let stays = &self.stays;
+    pub fn process(&mut self, at: MessageId, block: &Bytes) -> Result<Option<Bytes>, CompactionError> {
+        let stays = &self.retained;
         let left = self.walk.next(at, block, |message| match message.kind {
-            Kind::Value | Kind::Beginning => stays.has(message.place),
+            Kind::Value | Kind::EarlierChunk => stays.has(message.number),
             Kind::Tombstone => false,
         })?;
         Ok(left.map(|block| entry::encode(&at, &block)))
@@ -180,35 +182,35 @@ fn check_same((first, first_last): Seen, (now, now_last): Seen) -> Result<(), Co
 
 /// The subset of keys whose hash has the given low bits.
 #[derive(Debug, Clone, Copy)]
-struct Share {
+struct KeySubset {
     bits: u64,
     mask: u64,
 }
 
-impl Share {
-    const ALL: Share = Share { bits: 0, mask: 0 };
+impl KeySubset {
+    const ALL: KeySubset = KeySubset { bits: 0, mask: 0 };
 
     fn has(self, Key([low, _]): Key) -> bool {
         low & self.mask == self.bits
     }
 
     /// Keeps one half of the subset and returns the other, or `None` if the subset has its minimum size.
-    fn halve(&mut self) -> Option<Share> {
+    fn halve(&mut self) -> Option<KeySubset> {
         let bit = self.mask + 1;
         if bit >= MAX_PASSES as u64 {
             return None;
         }
         self.mask |= bit;
-        Some(Share { bits: self.bits | bit, mask: self.mask })
+        Some(KeySubset { bits: self.bits | bit, mask: self.mask })
     }
 }
 
 /// A set of messages, stored as one bit each.
 #[derive(Debug, Default)]
-struct Places(Vec<u64>);
+struct MessageSet(Vec<u64>);
 
-impl Places {
-    fn add(&mut self, Place(number): Place) {
+impl MessageSet {
+    fn add(&mut self, MessageNumber(number): MessageNumber) {
         let word = (number / 64) as usize;
         if word >= self.0.len() {
             self.0.resize(word + 1, 0);
@@ -216,7 +218,7 @@ impl Places {
         self.0[word] |= 1 << (number % 64);
     }
 
-    fn has(&self, Place(number): Place) -> bool {
+    fn has(&self, MessageNumber(number): MessageNumber) -> bool {
         self.0.get((number / 64) as usize).is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 }

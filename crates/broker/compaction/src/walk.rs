@@ -6,9 +6,9 @@ use pulsar_proto::proto::CompressionType;
 use pulsar_proto::{MessageId, PayloadBlock, entry_metadata};
 use sha2::{Digest as _, Sha256};
 
-use crate::batch::{Left, thin_out};
+use crate::batch::{Remainder, filter_batch};
 use crate::chunks::{Chunk, OpenChunks};
-use crate::passes::{CompactionError, Rules};
+use crate::passes::{CompactionError, CompactionRules};
 
 /// A message key, represented by 128 bits of its SHA-256 so that two keys of a topic never collide in practice. Only
 /// this hash is kept in memory.
@@ -25,13 +25,13 @@ impl Key {
 
 /// The ordinal of a message among all messages visited. It is the same in every pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place(pub(crate) u64);
+pub(crate) struct MessageNumber(pub(crate) u64);
 
 /// A message with a key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keyed<'a> {
+pub(crate) struct KeyedMessage<'a> {
     pub(crate) key: &'a str,
-    pub(crate) place: Place,
+    pub(crate) number: MessageNumber,
     pub(crate) kind: Kind,
 }
 
@@ -41,32 +41,32 @@ pub(crate) enum Kind {
     /// Deletes its key, and is itself removed.
     Tombstone,
     /// A chunk other than the last. The last chunk counts as the value.
-    Beginning,
+    EarlierChunk,
 }
 
 /// Visits the entries in order and numbers their messages.
 #[derive(Debug)]
 pub(crate) struct Walk {
-    rules: Rules,
+    rules: CompactionRules,
     entries: u64,
     messages: u64,
     last: Option<MessageId>,
     chunks: OpenChunks,
     /// An opaque entry has been seen, whose keys only consumers can read. Later tombstones may refer to those keys, so
     /// they must be kept.
-    was_sealed: bool,
+    saw_opaque: bool,
     removed: u64,
 }
 
 impl Walk {
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(crate) fn new(rules: CompactionRules) -> Self {
         Walk {
             rules,
             entries: 0,
             messages: 0,
             last: None,
             chunks: OpenChunks::default(),
-            was_sealed: false,
+            saw_opaque: false,
             removed: 0,
         }
     }
@@ -96,7 +96,7 @@ impl Walk {
         &mut self,
         at: MessageId,
         entry: &Bytes,
-        stays: impl FnMut(Keyed<'_>) -> bool,
+        stays: impl FnMut(KeyedMessage<'_>) -> bool,
     ) -> Result<Option<Bytes>, CompactionError> {
         if let Some(last) = self.last.filter(|last| (at.ledger_id, at.entry_id) <= (last.ledger_id, last.entry_id)) {
             return Err(CompactionError::OutOfOrder { at, last });
@@ -105,17 +105,21 @@ impl Walk {
         self.last = Some(at);
         match self.take(entry, stays) {
             Ok(left) => Ok(left),
-            Err(Sealed) => {
-                self.was_sealed = true;
+            Err(Opaque) => {
+                self.saw_opaque = true;
                 Ok(Some(entry.clone()))
             }
         }
     }
 
-    fn take(&mut self, entry: &Bytes, mut stays: impl FnMut(Keyed<'_>) -> bool) -> Result<Option<Bytes>, Sealed> {
-        let prefix_len = entry_metadata::prefix_len(entry).map_err(|_| Sealed)?;
-        let block = PayloadBlock::parse(entry.slice(prefix_len..)).map_err(|_| Sealed)?;
-        let metadata = MetadataPeek::parse(block.metadata().map_err(|_| Sealed)?).map_err(|_| Sealed)?;
+    fn take(
+        &mut self,
+        entry: &Bytes,
+        mut stays: impl FnMut(KeyedMessage<'_>) -> bool,
+    ) -> Result<Option<Bytes>, Opaque> {
+        let prefix_len = entry_metadata::prefix_len(entry).map_err(|_| Opaque)?;
+        let block = PayloadBlock::parse(entry.slice(prefix_len..)).map_err(|_| Opaque)?;
+        let metadata = MetadataPeek::parse(block.metadata().map_err(|_| Opaque)?).map_err(|_| Opaque)?;
         if metadata.marker_type.is_some() {
             self.removed += 1;
             return Ok(None);
@@ -125,21 +129,21 @@ impl Walk {
         }
         // An encrypted batch's metadata has only the key of its first message.
         if metadata.is_batch() && (metadata.messages() > 1 || metadata.partition_key.is_none()) {
-            return Err(Sealed);
+            return Err(Opaque);
         }
-        let place = self.place();
-        let payload_len = block.payload().map_err(|_| Sealed)?.len();
-        let (place, kind) = match chunk(&metadata) {
+        let place = self.next_number();
+        let payload_len = block.payload().map_err(|_| Opaque)?.len();
+        let (number, kind) = match chunk(&metadata) {
             None if is_tombstone(&metadata, payload_len) => (place, self.tombstone()),
             None => (place, Kind::Value),
             Some(chunk) => match self.chunks.add(chunk, place) {
                 Some((message, true)) => (message, Kind::Value),
-                Some((message, false)) => (message, Kind::Beginning),
+                Some((message, false)) => (message, Kind::EarlierChunk),
                 None => return Ok(None),
             },
         };
         let stays = match metadata.partition_key {
-            Some(key) => stays(Keyed { key, place, kind }),
+            Some(key) => stays(KeyedMessage { key, number, kind }),
             None => self.rules.retain_keyless,
         };
         self.removed += u64::from(!stays);
@@ -151,40 +155,40 @@ impl Walk {
         entry: &Bytes,
         block: &PayloadBlock,
         metadata: &MetadataPeek<'_>,
-        mut stays: impl FnMut(Keyed<'_>) -> bool,
-    ) -> Result<Option<Bytes>, Sealed> {
-        let (tombstone, Rules { retain_keyless, max_batch_bytes, .. }) = (self.tombstone(), self.rules);
-        let left = thin_out(block, metadata, max_batch_bytes, |_, single| {
-            let place = self.place();
+        mut stays: impl FnMut(KeyedMessage<'_>) -> bool,
+    ) -> Result<Option<Bytes>, Opaque> {
+        let (tombstone, CompactionRules { retain_keyless, max_batch_bytes, .. }) = (self.tombstone(), self.rules);
+        let left = filter_batch(block, metadata, max_batch_bytes, |_, single| {
+            let number = self.next_number();
             let stays = match &single.partition_key {
                 Some(key) => {
                     let is_tombstone = single.null_value() || single.payload_size == 0;
                     let kind = if is_tombstone { tombstone } else { Kind::Value };
-                    stays(Keyed { key, place, kind })
+                    stays(KeyedMessage { key, number, kind })
                 }
                 None => retain_keyless,
             };
             self.removed += u64::from(!stays);
             stays
         });
-        let left = left.map_err(|_| Sealed)?;
+        let left = left.map_err(|_| Opaque)?;
         Ok(match left {
-            Left::Nothing => None,
-            Left::Everything => Some(entry.clone()),
-            Left::Some(rest) => {
+            Remainder::Nothing => None,
+            Remainder::Everything => Some(entry.clone()),
+            Remainder::Some(rest) => {
                 let prefix = &entry[..entry.len() - block.bytes().len()];
                 Some([prefix, &rest].concat().into())
             }
         })
     }
 
-    fn place(&mut self) -> Place {
+    fn next_number(&mut self) -> MessageNumber {
         self.messages += 1;
-        Place(self.messages - 1)
+        MessageNumber(self.messages - 1)
     }
 
     fn tombstone(&self) -> Kind {
-        if self.was_sealed { Kind::Value } else { Kind::Tombstone }
+        if self.saw_opaque { Kind::Value } else { Kind::Tombstone }
     }
 }
 
@@ -198,18 +202,18 @@ pub fn last_message(entry: &Bytes, max_batch_bytes: usize) -> i32 {
     }
     let mut last = metadata.messages() - 1;
     if !metadata.encrypted {
-        let mut living = None;
-        let read = thin_out(block, &metadata, max_batch_bytes, |index, _| {
-            living = Some(index);
+        let mut last_retained = None;
+        let read = filter_batch(block, &metadata, max_batch_bytes, |index, _| {
+            last_retained = Some(index);
             true
         });
-        last = living.filter(|_| read.is_ok()).unwrap_or(last);
+        last = last_retained.filter(|_| read.is_ok()).unwrap_or(last);
     }
     i32::try_from(last).unwrap_or(i32::MAX)
 }
 
 /// Marks an entry whose messages the broker cannot read, such as an encrypted batch. The entry is kept unchanged.
-struct Sealed;
+struct Opaque;
 
 fn chunk<'a>(metadata: &MetadataPeek<'a>) -> Option<Chunk<'a>> {
     let count = metadata.num_chunks_from_msg.filter(|count| *count > 1)?;

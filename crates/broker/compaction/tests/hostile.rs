@@ -18,7 +18,7 @@ proptest! {
 
     /// Valid entries with one byte changed.
     #[test]
-    fn damaged_entries(codec in 0..5, at: prop::sample::Index, byte: u8) {
+    fn corrupt_entries(codec in 0..5, at: prop::sample::Index, byte: u8) {
         let codec = CompressionType::try_from(codec).unwrap();
         let messages = ["a=1", "b=1", "=1", "a="].map(topic::message);
         let batch = topic::batch(&messages, codec, topic::metadata());

@@ -4,7 +4,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use bytes::Bytes;
-use compaction::{BYTES_PER_KEY, FirstPass, Rules};
+use compaction::{BYTES_PER_KEY, CompactionRules, FirstPass};
 use pulsar_proto::MessageId;
 use pulsar_proto::proto::CompressionType;
 
@@ -39,15 +39,15 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 #[test]
-fn a_key_takes_no_more_than_is_said() {
+fn memory_per_key_stays_within_the_documented_bound() {
     // With this many keys the hash table has just grown, which is the worst case per key.
     let keys = (1 << 18) / 8 * 7 + 1;
     let before = LIVE_BYTES.get();
     PEAK_BYTES.set(before);
-    let mut pass = FirstPass::new(Rules { keys_per_pass: keys, ..topic::RULES });
+    let mut pass = FirstPass::new(CompactionRules { keys_per_pass: keys, ..topic::RULES });
     for number in 0..keys as i64 {
         let entry: Bytes = topic::single(&(Some(format!("key {number}")), "value".to_owned()), CompressionType::None);
-        pass.see(MessageId::new(1, number, -1), &entry).unwrap();
+        pass.process(MessageId::new(1, number, -1), &entry).unwrap();
     }
     let bytes_per_key = (PEAK_BYTES.get() - before) as usize / keys;
     assert!((BYTES_PER_KEY / 2..=BYTES_PER_KEY).contains(&bytes_per_key), "{bytes_per_key} bytes");

@@ -2,19 +2,21 @@
 //! map as reading everything.
 
 use bytes::Bytes;
-use compaction::{FirstPass, Next, Rules};
+use compaction::{CompactionRules, FirstPass, NextPass};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use pulsar_proto::MessageId;
 use pulsar_proto::proto::{CompressionType, MessageMetadata};
 
-use crate::topic::{Entry, Message, RULES, batch, block, chunk, compact, messages, metadata, sealed, single, view};
+use crate::topic::{
+    Entry, Message, RULES, batch, block, chunk, compact, encrypted_batch, messages, metadata, single, view,
+};
 
 #[derive(Debug, Clone)]
 enum Write {
     Single(Message, CompressionType),
     Batch(Vec<Message>, CompressionType),
-    Sealed(Vec<Message>),
+    Encrypted(Vec<Message>),
     /// The next chunk of a producer's current message, or with `again` its first chunk once more.
     Chunk {
         producer: usize,
@@ -37,7 +39,7 @@ fn any_write() -> impl Strategy<Value = Write> {
     prop_oneof![
         4 => (any_message(), any_codec()).prop_map(|(message, codec)| Write::Single(message, codec)),
         4 => (vec(any_message(), 1..6), any_codec()).prop_map(|(messages, codec)| Write::Batch(messages, codec)),
-        1 => vec(any_message(), 1..4).prop_map(Write::Sealed),
+        1 => vec(any_message(), 1..4).prop_map(Write::Encrypted),
         3 => (0usize..2, prop::bool::weighted(0.2)).prop_map(|(producer, again)| Write::Chunk { producer, again }),
         1 => Just(Write::Marker),
     ]
@@ -52,7 +54,7 @@ fn write(writes: &[Write]) -> Vec<Entry> {
         let block: Bytes = match write {
             Write::Single(message, codec) => single(message, *codec),
             Write::Batch(messages, codec) => batch(messages, *codec, metadata()),
-            Write::Sealed(messages) => sealed(messages),
+            Write::Encrypted(messages) => encrypted_batch(messages),
             Write::Chunk { producer, again } => {
                 let (message, next) = &mut chunked[*producer];
                 if *again {
@@ -76,7 +78,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn compacted_and_rest_are_the_whole(writes in vec(any_write(), 0..40), cuts in vec(any::<prop::sample::Index>(), 1..4)) {
+    fn compacted_part_plus_rest_equals_the_whole_topic(writes in vec(any_write(), 0..40), cuts in vec(any::<prop::sample::Index>(), 1..4)) {
         let topic = write(&writes);
         let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(topic.len() + 1)).collect();
         cuts.sort_unstable();
@@ -88,7 +90,7 @@ proptest! {
             prop_assert_eq!(view(compacted.iter().chain(&topic[horizon..])), view(&topic));
             if horizon == topic.len() {
                 // The result is the same with minimal memory.
-                let one_by_one = compact(Rules { keys_per_pass: 4, ..RULES }, &topic[..horizon]).unwrap().0;
+                let one_by_one = compact(CompactionRules { keys_per_pass: 4, ..RULES }, &topic[..horizon]).unwrap().0;
                 let at_once = compact(RULES, &topic[..horizon]).unwrap().0;
                 prop_assert_eq!(one_by_one, at_once);
             }
@@ -103,18 +105,18 @@ proptest! {
 
     /// An interrupted compaction has no side effects: the next one produces the same bytes.
     #[test]
-    fn begun_anew(writes in vec(any_write(), 1..20), stop: prop::sample::Index) {
+    fn restart_gives_the_same_result(writes in vec(any_write(), 1..20), stop: prop::sample::Index) {
         let topic = write(&writes);
         let whole = compact(RULES, &topic).unwrap();
         let stop = stop.index(2 * topic.len());
         let mut first = FirstPass::new(RULES);
         for (at, block) in topic.iter().take(stop) {
-            first.see(*at, block).unwrap();
+            first.process(*at, block).unwrap();
         }
         if let Some(stop) = stop.checked_sub(topic.len()) {
-            let Next::Second(mut second) = first.finish().unwrap() else { panic!("there are few keys") };
+            let NextPass::Second(mut second) = first.finish().unwrap() else { panic!("there are few keys") };
             for (at, block) in &topic[..stop] {
-                second.see(*at, block).unwrap();
+                second.process(*at, block).unwrap();
             }
             prop_assert!(second.finish().is_err(), "an incomplete result must not be used");
         }

@@ -2,12 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use compaction::{CompactionError, FirstPass, Next, Rules, last_message};
+use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, last_message};
 use prost::Message as _;
 use pulsar_proto::proto::{CompressionType, EncryptionKeys, MessageMetadata};
 use pulsar_proto::{MessageId, PayloadBlock, entry_metadata};
 
-use crate::topic::{Entry, Message, RULES, batch, block, chunk, compact, message, messages, metadata, sealed, single};
+use crate::topic::{
+    Entry, Message, RULES, batch, block, chunk, compact, encrypted_batch, message, messages, metadata, single,
+};
 
 const PLAIN: CompressionType = CompressionType::None;
 
@@ -20,7 +22,7 @@ fn entries(text: &str) -> Vec<Entry> {
     let entry = |text: &str| {
         let list = |text: &str| text.split(',').map(message).collect::<Vec<Message>>();
         match text.strip_prefix('!') {
-            Some(text) => sealed(&list(text)),
+            Some(text) => encrypted_batch(&list(text)),
             None if text.contains(',') => batch(&list(text), CompressionType::Lz4, metadata()),
             None => single(&message(text), PLAIN),
         }
@@ -41,7 +43,7 @@ fn show(compacted: &[Entry]) -> String {
 
 #[track_caller]
 fn check(retain_keyless: bool, topic: &str, expected: &str) {
-    let (compacted, _) = compact(Rules { retain_keyless, ..RULES }, &entries(topic)).unwrap();
+    let (compacted, _) = compact(CompactionRules { retain_keyless, ..RULES }, &entries(topic)).unwrap();
     assert_eq!(show(&compacted), expected, "{topic}");
 }
 
@@ -109,7 +111,7 @@ fn chunked_messages_stay_whole_or_go_whole() {
 }
 
 #[test]
-fn a_thinned_batch_is_otherwise_as_it_was() {
+fn a_filtered_batch_is_otherwise_unchanged() {
     let all = [message("a=1"), message("b=1"), message("c=1")];
     for codec in [PLAIN, CompressionType::Lz4, CompressionType::Zlib, CompressionType::Zstd, CompressionType::Snappy] {
         let mut encoded = MessageMetadata { event_time: Some(5), num_messages_in_batch: Some(3), ..metadata() };
@@ -147,7 +149,7 @@ fn a_thinned_batch_is_otherwise_as_it_was() {
 #[test]
 fn entries_that_cannot_be_read_stay() {
     let batch = batch(&[message("a=1"), message("b=1")], CompressionType::Zlib, metadata());
-    let small = Rules { max_batch_bytes: 10, ..RULES };
+    let small = CompactionRules { max_batch_bytes: 10, ..RULES };
     let newer = single(&message("a=2"), PLAIN);
     let tombstone = single(&message("b="), PLAIN);
     for (rules, block) in [(small, batch.clone()), (RULES, batch.slice(..batch.len() - 9)), (RULES, Bytes::from("x"))] {
@@ -169,8 +171,8 @@ fn the_last_message_is_one_that_is_left() {
 }
 
 #[test]
-fn what_ends_a_compaction() {
-    let one_key = Rules { keys_per_pass: 1, ..RULES };
+fn conditions_that_fail_a_compaction() {
+    let one_key = CompactionRules { keys_per_pass: 1, ..RULES };
     let few: String = (0..5).map(|key| format!("{key}=1 ")).collect();
     assert_eq!(compact(one_key, &entries(&few)).unwrap().0.len(), 5);
     let many: String = (0..200).map(|key| format!("{key}=1 ")).collect();
@@ -180,14 +182,14 @@ fn what_ends_a_compaction() {
 
     let topic = entries("a=1 b=1");
     let mut first = FirstPass::new(RULES);
-    first.see(topic[1].0, &topic[1].1).unwrap();
-    let error = first.see(topic[0].0, &topic[0].1).unwrap_err();
+    first.process(topic[1].0, &topic[1].1).unwrap();
+    let error = first.process(topic[0].0, &topic[0].1).unwrap_err();
     assert_eq!(error.to_string(), "entry 3:0:-1 was read after 3:1:-1");
 
     // An entry is lost between the passes.
     let mut first = FirstPass::new(RULES);
-    topic.iter().for_each(|(at, block)| first.see(*at, block).unwrap());
-    let Next::Second(mut second) = first.finish().unwrap() else { panic!("there are two keys") };
-    second.see(topic[1].0, &topic[1].1).unwrap();
+    topic.iter().for_each(|(at, block)| first.process(*at, block).unwrap());
+    let NextPass::Second(mut second) = first.finish().unwrap() else { panic!("there are two keys") };
+    second.process(topic[1].0, &topic[1].1).unwrap();
     assert!(matches!(second.finish(), Err(CompactionError::Changed { first: 2, now: 1, .. })));
 }

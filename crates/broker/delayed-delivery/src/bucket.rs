@@ -11,7 +11,7 @@ use crate::{Cursor, Delay};
 
 pub(crate) struct Bucket {
     pub summary: Summary,
-    pub home: Home,
+    pub location: BucketLocation,
     /// The unreleased delays of the segment before `next_segment`.
     loaded: VecDeque<Delay>,
     next_segment: usize,
@@ -20,15 +20,15 @@ pub(crate) struct Bucket {
     acked_chunks: usize,
 }
 
-pub(crate) enum Home {
+pub(crate) enum BucketLocation {
     /// The encoded entries of a bucket whose ledger is not written yet.
     Memory(Vec<Bytes>),
     Ledger(LedgerId),
 }
 
 impl Bucket {
-    pub(crate) fn new(summary: Summary, home: Home) -> Self {
-        Self { summary, home, loaded: VecDeque::new(), next_segment: 0, acked_segments: 0, acked_chunks: 0 }
+    pub(crate) fn new(summary: Summary, location: BucketLocation) -> Self {
+        Self { summary, location, loaded: VecDeque::new(), next_segment: 0, acked_segments: 0, acked_chunks: 0 }
     }
 
     /// The number of unreleased delays that are due after `now_ms`. An unloaded segment counts as due when its first
@@ -48,7 +48,7 @@ impl Bucket {
     }
 
     /// The segment that must be loaded before the next delay can be released.
-    pub(crate) fn lacks(&self) -> Option<usize> {
+    pub(crate) fn missing_segment(&self) -> Option<usize> {
         (self.loaded.is_empty() && self.summary.entries_from(self.next_segment) > 0).then_some(self.next_segment)
     }
 

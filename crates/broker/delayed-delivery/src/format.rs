@@ -100,9 +100,9 @@ pub fn read_segment(bytes: &[u8]) -> Result<Vec<Delay>, FormatError> {
         at_ms += number(&mut rest, u64::MAX - at_ms)?;
         let position =
             Position::new(number(&mut rest, i64::MAX as u64)? as i64, number(&mut rest, MAX_ENTRY_ID)? as i64);
-        let (hash, behind) = rest.split_first_chunk().ok_or(FormatError::Malformed)?;
+        let (hash, after) = rest.split_first_chunk().ok_or(FormatError::Malformed)?;
         delays.push(Delay { at_ms, position, key_hash: u32::from_be_bytes(*hash) });
-        rest = behind;
+        rest = after;
     }
     Ok(delays)
 }
@@ -164,13 +164,13 @@ impl Summary {
 }
 
 /// Encodes the value of [`PROPERTY`]; `None` if there are no ledgers.
-pub fn write_names(ledgers: &BTreeSet<LedgerId>) -> Option<String> {
+pub fn write_ledger_ids(ledgers: &BTreeSet<LedgerId>) -> Option<String> {
     let names: Vec<String> = ledgers.iter().map(|ledger| ledger.0.to_string()).collect();
     (!names.is_empty()).then(|| names.join(","))
 }
 
 /// Decodes the value of [`PROPERTY`], ignoring items that are not valid ledger ids.
-pub fn read_names(value: &str) -> BTreeSet<LedgerId> {
+pub fn read_ledger_ids(value: &str) -> BTreeSet<LedgerId> {
     value.split(',').filter_map(|name| name.parse().ok()).filter(|id| *id >= 0).map(LedgerId).collect()
 }
 

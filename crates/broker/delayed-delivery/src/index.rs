@@ -8,12 +8,12 @@ use bookkeeper_proto::LedgerId;
 use managed_ledger::Position;
 
 use self::storage::Storage;
-use crate::bucket::{Bucket, Home};
+use crate::bucket::{Bucket, BucketLocation};
 use crate::format::read_segment;
 use crate::positions::has_bit;
 use crate::{Cursor, Delay};
 
-pub use self::storage::{Done, Failure, Job};
+pub use self::storage::{Failure, Job, JobResult};
 
 /// Maximum number of delays in the open bucket, at about 60 bytes each. At this limit the reader has to wait.
 pub const MAX_OPEN: usize = 100_000;
@@ -29,19 +29,19 @@ pub const MAX_OPEN: usize = 100_000;
 pub struct Index {
     /// The open bucket. It is not stored, because its entries can be found in the log again.
     open: BTreeSet<Delay>,
-    buckets: BTreeMap<Number, Bucket>,
-    last_number: Number,
+    buckets: BTreeMap<BucketId, Bucket>,
+    last_number: BucketId,
     /// Buckets that the reader has not passed, by their first positions.
-    ahead: BTreeSet<(Position, Number)>,
+    ahead: BTreeSet<(Position, BucketId)>,
     /// The buckets that the reader has passed, ordered by [`Bucket::head`].
-    heads: BTreeSet<((u64, Position), Number)>,
+    heads: BTreeSet<((u64, Position), BucketId)>,
     /// Entries due up to this time may be released, so their segments must be loaded.
     until_ms: u64,
     storage: Storage,
 }
 
 /// Identifies a bucket in memory; it is never stored.
-type Number = u64;
+type BucketId = u64;
 
 impl Index {
     /// Creates the index of a cursor that lists these ledgers.
@@ -67,7 +67,7 @@ impl Index {
     }
 
     /// Whether the reader must wait, because buckets are being opened or the open bucket is full.
-    pub fn holds_reader_up(&self) -> bool {
+    pub fn blocks_reader(&self) -> bool {
         self.is_opening() || self.open.len() >= MAX_OPEN
     }
 
@@ -96,8 +96,8 @@ impl Index {
     }
 
     /// The buckets in `ahead` that begin at or before `position`.
-    fn begun(&self, position: Position) -> impl Iterator<Item = (Number, &Bucket)> {
-        self.ahead.range(..=(position, Number::MAX)).map(|(_, number)| (*number, &self.buckets[number]))
+    fn begun(&self, position: Position) -> impl Iterator<Item = (BucketId, &Bucket)> {
+        self.ahead.range(..=(position, BucketId::MAX)).map(|(_, number)| (*number, &self.buckets[number]))
     }
 
     fn covered_word(&self, position: Position) -> u64 {
@@ -133,7 +133,7 @@ impl Index {
     }
 
     /// The sealed bucket with the next delay; `None` if the next delay is in the open bucket.
-    fn first_bucket(&self) -> Option<Number> {
+    fn first_bucket(&self) -> Option<BucketId> {
         let (head, number) = self.heads.first()?;
         self.open.first().is_none_or(|open| *head <= (open.at_ms, open.position)).then_some(*number)
     }
@@ -143,10 +143,10 @@ impl Index {
         self.first_bucket().and_then(|number| self.wanted_segment(number)).is_some()
     }
 
-    fn wanted_segment(&self, number: Number) -> Option<(LedgerId, usize)> {
+    fn wanted_segment(&self, number: BucketId) -> Option<(LedgerId, usize)> {
         let bucket = &self.buckets[&number];
-        let Home::Ledger(ledger) = bucket.home else { return None };
-        (bucket.head()?.0 <= self.until_ms).then_some((ledger, bucket.lacks()?))
+        let BucketLocation::Ledger(ledger) = bucket.location else { return None };
+        (bucket.head()?.0 <= self.until_ms).then_some((ledger, bucket.missing_segment()?))
     }
 
     /// Releases the next delay that is due by `until_ms`, in time order. It may have been acknowledged meanwhile, and
@@ -156,10 +156,10 @@ impl Index {
         while self.first_ms()? <= until_ms {
             let Some(number) = self.first_bucket() else { return self.open.pop_first() };
             let bucket = &self.buckets[&number];
-            let delays = match (bucket.lacks(), &bucket.home) {
+            let delays = match (bucket.missing_segment(), &bucket.location) {
                 (None, _) => return self.advance(number, Bucket::pop),
-                (Some(_), Home::Ledger(_)) => return None,
-                (Some(segment), Home::Memory(entries)) => {
+                (Some(_), BucketLocation::Ledger(_)) => return None,
+                (Some(segment), BucketLocation::Memory(entries)) => {
                     read_segment(&entries[segment]).expect("this process encoded the segment and kept it in memory")
                 }
             };
@@ -169,7 +169,7 @@ impl Index {
     }
 
     /// Applies a change that may move a bucket's head, and updates `heads`.
-    fn advance<R>(&mut self, number: Number, change: impl FnOnce(&mut Bucket) -> R) -> R {
+    fn advance<R>(&mut self, number: BucketId, change: impl FnOnce(&mut Bucket) -> R) -> R {
         let bucket = self.buckets.get_mut(&number).expect("the caller has just looked the bucket up");
         let is_passed = bucket.head().is_some_and(|head| self.heads.remove(&(head, number)));
         let result = change(bucket);
@@ -205,14 +205,14 @@ impl Index {
         self.storage.tick();
     }
 
-    fn remove(&mut self, number: Number) {
+    fn remove(&mut self, number: BucketId) {
         let Some(bucket) = self.buckets.remove(&number) else { return };
         self.ahead.remove(&(bucket.summary.first, number));
         if let Some(head) = bucket.head() {
             self.heads.remove(&(head, number));
         }
-        if let Home::Ledger(ledger) = bucket.home {
-            self.storage.let_go(ledger);
+        if let BucketLocation::Ledger(ledger) = bucket.location {
+            self.storage.schedule_deletion(ledger);
         }
     }
 }

@@ -26,7 +26,7 @@ mod positions;
 
 use managed_ledger::Position;
 
-pub use self::index::{Done, Failure, Index, Job, MAX_OPEN};
+pub use self::index::{Failure, Index, Job, JobResult, MAX_OPEN};
 
 /// A delayed entry. Delays are ordered by delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@
 mod read_everything;
 
 use delayed_delivery::Delay;
-use delayed_delivery::format::{FormatError, Summary, read_names, read_segment, write, write_names};
+use delayed_delivery::format::{FormatError, Summary, read_ledger_ids, read_segment, write, write_ledger_ids};
 use managed_ledger::Position;
 use proptest::prelude::*;
 
@@ -20,18 +20,18 @@ fn delay(((ledger, entry), (at_ms, key_hash)): ((i64, i64), (u64, u32))) -> Dela
 }
 
 #[test]
-fn the_first_format_stays() {
+fn format_version_1_is_unchanged() {
     let delays = [((7, 5), (1000, 1)), ((9, 300), (1001, 0xdead_beef)), ((7, 4), (2000, 0))].map(delay);
     assert_eq!(write(&delays, 2), GOLDEN);
     assert_eq!(read_segment(GOLDEN[0]).unwrap(), delays[..2]);
     let summary = Summary::read(GOLDEN[2]).unwrap();
     assert!(summary.agrees_with(0, &delays[..2]) && summary.agrees_with(1, &delays[2..]));
     assert!(!summary.agrees_with(0, &delays[..1]) && !summary.agrees_with(1, &delays[..1]));
-    assert_eq!(write_names(&read_names("12,x,-1,,7")).as_deref(), Some("7,12"));
+    assert_eq!(write_ledger_ids(&read_ledger_ids("12,x,-1,,7")).as_deref(), Some("7,12"));
 }
 
 #[test]
-fn what_is_newer_or_unfinished_is_refused() {
+fn newer_or_incomplete_data_is_rejected() {
     assert_eq!(Summary::read(b"HDb\x02"), Err(FormatError::Version(2)));
     assert_eq!(read_segment(b"HDs\x02"), Err(FormatError::Version(2)));
     assert_eq!(Summary::read(GOLDEN[1]), Err(FormatError::Malformed));
@@ -40,7 +40,7 @@ fn what_is_newer_or_unfinished_is_refused() {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(
+    fn buckets_round_trip(
         scattered in prop::collection::btree_map((0..3i64, 0..3000i64), any::<(u64, u32)>(), 1..40),
         run in 0..200i64,
         segment_entries in 1..50usize,

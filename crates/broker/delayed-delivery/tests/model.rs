@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::LedgerId;
 use bytes::Bytes;
 use delayed_delivery::format::{Summary, read_segment};
-use delayed_delivery::{Cursor, Delay, Done, Failure, Index, Job};
+use delayed_delivery::{Cursor, Delay, Failure, Index, Job, JobResult};
 use managed_ledger::Position;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -52,7 +52,7 @@ struct Owner {
     durable: Durable,
     index: Index,
     jobs: Vec<Job>,
-    answers: Vec<Done>,
+    answers: Vec<JobResult>,
     read: usize,
     /// The entries sent and not acknowledged.
     held: BTreeSet<usize>,
@@ -80,7 +80,7 @@ impl Owner {
     }
 
     fn read(&mut self, count: usize) {
-        if self.index.holds_reader_up() {
+        if self.index.blocks_reader() {
             return;
         }
         self.read = index_of(self.index.step_over(position(self.read), &self.durable));
@@ -106,40 +106,40 @@ impl Owner {
     /// Performs a job. With a `fault` the job fails, and the number decides how much of it has taken effect.
     fn perform(&mut self, job: Job, fault: Option<usize>) {
         let durable = &mut self.durable;
-        let outcome = fault.map_or(Ok(()), |_| Err(Failure::Passing));
+        let outcome = fault.map_or(Ok(()), |_| Err(Failure::Transient));
         let takes_effect = fault.is_none_or(|number| number % 2 == 0);
-        if takes_effect && matches!(job, Job::Name | Job::Unname) {
+        if takes_effect && matches!(job, Job::RegisterLedger | Job::UnregisterLedgers) {
             durable.named = self.index.ledgers().clone();
         }
         self.answers.push(match job {
-            Job::DrawId => {
+            Job::AllocateLedgerId => {
                 durable.last_id += 1;
-                Done::IdDrawn(outcome.map(|()| LedgerId(durable.last_id)))
+                JobResult::LedgerIdAllocated(outcome.map(|()| LedgerId(durable.last_id)))
             }
-            Job::Name => Done::Named(outcome),
-            Job::Unname => return,
+            Job::RegisterLedger => JobResult::Registered(outcome),
+            Job::UnregisterLedgers => return,
             Job::Write { ledger, mut entries } => {
                 entries.truncate(fault.unwrap_or(usize::MAX));
                 assert!(durable.ledgers.insert(ledger, entries).is_none());
-                Done::Written(outcome)
+                JobResult::Written(outcome)
             }
             Job::Open(ledger) => {
                 let summary = durable.ledgers.get(&ledger).and_then(|entries| Summary::read(entries.last()?).ok());
-                Done::Opened { ledger, result: outcome.and(summary.ok_or(Failure::Lasting)) }
+                JobResult::Opened { ledger, result: outcome.and(summary.ok_or(Failure::Permanent)) }
             }
             Job::Load { ledger, segment } => {
                 let delays = durable.ledgers.get(&ledger).and_then(|entries| read_segment(&entries[segment]).ok());
-                Done::Loaded { ledger, segment, result: outcome.and(delays.ok_or(Failure::Lasting)) }
+                JobResult::Loaded { ledger, segment, result: outcome.and(delays.ok_or(Failure::Permanent)) }
             }
             Job::Delete(ledger) => {
                 durable.ledgers.retain(|other, _| *other != ledger || !takes_effect);
-                Done::Deleted { ledger, result: outcome }
+                JobResult::Deleted { ledger, result: outcome }
             }
         });
     }
 
-    fn hear(&mut self, done: Done) {
-        if !self.index.done(done, &self.durable) {
+    fn apply_result(&mut self, done: JobResult) {
+        if !self.index.on_job_result(done, &self.durable) {
             (self.read, self.losses) = (0, self.losses + 1);
         }
     }
@@ -180,7 +180,7 @@ impl Owner {
             }
             75.. if !self.answers.is_empty() => {
                 let done = self.answers.swap_remove(rng.random_range(0..self.answers.len()));
-                self.hear(done);
+                self.apply_result(done);
             }
             _ => {}
         }
@@ -206,7 +206,7 @@ impl Owner {
                 quiet = 0;
             }
             std::mem::take(&mut self.jobs).into_iter().for_each(|job| self.perform(job, None));
-            std::mem::take(&mut self.answers).into_iter().for_each(|done| self.hear(done));
+            std::mem::take(&mut self.answers).into_iter().for_each(|done| self.apply_result(done));
         }
         for (entry, at_ms) in self.durable.log.iter().enumerate() {
             assert!(*at_ms > self.durable.now_ms || self.is_settled(entry), "{entry} is hidden");
@@ -224,7 +224,7 @@ impl Owner {
 }
 
 #[test]
-fn nothing_is_hidden_early_or_left_behind_wherever_it_crashes() {
+fn no_crash_loses_an_entry_delivers_it_early_or_leaks_a_ledger() {
     let (mut losses, mut taken_over) = (0, 0);
     for seed in 0..200 {
         println!("seed {seed}");
@@ -243,7 +243,7 @@ fn nothing_is_hidden_early_or_left_behind_wherever_it_crashes() {
 }
 
 #[test]
-fn the_next_owner_fetches_nothing_that_waits_and_hands_it_out_in_the_order_of_time() {
+fn the_next_owner_reads_no_delayed_entry_and_releases_them_in_time_order() {
     let (mut owner, rng) = (Owner::default(), &mut StdRng::seed_from_u64(1));
     for _ in 0..40 {
         owner.durable.log.extend((0..30).map(|n| if n % 3 == 0 { 0 } else { rng.random_range(1..100) }));
@@ -265,14 +265,14 @@ fn the_reader_waits_a_minute_for_buckets_that_cannot_be_opened_however_many() {
     for is_answered in [true, false] {
         let mut owner = Owner::of(Durable { named: (0..200).map(LedgerId).collect(), ..Durable::default() });
         for _ in 0..60 {
-            assert!(owner.index.holds_reader_up());
+            assert!(owner.index.blocks_reader());
             for job in owner.index.jobs(BUCKET_ENTRIES).into_iter().filter(|_| is_answered) {
                 owner.perform(job, Some(1));
             }
-            std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+            std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.apply_result(done));
             owner.index.tick(&owner.durable);
         }
-        assert!(!owner.index.holds_reader_up());
+        assert!(!owner.index.blocks_reader());
     }
 }
 
@@ -286,7 +286,7 @@ fn buckets_that_overlap_wait_for_each_other() {
             entries.into_iter().for_each(|entry| owner.index.insert(delay(entry)));
             while let Some(job) = owner.index.jobs(BUCKET_ENTRIES).pop() {
                 owner.perform(job, None);
-                std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.hear(done));
+                std::mem::take(&mut owner.answers).into_iter().for_each(|done| owner.apply_result(done));
             }
         }
         owner.index.rewind();

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bookkeeper_proto::{EntryId, LedgerId};
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
-use ledger::{Chain, Ledgers, OpenLedger, WriteError};
+use ledger::{ErrorChain, Ledgers, OpenLedger, WriteError};
 use metadata::{Expected, MetadataStore};
 use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::{decode_form, encode_form};
@@ -162,7 +162,7 @@ impl Packages {
     }
 
     /// Replaces a package's metadata, except for its creation time.
-    pub async fn describe(&self, name: &PackageName, metadata: PackageMetadata) -> Result<(), BrokerError> {
+    pub async fn update_metadata(&self, name: &PackageName, metadata: PackageMetadata) -> Result<(), BrokerError> {
         loop {
             let (package, version) = self.read(name).await?;
             let metadata = PackageMetadata { create_time: package.metadata.create_time, ..metadata.clone() };
@@ -279,5 +279,8 @@ async fn fill(mut ledger: OpenLedger<'_>, mut content: Bytes) -> Result<EntryId,
 }
 
 fn failed(error: &(dyn std::error::Error + 'static)) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot access the ledger of a package: {}", Chain(error)))
+    BrokerError::new(
+        BrokerErrorKind::Persistence,
+        format!("cannot access the ledger of a package: {}", ErrorChain(error)),
+    )
 }

@@ -170,7 +170,7 @@ impl Defaults {
         all.persistence = policies.persistence.clone().or(all.persistence);
         set(&mut all.deduplication, policies.deduplication_enabled);
         seconds(&mut all.deduplication_snapshot_interval, policies.deduplication_snapshot_interval_seconds);
-        if let Some(delayed) = other::<DelayedDeliveryPolicies>(policies, "delayed_delivery_policies") {
+        if let Some(delayed) = untyped::<DelayedDeliveryPolicies>(policies, "delayed_delivery_policies") {
             all.delayed_delivery.is_on = delayed.active;
             all.delayed_delivery.set_tick(Some(delayed.tick_time));
             all.delayed_delivery.set_max_delay(Some(delayed.max_delivery_delay_in_millis));
@@ -192,14 +192,14 @@ impl Defaults {
         threshold(&mut all.compaction_threshold_bytes, policies.compaction_threshold);
         all.set_subscription_types(&policies.subscription_types_enabled);
         set(&mut all.schema_compatibility, schema_compatibility(policies));
-        all.schema_validation_enforced |= other(policies, "schema_validation_enforced").unwrap_or(false);
-        set(&mut all.schema_auto_update, other(policies, "is_allow_auto_update_schema"));
-        set(&mut all.entry_filters, other(policies, "entryFilters").map(|filters| names(&filters)));
+        all.schema_validation_enforced |= untyped(policies, "schema_validation_enforced").unwrap_or(false);
+        set(&mut all.schema_auto_update, untyped(policies, "is_allow_auto_update_schema"));
+        set(&mut all.entry_filters, untyped(policies, "entryFilters").map(|filters| names(&filters)));
         let creation = policies.auto_subscription_creation_override.as_ref();
         set(&mut all.auto_subscription_creation, creation.map(|policy| policy.allow_auto_subscription_creation));
         all.encryption_required |= policies.encryption_required;
         all.replication_clusters.clone_from(&policies.replication_clusters);
-        set(&mut all.pause_on_ack_state, other(policies, "dispatcherPauseOnAckStatePersistentEnabled"));
+        set(&mut all.pause_on_ack_state, untyped(policies, "dispatcherPauseOnAckStatePersistentEnabled"));
         all
     }
 }
@@ -326,7 +326,7 @@ fn names(filters: &EntryFilters) -> Vec<String> {
 }
 
 /// Reads a policy that has no typed field. An unparsable value counts as not set.
-fn other<T: DeserializeOwned>(policies: &Policies, field: &str) -> Option<T> {
+fn untyped<T: DeserializeOwned>(policies: &Policies, field: &str) -> Option<T> {
     T::deserialize(policies.rest.get(field).filter(|value| !value.is_null())?).ok()
 }
 
@@ -395,12 +395,12 @@ mod tests {
     }
 
     #[test]
-    fn every_policy_of_a_namespace_and_of_a_topic_reaches_its_place() {
+    fn every_namespace_and_topic_policy_reaches_its_effective_field() {
         // Each row has the namespace's policy, the topic's, the field to check, and its expected value without and with
         // the topic's policy.
-        type Look = fn(&Effective) -> String;
+        type ShowField = fn(&Effective) -> String;
         let rate = |rate: i32| json!({"dispatchThrottlingRateInMsg": rate, "ratePeriodInSecond": 1});
-        let rows: Vec<(Value, Value, Look, &str, &str)> = vec![
+        let rows: Vec<(Value, Value, ShowField, &str, &str)> = vec![
             (
                 json!({"max_consumers_per_topic": 1}),
                 json!({"maxConsumerPerTopic": 2}),
@@ -620,14 +620,14 @@ mod tests {
                 "false",
             ),
         ];
-        for (namespace, topic, look, of_namespace, of_topic) in rows {
-            assert_eq!(look(&merged(json!({}), namespace.clone())), of_namespace, "{namespace}");
-            assert_eq!(look(&merged(topic.clone(), namespace.clone())), of_topic, "{topic} over {namespace}");
+        for (namespace, topic, show, of_namespace, of_topic) in rows {
+            assert_eq!(show(&merged(json!({}), namespace.clone())), of_namespace, "{namespace}");
+            assert_eq!(show(&merged(topic.clone(), namespace.clone())), of_topic, "{topic} over {namespace}");
         }
     }
 
     #[test]
-    fn nothing_that_users_decide_hinders_brokers_among_themselves() {
+    fn user_policies_do_not_restrict_system_topics() {
         let policies = json!({
             "maxProducerPerTopic": 1, "maxConsumerPerTopic": 1, "messageTTLInSeconds": 1, "subscriptionTypesEnabled": ["Shared"],
             "schemaCompatibilityStrategy": "ALWAYS_INCOMPATIBLE", "replicationClusters": ["there"],

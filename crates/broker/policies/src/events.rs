@@ -101,11 +101,11 @@ impl Event {
 /// The topic-level policies of a namespace, after the events that were read so far.
 #[derive(Debug, Default)]
 pub struct TopicPoliciesTable {
-    topics: HashMap<TopicName, OfTopic>,
+    topics: HashMap<TopicName, ScopedPolicies>,
 }
 
 #[derive(Debug, Default)]
-struct OfTopic {
+struct ScopedPolicies {
     local: Option<Arc<TopicPolicies>>,
     global: Option<Arc<TopicPolicies>>,
     /// True if the global policies arrived under the local key, so that a tombstone for that key removes them too.
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_those_of_the_original() {
+    fn events_match_those_of_pulsar() {
         let one = name("persistent://t/geo/one");
         let event = Event { key: one.to_string(), value: Some(bytes(OF_4_0_1)), replicate_to: Some(vec!["a".into()]) };
         let (table, changed) = read(&event);

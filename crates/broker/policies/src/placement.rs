@@ -25,7 +25,7 @@ pub struct LocalPolicies {
 
 impl LocalPolicies {
     /// Returns the anti-affinity group in lower case, which is how groups are compared.
-    pub fn apart(&self) -> Option<String> {
+    pub fn anti_affinity_group(&self) -> Option<String> {
         self.namespace_anti_affinity_group.as_deref().filter(|group| !group.is_empty()).map(str::to_lowercase)
     }
 }

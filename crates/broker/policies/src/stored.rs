@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn new_policies_have_no_more_members_than_the_original_writes() {
+    fn new_policies_have_no_more_members_than_pulsar_writes() {
         let text = serde_json::to_string(&Policies::default()).unwrap();
         assert_eq!(
             text,
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_that_are_no_policies_are_refused() {
+    fn malformed_policies_are_refused() {
         for wrong in [
             json!([]),
             json!("x"),

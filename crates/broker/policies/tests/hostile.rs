@@ -46,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn members_that_nobody_knows_stay(name in "new_[a-z]{1,5}", value in anything()) {
+    fn unknown_members_are_preserved(name in "new_[a-z]{1,5}", value in anything()) {
         let stored = json!({
             "replication_clusters": [], "encryption_required": false, "deleted": false,
             "backlog_quota_map": {&name: value}, "persistence": {

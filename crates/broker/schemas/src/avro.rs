@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schema() {
+    fn invalid_schemas_are_refused() {
         for (text, why) in [
             ("", "not JSON"),
             ("{}", "without `type`"),
@@ -442,7 +442,7 @@ mod tests {
 
     /// An untrusted schema can exhaust neither the stack nor the CPU.
     #[test]
-    fn chains_and_squares_are_given_up() {
+    fn deep_chains_and_quadratic_unions_are_too_complex() {
         let mut chain = String::from("[");
         for index in 0..20_000 {
             let kind = if index == 0 { "\"int\"".to_owned() } else { format!("\"R{}\"", index - 1) };

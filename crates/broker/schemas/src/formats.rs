@@ -77,7 +77,7 @@ mod tests {
 
     /// Pulsar's bytes for version 0 at entry 0 of ledger 14.
     #[test]
-    fn a_locator_reads_and_writes_as_the_original() {
+    fn a_locator_is_read_and_written_as_in_pulsar() {
         let entry = [&[0x08, 0x00, 0x12, 0x04, 0x08, 0x0e, 0x10, 0x00, 0x1a, 0x20][..], &[7; 32]].concat();
         let golden = [&[0x0a, 0x2a][..], &entry, &[0x12, 0x2a], &entry].concat();
         let read = SchemaLocator::decode(&golden[..]).unwrap();

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaPlace, SchemaType, SchemaVersion};
+use broker_types::{
+    BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaLocation, SchemaType, SchemaVersion,
+};
 use bytes::Bytes;
 use ledger::Ledgers;
 use metadata::MetadataStore;
 use sha2::{Digest as _, Sha256};
 
 use super::rules;
-use super::storage::{Appended, Located, SchemaStorage};
+use super::storage::{Appended, SchemaStorage, VersionedLocator};
 
 /// The schemas of all topics, stored in the metadata store and in ledgers. Each method takes a schema id, which all
 /// partitions of a topic share.
@@ -40,7 +42,7 @@ impl SchemaRegistry {
         let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
         let from = version.unwrap_or(found.newest().version);
         let mut asked = None;
-        for place in found.places().into_iter().filter(|place| place.version >= from) {
+        for place in found.locations().into_iter().filter(|place| place.version >= from) {
             let read = self.storage.read(id, place).await?;
             if read.deleted {
                 return Ok(None);
@@ -59,13 +61,13 @@ impl SchemaRegistry {
     }
 
     /// Returns the storage locations of all versions, oldest first, including deleted ones.
-    pub async fn places(&self, id: &str) -> Result<Vec<SchemaPlace>, BrokerError> {
-        Ok(self.storage.locate(id).await?.map_or_else(Vec::new, |found| found.places()))
+    pub async fn locations(&self, id: &str) -> Result<Vec<SchemaLocation>, BrokerError> {
+        Ok(self.storage.locate(id).await?.map_or_else(Vec::new, |found| found.locations()))
     }
 
-    async fn read_all(&self, id: &str, found: &Located) -> Result<Vec<SchemaVersion>, BrokerError> {
+    async fn read_all(&self, id: &str, found: &VersionedLocator) -> Result<Vec<SchemaVersion>, BrokerError> {
         let mut all = Vec::new();
-        for place in found.places() {
+        for place in found.locations() {
             all.push(self.storage.read(id, place).await?);
         }
         Ok(all)
@@ -145,8 +147,8 @@ impl SchemaRegistry {
                 return Ok(None);
             }
             let nothing = Schema { kind: SchemaType::None, data: Bytes::new(), properties: Default::default() };
-            let mark = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: true, schema: nothing };
-            let appended = self.storage.append(id, Some(&found), &mark, Bytes::new()).await?;
+            let tombstone = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: true, schema: nothing };
+            let appended = self.storage.append(id, Some(&found), &tombstone, Bytes::new()).await?;
             if let Appended::Version(version) = appended {
                 return Ok(Some(version));
             }

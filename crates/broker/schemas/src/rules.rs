@@ -91,7 +91,7 @@ pub(super) fn may_consume(
     reader: &Schema,
     strategy: SchemaCompatibility,
 ) -> Result<(), String> {
-    may_follow(written, reader, strategy.of_consumer())
+    may_follow(written, reader, strategy.for_consumer())
 }
 
 fn check(before: &Schema, new: &Schema, strategy: SchemaCompatibility) -> Result<(), String> {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaPlace, SchemaType, SchemaVersion};
+use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaLocation, SchemaType, SchemaVersion};
 use bytes::Bytes;
 use ledger::Ledgers;
 use metadata::{Expected, MetadataStore};
@@ -33,23 +33,23 @@ struct Cache {
 }
 
 /// A schema's locator, with the node version at which it was read.
-pub(super) struct Located {
+pub(super) struct VersionedLocator {
     locator: SchemaLocator,
     node_version: i64,
 }
 
-impl Located {
-    pub(super) fn places(&self) -> Vec<SchemaPlace> {
-        self.locator.index.iter().map(place).collect()
+impl VersionedLocator {
+    pub(super) fn locations(&self) -> Vec<SchemaLocation> {
+        self.locator.index.iter().map(location).collect()
     }
 
-    pub(super) fn newest(&self) -> SchemaPlace {
-        place(&self.locator.info)
+    pub(super) fn newest(&self) -> SchemaLocation {
+        location(&self.locator.info)
     }
 }
 
-fn place(entry: &IndexEntry) -> SchemaPlace {
-    SchemaPlace { version: entry.version, ledger: entry.position.ledger_id, entry: entry.position.entry_id }
+fn location(entry: &IndexEntry) -> SchemaLocation {
+    SchemaLocation { version: entry.version, ledger: entry.position.ledger_id, entry: entry.position.entry_id }
 }
 
 /// The result of an attempt to add a version.
@@ -64,17 +64,17 @@ impl SchemaStorage {
         Self { store, ledgers, cache: Mutex::default() }
     }
 
-    pub(super) async fn locate(&self, id: &str) -> Result<Option<Located>, BrokerError> {
+    pub(super) async fn locate(&self, id: &str) -> Result<Option<VersionedLocator>, BrokerError> {
         let path = path_of(id);
         let Some(node) = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))? else {
             return Ok(None);
         };
         let locator = SchemaLocator::decode(node.value).map_err(|error| broken(id, &error.to_string()))?;
-        Ok(Some(Located { locator, node_version: node.stat.version }))
+        Ok(Some(VersionedLocator { locator, node_version: node.stat.version }))
     }
 
     /// Reads the version that is stored at a location.
-    pub(super) async fn read(&self, id: &str, place: SchemaPlace) -> Result<SchemaVersion, BrokerError> {
+    pub(super) async fn read(&self, id: &str, place: SchemaLocation) -> Result<SchemaVersion, BrokerError> {
         let info = self.info(id, place).await?;
         let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| broken(id, "unknown type"))?;
         let properties = info.props.iter().map(|pair| (pair.key.clone(), pair.value.clone())).collect();
@@ -86,7 +86,7 @@ impl SchemaStorage {
         })
     }
 
-    async fn info(&self, id: &str, place: SchemaPlace) -> Result<Arc<SchemaInfo>, BrokerError> {
+    async fn info(&self, id: &str, place: SchemaLocation) -> Result<Arc<SchemaInfo>, BrokerError> {
         if let Some(known) = self.cache.lock().by_ledger.get(&place.ledger) {
             return Ok(known.clone());
         }
@@ -111,7 +111,7 @@ impl SchemaStorage {
     pub(super) async fn append(
         &self,
         id: &str,
-        found: Option<&Located>,
+        found: Option<&VersionedLocator>,
         new: &SchemaVersion,
         hash: Bytes,
     ) -> Result<Appended, BrokerError> {
@@ -168,7 +168,7 @@ impl SchemaStorage {
             // Delete the locator first, so that no reader is directed to a deleted ledger.
             match self.store.delete(&path, Expected::Version(found.node_version)).await {
                 Ok(()) => {
-                    for place in found.places() {
+                    for place in found.locations() {
                         self.cache.lock().by_ledger.remove(&place.ledger);
                         self.drop_ledger(LedgerId(place.ledger)).await;
                     }

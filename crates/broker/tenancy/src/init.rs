@@ -31,7 +31,7 @@ pub struct NewCluster {
 ///
 /// Several clusters may share the `configuration` store. In that case this cluster is added to their common tenants and
 /// namespaces.
-pub async fn found_cluster(
+pub async fn initialize_cluster(
     local: &dyn MetadataStore,
     configuration: Arc<dyn MetadataStore>,
     cluster: &NewCluster,
@@ -51,7 +51,7 @@ pub async fn found_cluster(
     tenancy.create_object("/admin/clusters/global", &ClusterData::default()).await?;
 
     let tenant = tenancy.own_tenant();
-    let take_part = |clusters: &mut Vec<String>| {
+    let add_this_cluster = |clusters: &mut Vec<String>| {
         let is_new = !clusters.contains(name);
         if is_new {
             clusters.push(name.clone());
@@ -59,15 +59,15 @@ pub async fn found_cluster(
         is_new
     };
     for path in ["/admin/policies/public", "/admin/policies/pulsar"] {
-        tenancy.create_or_change(path, &tenant, |tenant| take_part(&mut tenant.allowed_clusters)).await?;
+        tenancy.create_or_change(path, &tenant, |tenant| add_this_cluster(&mut tenant.allowed_clusters)).await?;
     }
     let bundles = |count| Policies { bundles: Some(Bundles::even(count).data()), ..tenancy.default_policies() };
     for (path, count) in [
         ("/admin/policies/public/default", cluster.default_namespace_bundles.unwrap_or(BUNDLES)),
         ("/admin/policies/pulsar/system", BUNDLES),
     ] {
-        let take_part = |policies: &mut Policies| take_part(&mut policies.replication_clusters);
-        tenancy.create_or_change(path, &bundles(count), take_part).await?;
+        let add_this_cluster = |policies: &mut Policies| add_this_cluster(&mut policies.replication_clusters);
+        tenancy.create_or_change(path, &bundles(count), add_this_cluster).await?;
     }
     let partitions = cluster.transaction_coordinators;
     let coordinators = PartitionedTopicMetadata { partitions, ..PartitionedTopicMetadata::default() };
@@ -201,7 +201,7 @@ mod tests {
         };
         for (name, coordinators) in [("a", 16), ("b", 4), ("a", 32)] {
             let local = MemoryStore::new();
-            found_cluster(&local, configuration.clone(), &cluster(name, coordinators)).await.unwrap();
+            initialize_cluster(&local, configuration.clone(), &cluster(name, coordinators)).await.unwrap();
             assert_eq!(local.get("/bookies").await.unwrap().unwrap().value, "{}");
         }
         assert_eq!(clusters_in(&*configuration).await.unwrap(), ["a", "b"]);

@@ -37,9 +37,9 @@ use serde::de::DeserializeOwned;
 
 use self::resource_groups::GroupLimits;
 
-pub use self::init::{ClusterUrls, NewCluster, clusters_in, found_cluster};
-pub use self::namespaces::Changed;
-pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipShell};
+pub use self::init::{ClusterUrls, NewCluster, clusters_in, initialize_cluster};
+pub use self::namespaces::ChangedNamespaces;
+pub use self::ownership::{NamespaceEphemeralData, Owner, OwnershipDriver};
 pub use self::racks::{BookieInfo, BookieRacks};
 pub use self::stored_info::StoredTopicInfo;
 
@@ -50,7 +50,7 @@ pub struct Tenancy {
     limits: RwLock<TenancyLimits>,
     namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
-    known_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
     groups: Mutex<FxHashMap<String, GroupLimits>>,
     /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
     cache_epoch: AtomicU64,
@@ -73,7 +73,7 @@ impl Tenancy {
             cluster,
             limits: RwLock::new(limits),
             namespaces: RwLock::default(),
-            known_tenants: RwLock::default(),
+            cached_tenants: RwLock::default(),
             groups: Mutex::default(),
             cache_epoch: AtomicU64::new(0),
         }

@@ -14,7 +14,7 @@ use super::resource_groups::{RESOURCE_GROUPS, group_of};
 use super::{Tenancy, metadata_error};
 
 /// The namespaces whose policies a metadata event may have changed.
-pub enum Changed {
+pub enum ChangedNamespaces {
     Nothing,
     Namespace(NamespaceName),
     Anything,
@@ -52,7 +52,7 @@ fn exists(what: &str, name: &str) -> BrokerError {
 }
 
 /// Fails with `TooManyRequests` if one more than `present` would exceed `limit`.
-fn check_room(what: &str, limit: Option<u32>, present: usize) -> Result<(), BrokerError> {
+fn check_count_limit(what: &str, limit: Option<u32>, present: usize) -> Result<(), BrokerError> {
     match limit {
         Some(limit) if present >= limit as usize => {
             let message = format!("there are {present} {what}, and no more than {limit} are allowed");
@@ -98,7 +98,7 @@ impl Tenancy {
 
     /// Fails with `NotFound` unless the namespace exists and is not being deleted. Reads the store directly, because
     /// the cache lags behind changes made by other brokers.
-    pub async fn check_staying(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+    pub async fn check_not_deleted(&self, name: &NamespaceName) -> Result<(), BrokerError> {
         let found = self.read::<Policies>(&policies_path(name)).await?;
         found.filter(|(policies, _)| !policies.deleted).map(drop).ok_or_else(|| not_found("namespace", name.as_str()))
     }
@@ -141,7 +141,7 @@ impl Tenancy {
             let (mut local, version) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
             change(&mut local)?;
             let written = self.store.put(&path, super::encode(&local), Expected::Version(version)).await;
-            self.forget(name);
+            self.invalidate_namespace(name);
             match written {
                 Err(error) if error.is_bad_version() => {}
                 written => return written.map(drop).map_err(|error| metadata_error(&path, error)),
@@ -150,14 +150,14 @@ impl Tenancy {
     }
 
     /// Drops a namespace from the cache, so that this broker reads its own write before the watch event arrives.
-    fn forget(&self, namespace: &NamespaceName) {
+    fn invalidate_namespace(&self, namespace: &NamespaceName) {
         let mut cache = self.namespaces.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(namespace.as_str());
     }
 
-    fn forget_tenant(&self, tenant: &str) {
-        let mut cache = self.known_tenants.write();
+    fn invalidate_tenant(&self, tenant: &str) {
+        let mut cache = self.cached_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         cache.remove(tenant);
     }
@@ -173,29 +173,29 @@ impl Tenancy {
     }
 
     /// Invalidates the cache entries that an event affects, and returns which namespaces may have changed.
-    pub fn on_event(&self, event: &Event) -> Changed {
+    pub fn on_event(&self, event: &Event) -> ChangedNamespaces {
         let mut cache = self.namespaces.write();
-        let mut tenants = self.known_tenants.write();
+        let mut tenants = self.cached_tenants.write();
         self.cache_epoch.fetch_add(1, Ordering::AcqRel);
         match event.path() {
             // A resource group does not list its namespaces, so any namespace may be affected.
             Some(path) if path.starts_with(RESOURCE_GROUPS) => {
                 cache.clear();
-                Changed::Anything
+                ChangedNamespaces::Anything
             }
             Some(path) => {
                 let below =
                     path.strip_prefix("/admin/policies/").or_else(|| path.strip_prefix("/admin/local-policies/"));
-                let Some(namespace) = below else { return Changed::Nothing };
+                let Some(namespace) = below else { return ChangedNamespaces::Nothing };
                 cache.remove(namespace);
                 tenants.remove(namespace);
                 // The path may also be that of a tenant, which does not parse as a namespace name.
-                NamespaceName::parse(namespace).map_or(Changed::Nothing, Changed::Namespace)
+                NamespaceName::parse(namespace).map_or(ChangedNamespaces::Nothing, ChangedNamespaces::Namespace)
             }
             None => {
                 cache.clear();
                 tenants.clear();
-                Changed::Anything
+                ChangedNamespaces::Anything
             }
         }
     }
@@ -294,13 +294,13 @@ impl Tenancy {
     }
 
     /// Like [`Self::tenant`], but answers from a cache that is invalidated when the tenant changes.
-    pub async fn known_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
-        if let Some(info) = self.known_tenants.read().get(tenant) {
+    pub async fn cached_tenant(&self, tenant: &str) -> Result<Option<Arc<TenantInfo>>, BrokerError> {
+        if let Some(info) = self.cached_tenants.read().get(tenant) {
             return Ok(Some(info.clone()));
         }
         let epoch = self.cache_epoch.load(Ordering::Acquire);
         let Some(info) = self.tenant(tenant).await?.map(Arc::new) else { return Ok(None) };
-        let mut cache = self.known_tenants.write();
+        let mut cache = self.cached_tenants.write();
         // An event that arrived in the meantime may have invalidated what was read above.
         if self.cache_epoch.load(Ordering::Acquire) == epoch {
             cache.insert(tenant.to_owned(), info.clone());
@@ -331,7 +331,7 @@ impl Tenancy {
             return Err(exists("tenant", tenant));
         }
         let limit = self.limits.read().max_tenants;
-        check_room("tenants", limit, self.tenants().await?.len())?;
+        check_count_limit("tenants", limit, self.tenants().await?.len())?;
         match self.create_object(&format!("/admin/policies/{tenant}"), info).await? {
             true => Ok(()),
             false => Err(exists("tenant", tenant)),
@@ -344,7 +344,7 @@ impl Tenancy {
         let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
         self.check_tenant(tenant, info).await?;
         self.write(&path, info, Expected::Version(version)).await?;
-        self.forget_tenant(tenant);
+        self.invalidate_tenant(tenant);
         Ok(())
     }
 
@@ -354,7 +354,7 @@ impl Tenancy {
         let Some((_, version)) = self.read::<TenantInfo>(&path).await? else { return Err(not_found("tenant", tenant)) };
         match self.store.delete(&path, Expected::Version(version)).await {
             Ok(()) => {
-                self.forget_tenant(tenant);
+                self.invalidate_tenant(tenant);
                 Ok(())
             }
             Err(metadata::MetadataError::NotEmpty { .. }) => {
@@ -397,7 +397,7 @@ impl Tenancy {
         }
         let limit = self.limits.read().max_namespaces_per_tenant;
         if limit.is_some() {
-            check_room("namespaces", limit, self.namespaces(namespace.tenant()).await?.len())?;
+            check_count_limit("namespaces", limit, self.namespaces(namespace.tenant()).await?.len())?;
         }
         let defaults = self.default_policies();
         let mut policies = policies.unwrap_or_default();
@@ -435,7 +435,7 @@ impl Tenancy {
             change(&mut policies)?;
             match self.store.put(&path, super::encode(&policies), Expected::Version(version)).await {
                 Ok(_) => {
-                    self.forget(namespace);
+                    self.invalidate_namespace(namespace);
                     return Ok(());
                 }
                 Err(error) if error.is_bad_version() => {}
@@ -459,7 +459,7 @@ impl Tenancy {
         ] {
             self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
         }
-        self.forget(namespace);
+        self.invalidate_namespace(namespace);
         Ok(())
     }
 }

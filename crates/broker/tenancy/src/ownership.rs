@@ -92,7 +92,7 @@ enum State<W, D> {
 
 pub(crate) enum Event<W, D> {
     /// A request needs to know the owner of the bundle.
-    Wanted {
+    OwnerRequested {
         bundle: Bundle,
         waiter: W,
     },
@@ -100,7 +100,7 @@ pub(crate) enum Event<W, D> {
     Acquired {
         bundle: Bundle,
         term: u64,
-        result: Result<Held, BrokerError>,
+        result: Result<NodeOwner, BrokerError>,
     },
     /// The bundle is to be released. Afterwards any broker may acquire it, including this one.
     Unload {
@@ -116,7 +116,7 @@ pub(crate) enum Event<W, D> {
 }
 
 /// The broker that holds a bundle's ownership node.
-pub(crate) enum Held {
+pub(crate) enum NodeOwner {
     Us,
     Other(Arc<NamespaceEphemeralData>),
 }
@@ -152,7 +152,7 @@ impl<W, D> Ownership<W, D> {
 
     pub(crate) fn on_event(&mut self, event: Event<W, D>, out: &mut Vec<Effect<W, D>>) {
         match event {
-            Event::Wanted { bundle, waiter } => match self.bundles.get_mut(&bundle) {
+            Event::OwnerRequested { bundle, waiter } => match self.bundles.get_mut(&bundle) {
                 Some(State::Owned { tenure }) => {
                     let owner = Owner::Us { term: self.term, tenure: *tenure };
                     out.push(Effect::Answer { waiter, result: Ok(owner) });
@@ -169,14 +169,14 @@ impl<W, D> Ownership<W, D> {
                 // Only `Acquiring` expects this result, and only a lost session ends that state early.
                 let Some(State::Acquiring { waiting }) = self.bundles.remove(&bundle) else { return };
                 let answer = match result {
-                    Ok(Held::Us) => {
+                    Ok(NodeOwner::Us) => {
                         self.tenures += 1;
                         let tenure = self.tenures;
                         self.bundles.insert(bundle, State::Owned { tenure });
                         Ok(Owner::Us { term, tenure })
                     }
                     // This is not cached: the other broker may go away at any time, and only the store knows.
-                    Ok(Held::Other(owner)) => Ok(Owner::Other(owner)),
+                    Ok(NodeOwner::Other(owner)) => Ok(Owner::Other(owner)),
                     Err(error) => Err(error),
                 };
                 out.extend(waiting.into_iter().map(|waiter| Effect::Answer { waiter, result: answer.clone() }));
@@ -234,29 +234,35 @@ impl<W, D> Ownership<W, D> {
 }
 
 /// Drives the ownership state machine: feeds it events from the metadata store and performs its effects.
-pub struct OwnershipShell {
-    core: Mutex<Ownership<Waiter, oneshot::Sender<()>>>,
+pub struct OwnershipDriver {
+    state_machine: Mutex<Ownership<Waiter, oneshot::Sender<()>>>,
     store: Arc<dyn MetadataStore>,
-    us: Bytes,
+    own_node_value: Bytes,
     /// True while ownership is unknown because the metadata store has been unreachable for too long.
-    is_blind: AtomicBool,
+    is_store_unreachable: AtomicBool,
     shards: Vec<Arc<dyn BundleHost>>,
 }
 
-impl OwnershipShell {
+impl OwnershipDriver {
     /// Creates the driver. `us` holds this broker's addresses and becomes the value of its ownership nodes.
     pub fn new(store: Arc<dyn MetadataStore>, us: &NamespaceEphemeralData, shards: Vec<Arc<dyn BundleHost>>) -> Self {
-        let us = serde_json::to_vec(us).expect("plain struct with string keys always encodes").into();
-        Self { core: Mutex::new(Ownership::new()), store, us, is_blind: AtomicBool::new(false), shards }
+        let own_node_value = serde_json::to_vec(us).expect("plain struct with string keys always encodes").into();
+        Self {
+            state_machine: Mutex::new(Ownership::new()),
+            store,
+            own_node_value,
+            is_store_unreachable: AtomicBool::new(false),
+            shards,
+        }
     }
 
     /// Returns this broker as the owner if it owns the bundle now. Otherwise fails with `ServiceNotReady` while the
     /// metadata store is unreachable, because the owner cannot be determined.
-    pub fn ours(&self, bundle: &Bundle) -> Result<Option<Owner>, BrokerError> {
-        if let Some(owner) = self.core.lock().owned(bundle) {
+    pub fn local_ownership(&self, bundle: &Bundle) -> Result<Option<Owner>, BrokerError> {
+        if let Some(owner) = self.state_machine.lock().owned(bundle) {
             return Ok(Some(owner));
         }
-        if self.is_blind.load(Ordering::Relaxed) {
+        if self.is_store_unreachable.load(Ordering::Relaxed) {
             // Fail immediately, so that clients try another broker.
             let message = "the metadata store cannot be reached from this broker";
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
@@ -266,11 +272,11 @@ impl OwnershipShell {
 
     /// Returns the bundle's owner, acquiring the bundle if it has none. May be called on any thread.
     pub async fn owner(self: &Arc<Self>, bundle: &Bundle) -> Result<Owner, BrokerError> {
-        if let Some(owner) = self.ours(bundle)? {
+        if let Some(owner) = self.local_ownership(bundle)? {
             return Ok(owner);
         }
         let (waiter, answer) = oneshot::channel();
-        self.feed(Event::Wanted { bundle: bundle.clone(), waiter });
+        self.feed(Event::OwnerRequested { bundle: bundle.clone(), waiter });
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
@@ -318,18 +324,18 @@ impl OwnershipShell {
         let mut generation = watch.current().generation;
         async move {
             // If the store stays silent for this long, all owned bundles are considered lost.
-            let mut patience: Option<Duration> = None;
+            let mut silence_timeout: Option<Duration> = None;
             loop {
-                let heard = match patience.take() {
+                let session_update = match silence_timeout.take() {
                     // If a session change and the timeout arrive together, the change wins.
-                    Some(patience) => match select(pin!(watch.changed()), pin!(sleep(patience))).await {
+                    Some(silence_timeout) => match select(pin!(watch.changed()), pin!(sleep(silence_timeout))).await {
                         Either::Left((session, _)) => Some(session),
                         Either::Right(((), _)) => None,
                     },
                     None => Some(watch.changed().await),
                 };
-                self.is_blind.store(heard.is_none(), Ordering::Relaxed);
-                match heard {
+                self.is_store_unreachable.store(session_update.is_none(), Ordering::Relaxed);
+                match session_update {
                     Some(session) if session.generation != generation || session.state == SessionState::Lost => {
                         generation = session.generation;
                         tracing::warn!(generation, "metadata session lost: closing all topics");
@@ -337,7 +343,7 @@ impl OwnershipShell {
                     }
                     // A store reports `Suspended` less than half a session timeout after the last contact.
                     Some(session) if session.state == SessionState::Suspended => {
-                        patience = Some(session.timeout / 2);
+                        silence_timeout = Some(session.timeout / 2);
                     }
                     Some(_) => {}
                     None => {
@@ -358,19 +364,19 @@ impl OwnershipShell {
         async move {
             while let Some(change) = watch.next().await {
                 let suspects = match &change {
-                    Change::Deleted { path } => Bundle::of_owner_path(path).into_iter().collect(),
-                    Change::Resync => self.core.lock().bundles.keys().cloned().collect(),
+                    Change::Deleted { path } => Bundle::from_owner_path(path).into_iter().collect(),
+                    Change::Resync => self.state_machine.lock().bundles.keys().cloned().collect(),
                     Change::Created { .. } | Change::Modified { .. } | Change::ChildrenChanged { .. } => Vec::new(),
                 };
                 for bundle in suspects {
-                    self.check(&bundle).await;
+                    self.unload_if_node_lost(&bundle).await;
                 }
             }
         }
     }
 
-    async fn check(self: &Arc<Self>, bundle: &Bundle) {
-        if self.core.lock().owned(bundle).is_none() {
+    async fn unload_if_node_lost(self: &Arc<Self>, bundle: &Bundle) {
+        if self.state_machine.lock().owned(bundle).is_none() {
             return;
         }
         match self.store.get(&bundle.owner_path()).await {
@@ -391,7 +397,9 @@ impl OwnershipShell {
     pub async fn other_owner(&self, bundle: &Bundle) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
         let path = bundle.owner_path();
         match self.store.get(&path).await {
-            Ok(Some(node)) if !node.stat.mine && node.value != self.us => parse_owner(bundle, &node.value).map(Some),
+            Ok(Some(node)) if !node.stat.mine && node.value != self.own_node_value => {
+                parse_owner(bundle, &node.value).map(Some)
+            }
             Ok(_) => Ok(None),
             Err(error) => Err(crate::metadata_error(&path, error)),
         }
@@ -400,7 +408,7 @@ impl OwnershipShell {
     /// Releases all bundles, so that other brokers need not wait for the session to end. Their topics must already be
     /// closed.
     pub async fn release_all(&self) {
-        let bundles = self.core.lock().release_all();
+        let bundles = self.state_machine.lock().release_all();
         for bundle in bundles {
             // A node that is not deleted here disappears with the session.
             if let Err(error) = self.store.delete(&bundle.owner_path(), Expected::Any).await {
@@ -411,7 +419,7 @@ impl OwnershipShell {
 
     /// Returns the bundles that this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
     pub fn owned_bundles(&self) -> Vec<String> {
-        let core = self.core.lock();
+        let core = self.state_machine.lock();
         let owned = core.bundles.iter().filter(|(_, state)| matches!(state, State::Owned { .. }));
         let mut names: Vec<String> = owned.map(|(bundle, _)| bundle.to_string()).collect();
         names.sort_unstable();
@@ -420,7 +428,7 @@ impl OwnershipShell {
 
     /// Returns the bundles of one namespace that this broker owns now.
     pub fn owned_in(&self, namespace: &str) -> Vec<Bundle> {
-        let core = self.core.lock();
+        let core = self.state_machine.lock();
         core.bundles
             .keys()
             .filter(|bundle| bundle.namespace() == namespace && core.owned(bundle).is_some())
@@ -430,26 +438,26 @@ impl OwnershipShell {
 
     fn feed(self: &Arc<Self>, event: Event<Waiter, oneshot::Sender<()>>) {
         let mut effects = Vec::new();
-        self.core.lock().on_event(event, &mut effects);
+        self.state_machine.lock().on_event(event, &mut effects);
         for effect in effects {
             match effect {
                 Effect::Acquire { bundle, term } => {
                     // This runs in its own task: the requester may be cancelled while other waiters still need the
                     // result.
-                    let shell = self.clone();
+                    let driver = self.clone();
                     self.spawn(async move {
-                        let result = shell.acquire(&bundle).await;
-                        shell.feed(Event::Acquired { bundle, term, result });
+                        let result = driver.acquire(&bundle).await;
+                        driver.feed(Event::Acquired { bundle, term, result });
                     });
                 }
                 // A requester that no longer waits needs no answer.
                 Effect::Answer { waiter, result } => drop(waiter.send(result)),
                 Effect::Release { bundle, term, tenure } => {
                     // This runs in its own task, so that cancelling the requester does not strand other waiters.
-                    let shell = self.clone();
+                    let driver = self.clone();
                     self.spawn(async move {
-                        shell.release(&bundle, tenure).await;
-                        shell.feed(Event::Released { bundle, term });
+                        driver.release(&bundle, tenure).await;
+                        driver.feed(Event::Released { bundle, term });
                     });
                 }
                 Effect::Unloaded(done) => drop(done.send(())),
@@ -473,9 +481,9 @@ impl OwnershipShell {
     ///
     /// A broker that has not yet seen a split finds the parent bundle unowned while other brokers own its parts. The
     /// new boundaries are stored before the parent is released, so checking them after creating the node detects this.
-    async fn acquire(&self, bundle: &Bundle) -> Result<Held, BrokerError> {
+    async fn acquire(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
         let held = self.take_node(bundle).await?;
-        if matches!(held, Held::Us) && self.is_split(bundle).await? {
+        if matches!(held, NodeOwner::Us) && self.is_split(bundle).await? {
             // If the deletion fails, the node belongs to a bundle that is no longer requested, and disappears with the
             // session.
             let _ = self.store.delete(&bundle.owner_path(), Expected::Any).await;
@@ -491,26 +499,26 @@ impl OwnershipShell {
         let path = local_path(bundle.namespace());
         let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
         let stored = node.and_then(|node| serde_json::from_slice::<LocalPolicies>(&node.value).ok()?.bundles);
-        Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.divide(bundle))))
+        Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.is_split(bundle))))
     }
 
-    async fn take_node(&self, bundle: &Bundle) -> Result<Held, BrokerError> {
+    async fn take_node(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
         let path = bundle.owner_path();
         // Retry a few times: the node of a failing owner may vanish between the create and the read.
         for _ in 0..3 {
-            match self.store.create(&path, self.us.clone(), CreateMode::Ephemeral).await {
+            match self.store.create(&path, self.own_node_value.clone(), CreateMode::Ephemeral).await {
                 Ok(_) => {
                     tracing::info!(bundle = %bundle, "bundle owned");
-                    return Ok(Held::Us);
+                    return Ok(NodeOwner::Us);
                 }
                 Err(MetadataError::BadVersion { .. } | MetadataError::OutcomeUnknown { .. }) => {}
                 Err(error) => return Err(crate::metadata_error(&path, error)),
             }
             match self.store.get(&path).await {
-                Ok(Some(node)) if node.stat.mine => return Ok(Held::Us),
+                Ok(Some(node)) if node.stat.mine => return Ok(NodeOwner::Us),
                 // The node is left from an earlier run or a lost session of this broker: no other broker has this
                 // address.
-                Ok(Some(node)) if node.value == self.us => {
+                Ok(Some(node)) if node.value == self.own_node_value => {
                     match self.store.delete(&path, Expected::Version(node.stat.version)).await {
                         Err(error) if !error.is_not_found() && !error.is_bad_version() => {
                             return Err(crate::metadata_error(&path, error));
@@ -518,7 +526,7 @@ impl OwnershipShell {
                         _ => {}
                     }
                 }
-                Ok(Some(node)) => return parse_owner(bundle, &node.value).map(Held::Other),
+                Ok(Some(node)) => return parse_owner(bundle, &node.value).map(NodeOwner::Other),
                 Ok(None) => {}
                 Err(error) => return Err(crate::metadata_error(&path, error)),
             }
@@ -546,24 +554,24 @@ mod tests {
     /// Expected effects: `acquire`, `N=us`, `N=other`, `N!` (failed), `release`, `N.` (unloaded), `close`.
     fn check(input: &str, expected: &str) {
         let bundle = Bundles::even(1).of("t/n", 0);
-        let mut core = Ownership::<u32, u32>::new();
+        let mut ownership = Ownership::<u32, u32>::new();
         let mut asked_in = 0;
         let mut seen = Vec::new();
         for word in input.split_whitespace() {
             let acquired = |result| Event::Acquired { bundle: bundle.clone(), term: asked_in, result };
             let event = match word {
-                "us" => acquired(Ok(Held::Us)),
-                "other" => acquired(Ok(Held::Other(Arc::default()))),
+                "us" => acquired(Ok(NodeOwner::Us)),
+                "other" => acquired(Ok(NodeOwner::Other(Arc::default()))),
                 "fail" => acquired(Err(BrokerError::stopping())),
                 "lost" => Event::SessionLost,
                 "released" => Event::Released { bundle: bundle.clone(), term: asked_in },
                 unload if unload.starts_with('u') => {
                     Event::Unload { bundle: bundle.clone(), done: unload[1..].parse().unwrap() }
                 }
-                want => Event::Wanted { bundle: bundle.clone(), waiter: want[1..].parse().unwrap() },
+                want => Event::OwnerRequested { bundle: bundle.clone(), waiter: want[1..].parse().unwrap() },
             };
             let mut out = Vec::new();
-            core.on_event(event, &mut out);
+            ownership.on_event(event, &mut out);
             for effect in out {
                 seen.push(match effect {
                     Effect::Acquire { term, .. } => {
@@ -597,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_that_is_unloaded_is_nobodys_until_somebody_wants_it() {
+    fn an_unloaded_bundle_has_no_owner_until_it_is_requested() {
         check("u1", "1.");
         check("w1 u2 us", "acquire 2. 1=us");
         check("w1 us u2 released w3 us", "acquire 1=us release 2. acquire 3=us");
@@ -609,29 +617,30 @@ mod tests {
     #[test]
     fn each_tenure_has_its_own_number() {
         let bundle = Bundles::even(1).of("t/n", 0);
-        let mut core = Ownership::<(), ()>::new();
+        let mut ownership = Ownership::<(), ()>::new();
         let mut tenures = Vec::new();
         for _ in 0..2 {
             let mut out = Vec::new();
-            core.on_event(Event::Wanted { bundle: bundle.clone(), waiter: () }, &mut out);
-            core.on_event(Event::Acquired { bundle: bundle.clone(), term: 0, result: Ok(Held::Us) }, &mut out);
-            tenures.extend(core.owned(&bundle));
-            core.on_event(Event::Unload { bundle: bundle.clone(), done: () }, &mut out);
-            assert_eq!(core.owned(&bundle), None);
-            core.on_event(Event::Released { bundle: bundle.clone(), term: 0 }, &mut out);
+            ownership.on_event(Event::OwnerRequested { bundle: bundle.clone(), waiter: () }, &mut out);
+            ownership
+                .on_event(Event::Acquired { bundle: bundle.clone(), term: 0, result: Ok(NodeOwner::Us) }, &mut out);
+            tenures.extend(ownership.owned(&bundle));
+            ownership.on_event(Event::Unload { bundle: bundle.clone(), done: () }, &mut out);
+            assert_eq!(ownership.owned(&bundle), None);
+            ownership.on_event(Event::Released { bundle: bundle.clone(), term: 0 }, &mut out);
         }
         assert_eq!(tenures, [Owner::Us { term: 0, tenure: 1 }, Owner::Us { term: 0, tenure: 2 }]);
     }
 
     #[tokio::test]
-    async fn nobody_takes_a_bundle_that_has_been_split() {
+    async fn a_split_bundle_cannot_be_acquired() {
         let store = Arc::new(metadata::MemoryStore::default());
-        let shell = Arc::new(OwnershipShell::new(store.clone(), &NamespaceEphemeralData::default(), Vec::new()));
+        let driver = Arc::new(OwnershipDriver::new(store.clone(), &NamespaceEphemeralData::default(), Vec::new()));
         let local = LocalPolicies { bundles: Some(Bundles::even(2).data()), ..LocalPolicies::default() };
         store.put(&local_path("t/n"), crate::encode(&local), Expected::Any).await.unwrap();
         let [whole, part] = [1, 2].map(|count| Bundles::even(count).of("t/n", 0));
-        assert_eq!(shell.owner(&whole).await.err().map(|error| error.kind), Some(BrokerErrorKind::ServiceNotReady));
+        assert_eq!(driver.owner(&whole).await.err().map(|error| error.kind), Some(BrokerErrorKind::ServiceNotReady));
         assert!(store.get(&whole.owner_path()).await.unwrap().is_none());
-        assert!(matches!(shell.owner(&part).await, Ok(Owner::Us { .. })));
+        assert!(matches!(driver.owner(&part).await, Ok(Owner::Us { .. })));
     }
 }

@@ -72,8 +72,10 @@ impl Tenancy {
     pub async fn broker_addresses(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
         let mut all = BTreeMap::new();
         for id in self.brokers().await? {
-            let Some((said, _)) = self.read::<Value>(&format!("/loadbalance/brokers/{id}")).await? else { continue };
-            let text = |field: &str| said[field].as_str().map(str::to_owned);
+            let Some((registration, _)) = self.read::<Value>(&format!("/loadbalance/brokers/{id}")).await? else {
+                continue;
+            };
+            let text = |field: &str| registration[field].as_str().map(str::to_owned);
             all.insert(
                 id,
                 WebAddress { url: text("webServiceUrl").unwrap_or_default(), url_tls: text("webServiceUrlTls") },

@@ -32,26 +32,26 @@ impl Tenancy {
 
     /// Assigns a bookie to a group, or removes it from its group if `assignment` is `None`. A bookie is in at most one
     /// group. Returns whether it was in a group before.
-    pub async fn set_rack(&self, bookie: &str, place: Option<(&str, BookieInfo)>) -> Result<bool, BrokerError> {
+    pub async fn set_rack(&self, bookie: &str, assignment: Option<(&str, BookieInfo)>) -> Result<bool, BrokerError> {
         loop {
             let found = self.read::<BookieRacks>(PATH).await?;
             let version = found.as_ref().map(|(_, version)| *version);
             let mut racks = found.map(|(racks, _)| racks).unwrap_or_default();
-            let stood = racks.values_mut().filter_map(|group| group.remove(bookie)).count() > 0;
-            if let Some((group, info)) = &place {
+            let was_assigned = racks.values_mut().filter_map(|group| group.remove(bookie)).count() > 0;
+            if let Some((group, info)) = &assignment {
                 racks.entry((*group).to_owned()).or_default().insert(bookie.to_owned(), info.clone());
-            } else if !stood {
+            } else if !was_assigned {
                 return Ok(false);
             }
             racks.retain(|_, group| !group.is_empty());
             let Some(version) = version else {
                 if self.create_object(PATH, &racks).await? {
-                    return Ok(stood);
+                    return Ok(was_assigned);
                 }
                 continue;
             };
             match self.store.put(PATH, encode(&racks), Expected::Version(version)).await {
-                Ok(_) => return Ok(stood),
+                Ok(_) => return Ok(was_assigned),
                 Err(error) if error.is_bad_version() => {}
                 Err(error) => return Err(metadata_error(PATH, error)),
             }

@@ -88,7 +88,7 @@ impl Tenancy {
     }
 
     /// Creates an empty node for a partition, so that topic lists include it before its managed ledger exists.
-    pub async fn promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
+    pub async fn create_partition_placeholder(&self, partition: &TopicName) -> Result<(), BrokerError> {
         let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
         match self.store.put(&path, Bytes::new(), Expected::Absent).await {
             Err(error) if !error.is_bad_version() => Err(metadata_error(&path, error)),
@@ -97,7 +97,7 @@ impl Tenancy {
     }
 
     /// Deletes a partition's placeholder node, unless its managed ledger has been created.
-    pub async fn break_promise(&self, partition: &TopicName) -> Result<(), BrokerError> {
+    pub async fn delete_partition_placeholder(&self, partition: &TopicName) -> Result<(), BrokerError> {
         let path = format!("/managed-ledgers/{}", partition.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
         let Some(node) = node.filter(|node| node.value.is_empty()) else { return Ok(()) };

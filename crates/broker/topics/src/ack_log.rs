@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::{
     Ack, CacheBudget, Context, CursorId, Effect, Effects, Entry, Event, InitialPosition, ManagedLedger,
     ManagedLedgerConfig, NewCursor, NewEntry, Now, OpenError, OpenOptions, Position, Read, ReadError, ReadLimit,
@@ -48,11 +48,11 @@ pub(crate) struct AckLog {
     pub now: Now,
     /// Commands from the topic. The topic bounds this channel by rejecting acknowledgements when too many are in
     /// flight.
-    pub orders: mpsc::UnboundedReceiver<(Now, Order)>,
+    pub commands: mpsc::UnboundedReceiver<(Now, AckLogCommand)>,
 }
 
 /// A command from the topic to the log's task.
-pub(crate) enum Order {
+pub(crate) enum AckLogCommand {
     /// Appends a record. Answered by [`AckLogEvent::Written`], in order.
     Write(Record),
     /// Marks `records`, and all records up to `through`, as no longer needed. Answered by [`AckLogEvent::Forgotten`] if
@@ -69,7 +69,7 @@ pub(crate) enum Order {
 }
 
 /// A notification from the log's task to the topic.
-pub(crate) enum News {
+pub(crate) enum AckLogEvent {
     /// The log is open. Carries the entries that are still needed, oldest first.
     Opened(Vec<(Position, Vec<Record>)>),
     CannotOpen(BrokerError),
@@ -84,23 +84,23 @@ pub(crate) enum News {
 
 /// Returns the names of the topic's cursors that have a pending-ack log.
 pub(crate) async fn find(context: &Context, topic: &TopicName, of: &ManagedLedger) -> Result<Vec<String>, OpenError> {
-    let look = async |name: &str| {
-        let found = whose(context, topic, name).await?;
-        Ok((found == Whose::Own).then(|| name.to_owned()))
+    let check = async |name: &str| {
+        let found = log_owner(context, topic, name).await?;
+        Ok((found == LogOwner::ThisTopic).then(|| name.to_owned()))
     };
-    Ok(try_join_all(of.cursors().map(|(_, name)| look(name))).await?.into_iter().flatten().collect())
+    Ok(try_join_all(of.cursors().map(|(_, name)| check(name))).await?.into_iter().flatten().collect())
 }
 
 /// Deletes a log that is not open. A log that cannot be deleted contains only acknowledgements of open transactions.
 pub(crate) async fn delete(context: &Context, topic: &TopicName, subscription: &str) {
     let deleted = async {
-        match whose(context, topic, subscription).await? {
-            Whose::Own => ManagedLedger::delete(context, &name_of(topic, subscription)).await,
-            Whose::Nobodys | Whose::Others => Ok(()),
+        match log_owner(context, topic, subscription).await? {
+            LogOwner::ThisTopic => ManagedLedger::delete(context, &name_of(topic, subscription)).await,
+            LogOwner::Missing | LogOwner::OtherTopic => Ok(()),
         }
     };
     if let Err(error) = deleted.await {
-        tracing::warn!(%topic, subscription, error = %Chain(&error), "cannot delete the pending-ack log; it remains in storage");
+        tracing::warn!(%topic, subscription, error = %ErrorChain(&error), "cannot delete the pending-ack log; it remains in storage");
     }
 }
 
@@ -110,62 +110,66 @@ fn name_of(topic: &TopicName, subscription: &str) -> String {
 
 /// Which topic a stored log with the expected name belongs to.
 #[derive(PartialEq, Eq)]
-enum Whose {
-    Nobodys,
-    Own,
-    Others,
+enum LogOwner {
+    Missing,
+    ThisTopic,
+    OtherTopic,
 }
 
-async fn whose(context: &Context, topic: &TopicName, subscription: &str) -> Result<Whose, OpenError> {
+async fn log_owner(context: &Context, topic: &TopicName, subscription: &str) -> Result<LogOwner, OpenError> {
     let stored = match ManagedLedger::stored(&*context.metadata, &name_of(topic, subscription)).await {
         // The subscription's name just fits in a metadata path, but the longer name of its log does not.
         Err(OpenError::Metadata { source, .. }) if source.is_invalid_path() => None,
         stored => stored?,
     };
-    let Some(stored) = stored else { return Ok(Whose::Nobodys) };
+    let Some(stored) = stored else { return Ok(LogOwner::Missing) };
     // Logs written by Pulsar do not have this property.
     let named = stored.info.properties.iter().find(|property| property.key == TOPIC_PROPERTY);
-    Ok(if named.is_none_or(|named| named.value == topic.as_str()) { Whose::Own } else { Whose::Others })
+    Ok(if named.is_none_or(|named| named.value == topic.as_str()) { LogOwner::ThisTopic } else { LogOwner::OtherTopic })
 }
 
 /// What happens to the log when its task ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Then {
+enum ExitAction {
     Keep,
     Delete,
 }
 
 impl AckLog {
-    pub(crate) async fn run(mut self, context: Context, tell: impl Fn(News)) {
+    pub(crate) async fn run(mut self, context: Context, notify: impl Fn(AckLogEvent)) {
         // Written entries are not read back, so caching them is useless.
         let context = Context { cache: Arc::new(CacheBudget::new(0)), ..context };
         let mut backoff = Backoff::default();
-        let then = loop {
-            let error = match self.open(&context, &tell).await {
-                Ok((log, cursor)) => break self.serve(log, cursor, &tell).await,
+        let exit_action = loop {
+            let error = match self.open(&context, &notify).await {
+                Ok((log, cursor)) => break self.serve(log, cursor, &notify).await,
                 Err(error) => error,
             };
-            tell(News::CannotOpen(error.clone()));
+            notify(AckLogEvent::CannotOpen(error.clone()));
             if !self.exists {
-                break Then::Keep;
+                break ExitAction::Keep;
             }
             tracing::error!(topic = %self.topic, subscription = %self.subscription, %error,
                 "cannot open the pending-ack log; dispatch on the subscription is paused, retrying");
             backoff.failed(self.now.monotonic_ms);
-            if let Some(then) = self.rest(backoff, &error).await {
+            if let Some(then) = self.wait_for_retry(backoff, &error).await {
                 break then;
             }
         };
-        if then == Then::Delete {
+        if exit_action == ExitAction::Delete {
             delete(&context, &self.topic, &self.subscription).await;
         }
-        tell(News::Ended);
+        notify(AckLogEvent::Ended);
     }
 
-    async fn open(&self, context: &Context, tell: &impl Fn(News)) -> Result<(Driven, CursorId), BrokerError> {
+    async fn open(
+        &self,
+        context: &Context,
+        notify: &impl Fn(AckLogEvent),
+    ) -> Result<(LogDriver, CursorId), BrokerError> {
         let name = name_of(&self.topic, &self.subscription);
-        let found = whose(context, &self.topic, &self.subscription).await.map_err(|error| failed(&name, &error))?;
-        if found == Whose::Others {
+        let found = log_owner(context, &self.topic, &self.subscription).await.map_err(|error| failed(&name, &error))?;
+        if found == LogOwner::OtherTopic {
             let message =
                 format!("pending-ack log `{name}` belongs to another topic: give the subscription another name");
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
@@ -180,23 +184,23 @@ impl AckLog {
             now: self.now,
         };
         let ledger = ManagedLedger::open(context, &name, options).await.map_err(|error| failed(&name, &error))?;
-        let mut log = Driven::new(ledger, context.clone(), self.now);
+        let mut log = LogDriver::new(ledger, context.clone(), self.now);
         let cursor = log.cursor().await?;
-        tell(News::Opened(log.needed(cursor).await?));
+        notify(AckLogEvent::Opened(log.read_needed_records(cursor).await?));
         Ok((log, cursor))
     }
 
     /// Handles commands until the backoff has elapsed. Returns `None` when it is time to retry opening the log.
-    async fn rest(&mut self, backoff: Backoff, error: &BrokerError) -> Option<Then> {
+    async fn wait_for_retry(&mut self, backoff: Backoff, error: &BrokerError) -> Option<ExitAction> {
         while !backoff.is_due(self.now.monotonic_ms) {
-            let Some((now, order)) = self.orders.recv().await else { return Some(Then::Keep) };
+            let Some((now, order)) = self.commands.recv().await else { return Some(ExitAction::Keep) };
             self.now = now;
             match order {
-                Order::Close => return Some(Then::Keep),
-                Order::Delete => return Some(Then::Delete),
-                Order::Stats(reply) => drop(reply.send(Err(error.clone()))),
-                Order::Tick => {}
-                Order::Write(_) | Order::Forget { .. } => {
+                AckLogCommand::Close => return Some(ExitAction::Keep),
+                AckLogCommand::Delete => return Some(ExitAction::Delete),
+                AckLogCommand::Stats(reply) => drop(reply.send(Err(error.clone()))),
+                AckLogCommand::Tick => {}
+                AckLogCommand::Write(_) | AckLogCommand::Forget { .. } => {
                     unreachable!("these commands are sent only after the `Opened` event")
                 }
             }
@@ -204,7 +208,7 @@ impl AckLog {
         None
     }
 
-    async fn serve(&mut self, mut log: Driven, cursor: CursorId, tell: &impl Fn(News)) -> Then {
+    async fn serve(&mut self, mut log: LogDriver, cursor: CursorId, notify: &impl Fn(AckLogEvent)) -> ExitAction {
         let mut closing = None;
         loop {
             // Results come first because clients are waiting for them. Both branches are cancel-safe.
@@ -213,33 +217,33 @@ impl AckLog {
                 effect = log.next() => {
                     let name = log.ledger.name();
                     match effect {
-                        Effect::Added { position, .. } => tell(News::Written(Ok(position))),
-                        Effect::AddFailed { error, .. } => tell(News::Written(Err(failed(name, &error)))),
+                        Effect::Added { position, .. } => notify(AckLogEvent::Written(Ok(position))),
+                        Effect::AddFailed { error, .. } => notify(AckLogEvent::Written(Err(failed(name, &error)))),
                         Effect::AckDone { token, result } => {
-                            tell(News::Forgotten(token, result.map_err(|error| failed(name, &error))));
+                            notify(AckLogEvent::Forgotten(token, result.map_err(|error| failed(name, &error))));
                         }
                         Effect::Fenced { .. } => {
-                            tell(News::Fenced);
-                            return Then::Keep;
+                            notify(AckLogEvent::Fenced);
+                            return ExitAction::Keep;
                         }
                         // State that was not stored is recovered the next time the log is opened.
-                        Effect::Closed { .. } => return closing.unwrap_or(Then::Keep),
+                        Effect::Closed { .. } => return closing.unwrap_or(ExitAction::Keep),
                         _ => {}
                     }
                     continue;
                 }
-                next = self.orders.recv() => next,
+                next = self.commands.recv() => next,
             };
-            let Some((now, order)) = next else { return Then::Keep };
+            let Some((now, order)) = next else { return ExitAction::Keep };
             log.now = now;
             let (ledger, out) = (&mut log.ledger, &mut log.effects);
             match order {
-                Order::Write(record) => {
+                AckLogCommand::Write(record) => {
                     let payload = Bytes::from(pending_ack_log::write(&record));
                     let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token: 0 };
                     ledger.add(now, entry, out);
                 }
-                Order::Forget { records, through, token } => {
+                AckLogCommand::Forget { records, through, token } => {
                     // Oldest first, so that a transaction's end record is never dropped before its acknowledgements.
                     let later = records.into_iter().filter(|position| *position > through);
                     let mut last = Ack::Cumulative { position: through, remaining: Vec::new() };
@@ -249,11 +253,15 @@ impl AckLog {
                     }
                     ledger.ack(now, cursor, &last, token, out);
                 }
-                Order::Stats(reply) => drop(reply.send(Ok(log_stats(ledger)))),
-                Order::Tick => ledger.tick(now, out),
-                Order::Close | Order::Delete if closing.is_some() => {}
-                Order::Close | Order::Delete => {
-                    closing = Some(if matches!(order, Order::Delete) { Then::Delete } else { Then::Keep });
+                AckLogCommand::Stats(reply) => drop(reply.send(Ok(log_stats(ledger)))),
+                AckLogCommand::Tick => ledger.tick(now, out),
+                AckLogCommand::Close | AckLogCommand::Delete if closing.is_some() => {}
+                AckLogCommand::Close | AckLogCommand::Delete => {
+                    closing = Some(if matches!(order, AckLogCommand::Delete) {
+                        ExitAction::Delete
+                    } else {
+                        ExitAction::Keep
+                    });
                     ledger.close(now, 0, out);
                 }
             }
@@ -262,11 +270,11 @@ impl AckLog {
 }
 
 fn failed(log: &str, error: &dyn std::error::Error) -> BrokerError {
-    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot use pending-ack log `{log}`: {}", Chain(error)))
+    BrokerError::new(BrokerErrorKind::Persistence, format!("cannot use pending-ack log `{log}`: {}", ErrorChain(error)))
 }
 
 /// A managed ledger together with the driver that performs its writes and tasks.
-struct Driven {
+struct LogDriver {
     ledger: ManagedLedger,
     context: Context,
     /// The time of the last command, at most one second old.
@@ -287,7 +295,7 @@ impl AddSink for Sink {
     }
 }
 
-impl Driven {
+impl LogDriver {
     fn new(ledger: ManagedLedger, context: Context, now: Now) -> Self {
         let (sink, added) = mpsc::unbounded_channel();
         let (effects, answers, tasks) = Default::default();
@@ -338,7 +346,7 @@ impl Driven {
         }
     }
 
-    async fn needed(&mut self, cursor: CursorId) -> Result<Vec<(Position, Vec<Record>)>, BrokerError> {
+    async fn read_needed_records(&mut self, cursor: CursorId) -> Result<Vec<(Position, Vec<Record>)>, BrokerError> {
         let (mut needed, mut from) = (Vec::new(), Position::EARLIEST);
         loop {
             from = self.ledger.next_unacked(cursor, from);
@@ -347,7 +355,7 @@ impl Driven {
                 Err(error) => {
                     let behind = self.ledger.skip_lost(self.now, cursor, from, &error, &mut self.effects);
                     let behind = behind.ok_or_else(|| failed(self.ledger.name(), &error))?;
-                    tracing::error!(log = self.ledger.name(), position = %from, error = %Chain(&error),
+                    tracing::error!(log = self.ledger.name(), position = %from, error = %ErrorChain(&error),
                         "pending-ack log entries are lost; the messages they acknowledged will be redelivered (autoSkipNonRecoverableData)");
                     from = behind;
                     continue;

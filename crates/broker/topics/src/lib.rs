@@ -49,8 +49,8 @@ pub mod mailbox;
 pub mod stats;
 
 mod ack_log;
+mod background_tasks;
 mod backoff;
-mod chores;
 mod consuming;
 mod moves;
 mod outbound;
@@ -65,14 +65,16 @@ pub use self::consuming::{
     TransactionalAck,
 };
 pub use self::mailbox::{
-    Command, CompactionStatus, EntryChoice, Grant, Mailbox, PropertyChanges, Reply, SubscriptionRequest, TopicRequest,
-    Unacked,
+    Command, CompactionStatus, EntryChoice, Mailbox, OwnershipGrant, PropertyChanges, Reply, SubscriptionRequest,
+    TopicRequest, Unacked,
 };
 pub use self::moves::{Move, MoveEnd, Moved, Moving};
-pub use self::outbound::{Comeback, OutboundBudget, Outbox, Outgoing, OutgoingMessage, unpinned};
+pub use self::outbound::{OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};
 pub use self::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
     SHADOW_SOURCE,
 };
-pub use self::shard::{Ground, ShardThread, run_shard, start_shard};
-pub use self::topic::{Env, ProducerNames, PublishLatencies, Retired, place, position_of};
+pub use self::shard::{ShardRuntime, ShardThread, run_shard, start_shard};
+pub use self::topic::{
+    Env, InactiveTopicDeletion, ProducerNames, PublishLatencies, from_txn_position, to_txn_position,
+};

@@ -6,8 +6,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bookkeeper_proto::{AddDone, AddSink};
-use broker_types::{BackgroundFuture, BrokerConfig, BrokerError, Bundle, BundleHost, InForce, Namespace, SharedLimits};
-use managed_ledger::{Entry, Kept, Position, Scanned};
+use broker_types::{
+    BackgroundFuture, BrokerConfig, BrokerError, Bundle, BundleHost, EffectivePolicies, Namespace, SharedLimits,
+};
+use managed_ledger::{Entry, Position, Scanned, TrimKeeps};
 use parking_lot::Mutex;
 use pulsar_proto::transaction::{Outcome, TxnId};
 use pulsar_proto::{NamespaceName, TopicName};
@@ -21,7 +23,7 @@ use crate::moves::{MoveEnd, Moving};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
-    BufferStats, LogStats, MessageState, PendingAckStats, StatsDetail, Survey, TopicInternalStats, TopicStats,
+    BufferStats, LogStats, MessageState, PendingAckStats, ShardInspector, StatsDetail, TopicInternalStats, TopicStats,
 };
 
 /// The channel on which a request is answered.
@@ -34,13 +36,13 @@ pub type Spawn = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
 /// Permission to open a topic: evidence that this broker owned the topic's bundle in ownership term `term`.
 #[derive(Clone)]
-pub struct Grant {
+pub struct OwnershipGrant {
     pub term: u64,
     /// Identifies the period for which the broker has held the bundle. The grant is invalid once the bundle is
     /// unloaded.
     pub tenure: u64,
     pub namespace: Arc<Namespace>,
-    pub policies: Arc<InForce>,
+    pub policies: Arc<EffectivePolicies>,
     /// Whether the topic may be created if it does not exist.
     pub create: bool,
 }
@@ -73,7 +75,7 @@ pub enum Command {
     /// A request that needs an open topic. The topic is opened first if necessary.
     Open {
         topic: TopicName,
-        grant: Grant,
+        grant: OwnershipGrant,
         request: TopicRequest,
     },
     /// Closes a topic and disconnects its clients. Succeeds if the topic is not open.
@@ -82,7 +84,7 @@ pub enum Command {
         reply: Reply<()>,
     },
     /// Lists the full names of a namespace's open non-persistent topics, which are recorded nowhere else.
-    Passing {
+    NonPersistentTopics {
         namespace: NamespaceName,
         reply: oneshot::Sender<Vec<TopicName>>,
     },
@@ -95,7 +97,7 @@ pub enum Command {
         reply: oneshot::Sender<Vec<u64>>,
     },
     /// Runs a closure that inspects the open topics. It blocks the shard, so it must be short.
-    Survey(Box<dyn FnOnce(&Survey<'_>) + Send>),
+    Inspect(Box<dyn FnOnce(&ShardInspector<'_>) + Send>),
     /// Checks the backlog quotas of all open topics.
     CheckQuotas {
         reply: oneshot::Sender<()>,
@@ -107,12 +109,12 @@ pub enum Command {
     Policies {
         name: NamespaceName,
         namespace: Arc<Namespace>,
-        policies: Arc<InForce>,
+        policies: Arc<EffectivePolicies>,
     },
     /// Applies changed topic policies to the topic and its partitions.
     TopicPolicies {
         topic: TopicName,
-        policies: Arc<InForce>,
+        policies: Arc<EffectivePolicies>,
     },
     /// Applies changed broker settings.
     Settings(Arc<BrokerConfig>, SharedLimits),
@@ -136,11 +138,11 @@ pub enum Command {
         outbox: u64,
     },
     /// Connections have freed outbound memory that topics of this shard are waiting for.
-    Room,
+    BudgetAvailable,
     Spawn(Spawn),
     /// Closes all topics and stops opening new ones. Replies when all producers and consumers are disconnected, which
     /// may be before the topics are closed.
-    SendClientsAway {
+    DisconnectClients {
         reply: oneshot::Sender<()>,
     },
     /// Close all topics and stop.
@@ -158,7 +160,7 @@ pub enum TopicRequest {
         reply: Reply<ConsumerHandle>,
     },
     /// Returns the connection of the consumer that prevents a consumer with this type and key policy from subscribing.
-    Rival {
+    ConflictingConsumer {
         subscription: String,
         sub_type: SubscriptionType,
         keys: KeySharedPolicy,
@@ -212,7 +214,7 @@ pub enum TopicRequest {
     },
     /// Deletes ledgers that all subscriptions have consumed.
     Trim {
-        kept: Kept,
+        kept: TrimKeeps,
         reply: Reply<()>,
     },
     /// Moves the compaction cursor past the uncompacted entries so that they can be trimmed. The compacted ledger is
@@ -373,7 +375,7 @@ impl TopicRequest {
         match self {
             TopicRequest::CreateProducer { .. }
             | TopicRequest::Subscribe { .. }
-            | TopicRequest::Rival { .. }
+            | TopicRequest::ConflictingConsumer { .. }
             | TopicRequest::Close { .. }
             | TopicRequest::Touch { .. }
             | TopicRequest::IsIdle { .. }
@@ -417,7 +419,7 @@ impl TopicRequest {
             }
             TopicRequest::Properties { reply } => drop(reply.send(Err(error))),
             TopicRequest::Transactions { reply, .. } => drop(reply.send(Err(error))),
-            TopicRequest::Rival { reply, .. } => drop(reply.send(Err(error))),
+            TopicRequest::ConflictingConsumer { reply, .. } => drop(reply.send(Err(error))),
             // A topic that cannot be opened is already closed.
             TopicRequest::Close { reply } => drop(reply.send(Ok(()))),
             TopicRequest::CompactionStatus { reply } => drop(reply.send(Err(error))),

@@ -19,11 +19,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bookkeeper_proto::{AddDone, AddOp, AddSink, LedgerId};
 use broker_types::{
-    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, InForce, Namespace, is_coordinator_log, since_start,
+    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, EffectivePolicies, Namespace, is_coordinator_log, since_start,
     topic_not_found,
 };
 use ledger::placement::Groups;
-use ledger::{BookieAccess, Chain};
+use ledger::{BookieAccess, ErrorChain};
 use managed_ledger::{
     Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Retention,
     TaskResult, quorums_of_policy,
@@ -34,21 +34,21 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use self::rounds::{Rounds, Visit};
-use crate::ack_log::{self, News};
+use crate::ack_log::{self, AckLogEvent};
+use crate::background_tasks::compacting::CompactingError;
+use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::backoff::Backoff;
-use crate::chores::compacting::CompactingError;
-use crate::chores::{Chore, ChoreDone};
-use crate::mailbox::{Command, Grant, Reply, TopicRequest};
+use crate::mailbox::{Command, OwnershipGrant, Reply, TopicRequest};
 use crate::moves::{MoveEnd, Moving};
 use crate::outbound::Outboxes;
-use crate::stats::Survey;
-use crate::topic::{Env, Topic, TopicLog, Turn, Window};
+use crate::stats::ShardInspector;
+use crate::topic::{Env, ShardContext, Topic, TopicLog, Window};
 
 /// How often topics are ticked. A shard without topics does not tick.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The clock and the single-threaded executor that a shard runs on.
-pub trait Ground: 'static {
+pub trait ShardRuntime: 'static {
     type Sleep: Future<Output = ()> + 'static;
 
     fn now(&self) -> Now;
@@ -57,15 +57,15 @@ pub trait Ground: 'static {
     fn sleep(&self, time: Duration) -> Self::Sleep;
 
     /// Restarts a sleep, whether or not it has completed.
-    fn sleep_again(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
+    fn reset_sleep(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 }
 
 /// The tokio runtime of the shard's thread.
-struct Thread;
+struct TokioRuntime;
 
-impl Ground for Thread {
+impl ShardRuntime for TokioRuntime {
     type Sleep = tokio::time::Sleep;
 
     #[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
@@ -79,7 +79,7 @@ impl Ground for Thread {
         tokio::time::sleep(time)
     }
 
-    fn sleep_again(&self, sleep: Pin<&mut Self::Sleep>, time: Duration) {
+    fn reset_sleep(&self, sleep: Pin<&mut Self::Sleep>, time: Duration) {
         sleep.reset(tokio::time::Instant::now() + time);
     }
 
@@ -90,7 +90,7 @@ impl Ground for Thread {
 }
 
 /// The result of a task that the shard spawned.
-enum Arrival {
+enum Completion {
     Finished {
         topic: u64,
         result: TaskResult,
@@ -98,31 +98,31 @@ enum Arrival {
     Opened {
         key: u64,
         name: TopicName,
-        grant: Grant,
-        result: Result<Stored, OpenError>,
+        grant: OwnershipGrant,
+        result: Result<OpenedStorage, OpenError>,
     },
     Deleted {
         name: TopicName,
         result: Result<(), OpenError>,
         reply: Reply<()>,
     },
-    Chore {
+    BackgroundTask {
         topic: u64,
-        done: ChoreDone,
+        done: BackgroundTaskResult,
     },
     AckLog {
         topic: u64,
         subscription: Arc<str>,
-        news: News,
+        event: AckLogEvent,
     },
     /// A timer that the topic requested has fired.
-    Time {
+    Timer {
         topic: u64,
     },
 }
 
 /// The stored state of a topic that has just been opened.
-struct Stored {
+struct OpenedStorage {
     ledger: Box<ManagedLedger>,
     /// Subscriptions that have a log of pending acknowledgements.
     ack_logs: Vec<String>,
@@ -130,27 +130,27 @@ struct Stored {
 
 /// The queue of task results. It is used on one thread, so it needs no lock.
 #[derive(Default)]
-struct Arrivals {
-    queue: RefCell<Vec<Arrival>>,
+struct Completions {
+    queue: RefCell<Vec<Completion>>,
     notify: Notify,
 }
 
-impl Arrivals {
-    fn push(&self, arrival: Arrival) {
-        self.queue.borrow_mut().push(arrival);
+impl Completions {
+    fn push(&self, completion: Completion) {
+        self.queue.borrow_mut().push(completion);
         self.notify.notify_one();
     }
 }
 
 enum Slot {
     /// The topic is being opened; these requests wait for it.
-    Loading(Vec<(Grant, TopicRequest)>),
+    Loading(Vec<(OwnershipGrant, TopicRequest)>),
     Open(u64),
     /// The topic is closed and its data is being deleted.
     Deleting,
 }
 
-fn beginning_with(
+fn topics_with_prefix(
     names: &mut BTreeMap<TopicName, Slot>,
     text: String,
 ) -> impl Iterator<Item = (&TopicName, &mut Slot)> {
@@ -158,28 +158,28 @@ fn beginning_with(
     from.take_while(move |(name, _)| name.as_str().starts_with(&text))
 }
 
-fn of_namespace<'a>(
+fn topics_of_namespace<'a>(
     names: &'a mut BTreeMap<TopicName, Slot>,
     domain: Domain,
     namespace: &'a NamespaceName,
 ) -> impl Iterator<Item = (&'a TopicName, &'a mut Slot)> {
     // Names that include a cluster may have the same prefix.
-    beginning_with(names, format!("{}://{}/", domain.as_str(), namespace.as_str()))
+    topics_with_prefix(names, format!("{}://{}/", domain.as_str(), namespace.as_str()))
         .filter(|(name, _)| name.namespace_str() == namespace.as_str())
 }
 
 /// The shard's stage of shutdown.
-enum Service {
-    Full,
+enum ServiceState {
+    Running,
     /// No topic is opened any more, and all are being closed. The senders are notified when no producer or consumer is
     /// left; by then every client has received the outcome of its publishes.
-    Leaving(Vec<oneshot::Sender<()>>),
+    Draining(Vec<oneshot::Sender<()>>),
     /// Like `Draining`, and the shard stops when its last topic is closed.
-    Ending,
+    Stopping,
 }
 
 /// Returns the settings for one of `count` shards, with the broker-wide limits divided among them.
-fn share_of(mut config: BrokerConfig, count: usize) -> BrokerConfig {
+fn per_shard_config(mut config: BrokerConfig, count: usize) -> BrokerConfig {
     config.compaction.memory_bytes /= count;
     config.max_concurrent_topic_loads = config.max_concurrent_topic_loads.div_ceil(count);
     config
@@ -218,9 +218,9 @@ impl Adds {
     }
 
     /// Sends the batch while the shard is otherwise idle, which lets the bookie commit it on this thread.
-    fn send_at_leisure(&mut self) {
+    fn send_while_idle(&mut self) {
         if let Some(bookie) = self.bookie.take() {
-            bookie.add_all_at_leisure(self.ops.drain(..), &self.sink);
+            bookie.add_all_when_idle(self.ops.drain(..), &self.sink);
         }
     }
 }
@@ -237,10 +237,10 @@ const MAX_FAILED: usize = 10_000;
 const RESUMED_READS: usize = 8;
 
 struct Shard<G> {
-    ground: G,
+    runtime: G,
     env: Env,
     context: Context,
-    arrivals: Rc<Arrivals>,
+    completions: Rc<Completions>,
     topics: FxHashMap<u64, Box<Topic>>,
     rounds: Rounds,
     /// Adds that go to one bookie together, so that they share a commit.
@@ -250,7 +250,7 @@ struct Shard<G> {
     /// Topics that failed to open. Requests get the cached error until the backoff has elapsed.
     failed: FxHashMap<TopicName, FailedOpening>,
     /// Topics waiting to be opened because the limit of concurrent loads is reached.
-    queued: VecDeque<(TopicName, Grant)>,
+    queued: VecDeque<(TopicName, OwnershipGrant)>,
     loading: usize,
     out: Outboxes,
     next_key: u64,
@@ -267,7 +267,7 @@ struct Shard<G> {
     performing: Effects,
     /// The most recent managed ledger configuration that differs from the default, kept for sharing between topics.
     last_config: Option<Arc<ManagedLedgerConfig>>,
-    chores: Vec<Chore>,
+    background_tasks: Vec<BackgroundTask>,
     /// Lets one topic be compacted at a time, with all of this shard's compaction memory.
     compacting: Rc<Semaphore>,
     /// The number of shards in the broker.
@@ -285,21 +285,21 @@ struct Shard<G> {
     unloaded: FxHashMap<Bundle, u64>,
     /// The last [`Command::OldestTransactions`], kept for topics that are opened later.
     oldest_transactions: Option<Arc<[TxnId]>>,
-    service: Service,
+    service: ServiceState,
 }
 
-impl<G: Ground> Shard<G> {
+impl<G: ShardRuntime> Shard<G> {
     /// Creates shard number `index` of `count`.
-    fn new(index: usize, count: usize, mut env: Env, context: Context, ground: G) -> Self {
-        env.config = share_of(env.config, count);
+    fn new(index: usize, count: usize, mut env: Env, context: Context, runtime: G) -> Self {
+        env.config = per_shard_config(env.config, count);
         let sink: Arc<dyn AddSink> = env.mailbox.clone();
         let max_unused_topics = (env.config.max_unused_topics / count).max(1);
         let session = context.metadata.session().current();
         let session_left_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX) / 2;
         Self {
-            inactive_checked_ms: ground.now().monotonic_ms,
-            window: Window::new(ground.now().monotonic_ms),
-            ground,
+            inactive_checked_ms: runtime.now().monotonic_ms,
+            window: Window::new(runtime.now().monotonic_ms),
+            runtime,
             out: Outboxes::new(index, env.outbound.clone()),
             env,
             context,
@@ -307,7 +307,7 @@ impl<G: Ground> Shard<G> {
             rounds: Rounds::default(),
             last_config: None,
             max_unused_topics,
-            arrivals: Rc::default(),
+            completions: Rc::default(),
             topics: FxHashMap::default(),
             names: BTreeMap::new(),
             failed: FxHashMap::default(),
@@ -320,29 +320,29 @@ impl<G: Ground> Shard<G> {
             swept: 0,
             effects: Effects::new(),
             performing: Effects::new(),
-            chores: Vec::new(),
+            background_tasks: Vec::new(),
             compacting: Rc::new(Semaphore::new(1)),
             count,
             session_left_ms,
             term: 0,
             unloaded: FxHashMap::default(),
             oldest_transactions: None,
-            service: Service::Full,
+            service: ServiceState::Running,
         }
     }
 
     /// Runs until it was told to stop and every topic is closed.
     async fn run(mut self) {
         let mailbox = self.env.mailbox.clone();
-        let arrivals = self.arrivals.clone();
+        let completions = self.completions.clone();
         let mut batch: Vec<Command> = Vec::new();
-        let mut last_tick = self.ground.now().monotonic_ms;
-        let mut last_turn = last_tick;
-        let mut was_at_leisure = false;
+        let mut last_tick = self.runtime.now().monotonic_ms;
+        let mut last_iteration = last_tick;
+        let mut was_idle = false;
         // One timer serves all iterations: registering a new one each time would wake this thread's own poll each time.
-        let mut alarm = pin!(self.ground.sleep(TICK));
+        let mut alarm = pin!(self.runtime.sleep(TICK));
         loop {
-            let (mut posted, mut arrived) = (pin!(mailbox.posted()), pin!(arrivals.notify.notified()));
+            let (mut posted, mut arrived) = (pin!(mailbox.posted()), pin!(completions.notify.notified()));
             let mut has_waited = false;
             // Each source only wakes the loop; the iteration below checks all of them. Both waits are cancel-safe.
             poll_fn(|cx| {
@@ -350,7 +350,7 @@ impl<G: Ground> Shard<G> {
                     return Poll::Ready(());
                 }
                 if !self.topics.is_empty() && alarm.as_mut().poll(cx).is_ready() {
-                    self.ground.sleep_again(alarm.as_mut(), TICK);
+                    self.runtime.reset_sleep(alarm.as_mut(), TICK);
                     return Poll::Ready(());
                 }
                 has_waited = true;
@@ -359,30 +359,30 @@ impl<G: Ground> Shard<G> {
             .await;
             // Do not yield after a commit on this thread, so that it is answered immediately: the connections were idle
             // before it.
-            if !has_waited && !was_at_leisure {
+            if !has_waited && !was_idle {
                 // Connections run on this thread too, and must be polled even if the mailbox is never empty.
                 tokio::task::yield_now().await;
             }
-            let now = self.ground.now();
+            let now = self.runtime.now();
             // With open topics the loop runs at least once a second. A pause longer than the session's remaining
             // lifetime counts as a lost session, even if that has not been reported yet. Requests sent meanwhile belong
             // to the next owners.
-            if now.monotonic_ms - last_turn > self.session_left_ms && !self.topics.is_empty() {
+            if now.monotonic_ms - last_iteration > self.session_left_ms && !self.topics.is_empty() {
                 tracing::warn!(
-                    still_ms = now.monotonic_ms - last_turn,
+                    still_ms = now.monotonic_ms - last_iteration,
                     "process paused for longer than the metadata session may have lasted; closing all topics"
                 );
                 self.close_all(now, |_| true);
             }
-            last_turn = now.monotonic_ms;
+            last_iteration = now.monotonic_ms;
             mailbox.take(&mut batch);
             let work = batch.len();
             for command in batch.drain(..) {
                 self.command(command, now);
             }
-            was_at_leisure = has_waited && self.has_nothing_else_to_do();
-            if was_at_leisure {
-                self.adds.send_at_leisure();
+            was_idle = has_waited && self.has_nothing_else_to_do();
+            if was_idle {
+                self.adds.send_while_idle();
             } else {
                 self.adds.send();
             }
@@ -390,32 +390,32 @@ impl<G: Ground> Shard<G> {
             if batch.capacity() > 4096 {
                 batch = Vec::new();
             }
-            let arrived = std::mem::take(&mut *arrivals.queue.borrow_mut());
-            for arrival in arrived {
-                self.arrived(arrival, now);
+            let arrived = std::mem::take(&mut *completions.queue.borrow_mut());
+            for completion in arrived {
+                self.on_completion(completion, now);
             }
             if now.monotonic_ms.saturating_sub(last_tick) >= TICK.as_millis() as u64 {
                 last_tick = now.monotonic_ms;
-                self.ground.sleep_again(alarm.as_mut(), TICK);
+                self.runtime.reset_sleep(alarm.as_mut(), TICK);
                 self.tick(now);
             }
-            self.go_round(work, now);
-            self.finish_turn(now);
+            self.advance_rounds(work, now);
+            self.finish_iteration(now);
             shrink(&mut self.topics);
             shrink(&mut self.failed);
             match &mut self.service {
-                Service::Full => {}
-                Service::Leaving(waiting)
-                    if !waiting.is_empty() && self.topics.values().all(|topic| topic.is_deserted()) =>
+                ServiceState::Running => {}
+                ServiceState::Draining(waiting)
+                    if !waiting.is_empty() && self.topics.values().all(|topic| topic.has_no_clients()) =>
                 {
                     for reply in waiting.drain(..) {
                         // The caller may have stopped waiting.
                         let _ = reply.send(());
                     }
                 }
-                Service::Leaving(_) => {}
-                Service::Ending if self.names.is_empty() => break,
-                Service::Ending => {}
+                ServiceState::Draining(_) => {}
+                ServiceState::Stopping if self.names.is_empty() => break,
+                ServiceState::Stopping => {}
             }
         }
         mailbox.close();
@@ -426,29 +426,29 @@ impl<G: Ground> Shard<G> {
         self.dirty.is_empty()
             && self.out.is_empty()
             && !self.rounds.is_under_way()
-            && self.arrivals.queue.borrow().is_empty()
+            && self.completions.queue.borrow().is_empty()
     }
 
     fn command(&mut self, command: Command, now: Now) {
         match command {
             Command::Publish { topic, producer, publish } => {
-                self.with(topic, now, |topic, turn| topic.publish(producer, publish, turn));
+                self.with_topic(topic, now, |topic, ctx| topic.publish(producer, publish, ctx));
             }
             Command::Dropped { topic, producer, publish } => {
-                self.with(topic, now, |topic, turn| topic.dropped(producer, publish, turn));
+                self.with_topic(topic, now, |topic, ctx| topic.dropped(producer, publish, ctx));
             }
             Command::Consumer { topic, consumer, command } => {
-                self.with(topic, now, |topic, turn| topic.consumer_command(consumer, command, turn));
+                self.with_topic(topic, now, |topic, ctx| topic.consumer_command(consumer, command, ctx));
             }
             Command::CloseProducer { topic, producer, reply } => {
-                self.with(topic, now, |topic, turn| topic.close_producer(producer, reply, turn));
+                self.with_topic(topic, now, |topic, ctx| topic.close_producer(producer, reply, ctx));
             }
             Command::Added(done) => self.added(done, now),
             Command::Open { topic, grant, request } => self.open(topic, grant, request, now),
             Command::Unload { topic, reply } => match self.names.get_mut(&topic) {
                 Some(Slot::Open(key)) => {
                     let key = *key;
-                    self.with(key, now, |topic, turn| topic.close(reply, turn));
+                    self.with_topic(key, now, |topic, ctx| topic.close(reply, ctx));
                 }
                 // Queue the close after the waiting requests; there is always at least one.
                 Some(Slot::Loading(waiting)) if !waiting.is_empty() => {
@@ -465,8 +465,8 @@ impl<G: Ground> Shard<G> {
                     drop(reply.send(Ok(())));
                 }
             },
-            Command::Passing { namespace, reply } => {
-                let found = of_namespace(&mut self.names, Domain::NonPersistent, &namespace);
+            Command::NonPersistentTopics { namespace, reply } => {
+                let found = topics_of_namespace(&mut self.names, Domain::NonPersistent, &namespace);
                 drop(reply.send(found.map(|(name, _)| name.clone()).collect()));
             }
             // The caller may have stopped waiting.
@@ -476,7 +476,7 @@ impl<G: Ground> Shard<G> {
                 let key = |slot: &Slot| if let Slot::Open(key) = slot { Some(*key) } else { None };
                 drop(reply.send(self.names.values().filter_map(key).collect()));
             }
-            Command::Survey(look) => look(&Survey { topics: &self.topics, env: &self.env, now }),
+            Command::Inspect(inspect) => inspect(&ShardInspector { topics: &self.topics, env: &self.env, now }),
             Command::CheckQuotas { reply } => self.visit_all(Visit::CheckQuotas(reply)),
             Command::OldestTransactions(oldest) => {
                 self.visit_all(Visit::OldestTransactions(oldest.clone()));
@@ -490,15 +490,16 @@ impl<G: Ground> Shard<G> {
                     // A topic that is being opened gets its policies once it is open.
                     Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
                 };
-                let open: Vec<u64> = beginning_with(&mut self.names, topic.to_string()).filter_map(is_one).collect();
-                open.into_iter().for_each(|key| self.put_in_force(key, &policies, now));
+                let open: Vec<u64> =
+                    topics_with_prefix(&mut self.names, topic.to_string()).filter_map(is_one).collect();
+                open.into_iter().for_each(|key| self.apply_policies(key, &policies, now));
             }
             Command::Settings(config, limits) => {
                 self.env.limits = limits;
-                self.env.config = share_of((*config).clone(), self.count);
+                self.env.config = per_shard_config((*config).clone(), self.count);
                 let open: Vec<u64> = self.topics.keys().copied().collect();
                 for key in open {
-                    self.with(key, now, Topic::take_over_settings);
+                    self.with_topic(key, now, Topic::apply_settings);
                 }
             }
             Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
@@ -512,29 +513,35 @@ impl<G: Ground> Shard<G> {
                     self.mark_dirty(topic);
                 }
             }
-            Command::Room => self.retry_starved(),
+            Command::BudgetAvailable => self.retry_starved(),
             // Not awaited here: a listener owns the task and ends it before the shard stops.
-            Command::Spawn(make) => self.ground.spawn(make()),
-            Command::SendClientsAway { reply } => {
+            Command::Spawn(make) => self.runtime.spawn(make()),
+            Command::DisconnectClients { reply } => {
                 match &mut self.service {
-                    Service::Full => self.service = Service::Leaving(vec![reply]),
-                    Service::Leaving(waiting) => waiting.push(reply),
+                    ServiceState::Running => self.service = ServiceState::Draining(vec![reply]),
+                    ServiceState::Draining(waiting) => waiting.push(reply),
                     // Dropping the sender notifies the caller.
-                    Service::Ending => {}
+                    ServiceState::Stopping => {}
                 }
                 self.close_all(now, |_| true);
             }
             Command::Stop => {
-                self.service = Service::Ending;
+                self.service = ServiceState::Stopping;
                 self.close_all(now, |_| true);
             }
         }
     }
 
-    fn new_policies(&mut self, name: &NamespaceName, namespace: &Arc<Namespace>, policies: &InForce, now: Now) {
+    fn new_policies(
+        &mut self,
+        name: &NamespaceName,
+        namespace: &Arc<Namespace>,
+        policies: &EffectivePolicies,
+        now: Now,
+    ) {
         let mut open = Vec::new();
         for domain in [Domain::Persistent, Domain::NonPersistent] {
-            for (_, slot) in of_namespace(&mut self.names, domain, name) {
+            for (_, slot) in topics_of_namespace(&mut self.names, domain, name) {
                 match slot {
                     Slot::Open(key) => open.push(*key),
                     Slot::Loading(waiting) => {
@@ -544,14 +551,14 @@ impl<G: Ground> Shard<G> {
                 }
             }
         }
-        open.into_iter().for_each(|key| self.put_in_force(key, policies, now));
+        open.into_iter().for_each(|key| self.apply_policies(key, policies, now));
     }
 
-    fn put_in_force(&mut self, topic: u64, policies: &InForce, now: Now) {
+    fn apply_policies(&mut self, topic: u64, policies: &EffectivePolicies, now: Now) {
         let Some(name) = self.topics.get(&topic).map(|topic| topic.name.clone()) else { return };
-        let (policies, group) = (policies.of(&name), policies.group());
+        let (policies, group) = (policies.for_topic(&name), policies.group());
         let config = self.ledger_config(&name, &policies);
-        self.with(topic, now, |topic, turn| topic.set_policies(policies, group, config, turn));
+        self.with_topic(topic, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
     }
 
     /// The settings of the managed ledger of a topic with these policies.
@@ -627,10 +634,10 @@ impl<G: Ground> Shard<G> {
         let mut closing = Vec::new();
         for key in keys {
             let (closed, is_closed) = oneshot::channel();
-            self.with(key, now, |topic, turn| topic.close(closed, turn));
+            self.with_topic(key, now, |topic, ctx| topic.close(closed, ctx));
             closing.push(is_closed);
         }
-        self.ground.spawn(async move {
+        self.runtime.spawn(async move {
             for is_closed in closing {
                 // The topic is closed, whatever the result.
                 let _ = is_closed.await;
@@ -640,12 +647,12 @@ impl<G: Ground> Shard<G> {
         });
     }
 
-    fn is_leaving(&self) -> bool {
-        !matches!(self.service, Service::Full)
+    fn is_shutting_down(&self) -> bool {
+        !matches!(self.service, ServiceState::Running)
     }
 
     /// Whether the grant has been invalidated by a new term or by unloading its bundle.
-    fn is_void(&self, name: &TopicName, grant: &Grant) -> bool {
+    fn is_revoked(&self, name: &TopicName, grant: &OwnershipGrant) -> bool {
         let is_unloaded = || {
             let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
             self.unloaded.get(&bundle).is_some_and(|tenure| grant.tenure <= *tenure)
@@ -658,7 +665,7 @@ impl<G: Ground> Shard<G> {
         for key in keys {
             // No caller waits for an individual topic.
             let (reply, _) = oneshot::channel();
-            self.with(key, now, |topic, turn| topic.close(reply, turn));
+            self.with_topic(key, now, |topic, ctx| topic.close(reply, ctx));
         }
     }
 
@@ -670,35 +677,35 @@ impl<G: Ground> Shard<G> {
             let owner = first.owner;
             let others = std::iter::from_fn(|| done.next_if(|next| next.owner == owner));
             let run = std::iter::once(first).chain(others);
-            self.with(owner, now, |topic, turn| topic.appended(run, turn));
+            self.with_topic(owner, now, |topic, ctx| topic.appended(run, ctx));
         }
     }
 
     /// Runs `act` on a topic, marks the topic as active, and performs the resulting effects.
-    fn with(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
+    fn with_topic(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut ShardContext<'_>)) {
         let mut has_woken = false;
-        self.visit(key, now, |topic, turn| {
-            has_woken = topic.liveliness.stir();
-            act(topic, turn);
+        self.visit(key, now, |topic, ctx| {
+            has_woken = topic.activity.touch();
+            act(topic, ctx);
         });
         if has_woken {
-            self.rounds.woke(key);
+            self.rounds.mark_active(key);
         }
     }
 
     /// Like [`Self::with_topic`], but does not mark the topic as active.
-    fn visit(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut Turn<'_>)) {
+    fn visit(&mut self, key: u64, now: Now, act: impl FnOnce(&mut Topic, &mut ShardContext<'_>)) {
         // The topic is closed, and its clients have been notified.
         let Some(topic) = self.topics.get_mut(&key) else { return };
-        let mut turn = Turn {
+        let mut ctx = ShardContext {
             now,
             effects: &mut self.effects,
             out: &mut self.out,
             env: &self.env,
-            chores: &mut self.chores,
+            background_tasks: &mut self.background_tasks,
             next_key: &mut self.next_key,
         };
-        act(topic, &mut turn);
+        act(topic, &mut ctx);
         self.perform(key, now);
     }
 
@@ -711,23 +718,23 @@ impl<G: Ground> Shard<G> {
                 match effect {
                     Effect::Append { bookie, op } => self.adds.push(bookie, op),
                     Effect::Run(task) => {
-                        let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
+                        let (context, completions) = (self.context.clone(), self.completions.clone());
                         // The task ends before the topic's close, which waits for it, or with the runtime.
-                        self.ground.spawn(async move {
+                        self.runtime.spawn(async move {
                             let result = task.run(&context).await;
-                            arrivals.push(Arrival::Finished { topic: key, result });
+                            completions.push(Completion::Finished { topic: key, result });
                         });
                     }
                     effect => {
-                        let mut turn = Turn {
+                        let mut ctx = ShardContext {
                             now,
                             effects: &mut self.effects,
                             out: &mut self.out,
                             env: &self.env,
-                            chores: &mut self.chores,
+                            background_tasks: &mut self.background_tasks,
                             next_key: &mut self.next_key,
                         };
-                        topic.on_effect(effect, &mut turn);
+                        topic.on_effect(effect, &mut ctx);
                     }
                 }
             }
@@ -736,29 +743,30 @@ impl<G: Ground> Shard<G> {
             topic.listed = true;
             self.dirty.push(key);
         }
-        for chore in self.chores.drain(..) {
-            let (context, arrivals, compacting) =
-                (self.context.clone(), self.arrivals.clone(), self.compacting.clone());
+        for task in self.background_tasks.drain(..) {
+            let (context, completions, compacting) =
+                (self.context.clone(), self.completions.clone(), self.compacting.clone());
             // The task ends by itself or with the runtime. Its result is dropped if the topic is closed.
-            self.ground.spawn(async move {
-                let done = run(chore, context, &compacting).await;
-                arrivals.push(Arrival::Chore { topic: key, done });
+            self.runtime.spawn(async move {
+                let done = run(task, context, &compacting).await;
+                completions.push(Completion::BackgroundTask { topic: key, done });
             });
         }
         for log in topic.new_ack_logs.take_all() {
-            let (arrivals, subscription) = (self.arrivals.clone(), log.subscription.clone());
-            let tell =
-                move |news| arrivals.push(Arrival::AckLog { topic: key, subscription: subscription.clone(), news });
+            let (completions, subscription) = (self.completions.clone(), log.subscription.clone());
+            let notify = move |event| {
+                completions.push(Completion::AckLog { topic: key, subscription: subscription.clone(), event })
+            };
             // The task ends with the topic's close, which waits for it.
-            self.ground.spawn(log.run(self.context.clone(), tell));
+            self.runtime.spawn(log.run(self.context.clone(), notify));
         }
-        if let Some(at_ms) = topic.call_at_ms.take() {
-            let arrivals = self.arrivals.clone();
-            let sleep = self.ground.sleep(Duration::from_millis(at_ms.saturating_sub(now.monotonic_ms)));
+        if let Some(at_ms) = topic.timer_request_ms.take() {
+            let completions = self.completions.clone();
+            let sleep = self.runtime.sleep(Duration::from_millis(at_ms.saturating_sub(now.monotonic_ms)));
             // The task ends by itself; it is harmless if the topic or the shard ends first.
-            self.ground.spawn(async move {
+            self.runtime.spawn(async move {
                 sleep.await;
-                arrivals.push(Arrival::Time { topic: key });
+                completions.push(Completion::Timer { topic: key });
             });
         }
         if !topic.caching && topic.has_cached() {
@@ -791,8 +799,8 @@ impl<G: Ground> Shard<G> {
     ) {
         let Some(version) = version else { return drop(reply.send(Ok(()))) };
         self.names.insert(name.clone(), Slot::Deleting);
-        let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
-        self.ground.spawn(async move {
+        let (context, completions) = (self.context.clone(), self.completions.clone());
+        self.runtime.spawn(async move {
             let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), version).await;
             for ledger in others.into_iter().filter(|_| result.is_ok()) {
                 if let Err(error) = context.ledgers.delete(ledger).await {
@@ -802,7 +810,7 @@ impl<G: Ground> Shard<G> {
             for subscription in ack_logs.iter().filter(|_| result.is_ok()) {
                 ack_log::delete(&context, &name, subscription).await;
             }
-            arrivals.push(Arrival::Deleted { name, result, reply });
+            completions.push(Completion::Deleted { name, result, reply });
         });
     }
 
@@ -818,7 +826,7 @@ impl<G: Ground> Shard<G> {
     /// Evicts the blocks that the cache window has passed from the caches of idle topics, and wakes the other shards to
     /// do the same.
     fn sweep_caches(&mut self) {
-        let edge = self.context.cache.edge();
+        let edge = self.context.cache.expiry_epoch();
         if edge == self.swept {
             return;
         }
@@ -828,7 +836,7 @@ impl<G: Ground> Shard<G> {
         self.env.outbound.wake_shards_but(self.env.shard);
     }
 
-    fn finish_turn(&mut self, now: Now) {
+    fn finish_iteration(&mut self, now: Now) {
         self.dispatch(now);
         while self.resumed_reading.len() < RESUMED_READS
             && let Some(key) = self.out.next_resumed()
@@ -846,16 +854,16 @@ impl<G: Ground> Shard<G> {
         self.sweep_caches();
         let may_resume = self.out.is_resuming() && self.resumed_reading.len() < RESUMED_READS;
         if !self.dirty.is_empty() || self.rounds.is_under_way() || may_resume {
-            self.arrivals.notify.notify_one();
+            self.completions.notify.notify_one();
         }
     }
 
     fn dispatch(&mut self, now: Now) {
         while !self.dirty.is_empty() {
             for key in std::mem::take(&mut self.dirty) {
-                self.with(key, now, |topic, turn| {
+                self.with_topic(key, now, |topic, ctx| {
                     topic.listed = false;
-                    topic.dispatch(turn);
+                    topic.dispatch(ctx);
                 });
             }
         }
@@ -882,29 +890,29 @@ impl<G: Ground> Shard<G> {
         }
     }
 
-    fn arrived(&mut self, arrival: Arrival, now: Now) {
-        match arrival {
-            Arrival::Finished { topic, result } => {
+    fn on_completion(&mut self, completion: Completion, now: Now) {
+        match completion {
+            Completion::Finished { topic, result } => {
                 self.resumed_reading.remove(&topic);
-                self.with(topic, now, |topic, turn| topic.on_event(Event::Finished(result), turn));
+                self.with_topic(topic, now, |topic, ctx| topic.on_event(Event::Finished(result), ctx));
             }
-            Arrival::Opened { key, name, grant, result } => {
+            Completion::Opened { key, name, grant, result } => {
                 self.loading -= 1;
                 self.opened(key, name, grant, result, now);
                 self.load_queued(now);
             }
-            Arrival::Chore { topic, done } => {
+            Completion::BackgroundTask { topic, done } => {
                 self.resumed_reading.remove(&topic);
-                self.with(topic, now, |topic, turn| topic.chore_done(done, turn));
+                self.with_topic(topic, now, |topic, ctx| topic.on_background_task(done, ctx));
             }
-            Arrival::AckLog { topic, subscription, news } => {
-                self.with(topic, now, |topic, turn| topic.ack_log_news(&subscription, news, turn));
+            Completion::AckLog { topic, subscription, event } => {
+                self.with_topic(topic, now, |topic, ctx| topic.on_ack_log_event(&subscription, event, ctx));
             }
-            Arrival::Time { topic } => self.with(topic, now, Topic::time_came),
-            Arrival::Deleted { name, result, reply } => {
+            Completion::Timer { topic } => self.with_topic(topic, now, Topic::on_timer),
+            Completion::Deleted { name, result, reply } => {
                 self.names.remove(&name);
                 let result = result.map_err(|error| {
-                    let message = format!("cannot delete topic {name}: {}", Chain(&error));
+                    let message = format!("cannot delete topic {name}: {}", ErrorChain(&error));
                     BrokerError::new(BrokerErrorKind::Metadata, message)
                 });
                 drop(reply.send(result));
@@ -913,18 +921,18 @@ impl<G: Ground> Shard<G> {
     }
 
     /// Passes a request to its topic, after opening the topic if necessary.
-    fn open(&mut self, name: TopicName, grant: Grant, request: TopicRequest, now: Now) {
-        if self.is_leaving() {
+    fn open(&mut self, name: TopicName, grant: OwnershipGrant, request: TopicRequest, now: Now) {
+        if self.is_shutting_down() {
             return request.refuse(BrokerError::stopping());
         }
-        if self.is_void(&name, &grant) {
+        if self.is_revoked(&name, &grant) {
             let message = format!("topic {name} is not owned by this broker any more");
             return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
         }
         match self.names.get_mut(&name) {
             Some(Slot::Open(key)) => {
                 let key = *key;
-                self.with(key, now, |topic, turn| topic.request(request, turn));
+                self.with_topic(key, now, |topic, ctx| topic.request(request, ctx));
             }
             Some(Slot::Loading(waiting)) => waiting.push((grant, request)),
             Some(Slot::Deleting) => {
@@ -934,7 +942,7 @@ impl<G: Ground> Shard<G> {
             // A non-persistent topic has nothing to load, so it opens immediately.
             None if !name.is_persistent() && grant.create => {
                 self.next_key += 1;
-                self.begin(self.next_key, &name, &grant, TopicLog::Passing(Box::default()), now);
+                self.register_topic(self.next_key, &name, &grant, TopicLog::NonPersistent(Box::default()), now);
                 self.open(name, grant, request, now);
             }
             None if !name.is_persistent() => request.refuse(topic_not_found(&name)),
@@ -958,49 +966,56 @@ impl<G: Ground> Shard<G> {
             self.loading += 1;
             self.next_key += 1;
             let key = self.next_key;
-            let (context, arrivals) = (self.context.clone(), self.arrivals.clone());
+            let (context, completions) = (self.context.clone(), self.completions.clone());
             let options = OpenOptions {
                 owner: key,
                 create_if_missing: grant.create,
-                config: Some(self.ledger_config(&name, &grant.policies.of(&name))),
+                config: Some(self.ledger_config(&name, &grant.policies.for_topic(&name))),
                 properties: Vec::new(),
                 now,
             };
             let has_transactions = self.env.config.transactions.is_some();
-            self.ground.spawn(async move {
+            self.runtime.spawn(async move {
                 let opened = async {
                     let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
                     let ack_logs =
                         if has_transactions { ack_log::find(&context, &name, &ledger).await? } else { Vec::new() };
-                    Ok(Stored { ledger, ack_logs })
+                    Ok(OpenedStorage { ledger, ack_logs })
                 };
                 let result = opened.await;
-                arrivals.push(Arrival::Opened { key, name, grant, result });
+                completions.push(Completion::Opened { key, name, grant, result });
             });
         }
     }
 
     /// Creates the topic's state machine and registers the topic as open.
-    fn begin(&mut self, key: u64, name: &TopicName, grant: &Grant, log: TopicLog, now: Now) {
+    fn register_topic(&mut self, key: u64, name: &TopicName, grant: &OwnershipGrant, log: TopicLog, now: Now) {
         tracing::info!(topic = %name, "topic opened");
-        let policies = grant.policies.of(name);
+        let policies = grant.policies.for_topic(name);
         let config = self.ledger_config(name, &policies);
-        let mut turn = Turn {
+        let mut ctx = ShardContext {
             now,
             effects: &mut self.effects,
             out: &mut self.out,
             env: &self.env,
-            chores: &mut self.chores,
+            background_tasks: &mut self.background_tasks,
             next_key: &mut self.next_key,
         };
-        let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut turn);
+        let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut ctx);
         self.topics.insert(key, Box::new(topic));
         self.names.insert(name.clone(), Slot::Open(key));
         let group = grant.policies.group();
-        self.with(key, now, |topic, turn| topic.set_policies(policies, group, config, turn));
+        self.with_topic(key, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
     }
 
-    fn opened(&mut self, key: u64, name: TopicName, grant: Grant, result: Result<Stored, OpenError>, now: Now) {
+    fn opened(
+        &mut self,
+        key: u64,
+        name: TopicName,
+        grant: OwnershipGrant,
+        result: Result<OpenedStorage, OpenError>,
+        now: Now,
+    ) {
         let waiting = match self.names.remove(&name) {
             Some(Slot::Loading(waiting)) => waiting,
             Some(Slot::Open(_) | Slot::Deleting) | None => {
@@ -1009,21 +1024,21 @@ impl<G: Ground> Shard<G> {
         };
         match result {
             // The bundle was lost meanwhile. Its new owner has fenced the ledger, or will.
-            Ok(_) if self.is_leaving() || self.is_void(&name, &grant) => {
+            Ok(_) if self.is_shutting_down() || self.is_revoked(&name, &grant) => {
                 let error =
                     BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("topic {name} is not owned any more"));
                 waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
             }
-            Ok(Stored { ledger, ack_logs }) => {
+            Ok(OpenedStorage { ledger, ack_logs }) => {
                 self.failed.remove(&name);
                 // Policies may have changed during the load; the grants of the waiting requests have been updated.
                 let newest = waiting.first().map_or(&grant, |(grant, _)| grant);
-                self.begin(key, &name, newest, TopicLog::Managed(ledger), now);
+                self.register_topic(key, &name, newest, TopicLog::Managed(ledger), now);
                 if let Some(oldest) = self.oldest_transactions.clone() {
-                    self.with(key, now, |topic, turn| topic.end_transactions_before(&oldest, turn));
+                    self.with_topic(key, now, |topic, ctx| topic.end_transactions_before(&oldest, ctx));
                 }
                 for subscription in ack_logs {
-                    self.with(key, now, |topic, turn| topic.read_ack_log(&subscription, turn));
+                    self.with_topic(key, now, |topic, ctx| topic.read_ack_log(&subscription, ctx));
                 }
                 for (grant, request) in waiting {
                     self.open(name.clone(), grant, request, now);
@@ -1041,13 +1056,13 @@ impl<G: Ground> Shard<G> {
                 }
             }
             Err(error) => {
-                tracing::warn!(topic = %name, error = %Chain(&error), "cannot open topic");
+                tracing::warn!(topic = %name, error = %ErrorChain(&error), "cannot open topic");
                 let kind = match &error {
                     OpenError::Contended { .. } => BrokerErrorKind::ServiceNotReady,
                     OpenError::Ledger { .. } => BrokerErrorKind::Persistence,
                     _ => BrokerErrorKind::Metadata,
                 };
-                let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", Chain(&error)));
+                let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", ErrorChain(&error)));
                 waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
                 self.opening_failed(name, error, now);
             }
@@ -1069,14 +1084,14 @@ impl<G: Ground> Shard<G> {
     }
 }
 
-async fn run(chore: Chore, context: Context, compacting: &Semaphore) -> ChoreDone {
-    let Chore::Compact(_) = &chore else { return chore.run(&context.ledgers).await };
-    let _turn = compacting.acquire().await.expect("the semaphore is never closed");
+async fn run(task: BackgroundTask, context: Context, compacting: &Semaphore) -> BackgroundTaskResult {
+    let BackgroundTask::Compact(_) = &task else { return task.run(&context.ledgers).await };
+    let _permit = compacting.acquire().await.expect("the semaphore is never closed");
     // Compaction is CPU-heavy, so it must not run on the thread that serves the other topics. That thread keeps driving
     // the sockets and timers for both.
     let runtime = tokio::runtime::Handle::current();
-    let done = tokio::task::spawn_blocking(move || runtime.block_on(chore.run(&context.ledgers)));
-    done.await.unwrap_or_else(|error| ChoreDone::Compacted(Err(CompactingError::Broken(error.to_string()))))
+    let done = tokio::task::spawn_blocking(move || runtime.block_on(task.run(&context.ledgers)));
+    done.await.unwrap_or_else(|error| BackgroundTaskResult::Compacted(Err(CompactingError::Broken(error.to_string()))))
 }
 
 /// Runs shard number `index` of `count` on any runtime. Completes after [`Command::Stop`], when every topic is closed.
@@ -1085,9 +1100,9 @@ pub fn run_shard(
     count: usize,
     env: Env,
     storage: Context,
-    ground: impl Ground,
+    runtime: impl ShardRuntime,
 ) -> impl Future<Output = ()> {
-    Shard::new(index, count, env, storage, ground).run()
+    Shard::new(index, count, env, storage, runtime).run()
 }
 
 /// Starts the thread of a shard.
@@ -1107,7 +1122,7 @@ pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Re
                     Err(error) => return drop(start.send(Err(error))),
                 };
             drop(start.send(Ok(runtime.metrics())));
-            let shard = runtime.spawn_local(Shard::new(index, count, env, storage, Thread).run());
+            let shard = runtime.spawn_local(Shard::new(index, count, env, storage, TokioRuntime).run());
             // A panic has already been reported by the panic hook.
             let _ = runtime.block_on(shard);
             runtime.shutdown_background();

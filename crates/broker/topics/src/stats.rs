@@ -1,6 +1,6 @@
 //! Topic statistics, in the shapes of the admin REST API. The serialized field names are a public interface.
 
-mod survey;
+mod inspector;
 mod transactions;
 
 use std::collections::BTreeMap;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use policies::PartitionedTopicMetadata;
 use serde::{Deserialize, Serialize};
 
-pub use self::survey::{Publishes, Survey, TopicLoad};
+pub use self::inspector::{PublishLatencyStats, ShardInspector, TopicLoad};
 pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
-pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, Spread, StorageMetrics};
+pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, StorageMetrics, WindowHistogram};
 
 /// Selects the optional parts of a topic's statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use pulsar_proto::transaction::{Outcome, Role, TxnId};
 use crate::Position;
 use crate::id_set::IdSet;
 
-pub use self::segments::{Listed, Segment, Segments};
+pub use self::segments::{Segment, Segments, WrittenSegment};
 
 /// Follows a topic's log and determines which entries are readable by consumers, which must see all of a transaction or
 /// none of it.
@@ -40,17 +40,17 @@ pub struct Buffer {
     ending: BTreeMap<TxnId, Outcome>,
     aborted: IdSet,
     /// The aborted transactions, grouped by the last ledger that holds one of their entries, oldest first.
-    kept_for: VecDeque<KeptFor>,
+    aborted_by_ledger: VecDeque<AbortedInLedger>,
     /// Committed transactions for which a request may still arrive.
     committed: IdSet,
     /// The low-water mark of each coordinator: every transaction with a smaller sequence has ended on all participants.
-    over_below: BTreeMap<u64, u64>,
+    low_water_marks: BTreeMap<u64, u64>,
     /// True if `committed` holds no transaction below its coordinator's low-water mark.
-    is_tidy: bool,
+    is_pruned: bool,
 }
 
 #[derive(Clone, Debug)]
-struct KeptFor {
+struct AbortedInLedger {
     ledger: i64,
     /// The position of the last marker in this ledger.
     last: Position,
@@ -64,7 +64,7 @@ pub struct HasEnded(pub TxnId);
 
 /// What the caller must do about a request to end a transaction in this topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum EndAction {
     /// Write the marker, then call [`Buffer::stored`] or [`Buffer::marker_failed`].
     Write,
     /// The marker is already being written. Answer with the result of that write.
@@ -83,7 +83,7 @@ impl Buffer {
     /// late.
     pub fn admit(&self, id: TxnId) -> Result<(), HasEnded> {
         let is_over = self.ending.contains_key(&id)
-            || self.is_over_everywhere(id)
+            || self.is_below_low_water_mark(id)
             || self.committed.contains(id)
             || self.aborted.contains(id);
         if is_over { Err(HasEnded(id)) } else { Ok(()) }
@@ -95,7 +95,7 @@ impl Buffer {
         match role {
             // A broker accepted this message too late. It shares the outcome of the transaction's other messages.
             Role::Message(id) if self.committed.contains(id) => {}
-            Role::Message(id) if self.aborted.contains(id) => self.keep(id, position),
+            Role::Message(id) if self.aborted.contains(id) => self.record_aborted(id, position),
             Role::Message(id) => {
                 if let std::collections::btree_map::Entry::Vacant(first) = self.open.entry(id) {
                     first.insert(position);
@@ -112,12 +112,12 @@ impl Buffer {
                     // Messages that were visible once stay visible, whatever marker follows.
                     Outcome::Aborted if self.committed.contains(id) => {}
                     // There is no message to hide, and the transaction may be a commit that was already forgotten.
-                    Outcome::Aborted if first.is_none() && self.is_over_everywhere(id) => {}
-                    Outcome::Aborted => self.keep(id, position),
+                    Outcome::Aborted if first.is_none() && self.is_below_low_water_mark(id) => {}
+                    Outcome::Aborted => self.record_aborted(id, position),
                     Outcome::Committed if self.aborted.contains(id) => {}
                     Outcome::Committed => {
                         self.committed.insert(id);
-                        self.is_tidy &= !self.is_over_everywhere(id);
+                        self.is_pruned &= !self.is_below_low_water_mark(id);
                     }
                 }
             }
@@ -125,45 +125,49 @@ impl Buffer {
     }
 
     /// Records that an aborted transaction has an entry at `position`.
-    fn keep(&mut self, id: TxnId, position: Position) {
+    fn record_aborted(&mut self, id: TxnId, position: Position) {
         if !self.aborted.insert(id) {
             // This is so rare that scanning all groups does not matter.
-            for kept in &mut self.kept_for {
+            for kept in &mut self.aborted_by_ledger {
                 kept.ids.remove(id);
             }
         }
         let ledger = position.ledger;
-        match self.kept_for.back_mut() {
+        match self.aborted_by_ledger.back_mut() {
             // Snapshots of other brokers may be ordered differently. Keeping an id until a later ledger is always safe.
             Some(kept) if kept.ledger >= ledger => {
                 kept.last = kept.last.max(position);
                 kept.ids.insert(id);
             }
-            _ => self.kept_for.push_back(KeptFor { ledger, last: position, ids: IdSet::from_iter([id]) }),
+            _ => self.aborted_by_ledger.push_back(AbortedInLedger {
+                ledger,
+                last: position,
+                ids: IdSet::from_iter([id]),
+            }),
         }
     }
 
     /// Handles a coordinator's request to end a transaction. `oldest` is the oldest transaction that the coordinator
     /// still has, if it reports one.
-    pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> Ending {
+    pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> EndAction {
         if let Some(oldest) = oldest {
-            self.over_everywhere_below(id.coordinator, oldest);
+            self.advance_low_water_mark(id.coordinator, oldest);
         }
-        let same = |is: Outcome, then: Ending| if is == outcome { then } else { Ending::Contradicts };
+        let same = |is: Outcome, then: EndAction| if is == outcome { then } else { EndAction::Contradicts };
         if let Some(is) = self.ending.get(&id) {
-            return same(*is, Ending::Wait);
+            return same(*is, EndAction::Wait);
         }
         if self.aborted.contains(id) {
-            return same(Outcome::Aborted, Ending::Done);
+            return same(Outcome::Aborted, EndAction::Done);
         }
         if self.committed.contains(id) {
-            return same(Outcome::Committed, Ending::Done);
+            return same(Outcome::Committed, EndAction::Done);
         }
-        if self.is_over_everywhere(id) && !self.open.contains_key(&id) {
-            return Ending::Done;
+        if self.is_below_low_water_mark(id) && !self.open.contains_key(&id) {
+            return EndAction::Done;
         }
         self.ending.insert(id, outcome);
-        Ending::Write
+        EndAction::Write
     }
 
     /// Records that the marker was not written, or that the outcome is unknown. The coordinator will retry.
@@ -173,36 +177,36 @@ impl Buffer {
 
     /// Returns the low-water mark of each coordinator: every transaction with a smaller sequence has ended on all
     /// participants.
-    pub fn over_below(&self) -> &BTreeMap<u64, u64> {
-        &self.over_below
+    pub fn low_water_marks(&self) -> &BTreeMap<u64, u64> {
+        &self.low_water_marks
     }
 
     /// Records that the coordinator no longer has any transaction with a smaller sequence.
-    pub fn over_everywhere_below(&mut self, coordinator: u64, sequence: u64) {
-        let below = self.over_below.entry(coordinator).or_default();
-        self.is_tidy &= sequence <= *below;
+    pub fn advance_low_water_mark(&mut self, coordinator: u64, sequence: u64) {
+        let below = self.low_water_marks.entry(coordinator).or_default();
+        self.is_pruned &= sequence <= *below;
         *below = sequence.max(*below);
     }
 
     /// Signals that the log has been read to its end, so commits below the low-water marks may be forgotten. That is
     /// not safe earlier: a late message may follow, and the abort that it caused would hide the committed messages.
     pub fn caught_up(&mut self) {
-        if std::mem::replace(&mut self.is_tidy, true) {
+        if std::mem::replace(&mut self.is_pruned, true) {
             return;
         }
-        for (coordinator, below) in &self.over_below {
+        for (coordinator, below) in &self.low_water_marks {
             self.committed.remove_below(*coordinator, *below);
         }
     }
 
-    fn is_over_everywhere(&self, id: TxnId) -> bool {
-        self.over_below.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
+    fn is_below_low_water_mark(&self, id: TxnId) -> bool {
+        self.low_water_marks.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
     }
 
     /// Returns a transaction that is open here but that its coordinator no longer has. Nothing will end it, so it must
     /// be aborted.
-    pub fn forsaken(&self) -> Option<TxnId> {
-        self.over_below.iter().find_map(|(coordinator, below)| {
+    pub fn next_orphan(&self) -> Option<TxnId> {
+        self.low_water_marks.iter().find_map(|(coordinator, below)| {
             let mut open = self.open.range(TxnId::new(*coordinator, 0)..TxnId::new(*coordinator, *below));
             open.find(|(id, _)| !self.ending.contains_key(id)).map(|(id, _)| *id)
         })
@@ -226,7 +230,7 @@ impl Buffer {
 
     /// Records that all ledgers before `first_ledger` have been deleted from the log.
     pub fn trimmed(&mut self, first_ledger: i64) {
-        while let Some(gone) = self.kept_for.pop_front_if(|kept| kept.ledger < first_ledger) {
+        while let Some(gone) = self.aborted_by_ledger.pop_front_if(|kept| kept.ledger < first_ledger) {
             for id in gone.ids.iter() {
                 self.aborted.remove(id);
             }
@@ -240,17 +244,17 @@ impl Buffer {
 
     /// Returns an empty buffer with the same low-water marks, for replaying the log from an earlier position.
     pub fn to_read_again(&self) -> Buffer {
-        Buffer { over_below: self.over_below.clone(), ..Buffer::default() }
+        Buffer { low_water_marks: self.low_water_marks.clone(), ..Buffer::default() }
     }
 
     /// Replaces `former`, which has read up to the same entry, and inherits the state that is not in the log.
     pub fn take_over(&mut self, former: Buffer) {
-        (self.ending, self.over_below, self.is_tidy) = (former.ending, former.over_below, false);
+        (self.ending, self.low_water_marks, self.is_pruned) = (former.ending, former.low_water_marks, false);
     }
 
     /// Returns the aborted transactions for a snapshot, each with the log position up to which it may matter.
     pub fn aborted(&self) -> impl ExactSizeIterator<Item = (TxnId, Position)> {
-        let all = self.kept_for.iter().flat_map(|kept| kept.ids.iter().map(|id| (id, kept.last)));
+        let all = self.aborted_by_ledger.iter().flat_map(|kept| kept.ids.iter().map(|id| (id, kept.last)));
         Counted { left: self.aborted.len(), all }
     }
 
@@ -258,7 +262,7 @@ impl Buffer {
     pub fn restore(aborted: impl IntoIterator<Item = (TxnId, Position)>) -> Buffer {
         let mut buffer = Buffer::default();
         for (id, position) in aborted {
-            buffer.keep(id, position);
+            buffer.record_aborted(id, position);
         }
         buffer
     }
@@ -266,7 +270,8 @@ impl Buffer {
     /// Estimates the memory use in bytes.
     pub fn bytes(&self) -> usize {
         let of_open = 2 * size_of::<(TxnId, Position)>() * 2;
-        let kept: usize = self.kept_for.iter().map(|kept| size_of::<KeptFor>() + kept.ids.bytes()).sum();
+        let kept: usize =
+            self.aborted_by_ledger.iter().map(|kept| size_of::<AbortedInLedger>() + kept.ids.bytes()).sum();
         self.open.len() * of_open + self.aborted.bytes() + kept + self.committed.bytes()
     }
 }

@@ -51,7 +51,7 @@ pub struct Coordinator {
     /// transactions.
     transactions: BTreeMap<u64, Transaction>,
     /// Number of transactions that only wait for their final record.
-    over: usize,
+    ended_count: usize,
     /// Estimated memory of all transactions.
     bytes: usize,
     /// The timeouts of open transactions, as Unix milliseconds and sequence.
@@ -96,12 +96,12 @@ enum State {
     Beginning,
     Open,
     Deciding(Outcome),
-    Telling {
+    Notifying {
         outcome: Outcome,
         /// The participants that have not applied the outcome yet, each with whether a notification is in flight.
         left: BTreeMap<Participant, bool>,
     },
-    Over(Outcome),
+    Ended(Outcome),
 }
 
 /// A topic or subscription that takes part in a transaction.
@@ -119,7 +119,7 @@ pub struct RequestId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A superuser, or any client if clients are not told apart by role.
-    Anybody,
+    Unrestricted,
     Role(Arc<str>),
 }
 
@@ -134,7 +134,7 @@ pub enum Request {
 /// An input of the [`Coordinator`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    Asked {
+    Requested {
         request: RequestId,
         what: Request,
     },
@@ -143,10 +143,10 @@ pub enum Event {
     /// The log accepts no more writes, or the outcome of a write is unknown.
     LogLost,
     /// The result of notifying a participant.
-    Told {
+    Notified {
         id: TxnId,
         participant: Participant,
-        knows: bool,
+        succeeded: bool,
     },
     TimePasses,
 }
@@ -159,7 +159,7 @@ pub enum Effect {
     Write(Record),
     /// Notify a participant of the outcome, and answer with [`Event::Notified`]. Every transaction with a sequence
     /// below `oldest` has ended on all participants.
-    Tell {
+    Notify {
         id: TxnId,
         participant: Participant,
         outcome: Outcome,
@@ -167,7 +167,7 @@ pub enum Effect {
     },
     Answer {
         request: RequestId,
-        result: Result<TxnId, Refusal>,
+        result: Result<TxnId, CoordinatorRefusal>,
     },
     /// These records are no longer needed.
     Forget(Vec<Position>),
@@ -175,7 +175,7 @@ pub enum Effect {
 
 /// The reason why the coordinator refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CoordinatorRefusal {
     #[error("coordinator {coordinator} has {limit} active transactions already")]
     TooMany { coordinator: u64, limit: usize },
     #[error("the open transactions of coordinator {coordinator} take {} MiB, which is all that they may: end some", MAX_BYTES >> 20)]
@@ -241,12 +241,12 @@ pub enum Step {
 #[derive(Debug)]
 struct Writing {
     sequence: u64,
-    what: Written,
+    what: OnWritten,
 }
 
 /// The action to take when a record is durable.
 #[derive(Debug)]
-enum Written {
+enum OnWritten {
     Begin(RequestId),
     /// If a request needs two records, only the last one carries the request id.
     Join(Vec<Participant>, Option<RequestId>),
@@ -256,7 +256,7 @@ enum Written {
 
 /// A view of a transaction that is open or ending.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Active<'a> {
+pub struct TransactionView<'a> {
     pub id: TxnId,
     pub status: Status,
     pub owner: Option<&'a str>,
@@ -274,7 +274,7 @@ impl Coordinator {
             max_active,
             next: newest.map_or(0, |newest| newest + 1),
             transactions: BTreeMap::new(),
-            over: 0,
+            ended_count: 0,
             bytes: 0,
             deadlines: BTreeSet::new(),
             retries: BTreeSet::new(),
@@ -333,7 +333,7 @@ impl Coordinator {
             let decision = match state {
                 State::Open => None,
                 State::Deciding(outcome) => Some(Step::Move { from: Status::Open, to: deciding(*outcome) }),
-                State::Beginning | State::Telling { .. } | State::Over(_) => unreachable!("no replay leads there"),
+                State::Beginning | State::Notifying { .. } | State::Ended(_) => unreachable!("no replay leads there"),
             };
             // The last record of a log provides the newest id.
             let record = |what| Record {
@@ -359,17 +359,20 @@ impl Coordinator {
                 _ => decided.push(*sequence),
             }
         }
-        decided.into_iter().for_each(|sequence| self.tell_all(sequence, now_ms, out));
+        decided.into_iter().for_each(|sequence| self.notify_all(sequence, now_ms, out));
     }
 
     /// Handles an event at the Unix time `now_ms`.
     pub fn on_event(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
-            Event::Asked { request, .. } if self.is_lost => {
-                out.push(Effect::Answer { request, result: Err(Refusal::NotReady { coordinator: self.id }) });
+            Event::Requested { request, .. } if self.is_lost => {
+                out.push(Effect::Answer {
+                    request,
+                    result: Err(CoordinatorRefusal::NotReady { coordinator: self.id }),
+                });
             }
             _ if self.is_lost => {}
-            Event::Asked { request, what } => {
+            Event::Requested { request, what } => {
                 let result = match what {
                     Request::Begin { ttl_ms, owner } => self.begin(request, ttl_ms, owner, now_ms, out),
                     Request::Join { id, caller, participants } => {
@@ -385,14 +388,14 @@ impl Coordinator {
             }
             Event::Written(at) => self.written(at, now_ms, out),
             Event::LogLost => self.log_lost(out),
-            Event::Told { id, participant, knows } => self.told(id, participant, knows, now_ms, out),
+            Event::Notified { id, participant, succeeded } => self.on_notified(id, participant, succeeded, now_ms, out),
             Event::TimePasses => {
                 while let Some(sequence) = pop_due(&mut self.deadlines, now_ms) {
                     self.counters.timed_out += 1;
                     self.decide(sequence, Outcome::Aborted, now_ms, out);
                 }
                 while let Some(sequence) = pop_due(&mut self.retries, now_ms) {
-                    self.tell_left(sequence, out);
+                    self.notify_remaining(sequence, out);
                 }
             }
         }
@@ -411,17 +414,17 @@ impl Coordinator {
         owner: Option<Arc<str>>,
         now_ms: u64,
         out: &mut Vec<Effect>,
-    ) -> Result<Option<TxnId>, Refusal> {
-        if let Some(limit) = self.max_active.filter(|limit| self.transactions.len() - self.over >= *limit) {
-            return Err(Refusal::TooMany { coordinator: self.id, limit });
+    ) -> Result<Option<TxnId>, CoordinatorRefusal> {
+        if let Some(limit) = self.max_active.filter(|limit| self.transactions.len() - self.ended_count >= *limit) {
+            return Err(CoordinatorRefusal::TooMany { coordinator: self.id, limit });
         }
         let transaction = Transaction::new(owner.clone(), now_ms, ttl_ms, State::Beginning);
-        self.take_room(transaction.bytes)?;
+        self.reserve_memory(transaction.bytes)?;
         let sequence = self.next;
         self.next += 1;
         self.transactions.insert(sequence, transaction);
         let step = Step::Begin { opened_ms: now_ms, ttl_ms, owner };
-        self.write(sequence, step, Written::Begin(request), now_ms, out);
+        self.write(sequence, step, OnWritten::Begin(request), now_ms, out);
         Ok(None)
     }
 
@@ -433,10 +436,10 @@ impl Coordinator {
         mut participants: Vec<Participant>,
         now_ms: u64,
         out: &mut Vec<Effect>,
-    ) -> Result<Option<TxnId>, Refusal> {
+    ) -> Result<Option<TxnId>, CoordinatorRefusal> {
         let transaction = self.find(id, caller)?;
         if !matches!(transaction.state, State::Open) {
-            return Err(Refusal::WrongStatus { id, expected: Status::Open, is: transaction.status() });
+            return Err(CoordinatorRefusal::WrongStatus { id, expected: Status::Open, is: transaction.status() });
         }
         // A client repeats its request if the response was lost.
         participants.retain(|participant| !transaction.participants.contains(participant));
@@ -444,14 +447,14 @@ impl Coordinator {
             return Ok(Some(id));
         }
         let bytes = participants.iter().map(Participant::bytes).sum();
-        self.take_room(bytes)?;
+        self.reserve_memory(bytes)?;
         self.find(id, caller)?.bytes += bytes;
         let (topics, subscriptions): (Vec<_>, Vec<_>) =
             participants.into_iter().partition(|participant| matches!(participant, Participant::Topic(_)));
         let is_last = subscriptions.is_empty();
         if !topics.is_empty() {
             let names = topics.iter().map(|participant| participant.topic().clone()).collect();
-            let what = Written::Join(topics, is_last.then_some(request));
+            let what = OnWritten::Join(topics, is_last.then_some(request));
             self.write(id.sequence, Step::JoinTopics(names), what, now_ms, out);
         }
         if !subscriptions.is_empty() {
@@ -460,7 +463,7 @@ impl Coordinator {
                 Participant::Topic(_) => None,
             });
             let step = Step::JoinSubscriptions(names.collect());
-            self.write(id.sequence, step, Written::Join(subscriptions, Some(request)), now_ms, out);
+            self.write(id.sequence, step, OnWritten::Join(subscriptions, Some(request)), now_ms, out);
         }
         Ok(None)
     }
@@ -473,44 +476,48 @@ impl Coordinator {
         outcome: Outcome,
         now_ms: u64,
         out: &mut Vec<Effect>,
-    ) -> Result<Option<TxnId>, Refusal> {
+    ) -> Result<Option<TxnId>, CoordinatorRefusal> {
         let transaction = self.find(id, caller)?;
         match &transaction.state {
             // A client that has learned of the end finds the transaction gone, however soon it asks again.
-            State::Beginning | State::Over(_) => return Err(Refusal::NotFound { id }),
+            State::Beginning | State::Ended(_) => return Err(CoordinatorRefusal::NotFound { id }),
             State::Open => {
                 transaction.waiting.push(request);
                 self.decide(id.sequence, outcome, now_ms, out);
             }
-            State::Deciding(is) | State::Telling { outcome: is, .. } if *is == outcome => {
+            State::Deciding(is) | State::Notifying { outcome: is, .. } if *is == outcome => {
                 transaction.waiting.push(request)
             }
-            State::Deciding(_) | State::Telling { .. } => {
-                return Err(Refusal::WrongStatus { id, expected: deciding(outcome), is: transaction.status() });
+            State::Deciding(_) | State::Notifying { .. } => {
+                return Err(CoordinatorRefusal::WrongStatus {
+                    id,
+                    expected: deciding(outcome),
+                    is: transaction.status(),
+                });
             }
         }
         Ok(None)
     }
 
-    fn take_room(&mut self, bytes: usize) -> Result<(), Refusal> {
+    fn reserve_memory(&mut self, bytes: usize) -> Result<(), CoordinatorRefusal> {
         if self.bytes + bytes > MAX_BYTES {
-            return Err(Refusal::Full { coordinator: self.id });
+            return Err(CoordinatorRefusal::Full { coordinator: self.id });
         }
         self.bytes += bytes;
         Ok(())
     }
 
     /// Returns the transaction, if the caller is allowed to see it.
-    fn find(&mut self, id: TxnId, caller: &Caller) -> Result<&mut Transaction, Refusal> {
+    fn find(&mut self, id: TxnId, caller: &Caller) -> Result<&mut Transaction, CoordinatorRefusal> {
         let is_own = id.coordinator == self.id;
         let found = self.transactions.get_mut(&id.sequence).filter(|_| is_own);
         found
             .filter(|transaction| !matches!(transaction.state, State::Beginning))
             .filter(|transaction| match (caller, &transaction.owner) {
-                (Caller::Anybody, _) | (_, None) => true,
+                (Caller::Unrestricted, _) | (_, None) => true,
                 (Caller::Role(role), Some(owner)) => role == owner,
             })
-            .ok_or(Refusal::NotFound { id })
+            .ok_or(CoordinatorRefusal::NotFound { id })
     }
 
     /// Starts ending an open transaction by writing the decision.
@@ -519,10 +526,10 @@ impl Coordinator {
         transaction.state = State::Deciding(outcome);
         self.deadlines.remove(&(transaction.deadline_ms(), sequence));
         let step = Step::Move { from: Status::Open, to: deciding(outcome) };
-        self.write(sequence, step, Written::Decide, now_ms, out);
+        self.write(sequence, step, OnWritten::Decide, now_ms, out);
     }
 
-    fn write(&mut self, sequence: u64, what: Step, written: Written, now_ms: u64, out: &mut Vec<Effect>) {
+    fn write(&mut self, sequence: u64, what: Step, written: OnWritten, now_ms: u64, out: &mut Vec<Effect>) {
         let id = TxnId::new(self.id, sequence);
         self.writing.push_back(Writing { sequence, what: written });
         out.push(Effect::Write(Record { id, written_ms: now_ms, newest: self.next - 1, what }));
@@ -535,20 +542,20 @@ impl Coordinator {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         transaction.records.push(at);
         match what {
-            Written::Begin(request) => {
+            OnWritten::Begin(request) => {
                 transaction.state = State::Open;
                 self.deadlines.insert((transaction.deadline_ms(), sequence));
                 self.counters.created += 1;
                 out.push(Effect::Answer { request, result: Ok(id) });
             }
             // An end that was requested in the meantime comes later in the log, so these participants are notified too.
-            Written::Join(participants, request) => {
+            OnWritten::Join(participants, request) => {
                 transaction.participants.extend(participants);
                 out.extend(request.map(|request| Effect::Answer { request, result: Ok(id) }));
             }
-            Written::Decide => self.tell_all(sequence, now_ms, out),
-            Written::End => {
-                self.over -= 1;
+            OnWritten::Decide => self.notify_all(sequence, now_ms, out),
+            OnWritten::End => {
+                self.ended_count -= 1;
                 self.bytes -= transaction.bytes;
                 let over = self.transactions.remove(&sequence);
                 out.extend(over.map(|over| Effect::Forget(over.records)));
@@ -557,47 +564,54 @@ impl Coordinator {
     }
 
     /// Notifies all participants, once the decision is durable.
-    fn tell_all(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
+    fn notify_all(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         let State::Deciding(outcome) = transaction.state else { return };
         let left = transaction.participants.iter().map(|participant| (participant.clone(), false)).collect();
-        transaction.state = State::Telling { outcome, left };
-        self.tell_left(sequence, out);
-        self.close_if_told(sequence, now_ms, out);
+        transaction.state = State::Notifying { outcome, left };
+        self.notify_remaining(sequence, out);
+        self.finish_if_all_notified(sequence, now_ms, out);
     }
 
-    fn tell_left(&mut self, sequence: u64, out: &mut Vec<Effect>) {
+    fn notify_remaining(&mut self, sequence: u64, out: &mut Vec<Effect>) {
         let oldest = self.oldest();
         let id = TxnId::new(self.id, sequence);
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
-        let State::Telling { outcome, left } = &mut transaction.state else { return };
-        for (participant, is_being_told) in left.iter_mut().filter(|(_, is_being_told)| !**is_being_told) {
-            *is_being_told = true;
-            out.push(Effect::Tell { id, participant: participant.clone(), outcome: *outcome, oldest });
+        let State::Notifying { outcome, left } = &mut transaction.state else { return };
+        for (participant, is_in_flight) in left.iter_mut().filter(|(_, is_being_told)| !**is_being_told) {
+            *is_in_flight = true;
+            out.push(Effect::Notify { id, participant: participant.clone(), outcome: *outcome, oldest });
         }
     }
 
-    fn told(&mut self, id: TxnId, participant: Participant, knows: bool, now_ms: u64, out: &mut Vec<Effect>) {
+    fn on_notified(
+        &mut self,
+        id: TxnId,
+        participant: Participant,
+        succeeded: bool,
+        now_ms: u64,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(transaction) = self.transactions.get_mut(&id.sequence) else { return };
-        let State::Telling { left, .. } = &mut transaction.state else { return };
-        if knows {
+        let State::Notifying { left, .. } = &mut transaction.state else { return };
+        if succeeded {
             left.remove(&participant);
-            self.close_if_told(id.sequence, now_ms, out);
-        } else if let Some(is_being_told) = left.get_mut(&participant) {
-            *is_being_told = false;
+            self.finish_if_all_notified(id.sequence, now_ms, out);
+        } else if let Some(is_in_flight) = left.get_mut(&participant) {
+            *is_in_flight = false;
             self.retries.insert((now_ms + RETRY_MS, id.sequence));
         }
     }
 
-    fn close_if_told(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
+    fn finish_if_all_notified(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
-        let State::Telling { outcome, left } = &transaction.state else { return };
+        let State::Notifying { outcome, left } = &transaction.state else { return };
         if !left.is_empty() {
             return;
         }
         let outcome = *outcome;
-        transaction.state = State::Over(outcome);
-        self.over += 1;
+        transaction.state = State::Ended(outcome);
+        self.ended_count += 1;
         // The decision and its effects are durable. The final record only saves the next coordinator from notifying
         // again.
         let id = TxnId::new(self.id, sequence);
@@ -609,24 +623,24 @@ impl Coordinator {
         *counter += 1;
         let took_ms = now_ms.saturating_sub(transaction.opened_ms);
         self.counters.durations[DURATIONS_MS.partition_point(|bound| *bound < took_ms)] += 1;
-        self.write(sequence, Step::Move { from: deciding(outcome), to }, Written::End, now_ms, out);
+        self.write(sequence, Step::Move { from: deciding(outcome), to }, OnWritten::End, now_ms, out);
     }
 
     fn log_lost(&mut self, out: &mut Vec<Effect>) {
         self.is_lost = true;
         let of_records = self.writing.drain(..).filter_map(|writing| match writing.what {
-            Written::Begin(request) => Some(request),
-            Written::Join(_, request) => request,
-            Written::Decide | Written::End => None,
+            OnWritten::Begin(request) => Some(request),
+            OnWritten::Join(_, request) => request,
+            OnWritten::Decide | OnWritten::End => None,
         });
         let of_ends = self.transactions.values_mut().flat_map(|transaction| transaction.waiting.drain(..));
-        let refusal = Refusal::NotReady { coordinator: self.id };
+        let refusal = CoordinatorRefusal::NotReady { coordinator: self.id };
         out.extend(of_records.chain(of_ends).map(|request| Effect::Answer { request, result: Err(refusal) }));
     }
 
     /// Returns all tracked transactions, oldest first. This includes ended ones whose final record is not durable yet.
-    pub fn active(&self) -> impl Iterator<Item = Active<'_>> {
-        self.transactions.iter().map(|(sequence, transaction)| Active {
+    pub fn active(&self) -> impl Iterator<Item = TransactionView<'_>> {
+        self.transactions.iter().map(|(sequence, transaction)| TransactionView {
             id: TxnId::new(self.id, *sequence),
             status: transaction.status(),
             owner: transaction.owner.as_deref(),
@@ -668,9 +682,9 @@ impl Transaction {
     fn status(&self) -> Status {
         match &self.state {
             State::Beginning | State::Open => Status::Open,
-            State::Deciding(outcome) | State::Telling { outcome, .. } => deciding(*outcome),
-            State::Over(Outcome::Committed) => Status::Committed,
-            State::Over(Outcome::Aborted) => Status::Aborted,
+            State::Deciding(outcome) | State::Notifying { outcome, .. } => deciding(*outcome),
+            State::Ended(Outcome::Committed) => Status::Committed,
+            State::Ended(Outcome::Aborted) => Status::Aborted,
         }
     }
 }

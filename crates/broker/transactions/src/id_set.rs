@@ -17,8 +17,8 @@ pub struct IdSet {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Block {
     /// A sorted list.
-    Few(Vec<u16>),
-    Many {
+    Sparse(Vec<u16>),
+    Dense {
         bits: Box<[u64; BLOCK_WORDS]>,
         count: u32,
     },
@@ -27,7 +27,7 @@ enum Block {
 const BLOCK_BITS: u32 = 16;
 const BLOCK_WORDS: usize = 1 << (BLOCK_BITS - 6);
 /// With more ids than this, a bitmap is smaller than a list.
-const MAX_FEW: usize = 4096;
+const MAX_SPARSE: usize = 4096;
 
 fn split(id: TxnId) -> ((u64, u64), u16) {
     ((id.coordinator, id.sequence >> BLOCK_BITS), id.sequence as u16)
@@ -50,8 +50,8 @@ impl IdSet {
         let (block, low) = split(id);
         match self.blocks.get(&block) {
             None => false,
-            Some(Block::Few(ids)) => ids.binary_search(&low).is_ok(),
-            Some(Block::Many { bits, .. }) => {
+            Some(Block::Sparse(ids)) => ids.binary_search(&low).is_ok(),
+            Some(Block::Dense { bits, .. }) => {
                 let (at, bit) = word(low);
                 bits[at] & bit != 0
             }
@@ -61,19 +61,19 @@ impl IdSet {
     /// Adds an id. Returns false if it was already present.
     pub fn insert(&mut self, id: TxnId) -> bool {
         let (key, low) = split(id);
-        let block = self.blocks.entry(key).or_insert_with(|| Block::Few(Vec::new()));
+        let block = self.blocks.entry(key).or_insert_with(|| Block::Sparse(Vec::new()));
         let is_new = match block {
-            Block::Few(ids) => match ids.binary_search(&low) {
+            Block::Sparse(ids) => match ids.binary_search(&low) {
                 Ok(_) => false,
                 Err(at) => {
                     ids.insert(at, low);
-                    if ids.len() > MAX_FEW {
-                        *block = Block::many(ids);
+                    if ids.len() > MAX_SPARSE {
+                        *block = Block::dense(ids);
                     }
                     true
                 }
             },
-            Block::Many { bits, count } => {
+            Block::Dense { bits, count } => {
                 let (at, bit) = word(low);
                 let is_new = bits[at] & bit == 0;
                 bits[at] |= bit;
@@ -90,14 +90,14 @@ impl IdSet {
         let (key, low) = split(id);
         let Some(block) = self.blocks.get_mut(&key) else { return false };
         let was_there = match block {
-            Block::Few(ids) => match ids.binary_search(&low) {
+            Block::Sparse(ids) => match ids.binary_search(&low) {
                 Ok(at) => {
                     ids.remove(at);
                     true
                 }
                 Err(_) => false,
             },
-            Block::Many { bits, count } => {
+            Block::Dense { bits, count } => {
                 let (at, bit) = word(low);
                 let was_there = bits[at] & bit != 0;
                 bits[at] &= !bit;
@@ -137,34 +137,34 @@ impl IdSet {
     /// Estimates the memory use in bytes, including the overhead of the map.
     pub fn bytes(&self) -> usize {
         let of_block = |block: &Block| match block {
-            Block::Few(ids) => ids.capacity() * size_of::<u16>(),
-            Block::Many { .. } => size_of::<[u64; BLOCK_WORDS]>(),
+            Block::Sparse(ids) => ids.capacity() * size_of::<u16>(),
+            Block::Dense { .. } => size_of::<[u64; BLOCK_WORDS]>(),
         };
         self.blocks.values().map(|block| of_block(block) + 2 * size_of::<((u64, u64), Block)>()).sum()
     }
 }
 
 impl Block {
-    fn many(ids: &[u16]) -> Block {
+    fn dense(ids: &[u16]) -> Block {
         let mut bits = Box::new([0; BLOCK_WORDS]);
         for id in ids {
             let (at, bit) = word(*id);
             bits[at] |= bit;
         }
-        Block::Many { bits, count: ids.len() as u32 }
+        Block::Dense { bits, count: ids.len() as u32 }
     }
 
     fn len(&self) -> usize {
         match self {
-            Block::Few(ids) => ids.len(),
-            Block::Many { count, .. } => *count as usize,
+            Block::Sparse(ids) => ids.len(),
+            Block::Dense { count, .. } => *count as usize,
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = u16> {
         let (few, many) = match self {
-            Block::Few(ids) => (Some(ids.iter().copied()), None),
-            Block::Many { bits, .. } => (None, Some(bits.iter().enumerate().flat_map(|(at, word)| ones(at, *word)))),
+            Block::Sparse(ids) => (Some(ids.iter().copied()), None),
+            Block::Dense { bits, .. } => (None, Some(bits.iter().enumerate().flat_map(|(at, word)| ones(at, *word)))),
         };
         few.into_iter().flatten().chain(many.into_iter().flatten())
     }

@@ -10,7 +10,7 @@ use pulsar_proto::transaction::{Outcome, TxnId};
 
 use crate::{IdSet, Position};
 
-pub use self::part::Part;
+pub use self::part::EntryPart;
 
 /// Holds messages for the transactions that have acknowledged them, so that no other consumer receives or acknowledges
 /// them.
@@ -33,7 +33,7 @@ pub use self::part::Part;
 #[derive(Clone, Debug, Default)]
 pub struct PendingAcks {
     /// The parts of each entry that transactions hold. No two transactions hold the same message.
-    entries: BTreeMap<Position, Vec<(TxnId, Part)>>,
+    entries: BTreeMap<Position, Vec<(TxnId, EntryPart)>>,
     /// The pending cumulative acknowledgement. There can be only one.
     cumulative: Option<Cumulative>,
     transactions: BTreeMap<TxnId, Transaction>,
@@ -43,14 +43,14 @@ pub struct PendingAcks {
     /// may arrive after a timeout.
     ended: IdSet,
     /// The low-water mark of each coordinator: every transaction with a smaller sequence has ended on all participants.
-    over_below: BTreeMap<u64, u64>,
+    low_water_marks: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Cumulative {
     by: TxnId,
     through: Position,
-    part: Part,
+    part: EntryPart,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -73,21 +73,21 @@ enum State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acks {
     /// Exactly these messages.
-    Individual(Vec<(Position, Part)>),
+    Individual(Vec<(Position, EntryPart)>),
     /// All entries before this one, and the given part of it.
-    Cumulative(Position, Part),
+    Cumulative(Position, EntryPart),
 }
 
 /// A record of the pending-ack log: the state that must survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     Ack { id: TxnId, acks: Acks },
-    End { id: TxnId, outcome: Outcome, kind: Kind },
+    End { id: TxnId, outcome: Outcome, kind: AckKind },
 }
 
 /// The type of an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum AckKind {
     Individual,
     Cumulative,
 }
@@ -109,7 +109,7 @@ pub enum Conflict {
 
 /// What the caller must do about a request to end a transaction on this subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum EndAction {
     /// Write these records, then call [`PendingAcks::ended`] or [`PendingAcks::end_failed`].
     Write(Vec<Record>),
     /// The same end is already in progress. Answer with its result.
@@ -122,9 +122,9 @@ pub enum Ending {
 
 /// The acknowledgements that a transaction held when it ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Released {
-    pub individual: Vec<(Position, Part)>,
-    pub cumulative: Option<(Position, Part)>,
+pub struct ReleasedAcks {
+    pub individual: Vec<(Position, EntryPart)>,
+    pub cumulative: Option<(Position, EntryPart)>,
 }
 
 impl PendingAcks {
@@ -140,16 +140,16 @@ impl PendingAcks {
         &mut self,
         id: TxnId,
         acks: Acks,
-        acked: impl Fn(Position) -> Option<Part>,
+        acked: impl Fn(Position) -> Option<EntryPart>,
     ) -> Result<Record, Conflict> {
         let is_ending = self.transactions.get(&id).is_some_and(|transaction| transaction.state != State::Holding);
-        if is_ending || self.ended.contains(id) || self.is_over_everywhere(id) {
+        if is_ending || self.ended.contains(id) || self.is_below_low_water_mark(id) {
             return Err(Conflict::Ended { id });
         }
         match &acks {
             Acks::Individual(all) => {
                 let others = self.cumulative.as_ref().filter(|held| held.by != id);
-                let mut named: BTreeMap<Position, Part> = BTreeMap::new();
+                let mut named: BTreeMap<Position, EntryPart> = BTreeMap::new();
                 for (position, part) in all {
                     if acked(*position).is_some_and(|done| done.overlaps(part)) {
                         return Err(Conflict::Acknowledged { id, position: *position });
@@ -184,7 +184,7 @@ impl PendingAcks {
         Ok(Record::Ack { id, acks })
     }
 
-    fn is_held(&self, position: Position, part: &Part) -> bool {
+    fn is_held(&self, position: Position, part: &EntryPart) -> bool {
         let holders = self.entries.get(&position);
         holders.is_some_and(|holders| holders.iter().any(|(_, held)| held.overlaps(part)))
     }
@@ -220,29 +220,29 @@ impl PendingAcks {
 
     /// Handles a coordinator's request to end a transaction. `oldest` is the oldest transaction that the coordinator
     /// still has, if it reports one.
-    pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> Ending {
+    pub fn end(&mut self, id: TxnId, outcome: Outcome, oldest: Option<u64>) -> EndAction {
         if let Some(oldest) = oldest {
-            self.over_everywhere_below(id.coordinator, oldest);
+            self.advance_low_water_mark(id.coordinator, oldest);
         }
-        if !self.is_over_everywhere(id) {
+        if !self.is_below_low_water_mark(id) {
             self.ended.insert(id);
         }
         let holds_all_before = self.cumulative.as_ref().is_some_and(|held| held.by == id);
-        let Some(transaction) = self.transactions.get_mut(&id) else { return Ending::Done };
+        let Some(transaction) = self.transactions.get_mut(&id) else { return EndAction::Done };
         match transaction.state {
             State::Holding => transaction.state = State::Ending(outcome),
-            State::Ending(is) if is == outcome => return Ending::Wait,
-            State::Applying if outcome == Outcome::Committed => return Ending::Wait,
-            State::Ending(_) | State::Applying => return Ending::Contradicts,
+            State::Ending(is) if is == outcome => return EndAction::Wait,
+            State::Applying if outcome == Outcome::Committed => return EndAction::Wait,
+            State::Ending(_) | State::Applying => return EndAction::Contradicts,
         }
-        let individual = (!transaction.entries.is_empty()).then_some(Kind::Individual);
-        let kinds = individual.into_iter().chain(holds_all_before.then_some(Kind::Cumulative));
-        Ending::Write(kinds.map(|kind| Record::End { id, outcome, kind }).collect())
+        let individual = (!transaction.entries.is_empty()).then_some(AckKind::Individual);
+        let kinds = individual.into_iter().chain(holds_all_before.then_some(AckKind::Cumulative));
+        EndAction::Write(kinds.map(|kind| Record::End { id, outcome, kind }).collect())
     }
 
     /// Records that the coordinator no longer has any transaction with a smaller sequence.
-    pub fn over_everywhere_below(&mut self, coordinator: u64, sequence: u64) {
-        let below = self.over_below.entry(coordinator).or_default();
+    pub fn advance_low_water_mark(&mut self, coordinator: u64, sequence: u64) {
+        let below = self.low_water_marks.entry(coordinator).or_default();
         if sequence > *below {
             *below = sequence;
             self.ended.remove_below(coordinator, sequence);
@@ -252,9 +252,9 @@ impl PendingAcks {
     /// Records that the end records are durable, and returns what the transaction held. After a commit, the caller
     /// acknowledges those messages and calls [`Self::applied`] when the cursor is durable. After an abort, it
     /// redelivers them.
-    pub fn ended(&mut self, id: TxnId, outcome: Outcome) -> Released {
-        let mut released = self.release(id, Kind::Individual);
-        released.cumulative = self.release(id, Kind::Cumulative).cumulative;
+    pub fn ended(&mut self, id: TxnId, outcome: Outcome) -> ReleasedAcks {
+        let mut released = self.release(id, AckKind::Individual);
+        released.cumulative = self.release(id, AckKind::Cumulative).cumulative;
         match outcome {
             Outcome::Aborted => self.forget(id),
             Outcome::Committed => {
@@ -282,14 +282,14 @@ impl PendingAcks {
         }
     }
 
-    fn release(&mut self, id: TxnId, kind: Kind) -> Released {
-        let mut released = Released::default();
+    fn release(&mut self, id: TxnId, kind: AckKind) -> ReleasedAcks {
+        let mut released = ReleasedAcks::default();
         match kind {
-            Kind::Cumulative => {
+            AckKind::Cumulative => {
                 let held = self.cumulative.take_if(|held| held.by == id);
                 released.cumulative = held.map(|held| (held.through, held.part));
             }
-            Kind::Individual => {
+            AckKind::Individual => {
                 let entries =
                     self.transactions.get_mut(&id).map(|transaction| std::mem::take(&mut transaction.entries));
                 for position in entries.unwrap_or_default() {
@@ -317,7 +317,7 @@ impl PendingAcks {
     ///
     /// Pulsar's brokers record acknowledgements before they check for conflicts, so on replay the first holder of a
     /// message keeps it.
-    pub fn replay(&mut self, record: Record, at: Position) -> Released {
+    pub fn replay(&mut self, record: Record, at: Position) -> ReleasedAcks {
         match record {
             Record::Ack { id, acks } => {
                 let acks = match acks {
@@ -325,7 +325,9 @@ impl PendingAcks {
                         all.into_iter().filter(|(position, part)| !self.is_held(*position, part)).collect(),
                     ),
                     Acks::Cumulative(position, part) => match &self.cumulative {
-                        Some(held) if held.by != id || !held.is_before(position, &part) => return Released::default(),
+                        Some(held) if held.by != id || !held.is_before(position, &part) => {
+                            return ReleasedAcks::default();
+                        }
                         _ => Acks::Cumulative(position, part),
                     },
                 };
@@ -334,7 +336,7 @@ impl PendingAcks {
                     self.hold(id, &acks);
                     self.recorded(id, at);
                 }
-                Released::default()
+                ReleasedAcks::default()
             }
             // The commit may or may not have reached the cursor before the crash, so the records are needed until it
             // has. The first end record counts for both kinds, because the second may never have been written.
@@ -346,7 +348,7 @@ impl PendingAcks {
                 if !holds_more {
                     self.forget(id);
                 }
-                Released::default()
+                ReleasedAcks::default()
             }
         }
     }
@@ -357,7 +359,7 @@ impl PendingAcks {
     }
 
     /// Returns the part of an entry that transactions hold, which must not be delivered now.
-    pub fn held(&self, position: Position) -> Option<Part> {
+    pub fn held(&self, position: Position) -> Option<EntryPart> {
         let (first, others) = self.entries.get(&position)?.split_first()?;
         let mut held = first.1.clone();
         others.iter().for_each(|(_, part)| held.add(part));
@@ -366,30 +368,30 @@ impl PendingAcks {
 
     /// Returns a transaction that holds messages but that its coordinator no longer has. Nothing will end it, so it
     /// must be aborted.
-    pub fn forsaken(&self) -> Option<TxnId> {
-        self.over_below.iter().find_map(|(coordinator, below)| {
+    pub fn next_orphan(&self) -> Option<TxnId> {
+        self.low_water_marks.iter().find_map(|(coordinator, below)| {
             let mut all = self.transactions.range(TxnId::new(*coordinator, 0)..TxnId::new(*coordinator, *below));
             all.find(|(_, transaction)| transaction.state == State::Holding).map(|(id, _)| *id)
         })
     }
 
-    fn is_over_everywhere(&self, id: TxnId) -> bool {
-        self.over_below.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
+    fn is_below_low_water_mark(&self, id: TxnId) -> bool {
+        self.low_water_marks.get(&id.coordinator).is_some_and(|below| id.sequence < *below)
     }
 
     /// Returns the pending cumulative acknowledgement: its transaction, its last entry, and the part of that entry.
-    pub fn cumulative(&self) -> Option<(TxnId, Position, &Part)> {
+    pub fn cumulative(&self) -> Option<(TxnId, Position, &EntryPart)> {
         self.cumulative.as_ref().map(|held| (held.by, held.through, &held.part))
     }
 
     /// Returns the low-water mark of each coordinator: every transaction with a smaller sequence has ended on all
     /// participants.
-    pub fn over_below(&self) -> &BTreeMap<u64, u64> {
-        &self.over_below
+    pub fn low_water_marks(&self) -> &BTreeMap<u64, u64> {
+        &self.low_water_marks
     }
 
     /// Returns whether the transaction is tracked, which means that its records are still needed.
-    pub fn knows(&self, id: TxnId) -> bool {
+    pub fn contains(&self, id: TxnId) -> bool {
         self.transactions.contains_key(&id)
     }
 
@@ -415,11 +417,11 @@ impl Acks {
 }
 
 impl Cumulative {
-    fn reaches(&self, position: Position, part: &Part) -> bool {
+    fn reaches(&self, position: Position, part: &EntryPart) -> bool {
         position < self.through || position == self.through && self.part.overlaps(part)
     }
 
-    fn is_before(&self, position: Position, part: &Part) -> bool {
+    fn is_before(&self, position: Position, part: &EntryPart) -> bool {
         self.through < position || self.through == position && !self.part.covers(part)
     }
 }

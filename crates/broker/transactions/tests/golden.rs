@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use transactions::buffer::{Listed, Segment};
+use transactions::buffer::{Segment, WrittenSegment};
 use transactions::coordinator::{self, Status, Step};
 use transactions::formats::snapshots::{
     INDEX_SCHEMA, Index, SEGMENT_SCHEMA, SNAPSHOT_SCHEMA, Snapshot, read_index, read_segment, read_snapshot,
     write_index, write_segment, write_snapshot,
 };
 use transactions::formats::{pending_ack_log, transaction_log};
-use transactions::pending_acks::{self, Acks, Kind, Part};
+use transactions::pending_acks::{self, AckKind, Acks, EntryPart};
 use transactions::{Outcome, Position, TxnId};
 
 const ID: TxnId = TxnId::new(3, 300);
@@ -65,19 +65,19 @@ fn the_log_of_a_coordinator() {
 #[test]
 fn the_log_of_pending_acknowledgements() {
     // Acknowledge the third of ten messages.
-    let part = Part::acknowledged(10, &[0x3fb]).unwrap();
-    let acks = Acks::Individual(vec![(Position::new(5, 6), part), (Position::new(5, 7), Part::Whole)]);
+    let part = EntryPart::acknowledged(10, &[0x3fb]).unwrap();
+    let acks = Acks::Individual(vec![(Position::new(5, 6), part), (Position::new(5, 7), EntryPart::Whole)]);
     let individual = pending_acks::Record::Ack { id: ID, acks };
     let end = |outcome, kind| pending_acks::Record::End { id: ID, outcome, kind };
-    let commit = end(Outcome::Committed, Kind::Individual);
+    let commit = end(Outcome::Committed, AckKind::Individual);
     for (record, hex) in [
         (individual.clone(), "0801100018ac0220032a090805100618fb07200a2a06080510072000"),
         (
-            pending_acks::Record::Ack { id: ID, acks: Acks::Cumulative(Position::new(5, 9), Part::Whole) },
+            pending_acks::Record::Ack { id: ID, acks: Acks::Cumulative(Position::new(5, 9), EntryPart::Whole) },
             "0801100118ac0220032a0408051009",
         ),
         (commit.clone(), "0802100018ac022003"),
-        (end(Outcome::Aborted, Kind::Cumulative), "0803100118ac022003"),
+        (end(Outcome::Aborted, AckKind::Cumulative), "0803100118ac022003"),
     ] {
         assert_eq!(to_hex(&pending_ack_log::write(&record)), hex);
         assert_eq!(pending_ack_log::read(&from_hex(hex)).unwrap(), [record]);
@@ -110,7 +110,7 @@ fn snapshots_of_buffers() {
     let index = Index {
         topic: topic.to_owned(),
         read_limit: Position::new(5, 9),
-        segments: vec![Listed { sequence: 2, last_marker: Position::new(5, 8), record: Position::new(11, 0) }],
+        segments: vec![WrittenSegment { sequence: 2, last_marker: Position::new(5, 8), record: Position::new(11, 0) }],
         aborted: vec![TxnId::new(3, 302)],
     };
     let hex = "0202100a00160400020202dc040600120a022470657273697374656e743a2f2f742f6e2f61";

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use transactions::coordinator::{Record, Step};
 use transactions::formats::snapshots::{read_snapshot, write_snapshot};
 use transactions::formats::{FormatError, pending_ack_log, transaction_log};
-use transactions::pending_acks::{self, Acks, Part};
+use transactions::pending_acks::{self, Acks, EntryPart};
 use transactions::{Position, TxnId};
 
 #[path = "../fuzz/fuzz_targets/read_everything.rs"]
@@ -22,7 +22,7 @@ fn valid(kind: u8) -> Vec<u8> {
             what: Step::JoinSubscriptions(vec![("t".into(), "s".into())]),
         }),
         1 => {
-            let part = Part::acknowledged(100, &[-2, 1]).unwrap();
+            let part = EntryPart::acknowledged(100, &[-2, 1]).unwrap();
             let acks = Acks::Individual(vec![(Position::new(1, 2), part)]);
             pending_ack_log::write_several(&[pending_acks::Record::Ack { id, acks }])
         }

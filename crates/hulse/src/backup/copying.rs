@@ -11,8 +11,8 @@ use hulse_config::memory::ByteSize;
 use metadata::EmbeddedStore;
 
 use super::target::Target;
-use super::{BackupError, Progress, Report, now};
-use crate::halves::{STORE_FOLDER, store_file};
+use super::{BackupError, Progress, ProgressCallback, now};
+use crate::consistency::{STORE_FOLDER, store_file};
 
 /// Makes a copied file durable.
 const SYNC_CONTENT: SyncPoint = SyncPoint("backup-content");
@@ -21,24 +21,24 @@ const SYNC_NAMES: SyncPoint = SyncPoint("backup-names");
 
 /// Free space that a backup leaves on the target disk. A server may use the same disk, and it rejects messages when
 /// only half of this amount is left.
-const KEPT_BYTES: u64 = 128 << 20;
+const RESERVED_BYTES: u64 = 128 << 20;
 /// Number of copied bytes between checks of the free space and progress reports.
-const LOOK_BYTES: u64 = 1 << 20;
+const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// The subdirectories of a data directory that hold durable data.
 const FOLDERS: [&str; 3] = [STORE_FOLDER, "log", "sorted"];
 
 /// The storage of the server that runs in this process.
-pub(crate) struct Running {
+pub(crate) struct RunningServer {
     pub(crate) root: PathBuf,
     pub(crate) metadata: Arc<EmbeddedStore>,
     pub(crate) log: BookieReader,
 }
 
-impl Running {
+impl RunningServer {
     /// Copies the data as of one instant after the call while the server keeps running. Blocks, and returns the size of
     /// the copy in bytes.
-    pub(crate) fn copy(&self, target: &Path, report: Report<'_>) -> Result<u64, BackupError> {
+    pub(crate) fn copy(&self, target: &Path, report: ProgressCallback<'_>) -> Result<u64, BackupError> {
         let target = Target::begin(&self.root, target)?;
         // The log is snapshotted while no metadata is written. So the metadata refers to nothing beyond the log
         // snapshot, and the log holds nothing that the metadata does not know about.
@@ -46,7 +46,7 @@ impl Running {
         let folder = Path::new(STORE_FOLDER);
         let metadata_bytes = allocated_bytes(&self.root.join(store_file()))?;
         let failed = |source| BackupError::Io { tried: "copy the log of", path: self.root.clone(), source };
-        let mut work = Work::begin(&target, metadata_bytes + log.bytes().map_err(failed)?, report)?;
+        let mut work = CopyJob::begin(&target, metadata_bytes + log.bytes().map_err(failed)?, report)?;
         metadata.write(target.disk(), folder, &mut |bytes| work.advance(bytes))?;
         // The database file also has pages for internal use, which are part of the total but are not copied.
         work.copied = work.copied.max(metadata_bytes);
@@ -56,8 +56,8 @@ impl Running {
             // Publishes usually wait for the same disk, so leave it to them for half of the time.
             std::thread::sleep(now().duration_since(began));
             began = now();
-            if log.is_in_the_way() {
-                return Err(BackupError::InTheWay { root: self.root.clone() });
+            if log.blocks_needed_space() {
+                return Err(BackupError::SourceDiskFull { root: self.root.clone() });
             }
         }
         let copied = work.copied;
@@ -67,7 +67,7 @@ impl Running {
 }
 
 /// Copies a data directory that no server is using, file by file.
-pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: Report<'_>) -> Result<u64, BackupError> {
+pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: ProgressCallback<'_>) -> Result<u64, BackupError> {
     let target = Target::begin(source.root(), target)?;
     let failed = |path: &Path| {
         let path = source.full_path(path);
@@ -86,7 +86,7 @@ pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: Report<'_>)
     }
     let lengths: Result<Vec<u64>, BackupError> =
         files.iter().map(|path| allocated_bytes(&source.full_path(path))).collect();
-    let mut work = Work::begin(&target, lengths?.iter().sum(), report)?;
+    let mut work = CopyJob::begin(&target, lengths?.iter().sum(), report)?;
     for path in &files {
         copy_file(source, path, &mut work).map_err(failed(path))?;
     }
@@ -98,7 +98,7 @@ pub(super) fn copy_stopped(source: &RealDisk, target: &Path, report: Report<'_>)
     Ok(copied)
 }
 
-fn copy_file(source: &RealDisk, path: &Path, work: &mut Work<'_>) -> io::Result<()> {
+fn copy_file(source: &RealDisk, path: &Path, work: &mut CopyJob<'_>) -> io::Result<()> {
     let from = source.open(path, OpenMode::Direct)?;
     let to = work.target.disk().create(path, OpenMode::Direct)?;
     let file_bytes = from.len()?;
@@ -122,37 +122,37 @@ fn allocated_bytes(path: &Path) -> Result<u64, BackupError> {
 }
 
 /// The progress of a backup that is being written.
-struct Work<'a> {
+struct CopyJob<'a> {
     target: &'a Target,
-    report: Report<'a>,
+    report: ProgressCallback<'a>,
     total: u64,
     copied: u64,
-    looked_at: u64,
+    last_checked: u64,
 }
 
-impl<'a> Work<'a> {
+impl<'a> CopyJob<'a> {
     /// Checks that the target disk has enough free space for `total` bytes plus the reserve.
-    fn begin(target: &'a Target, total: u64, report: Report<'a>) -> Result<Work<'a>, BackupError> {
+    fn begin(target: &'a Target, total: u64, report: ProgressCallback<'a>) -> Result<CopyJob<'a>, BackupError> {
         let root = target.disk().root();
         let measured = target.disk().available_bytes();
         let failed = |source| BackupError::Io { tried: "measure the disk of", path: root.to_owned(), source };
         let available = measured.map_err(failed)?;
-        if available < total + KEPT_BYTES {
-            let [needed, available] = [total + KEPT_BYTES, available].map(ByteSize);
-            return Err(BackupError::NoRoom { target: root.to_owned(), needed, available });
+        if available < total + RESERVED_BYTES {
+            let [needed, available] = [total + RESERVED_BYTES, available].map(ByteSize);
+            return Err(BackupError::NoSpace { target: root.to_owned(), needed, available });
         }
-        Ok(Work { target, report, total, copied: 0, looked_at: 0 })
+        Ok(CopyJob { target, report, total, copied: 0, last_checked: 0 })
     }
 
     /// Records that `bytes` more were copied. Returns an error if the backup must be aborted.
     fn advance(&mut self, bytes: u64) -> io::Result<()> {
         self.copied += bytes;
-        if self.copied - self.looked_at < LOOK_BYTES {
+        if self.copied - self.last_checked < CHECK_INTERVAL_BYTES {
             return Ok(());
         }
-        self.looked_at = self.copied;
+        self.last_checked = self.copied;
         // Other users of the target disk have priority over the backup.
-        if self.target.disk().available_bytes()? < KEPT_BYTES {
+        if self.target.disk().available_bytes()? < RESERVED_BYTES {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the target disk of the backup is nearly full"));
         }
         (self.report)(Progress { copied: self.copied, total: self.total })

@@ -26,7 +26,7 @@ pub(super) struct Target {
 struct Folder {
     root: PathBuf,
     is_new: bool,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Target {
@@ -46,8 +46,8 @@ impl Target {
         if is_new && !parent.is_dir() {
             return Err(BackupError::NoParent { target: root.to_owned(), parent: parent.to_owned() });
         }
-        let place = fs::canonicalize(if is_new { parent } else { root }).map_err(failed("resolve the directory"))?;
-        if place.starts_with(fs::canonicalize(source).map_err(failed("resolve the data directory for"))?) {
+        let resolved = fs::canonicalize(if is_new { parent } else { root }).map_err(failed("resolve the directory"))?;
+        if resolved.starts_with(fs::canonicalize(source).map_err(failed("resolve the data directory for"))?) {
             return Err(BackupError::Inside { target: root.to_owned(), root: source.to_owned() });
         }
         if is_new {
@@ -67,7 +67,7 @@ impl Target {
                 _ => failed("begin a copy in")(error),
             });
         }
-        let folder = Folder { root: root.to_owned(), is_new, is_whole: false };
+        let folder = Folder { root: root.to_owned(), is_new, is_complete: false };
         let disk = RealDisk::open(root)?;
         Ok(Target { folder, disk })
     }
@@ -78,20 +78,20 @@ impl Target {
 
     /// Turns the copy into a valid data directory. Its files must already be durable.
     pub(super) fn finish(mut self) -> Result<(), BackupError> {
-        let Folder { root, is_whole, .. } = &mut self.folder;
-        let ended = close_to_others(root).and_then(|()| data_folder::end_copy(root));
+        let Folder { root, is_complete, .. } = &mut self.folder;
+        let ended = restrict_permissions(root).and_then(|()| data_folder::end_copy(root));
         ended.map_err(|source| BackupError::Io { tried: "finish the copy", path: root.clone(), source })?;
-        *is_whole = true;
+        *is_complete = true;
         Ok(())
     }
 }
 
-fn close_to_others(folder: &Path) -> io::Result<()> {
+fn restrict_permissions(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let is_folder = entry.file_type()?.is_dir();
         if is_folder {
-            close_to_others(&entry.path())?;
+            restrict_permissions(&entry.path())?;
         }
         let mode = if is_folder { FOLDER_MODE } else { FILE_MODE };
         fs::set_permissions(entry.path(), Permissions::from_mode(mode))?;
@@ -101,7 +101,7 @@ fn close_to_others(folder: &Path) -> io::Result<()> {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        if self.is_whole {
+        if self.is_complete {
             return;
         }
         let removed = data_folder::discard_copy(&self.root)

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bookkeeper_proto::{LedgerId, MasterKey};
 use clap::Parser;
 use hulse_config::memory::Budget;
-use hulse_config::{Of, Serving, Standalone, Values};
+use hulse_config::{ProcessKind, ServingKeys, Standalone, Values};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -18,10 +18,10 @@ use crate::standalone::{self, Storage};
 /// Opens the storage in `root` as `hulse standalone` does.
 async fn open(root: &Path) -> Result<Storage, AnyError> {
     let args = standalone::Args::try_parse_from(["standalone", "--data-dir", root.to_str().unwrap()])?;
-    let values = Values::collect(Of::Standalone, None, std::iter::empty(), &[])?;
-    let budget = Budget::share_out(ByteSize(64 << 20));
-    let storage = Storage::open(&args, &Serving::parse(&values)?, &Standalone::parse(&values)?, &budget).await?;
-    halves::introduce(&storage.metadata, &storage.bookie);
+    let values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &[])?;
+    let budget = Budget::divide(ByteSize(64 << 20));
+    let storage = Storage::open(&args, &ServingKeys::parse(&values)?, &Standalone::parse(&values)?, &budget).await?;
+    consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
     Ok(storage)
 }
 
@@ -29,8 +29,8 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
 }
 
-fn running(root: &Path, storage: &Storage) -> Running {
-    Running { root: root.to_owned(), metadata: storage.metadata.clone(), log: storage.bookie.reader() }
+fn running(root: &Path, storage: &Storage) -> RunningServer {
+    RunningServer { root: root.to_owned(), metadata: storage.metadata.clone(), log: storage.bookie.reader() }
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -42,11 +42,11 @@ fn names(folder: &Path) -> Vec<String> {
 
 /// The ledgers of one worker thread, each with whether it exists. A ledger that is being created or deleted is not
 /// listed.
-type Known = Mutex<BTreeMap<LedgerId, bool>>;
+type KnownLedgers = Mutex<BTreeMap<LedgerId, bool>>;
 
 /// Keeps creating and deleting ledgers in the metadata store and the log, while each of them records the other's
 /// progress.
-async fn work(storage: &Storage, known: &Known, stops: &AtomicBool) {
+async fn work(storage: &Storage, known: &KnownLedgers, stops: &AtomicBool) {
     while !stops.load(Ordering::Relaxed) {
         let ledger = storage.ledgers.create(Vec::new()).await.unwrap().writer.ledger();
         storage.bookie.fence(ledger, MasterKey([7; 20])).unwrap();
@@ -57,7 +57,7 @@ async fn work(storage: &Storage, known: &Known, stops: &AtomicBool) {
             storage.ledgers.delete(old).await.unwrap();
             known.lock().unwrap().insert(old, false);
         }
-        halves::note(storage.bookie.end().unwrap(), &*storage.metadata).await;
+        consistency::record_log_end(storage.bookie.end().unwrap(), &*storage.metadata).await;
     }
 }
 
@@ -75,7 +75,7 @@ fn a_copy_of_any_moment_opens_with_everything_that_was_acknowledged_before() {
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("data");
     let storage = block_on(open(&root)).unwrap();
-    let (known, stops) = ([Known::default(), Known::default()], AtomicBool::new(false));
+    let (known, stops) = ([KnownLedgers::default(), KnownLedgers::default()], AtomicBool::new(false));
     let is_enough = || known.iter().all(|known| known.lock().unwrap().len() > 20);
     std::thread::scope(|scope| {
         for known in &known {
@@ -136,7 +136,7 @@ fn a_stopped_folder_is_copied_as_it_is_and_only_its_owner_can_read_the_copy() {
 }
 
 #[test]
-fn what_cannot_take_a_copy_is_refused_and_left_alone() {
+fn unsuitable_targets_are_rejected_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("data");
     drop(block_on(open(&root)).unwrap());
@@ -175,7 +175,7 @@ fn what_cannot_take_a_copy_is_refused_and_left_alone() {
 }
 
 #[test]
-fn who_connects_and_says_nothing_does_not_delay_a_stop() {
+fn a_silent_control_client_does_not_delay_shutdown() {
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("data");
     let storage = block_on(open(&root)).unwrap();
@@ -197,7 +197,7 @@ fn who_connects_and_says_nothing_does_not_delay_a_stop() {
 }
 
 #[test]
-fn a_copy_that_is_called_off_leaves_nothing() {
+fn a_cancelled_backup_leaves_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (root, target) = (folder.path().join("data"), folder.path().join("copy"));
     let storage = block_on(open(&root)).unwrap();

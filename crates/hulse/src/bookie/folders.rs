@@ -24,7 +24,7 @@ pub(super) struct Folders {
     pub(super) all: Vec<Folder>,
     /// One log for each journal directory.
     pub(super) logs: Vec<LogFolder>,
-    held: Held,
+    locked: LockedFolders,
 }
 
 /// The locations of the sorted tiers.
@@ -32,7 +32,7 @@ pub(super) struct Tiers {
     /// The disk of each log's sorted tier. `None` means that the tier is in the log's own directory.
     pub(super) disks: Vec<Option<Arc<dyn Disk>>>,
     /// Whether any tier is on a different file system than its log.
-    pub(super) are_apart: bool,
+    pub(super) on_separate_disks: bool,
 }
 
 /// The file next to a log that names the ledger directory of its sorted tier, as configured. It is written only once,
@@ -51,7 +51,7 @@ pub(super) enum FoldersError {
     )]
     SameDisk { key: &'static str, first: String, second: String },
     #[error("cannot access `{folder}`")]
-    Look { folder: String, source: std::io::Error },
+    Access { folder: String, source: std::io::Error },
     #[error(
         "`{}` records that the compacted data of this log is in `{tier}`, which is missing from ledgerDirectories: add it again",
         file.display()
@@ -65,7 +65,7 @@ impl Folders {
     /// Creates and locks the directories. With `without_lost`, journal directories that are unusable or have lost their
     /// cookie are passed to the storage as lost instead of causing an error.
     pub(super) fn open(keys: &Keys, without_lost: bool) -> Result<Folders, FoldersError> {
-        let mut held = Held::default();
+        let mut locked = LockedFolders::default();
         let mut all: Vec<Folder> = Vec::new();
         let mut logs = Vec::new();
         for (key, folders) in [
@@ -79,9 +79,9 @@ impl Folders {
             }
             for configured in folders {
                 let home = Path::new(configured).join(HOME_FOLDER);
-                let folder = Folder { configured: configured.clone(), home, ignored: data_folder::MARKS };
+                let folder = Folder { configured: configured.clone(), home, ignored: data_folder::HOUSEKEEPING_FILES };
                 let is_log = key == "journalDirectories";
-                let taken = held.take(configured);
+                let taken = locked.lock(configured);
                 if is_log && without_lost && (taken.is_err() || !folder.cookie_file().exists()) {
                     let why = taken.err().map_or("its cookie is missing".to_owned(), |error| cli_tools::chain(&error));
                     error!(folder = configured, why, "journal directory is unusable; starting without it as requested");
@@ -103,14 +103,14 @@ impl Folders {
                 }
             }
         }
-        Ok(Folders { all, logs, held })
+        Ok(Folders { all, logs, locked })
     }
 
     /// Returns the disk for each log's sorted tier. Journal and ledger directories are paired by their position in the
     /// configuration. Call this only after the cookie check, because it records the choice in the directories.
     pub(super) fn tiers(&mut self, keys: &Keys) -> Result<Tiers, FoldersError> {
         let ledgers = &keys.ledger_directories.0;
-        let mut tiers = Tiers { disks: Vec::new(), are_apart: false };
+        let mut tiers = Tiers { disks: Vec::new(), on_separate_disks: false };
         for (at, (journal, log)) in journals(keys).iter().zip(&self.logs).enumerate() {
             // A lost log has no tier that could be read.
             let Ok(log) = &log.disk else {
@@ -118,10 +118,10 @@ impl Folders {
                 continue;
             };
             let tier = tier_of(journal, &ledgers[at % ledgers.len()], ledgers)?;
-            let (disk, _) = self.held.take(&tier)?;
+            let (disk, _) = self.locked.lock(&tier)?;
             let disk: Arc<dyn Disk> = disk;
             let is_beside = Arc::ptr_eq(&disk, log);
-            tiers.are_apart |= !is_beside && device(journal)? != device(&tier)?;
+            tiers.on_separate_disks |= !is_beside && device(journal)? != device(&tier)?;
             tiers.disks.push((!is_beside).then_some(disk));
         }
         Ok(tiers)
@@ -156,8 +156,8 @@ fn check_names(key: &'static str, folders: &[String]) -> Result<(), FoldersError
 fn check_disks(key: &'static str, folders: &[String]) -> Result<(), FoldersError> {
     let mut devices: HashMap<u64, &String> = HashMap::new();
     for folder in folders {
-        let look = |source| FoldersError::Look { folder: folder.clone(), source };
-        disk::create_private_folder(Path::new(folder)).map_err(look)?;
+        let access_error = |source| FoldersError::Access { folder: folder.clone(), source };
+        disk::create_private_folder(Path::new(folder)).map_err(access_error)?;
         if let Some(first) = devices.insert(device(folder)?, folder) {
             return Err(FoldersError::SameDisk { key, first: first.clone(), second: folder.clone() });
         }
@@ -167,8 +167,8 @@ fn check_disks(key: &'static str, folders: &[String]) -> Result<(), FoldersError
 
 /// Returns the device id of the file system that holds a directory.
 fn device(folder: &str) -> Result<u64, FoldersError> {
-    let look = |source| FoldersError::Look { folder: folder.to_owned(), source };
-    std::fs::metadata(folder).map(|found| found.dev()).map_err(look)
+    let access_error = |source| FoldersError::Access { folder: folder.to_owned(), source };
+    std::fs::metadata(folder).map(|found| found.dev()).map_err(access_error)
 }
 
 /// Returns `journalDirectories`, or the legacy `journalDirectory` if that is empty.
@@ -178,17 +178,17 @@ fn journals(keys: &Keys) -> &[String] {
 
 /// The directories that are locked so far, by canonical path.
 #[derive(Default)]
-struct Held {
+struct LockedFolders {
     disks: HashMap<PathBuf, Arc<RealDisk>>,
 }
 
-impl Held {
+impl LockedFolders {
     /// Locks a directory unless it is locked already. Returns its disk, and whether this call locked it.
-    fn take(&mut self, folder: &str) -> Result<(Arc<RealDisk>, bool), FoldersError> {
+    fn lock(&mut self, folder: &str) -> Result<(Arc<RealDisk>, bool), FoldersError> {
         let home = Path::new(folder).join(HOME_FOLDER);
-        let look = |source| FoldersError::Look { folder: folder.to_owned(), source };
-        disk::create_private_folder(&home).map_err(look)?;
-        let real = std::fs::canonicalize(&home).map_err(look)?;
+        let access_error = |source| FoldersError::Access { folder: folder.to_owned(), source };
+        disk::create_private_folder(&home).map_err(access_error)?;
+        let real = std::fs::canonicalize(&home).map_err(access_error)?;
         if let Some(disk) = self.disks.get(&real) {
             return Ok((Arc::clone(disk), false));
         }
@@ -202,7 +202,7 @@ impl Held {
 /// `choice`.
 fn tier_of(journal: &str, choice: &str, ledgers: &[String]) -> Result<String, FoldersError> {
     let file = Path::new(journal).join(HOME_FOLDER).join(TIER_FILE);
-    let look = |source| FoldersError::Look { folder: file.display().to_string(), source };
+    let access_error = |source| FoldersError::Access { folder: file.display().to_string(), source };
     match std::fs::read_to_string(&file) {
         Ok(tier) if ledgers.contains(&tier) => Ok(tier),
         Ok(tier) => Err(FoldersError::TierGone { file, tier }),
@@ -215,10 +215,10 @@ fn tier_of(journal: &str, choice: &str, ledgers: &[String]) -> Result<String, Fo
                 std::fs::rename(&new, &file)?;
                 std::fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
             };
-            write().map_err(look)?;
+            write().map_err(access_error)?;
             Ok(choice.to_owned())
         }
-        Err(source) => Err(look(source)),
+        Err(source) => Err(access_error(source)),
     }
 }
 

@@ -15,14 +15,14 @@ use tokio::runtime::Handle;
 /// Maximum size of one response in bytes. The admin API is for inspecting ledgers, not for copying them.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-pub(super) struct Remote {
+pub(super) struct RemotePeers {
     pub(super) store: Arc<dyn MetadataStore>,
     pub(super) root: LedgersRoot,
     /// The settings for connections to bookies, or the reason why they are invalid.
     pub(super) remote: Result<RemoteConfig, String>,
 }
 
-impl Remote {
+impl RemotePeers {
     async fn connect(&self, bookie: &BookieId) -> Result<RemoteBookie, String> {
         let found = resolve(&*self.store, &self.root, bookie).await;
         let (host, port) = found.map_err(|error| cli_tools::chain(&error))?;
@@ -37,7 +37,7 @@ impl Remote {
 }
 
 #[async_trait]
-impl Peers for Remote {
+impl Peers for RemotePeers {
     async fn read(
         &self,
         ledger: LedgerId,

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bookie::{CompactionConfig, CompactionRate, Rewriting};
-use bookie_server::cluster::Layout;
+use bookie::{CompactionConfig, CompactionRate, PeriodicCompaction};
+use bookie_server::cluster::LayoutMode;
 use bookie_server::identity::IdentitySettings;
 use bookie_server::wire::{TlsConfig, WireConfig};
 use bookkeeper_proto::{LedgerManager, LedgersRoot};
@@ -17,13 +17,13 @@ use thiserror::Error;
 
 /// The settings with which a bookie identifies itself and joins its cluster.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct ClusterSettings {
     pub(crate) identity: IdentitySettings,
     pub(crate) metadata: ServiceUri,
     pub(crate) root: LedgersRoot,
-    pub(crate) layout: Layout,
+    pub(crate) layout: LayoutMode,
     /// The options for the connection to the metadata store.
-    pub(crate) connecting: ConnectOptions,
+    pub(crate) connect_options: ConnectOptions,
 }
 
 /// A missing key or an invalid combination of keys.
@@ -34,7 +34,7 @@ pub(crate) enum SettingsError {
     )]
     NoMetadata,
     #[error("onlySecureClientsAllowed=true needs TLS: set tlsProviderFactoryClass and the certificate and key files")]
-    NobodySecure,
+    SecureClientsWithoutTls,
     #[error("metadataServiceUri or zkServers is invalid")]
     Metadata(#[from] AddressError),
     #[error("metadataServiceUri names the root `{root}`: expected an absolute path other than `/`, such as /ledgers")]
@@ -49,27 +49,27 @@ pub(crate) enum SettingsError {
     RemoteTls(#[from] TlsError),
 }
 
-/// Builds the compaction settings. `at_once` is set if the sorted tier is on other disks than the log; each segment is
+/// Builds the compaction settings. `sort_immediately` is set if the sorted tier is on other disks than the log; each segment is
 /// then moved as soon as it is full.
-pub(super) fn compaction(keys: &Keys, budget: &Budget, at_once: bool) -> CompactionConfig {
+pub(super) fn compaction(keys: &Keys, budget: &Budget, sort_immediately: bool) -> CompactionConfig {
     let rate = |number: u32| hulse_config::limit(number).map(u64::from);
     let rate = match keys.is_throttle_by_bytes {
         true => rate(keys.compaction_rate_by_bytes).map(CompactionRate::BytesPerSecond),
         false => rate(keys.compaction_rate_by_entries).map(CompactionRate::EntriesPerSecond),
     };
     CompactionConfig {
-        minor: Rewriting::from_keys(
+        minor: PeriodicCompaction::from_keys(
             keys.minor_compaction_threshold.0,
             keys.minor_compaction_interval,
             keys.minor_compaction_max_time_ms,
         ),
-        major: Rewriting::from_keys(
+        major: PeriodicCompaction::from_keys(
             keys.major_compaction_threshold.0,
             keys.major_compaction_interval,
             keys.major_compaction_max_time_ms,
         ),
         rate: rate.unwrap_or(CompactionRate::Unlimited),
-        at_once,
+        sort_immediately,
         when_full: keys.is_force_gc_allow_when_no_space,
         memory_bytes: budget.compaction,
         ..CompactionConfig::default()
@@ -92,7 +92,7 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
         urgent_read_threads: keys.num_high_priority_worker_threads.0 as usize,
         max_batch_read_bytes: keys.max_batch_read_size.0 as usize,
         request_bytes: budget.requests,
-        answer_bytes: budget.answers,
+        answer_bytes: budget.responses,
         connection_bytes: (budget.requests / 4).max(keys.netty_max_frame_size_bytes.0 as usize),
         tls: tls(keys)?,
         ..defaults
@@ -105,11 +105,11 @@ pub(crate) fn remote_config(keys: &Keys) -> Result<RemoteConfig, SettingsError> 
     if !uses_tls(keys)? {
         return Ok(RemoteConfig::default());
     }
-    let first = |keys: [&str; 2]| keys.into_iter().find_map(set).map(PathBuf::from);
+    let first = |keys: [&str; 2]| keys.into_iter().find_map(non_empty).map(PathBuf::from);
     let trusted = first([&keys.client_trust_store, &keys.tls_trust_store]);
     let files = RemoteTlsFiles {
         trusted: trusted.ok_or(SettingsError::NoTlsFile { key: "tlsTrustStore" })?,
-        identity: set(&keys.tls_certificate_path)
+        identity: non_empty(&keys.tls_certificate_path)
             .map(PathBuf::from)
             .zip(first([&keys.client_key_store, &keys.tls_key_store])),
     };
@@ -126,7 +126,11 @@ fn uses_tls(keys: &Keys) -> Result<bool, SettingsError> {
 
 pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
     if !uses_tls(keys)? {
-        return if keys.only_secure_clients.0 == Some(true) { Err(SettingsError::NobodySecure) } else { Ok(None) };
+        return if keys.only_secure_clients.0 == Some(true) {
+            Err(SettingsError::SecureClientsWithoutTls)
+        } else {
+            Ok(None)
+        };
     }
     let needed = |key, text: &str| match text {
         "" => Err(SettingsError::NoTlsFile { key }),
@@ -135,7 +139,7 @@ pub(super) fn tls(keys: &Keys) -> Result<Option<TlsConfig>, SettingsError> {
     Ok(Some(TlsConfig {
         certificates: needed("tlsCertificatePath", &keys.tls_certificate_path)?,
         key: needed("tlsKeyStore", &keys.tls_key_store)?,
-        trusted: set(&keys.tls_trust_store).map(PathBuf::from),
+        trusted: non_empty(&keys.tls_trust_store).map(PathBuf::from),
         require_client_certificate: keys.tls_client_authentication,
         is_required: keys.only_secure_clients.0.unwrap_or(keys.tls_client_authentication),
         versions: keys.tls_protocols.clone(),
@@ -150,54 +154,54 @@ pub(super) struct Budget {
     /// Adds in progress and half-read frames, over all connections.
     pub(super) requests: usize,
     /// Entries that were read and are not yet written to their sockets.
-    pub(super) answers: usize,
+    pub(super) responses: usize,
     /// Recent commit blocks, kept for the reads of tailing consumers.
     pub(super) recent: usize,
     /// Index tables of sealed segments.
     pub(super) indexes: usize,
     /// Entries that were read ahead for sequential readers.
-    pub(super) ahead: usize,
+    pub(super) read_ahead: usize,
     /// The buffers of compaction while it merges segments.
     pub(super) compaction: usize,
 }
 
 impl Budget {
-    pub(super) fn share_out(limit: ByteSize) -> Self {
+    pub(super) fn divide(limit: ByteSize) -> Self {
         let limit = limit.0 as usize;
         Self {
             requests: limit / 4,
-            answers: limit / 4,
+            responses: limit / 4,
             recent: limit / 8,
             indexes: limit / 16,
-            ahead: limit / 32,
+            read_ahead: limit / 32,
             compaction: limit / 16,
         }
     }
 }
 
-impl Site {
-    pub(crate) fn of(keys: &Keys) -> Result<Site, SettingsError> {
+impl ClusterSettings {
+    pub(crate) fn from_keys(keys: &Keys) -> Result<ClusterSettings, SettingsError> {
         if keys.bookie_port == 0 && (!keys.allow_ephemeral_ports || keys.bookie_id.is_empty()) {
             return Err(SettingsError::EphemeralPort);
         }
         let metadata = metadata_of(keys)?;
         let root = LedgersRoot::new(&metadata.ledgers_root)
             .ok_or_else(|| SettingsError::Root { root: metadata.ledgers_root.clone() })?;
-        Ok(Site {
+        Ok(ClusterSettings {
             identity: IdentitySettings {
-                bookie_id: set(&keys.bookie_id),
-                advertised_address: set(&keys.advertised_address),
-                listening_interface: set(&keys.listening_interface),
+                bookie_id: non_empty(&keys.bookie_id),
+                advertised_address: non_empty(&keys.advertised_address),
+                listening_interface: non_empty(&keys.listening_interface),
                 use_host_name: keys.use_host_name_as_bookie_id,
                 use_short_host_name: keys.use_short_host_name,
                 allow_loopback: keys.allow_loopback,
             },
             layout: layout(&metadata),
             root,
-            connecting: ConnectOptions {
+            connect_options: ConnectOptions {
                 session_timeout: Duration::from_millis(u64::from(keys.zk_timeout.0)),
                 max_packet_bytes: keys.max_packet_bytes.0 as usize,
-                config_path: set(&keys.metadata_store_config_path).map(Into::into),
+                config_path: non_empty(&keys.metadata_store_config_path).map(Into::into),
                 private_nodes: keys.zk_enable_security,
                 ..ConnectOptions::default()
             },
@@ -206,7 +210,7 @@ impl Site {
     }
 }
 
-fn set(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
@@ -222,49 +226,49 @@ fn metadata_of(keys: &Keys) -> Result<ServiceUri, SettingsError> {
 }
 
 /// Only BookKeeper's native ZooKeeper driver maintains the `LAYOUT` node.
-fn layout(metadata: &ServiceUri) -> Layout {
+fn layout(metadata: &ServiceUri) -> LayoutMode {
     match (&metadata.store, metadata.ledger_manager) {
-        (Address::ZooKeeper { chroot: None, .. }, manager) => Layout::Kept(match manager {
+        (Address::ZooKeeper { chroot: None, .. }, manager) => LayoutMode::Maintained(match manager {
             metadata::LedgerManager::AsLayoutSays => None,
             metadata::LedgerManager::Flat => Some(LedgerManager::Flat),
             metadata::LedgerManager::Hierarchical => Some(LedgerManager::Hierarchical),
             metadata::LedgerManager::LongHierarchical => Some(LedgerManager::LongHierarchical),
         }),
-        _ => Layout::NotKept,
+        _ => LayoutMode::NotMaintained,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hulse_config::{Of, Values};
+    use hulse_config::{ProcessKind, Values};
 
-    fn site(sets: &[&str]) -> Result<Site, String> {
+    fn site(sets: &[&str]) -> Result<ClusterSettings, String> {
         let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
-        let values = Values::collect(Of::Bookie, None, std::iter::empty(), &sets).unwrap();
-        Site::of(&Keys::parse(&values).unwrap()).map_err(|error| error.to_string())
+        let values = Values::collect(ProcessKind::Bookie, None, std::iter::empty(), &sets).unwrap();
+        ClusterSettings::from_keys(&Keys::parse(&values).unwrap()).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn where_the_metadata_are() {
-        let check = |sets: &[&str], root: &str, layout: Layout| {
+    fn ledgers_root_and_layout_follow_the_metadata_keys() {
+        let check = |sets: &[&str], root: &str, layout: LayoutMode| {
             let site = site(sets).unwrap();
             assert_eq!((site.root.as_str(), site.layout), (root, layout), "{sets:?}");
         };
-        let hierarchical = Layout::Kept(Some(LedgerManager::Hierarchical));
+        let hierarchical = LayoutMode::Maintained(Some(LedgerManager::Hierarchical));
         check(&["metadataServiceUri=zk+hierarchical://a:2181;b:2181/x/ledgers"], "/x/ledgers", hierarchical);
-        check(&["metadataServiceUri=zk+null://a:2181/ledgers"], "/ledgers", Layout::Kept(None));
-        check(&["metadataServiceUri=metadata-store:memory:local"], "/ledgers", Layout::NotKept);
-        check(&["zkServers=a:2181", "zkLedgersRootPath=/l"], "/l", Layout::Kept(None));
+        check(&["metadataServiceUri=zk+null://a:2181/ledgers"], "/ledgers", LayoutMode::Maintained(None));
+        check(&["metadataServiceUri=metadata-store:memory:local"], "/ledgers", LayoutMode::NotMaintained);
+        check(&["zkServers=a:2181", "zkLedgersRootPath=/l"], "/l", LayoutMode::Maintained(None));
         let class = "ledgerManagerFactoryClass=org.apache.bookkeeper.meta.HierarchicalLedgerManagerFactory";
         check(&["zkServers=a:2181,b:2181", class], "/ledgers", hierarchical);
     }
 
     #[test]
-    fn tls_is_in_pem_or_not_at_all() {
+    fn tls_requires_pem_files() {
         let tls = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
-            let values = Values::collect(Of::Bookie, None, std::iter::empty(), &sets).unwrap();
+            let values = Values::collect(ProcessKind::Bookie, None, std::iter::empty(), &sets).unwrap();
             super::tls(&Keys::parse(&values).unwrap()).map_err(|error| error.to_string())
         };
         let class = "tlsProviderFactoryClass=org.apache.bookkeeper.tls.TLSContextFactory";
@@ -280,7 +284,7 @@ mod tests {
     fn other_bookies_are_reached_with_tls_if_this_one_offers_it() {
         let remote = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(|set| (*set).to_owned()).collect();
-            let values = Values::collect(Of::Bookie, None, std::iter::empty(), &sets).unwrap();
+            let values = Values::collect(ProcessKind::Bookie, None, std::iter::empty(), &sets).unwrap();
             remote_config(&Keys::parse(&values).unwrap()).map_err(|error| cli_tools::chain(&error))
         };
         let (class, pem) =
@@ -298,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_wrong_together() {
+    fn invalid_combinations_are_rejected() {
         for (sets, expected) in [
             (&[][..], "metadataServiceUri is not set"),
             (&["metadataServiceUri=zk://a:2181"], "is invalid"),

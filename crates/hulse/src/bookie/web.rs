@@ -7,7 +7,7 @@ use std::time::Duration;
 use bookie_server::http::{self, Family, Kind, Metric, Router};
 use hulse_config::Bookie as Keys;
 use thiserror::Error;
-use tls::{Clients, Identity, ServerSettings, ServerTls, Speaking, TlsError};
+use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls, TlsError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::samples;
 
 /// HTTP ports that are bound but not served yet.
-pub(crate) struct Doors {
+pub(crate) struct HttpPorts {
     admin: Option<TcpListener>,
     /// The TLS settings of the admin port.
     tls: Option<ServerTls>,
@@ -23,7 +23,7 @@ pub(crate) struct Doors {
 }
 
 /// The running HTTP servers of a bookie.
-pub(crate) struct Web {
+pub(crate) struct HttpServers {
     /// The address of the admin port, if it is enabled.
     pub(crate) address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
@@ -43,15 +43,15 @@ pub(crate) enum WebError {
     Tls(#[from] TlsError),
 }
 
-impl Doors {
-    pub(crate) fn bind(keys: &Keys) -> Result<Doors, WebError> {
+impl HttpPorts {
+    pub(crate) fn bind(keys: &Keys) -> Result<HttpPorts, WebError> {
         let is_prometheus = keys.stats_provider_class.ends_with("PrometheusMetricsProvider");
         // As in BookKeeper, the admin port also serves the metrics, so they need no separate port if it is enabled.
         let own_port = is_prometheus && keys.prometheus_stats_http_enable && !keys.http_server_enabled;
         let admin = || listen("httpServerPort", &keys.http_server_host, keys.http_server_port);
         let metrics =
             || listen("prometheusStatsHttpPort", &keys.prometheus_stats_http_address, keys.prometheus_stats_http_port);
-        Ok(Doors {
+        Ok(HttpPorts {
             tls: keys.http_server_tls.then(|| tls(keys)).transpose()?,
             admin: keys.http_server_enabled.then(admin).transpose()?,
             metrics: own_port.then(metrics).transpose()?,
@@ -59,7 +59,7 @@ impl Doors {
     }
 
     /// Serves `pages` on the admin port and only `metrics` on the metrics port.
-    pub(crate) fn serve(self, pages: Router, metrics: Router) -> std::io::Result<Web> {
+    pub(crate) fn serve(self, pages: Router, metrics: Router) -> std::io::Result<HttpServers> {
         let (stop, stopping) = watch::channel(false);
         let stopped = || {
             let mut stopping = stopping.clone();
@@ -78,18 +78,18 @@ impl Doors {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             tasks.push(tokio::spawn(http::serve(listener, None, metrics, stopped())));
         }
-        Ok(Web { address, stop, tasks })
+        Ok(HttpServers { address, stop, tasks })
     }
 }
 
-impl Web {
+impl HttpServers {
     /// Stops the servers. Requests in progress get a short grace period, enough for a client that reads its response.
     pub(crate) async fn stop(self) {
-        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+        const GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(2);
         let _ = self.stop.send(true);
         for task in self.tasks {
             let abort = task.abort_handle();
-            match tokio::time::timeout(PATIENCE, task).await {
+            match tokio::time::timeout(GRACE_PERIOD, task).await {
                 Ok(Ok(())) => {}
                 Ok(Err(problem)) => warn!(?problem, "the admin HTTP server stopped unexpectedly"),
                 Err(_) => abort.abort(),
@@ -106,9 +106,9 @@ fn tls(keys: &Keys) -> Result<ServerTls, WebError> {
     let trusted = (!keys.http_server_trusted.is_empty()).then(|| PathBuf::from(&keys.http_server_trusted));
     Ok(ServerTls::new(ServerSettings {
         identity: Identity { certificates: file.clone(), key: file },
-        clients: if trusted.is_some() { Clients::Required } else { Clients::Wanted },
+        clients: if trusted.is_some() { ClientAuth::Required } else { ClientAuth::Optional },
         trusted,
-        speaking: Speaking::default(),
+        protocol_settings: ProtocolSettings::default(),
         refresh: Some(Duration::from_secs(300)),
         protocols: vec![b"http/1.1".to_vec()],
     })?)

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bookie_server::cluster::{self, JoinError, Layout};
+use bookie_server::cluster::{self, JoinError, LayoutMode};
 use bookkeeper_proto::LedgersRoot;
 use hulse_config::memory::Budget;
-use hulse_config::{AtLeastOne, Cluster as Keys, Serving};
+use hulse_config::{AtLeastOne, Cluster as Keys, ServingKeys};
 use ledger::directory::{DirectoryConfig, DirectoryStores, QuarantineConfig, RegisteredBookies};
 use ledger::placement::{Minimum, Policy};
 use ledger::remote::{Protocol, RemoteConfig};
@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::settings::Site;
+use super::settings::ClusterSettings;
 use super::stores::Stores;
 
 /// The allowance for the headers that an add request carries in addition to the message.
@@ -28,7 +28,7 @@ const HEADERS_BYTES: usize = 10 << 10;
 
 pub(super) struct Bookies {
     pub(super) ledgers: Arc<Ledgers>,
-    thread: Connections,
+    thread: ConnectionThread,
 }
 
 /// The reason why the ledger client cannot be set up.
@@ -45,16 +45,16 @@ pub(super) enum BookiesError {
 /// Joins the BookKeeper cluster through its metadata. No bookie is contacted yet.
 pub(super) async fn connect(
     stores: &Stores,
-    site: &Site,
+    site: &ClusterSettings,
     host: &str,
-    serving: &Serving,
+    serving: &ServingKeys,
     keys: &Keys,
     tls: Option<ClientTls>,
     budget: &Budget,
 ) -> Result<Bookies, BookiesError> {
     let root = LedgersRoot::default();
-    cluster::join(&*stores.bookkeeper, &root, Layout::NotKept).await?;
-    let thread = Connections::start()?;
+    cluster::join(&*stores.bookkeeper, &root, LayoutMode::NotMaintained).await?;
+    let thread = ConnectionThread::start()?;
     let timeout = Duration::from_secs(u64::from(keys.bookkeeper_timeout_seconds.0));
     let remote = RemoteConfig {
         protocol: if keys.use_v2_protocol { Protocol::V2 } else { Protocol::V3 },
@@ -90,7 +90,7 @@ pub(super) async fn connect(
     let rng = || rand::rngs::StdRng::from_os_rng();
     let directory = directory(keys, host);
     let bookies = RegisteredBookies::follow(stores.clone(), directory, remote, rng(), &thread.runtime).await?;
-    let ledgers = Ledgers::over(stores.ledgers, Arc::new(bookies), config, rng());
+    let ledgers = Ledgers::with_bookies(stores.ledgers, Arc::new(bookies), config, rng());
     Ok(Bookies { ledgers: Arc::new(ledgers), thread })
 }
 
@@ -137,14 +137,14 @@ impl Bookies {
 }
 
 /// The thread that serves all connections to bookies.
-struct Connections {
+struct ConnectionThread {
     runtime: Handle,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<()>,
 }
 
-impl Connections {
-    fn start() -> Result<Connections, std::io::Error> {
+impl ConnectionThread {
+    fn start() -> Result<ConnectionThread, std::io::Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
@@ -153,7 +153,7 @@ impl Connections {
             let _ = runtime.block_on(stopped);
             runtime.shutdown_background();
         })?;
-        Ok(Connections { runtime: handle, stop, thread })
+        Ok(ConnectionThread { runtime: handle, stop, thread })
     }
 
     fn stop(self) {

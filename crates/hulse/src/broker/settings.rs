@@ -8,7 +8,7 @@ use thiserror::Error;
 
 /// The cluster's name, the addresses of its metadata stores, and the default quorums of its ledgers.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct ClusterSettings {
     pub(super) cluster: String,
     pub(super) metadata: Address,
     /// The configuration store, which several clusters may share. The same as `metadata` if none is configured.
@@ -32,7 +32,7 @@ pub(super) enum SettingsError {
     #[error(
         "{key}={address} is an in-memory store, but a broker shares its metadata with bookies and other brokers: expected zk: or etcd:, or use `hulse standalone` for a single process"
     )]
-    Alone { key: &'static str, address: Address },
+    InMemoryStore { key: &'static str, address: Address },
     #[error("bookkeeperMetadataServiceUri names the root `{root}`: only /ledgers is supported in this version")]
     Root { root: String },
     #[error(
@@ -41,8 +41,8 @@ pub(super) enum SettingsError {
     Quorums { ensemble: u32, write: u32, ack: u32 },
 }
 
-impl Site {
-    pub(super) fn of(keys: &Keys) -> Result<Site, SettingsError> {
+impl ClusterSettings {
+    pub(super) fn from_keys(keys: &Keys) -> Result<ClusterSettings, SettingsError> {
         if keys.cluster_name.is_empty() {
             return Err(SettingsError::NoCluster);
         }
@@ -63,7 +63,7 @@ impl Site {
             return Err(SettingsError::Root { root: bookkeeper.ledgers_root });
         }
         let (ensemble, write, ack) = (keys.ensemble_size.0, keys.write_quorum.0, keys.ack_quorum.0);
-        Ok(Site {
+        Ok(ClusterSettings {
             cluster: keys.cluster_name.clone(),
             configuration: configuration.unwrap_or_else(|| metadata.clone()),
             metadata,
@@ -77,7 +77,7 @@ impl Site {
 fn address(key: (&'static str, &str), older: (&'static str, &str)) -> Result<Option<Address>, SettingsError> {
     let Some((key, text)) = [key, older].into_iter().find(|(_, text)| !text.is_empty()) else { return Ok(None) };
     match text.parse().map_err(|source| SettingsError::Address { key, source })? {
-        address @ Address::Memory { .. } => Err(SettingsError::Alone { key, address }),
+        address @ Address::Memory { .. } => Err(SettingsError::InMemoryStore { key, address }),
         address => Ok(Some(address)),
     }
 }
@@ -85,16 +85,16 @@ fn address(key: (&'static str, &str), older: (&'static str, &str)) -> Result<Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hulse_config::{Of, Values};
+    use hulse_config::{ProcessKind, Values};
 
-    fn site(sets: &str) -> Result<Site, String> {
+    fn site(sets: &str) -> Result<ClusterSettings, String> {
         let sets: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
-        let values = Values::collect(Of::Broker, None, std::iter::empty(), &sets).unwrap();
-        Site::of(&Keys::parse(&values).unwrap()).map_err(|error| error.to_string())
+        let values = Values::collect(ProcessKind::Broker, None, std::iter::empty(), &sets).unwrap();
+        ClusterSettings::from_keys(&Keys::parse(&values).unwrap()).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn where_everything_is() {
+    fn store_addresses_default_to_the_metadata_store() {
         let check = |sets: &str, metadata: &str, configuration: &str, bookkeeper: &str| {
             let site = site(&format!("clusterName=c {sets}")).unwrap();
             let found = (site.metadata.to_string(), site.configuration.to_string(), site.bookkeeper.store.to_string());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be() {
+    fn invalid_settings_are_rejected() {
         for (sets, expected) in [
             ("", "clusterName is not set"),
             ("clusterName=c", "metadataStoreUrl is not set"),

@@ -15,7 +15,7 @@ use metadata::{
 };
 use thiserror::Error;
 
-use super::settings::Site;
+use super::settings::ClusterSettings;
 
 pub(super) struct Stores {
     /// The store that the broker uses. It routes the paths that clusters share to the configuration store.
@@ -46,7 +46,7 @@ fn others(known: &[String]) -> String {
 }
 
 impl Stores {
-    pub(super) async fn connect(site: &Site, keys: &Keys) -> Result<Stores, StoresError> {
+    pub(super) async fn connect(site: &ClusterSettings, keys: &Keys) -> Result<Stores, StoresError> {
         let options = ConnectOptions {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
             operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
@@ -58,11 +58,12 @@ impl Stores {
         let own = keys.metadata_store_config_path.as_str();
         // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of
         // the same kind.
-        let of_bookies = if discriminant(&site.bookkeeper.store) == discriminant(&site.metadata) { own } else { "" };
+        let bookkeeper_file =
+            if discriminant(&site.bookkeeper.store) == discriminant(&site.metadata) { own } else { "" };
         for (address, file) in [
             (&site.metadata, own),
             (&site.configuration, &keys.configuration_store_config_path),
-            (&site.bookkeeper.store, of_bookies),
+            (&site.bookkeeper.store, bookkeeper_file),
         ] {
             if open.iter().all(|(known, _)| known != address) {
                 let options =
@@ -79,12 +80,12 @@ impl Stores {
         let (local, configuration) = (of(&site.metadata), of(&site.configuration));
         let all = match site.metadata == site.configuration {
             true => local,
-            false => Arc::new(Split { local, configuration: configuration.clone() }),
+            false => Arc::new(SplitStore { local, configuration: configuration.clone() }),
         };
         Ok(Stores { all, configuration, bookkeeper: of(&site.bookkeeper.store) })
     }
 
-    pub(super) async fn check_cluster(&self, site: &Site) -> Result<(), StoresError> {
+    pub(super) async fn check_cluster(&self, site: &ClusterSettings) -> Result<(), StoresError> {
         let known = broker::clusters_in(&*self.configuration).await?;
         if known.contains(&site.cluster) {
             return Ok(());
@@ -102,7 +103,7 @@ impl Stores {
 }
 
 /// Presents the local metadata store and the configuration store as one store, routing each request by its path.
-struct Split {
+struct SplitStore {
     local: Arc<dyn MetadataStore>,
     configuration: Arc<dyn MetadataStore>,
 }
@@ -110,8 +111,8 @@ struct Split {
 /// The root paths that belong in the configuration store, because several clusters may share them.
 const SHARED: [&str; 4] = ["/admin/clusters", "/admin/policies", "/admin/partitioned-topics", "/admin/resourcegroups"];
 
-impl Split {
-    fn of(&self, path: &str) -> &dyn MetadataStore {
+impl SplitStore {
+    fn store_for(&self, path: &str) -> &dyn MetadataStore {
         let is_below =
             |root: &str| path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         if SHARED.into_iter().any(is_below) { &*self.configuration } else { &*self.local }
@@ -119,37 +120,37 @@ impl Split {
 }
 
 #[async_trait]
-impl MetadataStore for Split {
+impl MetadataStore for SplitStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
-        self.of(path).get(path).await
+        self.store_for(path).get(path).await
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
-        self.of(path).put(path, value, expected).await
+        self.store_for(path).put(path, value, expected).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
-        self.of(path).create(path, value, mode).await
+        self.store_for(path).create(path, value, mode).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
-        self.of(path).delete(path, expected).await
+        self.store_for(path).delete(path, expected).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError> {
-        self.of(path).delete_recursive(path).await
+        self.store_for(path).delete_recursive(path).await
     }
 
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError> {
-        self.of(path).children(path).await
+        self.store_for(path).children(path).await
     }
 
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
-        self.of(path).exists(path).await
+        self.store_for(path).exists(path).await
     }
 
     fn watch(&self, prefix: &str) -> Watch {
-        self.of(prefix).watch(prefix)
+        self.store_for(prefix).watch(prefix)
     }
 
     /// Returns the session of the local store, which holds all ephemeral nodes.
@@ -170,9 +171,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_clusters_share_lies_in_the_other_store() {
+    async fn shared_paths_go_to_the_configuration_store() {
         let (local, configuration) = (Arc::new(MemoryStore::new()), Arc::new(MemoryStore::new()));
-        let split = Split { local: local.clone(), configuration: configuration.clone() };
+        let split = SplitStore { local: local.clone(), configuration: configuration.clone() };
         for (path, is_shared) in [
             ("/admin/policies/public", true),
             ("/admin/clusters", true),

@@ -46,7 +46,7 @@ pub(super) struct Switches {
 /// An option of `pulsar standalone` that Hulse does not support, with the alternative to use.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("cannot start with {switch}: {instead}")]
-pub(super) struct NotHere {
+pub(super) struct UnsupportedSwitch {
     switch: &'static str,
     instead: &'static str,
 }
@@ -55,7 +55,7 @@ const ONE_FOLDER: &str = "all persistent data is stored in one directory; set it
 const CLUSTER: &str = "to run a broker with an external metadata store and bookies, use `hulse broker`";
 
 impl Switches {
-    pub(super) fn check(&self) -> Result<(), NotHere> {
+    pub(super) fn check(&self) -> Result<(), UnsupportedSwitch> {
         let refused = [
             (
                 self.num_bookies.is_some_and(|count| count != 1),
@@ -75,7 +75,7 @@ impl Switches {
             ),
         ];
         let first = refused.into_iter().find(|(is_asked_for, ..)| *is_asked_for);
-        first.map_or(Ok(()), |(_, switch, instead)| Err(NotHere { switch, instead }))
+        first.map_or(Ok(()), |(_, switch, instead)| Err(UnsupportedSwitch { switch, instead }))
     }
 
     /// Returns the `KEY=VALUE` setting that the options stand for, if any.
@@ -84,7 +84,7 @@ impl Switches {
     }
 
     /// Logs a warning for each port option, since none of these ports is opened. Call it after logging has started.
-    pub(super) fn tell_without_effect(&self) {
+    pub(super) fn warn_about_unused_ports(&self) {
         let ports = [
             (self.bookkeeper_port, "--bookkeeper-port"),
             (self.zookeeper_port, "--zookeeper-port"),
@@ -108,7 +108,7 @@ mod tests {
 
     /// Checks command lines of `pulsar standalone`, each with the option that is rejected, if any.
     #[test]
-    fn command_lines_of_the_original() {
+    fn pulsar_standalone_command_lines() {
         let check = |line: &str, expected: Option<&str>| {
             let line = ["hulse", "standalone"].into_iter().chain(line.split_whitespace()).map(Into::into);
             let arguments = cli_tools::long_options(line);

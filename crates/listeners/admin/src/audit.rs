@@ -6,37 +6,37 @@ use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use http_server::Change;
+use http_server::AuditEvent;
 
 use crate::Admin;
-use crate::elsewhere::Elsewhere;
+use crate::redirect::BrokerRedirect;
 
 /// Prefix of the paths that contain a configuration key and its new value.
 const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 
 /// Middleware that writes an audit line for every request that modifies something, including refused and, above all,
 /// unauthorized ones.
-pub(crate) async fn note(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     // Publishing is not administration, and a WebSocket URL may contain a token.
-    let is_of_messages = ["/topics/", "/ws/"].iter().any(|root| request.uri().path().starts_with(root));
-    if Change::is_reading(request.method()) || is_of_messages {
+    let is_messaging = ["/topics/", "/ws/"].iter().any(|root| request.uri().path().starts_with(root));
+    if AuditEvent::is_read_only(request.method()) || is_messaging {
         return next.run(request).await;
     }
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let answer = next.run(request).await;
     // A redirected request is logged by the broker that serves it.
-    if answer.extensions().get::<Elsewhere>().is_none() {
+    if answer.extensions().get::<BrokerRedirect>().is_none() {
         let path = uri.path_and_query().map_or("", |path| path.as_str());
-        Change {
+        AuditEvent {
             role: caller.role(),
-            original: caller.original(),
+            original: caller.original_principal(),
             from: caller.address(),
             method: &method,
             path: &without_secret(path, |key| admin.settings().hides(key)),
             status: answer.status(),
         }
-        .note();
+        .log();
     }
     answer
 }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_noted() {
+    fn secrets_are_not_logged() {
         for (path, expected) in [
             ("/admin/v2/tenants/acme?force=true", "/admin/v2/tenants/acme?force=true"),
             ("/admin/v2/brokers/configuration/a/b", "/admin/v2/brokers/configuration/a/b"),

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use authentication::{Authenticator, Identity, OwnName, Presented, Refused};
+use authentication::{AuthenticationError, Authenticator, Identity, Presented, SelfAsPrincipal};
 use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_server::Remote;
+use http_server::PeerInfo;
 use hyper::ext::ReasonPhrase;
 use tracing::info;
 
@@ -22,7 +22,7 @@ use crate::{Admin, audit};
 pub struct Authentication {
     pub authenticator: Authenticator,
     /// Whether the metrics endpoint also requires authentication (`authenticateMetricsEndpoint`).
-    pub guards_metrics: bool,
+    pub authenticates_metrics: bool,
 }
 
 /// The header in which Pulsar's clients name their authentication method. If it is present, no other method is tried.
@@ -31,17 +31,17 @@ const METHOD: &str = "x-pulsar-auth-method-name";
 const ORIGINAL: &str = "x-original-principal";
 
 /// The credentials in a request.
-struct Shown<'a> {
+struct RawCredentials<'a> {
     method: &'static str,
     data: Cow<'a, [u8]>,
 }
 
 impl Authentication {
     /// Whether a path is served without authentication. Load balancers and Prometheus have no credentials.
-    fn is_open(&self, path: &str) -> bool {
+    fn is_public(&self, path: &str) -> bool {
         match path {
             "/status.html" => true,
-            "/metrics" | "/metrics/" => !self.guards_metrics,
+            "/metrics" | "/metrics/" => !self.authenticates_metrics,
             _ => false,
         }
     }
@@ -50,56 +50,65 @@ impl Authentication {
     ///
     /// # Errors
     /// Fails if the request has no valid credentials and the anonymous role is not configured or does not apply.
-    pub async fn identity(&self, headers: &HeaderMap, certificate: Option<&[u8]>) -> Result<Identity, Refused> {
+    pub async fn identity(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&[u8]>,
+    ) -> Result<Identity, AuthenticationError> {
         let authenticator = &self.authenticator;
-        let (shown, named) = (shown(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
+        let (shown, named) =
+            (credentials_in(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
         if let Some(method) = named {
             let data = shown.as_ref().filter(|shown| shown.method == method).map_or(&[][..], |shown| &shown.data);
-            return authenticator.prove(Presented { method, data, certificate }).await;
+            return authenticator.authenticate_credentials(Presented { method, data, certificate }).await;
         }
         let mut refused = None;
-        let certificate_alone = certificate.map(|_| Shown { method: "tls", data: Cow::Borrowed(&[]) });
-        for Shown { method, data } in shown.into_iter().chain(certificate_alone) {
-            match authenticator.prove(Presented { method, data: &data, certificate }).await {
+        let certificate_alone = certificate.map(|_| RawCredentials { method: "tls", data: Cow::Borrowed(&[]) });
+        for RawCredentials { method, data } in shown.into_iter().chain(certificate_alone) {
+            match authenticator.authenticate_credentials(Presented { method, data: &data, certificate }).await {
                 Ok(identity) => return Ok(identity),
                 Err(reason) => refused = Some(reason),
             }
         }
         // As in Pulsar, a request without valid credentials gets the anonymous role.
-        authenticator.anonymous().cloned().ok_or_else(|| refused.unwrap_or_else(Refused::no_credentials))
+        authenticator.anonymous().cloned().ok_or_else(|| refused.unwrap_or_else(AuthenticationError::no_credentials))
     }
 
-    async fn caller(&self, headers: &HeaderMap, remote: Option<&Remote>) -> Result<(Caller, Identity), Refused> {
+    async fn caller(
+        &self,
+        headers: &HeaderMap,
+        remote: Option<&PeerInfo>,
+    ) -> Result<(Caller, Identity), AuthenticationError> {
         let identity = self.identity(headers, remote.and_then(|remote| remote.certificate.as_deref())).await?;
         // A non-ASCII name must not be treated as absent, or the request would get the proxy's own permissions.
         let original = headers.get(ORIGINAL).map(|name| String::from_utf8_lossy(name.as_bytes()));
         let original = original.as_deref().filter(|name| !name.is_empty());
-        self.authenticator.check_original(&identity.role, original, OwnName::Allowed)?;
+        self.authenticator.check_original_principal(&identity.role, original, SelfAsPrincipal::Allowed)?;
         let address = remote.map(|remote| remote.address);
         Ok((Caller::new(Some(identity.role.clone()), original.map(Arc::from), address), identity))
     }
 }
 
 /// Parses `Authorization: Bearer TOKEN` or `Authorization: Basic BASE64`.
-fn shown(headers: &HeaderMap) -> Option<Shown<'_>> {
+fn credentials_in(headers: &HeaderMap) -> Option<RawCredentials<'_>> {
     let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim().split_once(' ')?;
     match scheme.to_ascii_lowercase().as_str() {
-        "bearer" => Some(Shown { method: "token", data: Cow::Borrowed(rest.trim().as_bytes()) }),
-        "basic" => Some(Shown { method: "basic", data: Cow::Owned(STANDARD.decode(rest.trim()).ok()?) }),
+        "bearer" => Some(RawCredentials { method: "token", data: Cow::Borrowed(rest.trim().as_bytes()) }),
+        "basic" => Some(RawCredentials { method: "basic", data: Cow::Owned(STANDARD.decode(rest.trim()).ok()?) }),
         _ => None,
     }
 }
 
 /// Middleware that responds with 401 to unauthenticated requests if authentication is enabled.
-pub(crate) async fn find_out_who(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
-    let remote = request.extensions().get::<Remote>();
+pub(crate) async fn authenticate(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
+    let remote = request.extensions().get::<PeerInfo>();
     let caller = match &admin.settings().authentication {
         // With authentication disabled, the code that embeds this service may have set the caller itself.
         None => {
-            let said = request.extensions().get::<Caller>().cloned();
-            said.unwrap_or_else(|| Caller::new(None, None, remote.map(|remote| remote.address)))
+            let preset = request.extensions().get::<Caller>().cloned();
+            preset.unwrap_or_else(|| Caller::new(None, None, remote.map(|remote| remote.address)))
         }
-        Some(authentication) if authentication.is_open(request.uri().path()) => return next.run(request).await,
+        Some(authentication) if authentication.is_public(request.uri().path()) => return next.run(request).await,
         Some(authentication) => match authentication.caller(request.headers(), remote).await {
             Ok((caller, identity)) => {
                 // Sessions that outlive the request need the identity's expiry time.

@@ -1,18 +1,18 @@
 //! Endpoints for the bookies of the cluster and their rack placement.
 
-use authorization::Right;
+use authorization::Permission;
 use axum::extract::{Path, State};
-use broker::door::BookieInfo;
+use broker::api::BookieInfo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Admin;
+use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
-use crate::request::{Asked, Body};
-use crate::rights::{Routes, get};
+use crate::request::{Body, QueryParams};
 
 pub(crate) fn routes() -> Routes {
-    use Right::SuperUser;
+    use Permission::SuperUser;
     Routes::new()
         .route("/all", get(SuperUser, all))
         .route("/racks-info", get(SuperUser, racks))
@@ -49,15 +49,15 @@ struct GroupQuery {
 async fn set_rack(
     State(admin): State<Admin>,
     Path(bookie): Path<String>,
-    Asked(GroupQuery { group }): Asked<GroupQuery>,
+    QueryParams(GroupQuery { group }): QueryParams<GroupQuery>,
     body: Body,
 ) -> Answer {
     let Some(group) = group else { return Err(Refusal::precondition("Bookie 'group' parameters is missing")) };
     let info: BookieInfo = body.parse()?.ok_or_else(|| Refusal::malformed("a rack is expected"))?;
     admin.broker.set_rack(&bookie, &group, info).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove_rack(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answer {
-    if admin.broker.remove_rack(&bookie).await? { reply::done() } else { Err(unknown(&bookie)) }
+    if admin.broker.remove_rack(&bookie).await? { reply::no_content() } else { Err(unknown(&bookie)) }
 }

@@ -2,29 +2,29 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use authorization::Right;
+use authorization::Permission;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use broker::Broker;
-use broker::door::{Portion, TopicGroup};
+use broker::api::{TopicBatch, TopicGroup};
 use broker::stats::{ConsumerStats, PublisherStats, SubscriptionStats, TopicLoad};
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::json;
 
+use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer};
-use crate::rights::{Routes, get};
 use crate::{Admin, metrics};
 
 pub(crate) fn routes() -> Routes {
     // There is no load balancing, so the load report is empty, as from Pulsar's load manager for a single broker.
-    let nothing = || async { reply::done() };
+    let nothing = || async { reply::no_content() };
     Routes::new()
-        .route("/topics", get(Right::SuperUser, topics))
-        .route("/metrics", get(Right::SuperUser, metrics::monitoring))
-        .route("/load-report", get(Right::SuperUser, nothing))
+        .route("/topics", get(Permission::SuperUser, topics))
+        .route("/metrics", get(Permission::SuperUser, metrics::monitoring))
+        .route("/load-report", get(Permission::SuperUser, nothing))
 }
 
 /// Streams the statistics of all open topics. It keeps only one key per topic and the JSON of one batch of topics in
@@ -32,23 +32,23 @@ pub(crate) fn routes() -> Routes {
 async fn topics(State(admin): State<Admin>) -> Answer {
     let groups = admin.broker.open_topics_in_groups().await?.into_iter();
     let portions = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
-    let writing = Writing { broker: admin.broker.clone(), portions, last: None, ended: false };
+    let writing = StatsWriter { broker: admin.broker.clone(), portions, last: None, ended: false };
     let pieces =
-        futures_util::stream::unfold(writing, |mut writing| async { Some((writing.next_piece().await?, writing)) });
+        futures_util::stream::unfold(writing, |mut writing| async { Some((writing.next_chunk().await?, writing)) });
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response())
 }
 
 /// The state of the streamed JSON response.
-struct Writing {
+struct StatsWriter {
     broker: Broker,
-    portions: VecDeque<(TopicGroup, Portion)>,
+    portions: VecDeque<(TopicGroup, TopicBatch)>,
     /// The group of the last topic that was written.
     last: Option<TopicGroup>,
     ended: bool,
 }
 
-impl Writing {
-    async fn next_piece(&mut self) -> Option<serde_json::Result<Bytes>> {
+impl StatsWriter {
+    async fn next_chunk(&mut self) -> Option<serde_json::Result<Bytes>> {
         if let Some((group, portion)) = self.portions.pop_front() {
             let loads = self.broker.loads_of(portion).await;
             return Some(self.text_of(&group, &loads));
@@ -63,7 +63,7 @@ impl Writing {
             if self.last.as_ref() == Some(group) {
                 text.push(b',');
             } else {
-                text.extend(self.passage_to(group).bytes());
+                text.extend(self.transition_to(group).bytes());
                 self.last = Some(group.clone());
             }
             serde_json::to_writer(&mut text, load.topic.as_str())?;
@@ -74,7 +74,7 @@ impl Writing {
     }
 
     /// The JSON that closes the previous group's objects and opens those of `group`, as far as the two differ.
-    fn passage_to(&self, group: &TopicGroup) -> String {
+    fn transition_to(&self, group: &TopicGroup) -> String {
         let (namespace, bundle, domain) = (json!(group.namespace), json!(group.bundle), json!(group.domain));
         match &self.last {
             None => format!("{{{namespace}:{{{bundle}:{{{domain}:{{"),

@@ -2,41 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{BrokerOperation as Do, Right};
+use authorization::{BrokerOperation as Do, Permission};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{ClusterData, LeaderBroker, WebAddress};
+use broker::api::{ClusterData, LeaderBroker, WebAddress};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::Asked;
-use crate::rights::{Routes, delete, get, post};
+use crate::permission_checks::{Routes, delete, get, post};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::QueryParams;
 use crate::{Admin, health};
 
 pub(crate) fn routes() -> Routes {
-    let dynamic = Right::Broker(Do::ListDynamicConfigurations);
+    let dynamic = Permission::Broker(Do::ListDynamicConfigurations);
     Routes::new()
-        .route("/", get(Right::Broker(Do::ListBrokers), active))
-        .route("/{cluster}", get(Right::Broker(Do::ListBrokers), active_in))
-        .route("/health", get(Right::Broker(Do::HealthCheck), health_check))
-        .route("/ready", get(Right::Open, ready))
-        .route("/shutdown", post(Right::SuperUser, shut_down))
-        .route("/version", get(Right::Open, version))
-        .route("/leaderBroker", get(Right::Broker(Do::GetLeaderBroker), leader))
-        .route("/internal-configuration", get(Right::Broker(Do::GetInternalConfigurationData), internal_configuration))
-        .route("/backlog-quota-check", get(Right::Broker(Do::CheckBacklogQuota), check_quotas))
+        .route("/", get(Permission::Broker(Do::ListBrokers), active))
+        .route("/{cluster}", get(Permission::Broker(Do::ListBrokers), active_in))
+        .route("/health", get(Permission::Broker(Do::HealthCheck), health_check))
+        .route("/ready", get(Permission::Open, ready))
+        .route("/shutdown", post(Permission::SuperUser, shut_down))
+        .route("/version", get(Permission::Open, version))
+        .route("/leaderBroker", get(Permission::Broker(Do::GetLeaderBroker), leader))
+        .route(
+            "/internal-configuration",
+            get(Permission::Broker(Do::GetInternalConfigurationData), internal_configuration),
+        )
+        .route("/backlog-quota-check", get(Permission::Broker(Do::CheckBacklogQuota), check_quotas))
         .route("/configuration", get(dynamic, dynamic_keys))
         .route("/configuration/values", get(dynamic, dynamic_values))
-        .route("/configuration/runtime", get(Right::Broker(Do::ListRuntimeConfigurations), runtime_configuration))
-        .route("/configuration/{key}", delete(Right::Broker(Do::DeleteDynamicConfiguration), forget_dynamic))
-        .route("/configuration/{key}/{value}", post(Right::Broker(Do::UpdateDynamicConfiguration), set_dynamic))
-        .route("/{cluster}/{broker}/ownedNamespaces", get(Right::Broker(Do::ListOwnedNamespaces), owned))
+        .route("/configuration/runtime", get(Permission::Broker(Do::ListRuntimeConfigurations), runtime_configuration))
+        .route("/configuration/{key}", delete(Permission::Broker(Do::DeleteDynamicConfiguration), delete_dynamic))
+        .route("/configuration/{key}/{value}", post(Permission::Broker(Do::UpdateDynamicConfiguration), set_dynamic))
+        .route("/{cluster}/{broker}/ownedNamespaces", get(Permission::Broker(Do::ListOwnedNamespaces), owned))
 }
 
 pub(crate) fn status_routes() -> Routes {
-    Routes::new().route("/status.html", get(Right::Public, status))
+    Routes::new().route("/status.html", get(Permission::Public, status))
 }
 
 async fn active(State(admin): State<Admin>) -> Answer {
@@ -50,7 +53,7 @@ async fn active_in(State(admin): State<Admin>, Path(cluster): Path<String>) -> A
         Some(ClusterData { service_url: Some(url), service_url_tls: url_tls, .. })
             if cluster != admin.broker.config().cluster =>
         {
-            Err(Refusal::elsewhere(WebAddress { url, url_tls }))
+            Err(Refusal::redirect(WebAddress { url, url_tls }))
         }
         _ => active(State(admin)).await,
     }
@@ -72,14 +75,14 @@ struct HealthQuery {
     broker_id: Option<String>,
 }
 
-async fn health_check(State(admin): State<Admin>, Asked(query): Asked<HealthQuery>) -> Answer {
+async fn health_check(State(admin): State<Admin>, QueryParams(query): QueryParams<HealthQuery>) -> Answer {
     if let Some(broker) = query.broker_id.filter(|broker| !broker.is_empty()) {
         check_broker(&admin, &broker).await?;
     }
     match query.topic_version {
         TopicVersion::V1 | TopicVersion::V2 => health::check(&admin.broker).await?,
     }
-    reply::word("ok")
+    reply::bare_string("ok")
 }
 
 /// Succeeds if `broker` is this broker. Otherwise redirects to it, or responds with 404 if it is unknown.
@@ -88,7 +91,7 @@ async fn check_broker(admin: &Admin, broker: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     if admin.broker.brokers().await?.iter().any(|known| known == broker) {
-        return Err(Refusal::elsewhere(WebAddress { url: format!("http://{broker}"), url_tls: None }));
+        return Err(Refusal::redirect(WebAddress { url: format!("http://{broker}"), url_tls: None }));
     }
     Err(Refusal::not_found(format!("Broker id '{broker}' not found in available brokers.")))
 }
@@ -101,23 +104,23 @@ struct ShutdownQuery {
 
 /// Starts a shutdown and responds immediately. Forced or not, clients first receive the outcome of their pending
 /// messages.
-async fn shut_down(State(admin): State<Admin>, Asked(query): Asked<ShutdownQuery>) -> Answer {
+async fn shut_down(State(admin): State<Admin>, QueryParams(query): QueryParams<ShutdownQuery>) -> Answer {
     if query.max_concurrent_unload_per_sec.is_some_and(|rate| rate > 0) {
-        return Err(Refusal::not_yet("unloading bundles at a limited rate (`maxConcurrentUnloadPerSec`) is"));
+        return Err(Refusal::not_implemented("unloading bundles at a limited rate (`maxConcurrentUnloadPerSec`) is"));
     }
     let stop = admin.settings().stop.ok_or_else(|| {
         Refusal::precondition("this broker cannot be shut down over HTTP because it does not run in its own process")
     })?;
     stop();
-    reply::done()
+    reply::no_content()
 }
 
 async fn ready() -> Answer {
-    reply::word("ok")
+    reply::bare_string("ok")
 }
 
 async fn version(State(admin): State<Admin>) -> Answer {
-    reply::word(admin.settings().version)
+    reply::bare_string(admin.settings().version)
 }
 
 /// Hulse brokers need no leader. Each one reports itself unless another broker holds the leadership.
@@ -129,7 +132,7 @@ async fn leader(State(admin): State<Admin>) -> Answer {
 
 async fn check_quotas(State(admin): State<Admin>) -> Answer {
     admin.broker.check_backlog_quotas().await;
-    reply::done()
+    reply::no_content()
 }
 
 async fn internal_configuration(State(admin): State<Admin>) -> Answer {
@@ -144,7 +147,7 @@ async fn internal_configuration(State(admin): State<Admin>) -> Answer {
 }
 
 async fn dynamic_keys(State(admin): State<Admin>) -> Answer {
-    reply::json(admin.broker.changing_keys())
+    reply::json(admin.broker.dynamic_keys())
 }
 
 async fn dynamic_values(State(admin): State<Admin>) -> Answer {
@@ -159,15 +162,15 @@ async fn dynamic_values(State(admin): State<Admin>) -> Answer {
 async fn set_dynamic(State(admin): State<Admin>, Path((key, value)): Path<(String, String)>) -> Answer {
     let done = admin.broker.change_setting(&key, Some(&value)).await;
     let reason = "Can't update non-dynamic configuration";
-    done.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
-    reply::nothing()
+    done.override_error(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
+    reply::empty_ok()
 }
 
-async fn forget_dynamic(State(admin): State<Admin>, Path(key): Path<String>) -> Answer {
+async fn delete_dynamic(State(admin): State<Admin>, Path(key): Path<String>) -> Answer {
     let done = admin.broker.change_setting(&key, None).await;
     let reason = "Can't delete non-dynamic configuration";
-    done.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
-    reply::nothing()
+    done.override_error(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, reason)?;
+    reply::empty_ok()
 }
 
 async fn runtime_configuration(State(admin): State<Admin>) -> Answer {

@@ -1,30 +1,30 @@
 //! `/admin/v2/clusters`: cluster URLs, which are stored for tools. The broker does not connect to other clusters yet,
 //! so operations that would require it are refused.
 
-use authorization::Right;
+use authorization::Permission;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::ClusterData;
+use broker::api::ClusterData;
 use serde_json::{Value, json};
 
-use crate::absent::missing;
-use crate::reply::{self, Answer, Refusal, Say};
+use crate::permission_checks::{Routes, get};
+use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, get};
+use crate::unsupported::not_implemented;
 use crate::{Admin, placement};
 
 pub(crate) fn routes() -> Routes {
-    use Right::SuperUser;
+    use Permission::SuperUser;
     Routes::new()
-        .route("/", get(Right::Open, list))
+        .route("/", get(Permission::Open, list))
         .route(
             "/{cluster}",
             get(SuperUser, read).put(SuperUser, create).post(SuperUser, update).delete(SuperUser, remove),
         )
         .route("/{cluster}/peers", get(SuperUser, peers).post(SuperUser, set_peers))
-        .route("/{cluster}/migrate", get(SuperUser, migration).post(SuperUser, missing("cluster migration is")))
-        .merge(placement::of_clusters())
+        .route("/{cluster}/migrate", get(SuperUser, migration).post(SuperUser, not_implemented("cluster migration is")))
+        .merge(placement::cluster_routes())
 }
 
 /// The fields of Pulsar's cluster data other than the URLs. Any other field in a request is dropped.
@@ -77,16 +77,16 @@ async fn create(State(admin): State<Admin>, Path(cluster): Path<String>, body: B
         .broker
         .create_cluster(&cluster, data)
         .await
-        .say(Kind::InvalidArgument, StatusCode::PRECONDITION_FAILED, "Cluster name is not valid")
-        .say(Kind::AlreadyExists, StatusCode::CONFLICT, "Cluster already exists")?;
-    reply::nothing()
+        .override_error(Kind::InvalidArgument, StatusCode::PRECONDITION_FAILED, "Cluster name is not valid")
+        .override_error(Kind::AlreadyExists, StatusCode::CONFLICT, "Cluster already exists")?;
+    reply::empty_ok()
 }
 
 async fn update(State(admin): State<Admin>, Path(cluster): Path<String>, body: Body) -> Answer {
     let data = cluster_data(body)?;
     let done = admin.broker.update_cluster(&cluster, |present| *present = data.clone()).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")?;
-    reply::nothing()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")?;
+    reply::empty_ok()
 }
 
 async fn remove(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
@@ -94,9 +94,9 @@ async fn remove(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answ
         .broker
         .delete_cluster(&cluster)
         .await
-        .say(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")
-        .say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, "Cluster not empty")?;
-    reply::done()
+        .override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")
+        .override_error(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, "Cluster not empty")?;
+    reply::no_content()
 }
 
 fn cluster_data(body: Body) -> Result<ClusterData, Refusal> {
@@ -140,7 +140,7 @@ fn cluster_data(body: Body) -> Result<ClusterData, Refusal> {
 async fn peers(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     match data(&admin, &cluster).await?.rest.remove("peerClusterNames") {
         Some(names) => reply::json(names),
-        None => reply::nothing(),
+        None => reply::empty_ok(),
     }
 }
 
@@ -160,8 +160,8 @@ async fn set_peers(State(admin): State<Admin>, Path(cluster): Path<String>, body
         None => drop(present.rest.remove("peerClusterNames")),
     };
     let done = admin.broker.update_cluster(&cluster, change).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")?;
-    reply::done()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Cluster does not exist")?;
+    reply::no_content()
 }
 
 /// Cluster migration is not supported, so no cluster has migration policies.

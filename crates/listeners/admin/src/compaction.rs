@@ -1,27 +1,27 @@
 //! Topic compaction: PUT starts it and GET reports its status.
 
-use authorization::{Right, TopicOperation};
+use authorization::{Permission, TopicOperation};
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::json;
 
-use broker::door::{CompactionStatus, TopicName};
+use broker::api::{CompactionStatus, TopicName};
 
 use crate::Admin;
 use crate::path::ServedTopic;
+use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
-use crate::rights::{Routes, get};
 
 /// Routes below `/persistent` and `/non-persistent`.
-pub(crate) fn of_topics() -> Routes {
-    let right = Right::Topic(TopicOperation::Compact);
-    Routes::new().route("/{tenant}/{namespace}/{topic}/compaction", get(right, status).put(right, compact))
+pub(crate) fn topic_routes() -> Routes {
+    let permission = Permission::Topic(TopicOperation::Compact);
+    Routes::new().route("/{tenant}/{namespace}/{topic}/compaction", get(permission, status).put(permission, compact))
 }
 
 async fn compact(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
     check_persistent(&topic)?;
     admin.broker.compact_topic(&topic).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn status(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {

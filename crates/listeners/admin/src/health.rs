@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use broker::Broker;
-use broker::door::{NewProducer, Outgoing, Publish, TopicName};
+use broker::api::{NewProducer, Outgoing, Publish, TopicName};
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;

@@ -31,7 +31,6 @@
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
 
-mod absent;
 mod audit;
 mod authentication;
 mod bookies;
@@ -39,28 +38,26 @@ mod broker_stats;
 mod brokers;
 mod clusters;
 mod compaction;
-mod elsewhere;
 mod form;
+mod header_case;
 mod health;
 mod lookup;
 mod metrics;
 mod namespaces;
-mod neighbours;
-mod old_paths;
 mod packages;
 mod path;
+mod peer_brokers;
+mod permission_checks;
 mod permissions;
 mod placement;
 mod policies;
 mod producing;
+mod redirect;
 mod reply;
 mod request;
 mod resource_groups;
 mod resource_quotas;
-mod rights;
 mod schemas;
-mod sockets;
-mod spelling;
 mod stored_message;
 mod subscriptions;
 mod tenants;
@@ -69,6 +66,9 @@ mod tests;
 mod topic_policies;
 mod topics;
 mod transactions;
+mod unsupported;
+mod v1_paths;
+mod websockets;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -78,13 +78,13 @@ use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::Uri;
 use axum::{Router, middleware};
 use broker::Broker;
-use broker::door::{ClientOptions, Domain};
+use broker::api::{ClientOptions, Domain};
 use tokio::sync::Semaphore;
 use tower::Layer;
 use tower::util::{MapRequest, MapRequestLayer};
 use websocket::WebSockets;
 
-use self::rights::Routes;
+use self::permission_checks::Routes;
 
 pub use authentication::Authentication;
 pub use http_server::{Limits, Listener};
@@ -96,7 +96,7 @@ pub struct Admin {
     broker: Broker,
     inner: Arc<Inner>,
     /// `None` if WebSockets are disabled.
-    sockets: Option<WebSockets>,
+    websockets: Option<WebSockets>,
 }
 
 /// Settings of the HTTP listener. A field that comes from a configuration key names that key.
@@ -129,7 +129,7 @@ pub struct Settings {
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
-    pub between_brokers: ClientOptions,
+    pub broker_client: ClientOptions,
 }
 
 impl Settings {
@@ -144,32 +144,32 @@ struct Inner {
     /// Collects the metric samples of the layers below the broker: storage, metadata and the process.
     samples: Box<dyn Fn() -> Vec<Sample> + Send + Sync>,
     /// Number of REST publish requests to partitioned topics, used to choose partitions round-robin.
-    produced: AtomicU32,
+    next_partition: AtomicU32,
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
-    scraped: Arc<Semaphore>,
+    scrape_permits: Arc<Semaphore>,
 }
 
 impl Admin {
     /// Creates the listener's state and registers its HTTP client with the broker, for requests to other brokers.
     /// `samples` is called for each scrape and must be cheap.
     pub fn new(broker: Broker, settings: Settings, samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static) -> Self {
-        broker.meet(Arc::new(neighbours::OverHttp { options: settings.between_brokers.clone() }));
+        broker.set_peer_brokers(Arc::new(peer_brokers::HttpPeerBrokers { options: settings.broker_client.clone() }));
         Self {
             broker,
             inner: Arc::new(Inner {
                 settings,
                 samples: Box::new(samples),
-                produced: AtomicU32::new(0),
-                scraped: Arc::new(Semaphore::new(metrics::HELD_TOPICS)),
+                next_partition: AtomicU32::new(0),
+                scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
-            sockets: None,
+            websockets: None,
         }
     }
 
     /// Also serves producers, consumers and readers over WebSockets, unless the argument is `None`.
     #[must_use]
-    pub fn with_sockets(self, sockets: Option<WebSockets>) -> Self {
-        Self { sockets, ..self }
+    pub fn with_websockets(self, websockets: Option<WebSockets>) -> Self {
+        Self { websockets, ..self }
     }
 
     fn settings(&self) -> &Settings {
@@ -183,24 +183,24 @@ pub async fn serve(listeners: Vec<Listener>, limits: Limits, admin: Admin, stop:
 }
 
 /// The routes below `/admin/v2/persistent` or `/admin/v2/non-persistent`.
-fn of_topics(domain: Domain) -> Routes {
+fn topic_routes(domain: Domain) -> Routes {
     topics::routes()
         .merge(subscriptions::routes())
         .merge(permissions::topic_routes())
-        .merge(absent::of_topics())
-        .merge(compaction::of_topics())
+        .merge(unsupported::topic_routes())
+        .merge(compaction::topic_routes())
         .merge(topic_policies::routes())
-        .of(domain)
+        .with_domain(domain)
 }
 
 /// The complete HTTP service: every route, with or without a trailing slash, and the V1 paths.
 fn service(admin: Admin) -> MapRequest<Router, fn(Request) -> Request> {
-    let renew = |request| old_paths::renew(trim(request));
-    MapRequestLayer::new(renew as fn(Request) -> Request).layer(router(admin))
+    let normalize = |request| v1_paths::translate(trim_trailing_slash(request));
+    MapRequestLayer::new(normalize as fn(Request) -> Request).layer(router(admin))
 }
 
 /// Removes a trailing slash from the path. Pulsar's tools treat both forms as the same path.
-fn trim(mut request: Request) -> Request {
+fn trim_trailing_slash(mut request: Request) -> Request {
     let (path, query) = (request.uri().path(), request.uri().query());
     // The trailing slash is part of the name of the metrics page.
     let trimmed = match path.strip_suffix('/') {
@@ -229,20 +229,20 @@ fn routes() -> Routes {
         .nest("/admin/v2/clusters", clusters::routes())
         .nest("/admin/v2/tenants", tenants::routes())
         .nest("/admin/v2/namespaces", namespaces::routes())
-        .nest("/admin/v2/persistent", of_topics(Domain::Persistent))
-        .nest("/admin/v2/non-persistent", of_topics(Domain::NonPersistent))
+        .nest("/admin/v2/persistent", topic_routes(Domain::Persistent))
+        .nest("/admin/v2/non-persistent", topic_routes(Domain::NonPersistent))
         .nest("/admin/v2/broker-stats", broker_stats::routes())
         .nest("/admin/v2/bookies", bookies::routes())
         .nest("/admin/v2/schemas", schemas::routes())
-        .nest("/admin/namespaces", namespaces::old_routes())
+        .nest("/admin/namespaces", namespaces::v1_routes())
         .nest("/topics", producing::routes())
         .nest("/lookup", lookup::routes())
         .nest("/admin/v2/resourcegroups", resource_groups::routes())
         .nest("/admin/v2/resource-quotas", resource_quotas::routes())
         .nest(transactions::ROOT, transactions::routes())
-        .nest("/admin/v2/proxy-stats", sockets::stats_routes())
-        .nest("/ws", sockets::routes())
-        .merge(absent::routes())
+        .nest("/admin/v2/proxy-stats", websockets::stats_routes())
+        .nest("/ws", websockets::routes())
+        .merge(unsupported::routes())
         .merge(packages::routes())
         .merge(metrics::routes())
         .merge(brokers::status_routes())
@@ -256,8 +256,8 @@ fn router(admin: Admin) -> Router {
         .fallback_service(routes.with_state(admin.clone()))
         // The HTTP server enforces its own limit on the body size.
         .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(admin.clone(), audit::note))
-        .layer(middleware::from_fn(elsewhere::show_the_way))
+        .layer(middleware::from_fn_with_state(admin.clone(), audit::log_changes))
+        .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.
-        .layer(middleware::from_fn_with_state(admin, authentication::find_out_who))
+        .layer(middleware::from_fn_with_state(admin, authentication::authenticate))
 }

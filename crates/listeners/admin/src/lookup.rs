@@ -1,6 +1,6 @@
 //! Topic lookup over HTTP.
 
-use authorization::{NamespaceOperation, Right, TopicOperation};
+use authorization::{NamespaceOperation, Permission, TopicOperation};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use broker::BrokerErrorKind as Kind;
@@ -10,15 +10,15 @@ use tracing::warn;
 
 use crate::Admin;
 use crate::path::Topic;
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::{Asked, flag};
-use crate::rights::{Routes, get};
+use crate::permission_checks::{Routes, get};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::{QueryParams, flag};
 
 pub(crate) fn routes() -> Routes {
     let topic = "/v2/topic/{domain}/{tenant}/{namespace}/{topic}";
     Routes::new()
-        .route(topic, get(Right::Topic(TopicOperation::Lookup), lookup))
-        .route(&format!("{topic}/bundle"), get(Right::Namespace(NamespaceOperation::GetBundle), bundle))
+        .route(topic, get(Permission::Topic(TopicOperation::Lookup), lookup))
+        .route(&format!("{topic}/bundle"), get(Permission::Namespace(NamespaceOperation::GetBundle), bundle))
 }
 
 #[derive(Deserialize)]
@@ -32,7 +32,7 @@ struct LookupQuery {
 async fn lookup(
     State(admin): State<Admin>,
     Topic(topic): Topic,
-    Asked(query): Asked<LookupQuery>,
+    QueryParams(query): QueryParams<LookupQuery>,
     headers: HeaderMap,
 ) -> Answer {
     let named = headers.get("X-Pulsar-ListenerName").and_then(|name| name.to_str().ok());
@@ -51,11 +51,11 @@ async fn lookup(
         // 404 is the only status after which clients do not retry.
         return Err(Refusal::not_found(error.message.clone()));
     }
-    let mut owner = owner.say(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
+    let mut owner = owner.override_error(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
     let is_name = |name: &&str| !name.trim().is_empty();
     if let Some(listener) = query.listener_name.as_deref().filter(is_name).or(named).filter(is_name) {
         let missing = || format!("the broker do not have {listener} listener");
-        let through = owner.through(listener);
+        let through = owner.for_listener(listener);
         owner = through.ok_or_else(|| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, missing()))?;
     }
     let mut answer = json!({
@@ -75,5 +75,5 @@ async fn lookup(
 
 async fn bundle(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     let range = admin.broker.bundle_of(&topic).await;
-    reply::word(range.say(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?)
+    reply::bare_string(range.override_error(Kind::TopicNotFound, StatusCode::NOT_FOUND, "Namespace not found")?)
 }

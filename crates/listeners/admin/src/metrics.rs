@@ -14,19 +14,19 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use authentication::Authenticator;
-use authorization::Right;
+use authorization::Permission;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use broker::door::Portion;
+use broker::api::TopicBatch;
 use broker::stats::{
-    ConsumerMetrics, MetricsDetail, PUBLISH_US, Publishes, QuotaChecks, SubscriptionMetrics, TopicMetrics,
+    ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishLatencyStats, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
 
 use crate::Admin;
-use crate::rights::{Routes, get};
+use crate::permission_checks::{Routes, get};
 
 use self::bundles::Bundles;
 use self::families::{FAMILIES, Family, Number, QUOTA_TYPES};
@@ -44,16 +44,18 @@ pub struct Sample {
 }
 
 /// A chunk of the response is sent when it reaches about this size.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// A chunk is also sent after this many rows, because most rows have no value for most metric families.
-const PIECE_ROWS: usize = 8192;
+const CHUNK_ROWS: usize = 8192;
 
 /// A scrape waits while other scrapes hold the metrics of this many topics in memory. One scrape counts for at most a
 /// quarter, so that a slow client does not block all others.
-pub(crate) const HELD_TOPICS: usize = 200_000;
+pub(crate) const MAX_SCRAPED_TOPICS: usize = 200_000;
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/metrics", get(Right::Public, redirect)).route("/metrics/", get(Right::Public, scrape))
+    Routes::new()
+        .route("/metrics", get(Permission::Public, redirect))
+        .route("/metrics/", get(Permission::Public, scrape))
 }
 
 async fn redirect() -> Response {
@@ -65,8 +67,9 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let detail = MetricsDetail { consumers: settings.consumer_metrics, producers: settings.producer_metrics };
     let (broker, mut held) = (&admin.broker, None);
     if settings.topic_metrics {
-        let count: usize = broker.open_topics().await.iter().map(Portion::count).sum();
-        held = admin.inner.scraped.clone().acquire_many_owned(count.min(HELD_TOPICS / 4) as u32).await.ok();
+        let count: usize = broker.open_topics().await.iter().map(TopicBatch::count).sum();
+        held =
+            admin.inner.scrape_permits.clone().acquire_many_owned(count.min(MAX_SCRAPED_TOPICS / 4) as u32).await.ok();
     }
     let mut page = Page::new(&broker.config().cluster);
     let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
@@ -108,11 +111,11 @@ async fn scrape(State(admin): State<Admin>) -> Response {
             sums.namespaces.into_iter().map(|(name, sum)| vec![Row::new(&[("namespace", &name)], sum.metrics)]),
         );
     }
-    let writing = Writing { page, rows, family: 0, portion: 0 };
+    let writing = MetricsWriter { page, rows, family: 0, batch: 0 };
     let pieces = futures_util::stream::unfold((writing, held), |(mut writing, held)| async {
         // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
         tokio::task::yield_now().await;
-        let piece = writing.next_piece()?;
+        let piece = writing.next_chunk()?;
         Some((Ok::<Bytes, std::convert::Infallible>(piece), (writing, held)))
     });
     ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(pieces)).into_response()
@@ -166,32 +169,32 @@ impl Row {
 }
 
 /// The state of the streamed response.
-struct Writing {
+struct MetricsWriter {
     page: Page,
     /// The rows, in the batches in which they were collected.
     rows: Vec<Vec<Row>>,
     /// Indexes of the next family to write, and of the next batch within that family.
     family: usize,
-    portion: usize,
+    batch: usize,
 }
 
-impl Writing {
+impl MetricsWriter {
     /// The next chunk of text, which may be empty. `None` when the response is complete.
-    fn next_piece(&mut self) -> Option<Bytes> {
+    fn next_chunk(&mut self) -> Option<Bytes> {
         FAMILIES.get(self.family)?;
         let mut seen = 0;
-        while self.page.text.len() < PIECE_BYTES && seen < PIECE_ROWS {
+        while self.page.text.len() < CHUNK_BYTES && seen < CHUNK_ROWS {
             let Some(family) = FAMILIES.get(self.family) else { break };
-            let Some(rows) = self.rows.get_mut(self.portion) else {
-                (self.family, self.portion) = (self.family + 1, 0);
+            let Some(rows) = self.rows.get_mut(self.batch) else {
+                (self.family, self.batch) = (self.family + 1, 0);
                 continue;
             };
-            if self.portion == 0 {
+            if self.batch == 0 {
                 self.page.family(family.name(), "gauge");
             }
             rows.iter().for_each(|row| self.page.values_of(family, row));
             seen += rows.len();
-            self.portion += 1;
+            self.batch += 1;
             // Free each batch after its last family, because freeing all of them at once would take long.
             if self.family + 1 == FAMILIES.len() {
                 *rows = Vec::new();
@@ -248,7 +251,7 @@ impl Page {
             [("pulsar_authentication_success_total", true), ("pulsar_authentication_failures_total", false)]
         {
             self.family(name, "counter");
-            for one in authenticator.verdicts() {
+            for one in authenticator.provider_stats() {
                 let count = if is_success { one.accepted } else { one.refused };
                 self.value(name, &[("provider_name", one.provider), ("auth_method", one.method)], count.into());
             }
@@ -299,7 +302,7 @@ impl Page {
 
     /// Writes the publish latency as Pulsar's summary over the last window, again under the name that dashboards query,
     /// and as a histogram that can be aggregated across brokers.
-    fn publishes(&mut self, Publishes { since_start: all, recent }: &Publishes) {
+    fn publishes(&mut self, PublishLatencyStats { since_start: all, recent }: &PublishLatencyStats) {
         for name in ["pulsar_broker_publish_latency", "pulsar_instance_publish_latency"] {
             self.family(name, "summary");
             for part in [0.0, 0.5, 0.95, 0.99, 0.999, 0.9999, 1.0] {
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_topics_come_in_pieces_and_each_family_in_one_run() {
+    fn thousands_of_topics_are_streamed_in_chunks_with_each_family_contiguous() {
         let topic = |index| TopicMetrics {
             topic: format!("persistent://public/default/topic-{index}"),
             msg_in: index,
@@ -443,10 +446,10 @@ mod tests {
         };
         let portion = |first| (first..first + 10).map(topic).map(Row::of_topic).collect();
         let rows = (0..5000).step_by(10).map(portion).collect();
-        let mut writing = Writing { page: Page::new("here"), rows, family: 0, portion: 0 };
+        let mut writing = MetricsWriter { page: Page::new("here"), rows, family: 0, batch: 0 };
         let mut all = String::new();
-        while let Some(piece) = writing.next_piece() {
-            assert!(piece.len() < PIECE_BYTES + 4096, "{}", piece.len());
+        while let Some(piece) = writing.next_chunk() {
+            assert!(piece.len() < CHUNK_BYTES + 4096, "{}", piece.len());
             all.push_str(std::str::from_utf8(&piece).unwrap());
         }
         let line = "pulsar_in_messages_total{cluster=\"here\",namespace=\"public/default\",\

@@ -1,51 +1,53 @@
 //! `/admin/v2/namespaces`: creating, listing and deleting namespaces, and operations on all of their topics. Namespace
 //! policies are in `policies`.
 
-use authorization::{Access, Caller, NamespaceOperation as Do, PolicyName, Right, TenantOperation, TopicOperation};
+use authorization::{
+    Access, Caller, NamespaceOperation as Do, Permission, PolicyName, TenantOperation, TopicOperation,
+};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{Domain, NamespaceName, Object, TopicName, TopicsMode};
+use broker::api::{Domain, NamespaceName, Resource, TopicName, TopicsMode};
 use pulsar_proto::topic_name::decode_form;
 use serde::Deserialize;
 use serde_json::{Map, json};
 
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::{Asked, Body, ForceQuery, flag};
-use crate::rights::{Routes, delete, get, post, put, require};
-use crate::{Admin, absent, path, permissions, placement, policies, resource_groups};
+use crate::permission_checks::{Routes, delete, get, post, put, require};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::{Body, ForceQuery, QueryParams, flag};
+use crate::{Admin, path, permissions, placement, policies, resource_groups, unsupported};
 
 /// The cluster name in replicated V1 namespaces.
 pub(crate) const GLOBAL: &str = "global";
 
 pub(crate) fn routes() -> Routes {
-    let (unsubscribing, clearing) = (Right::Namespace(Do::Unsubscribe), Right::Namespace(Do::ClearBacklog));
+    let (unsubscribing, clearing) = (Permission::Namespace(Do::Unsubscribe), Permission::Namespace(Do::ClearBacklog));
     Routes::new()
         .merge(policies::routes())
-        .merge(placement::of_namespaces())
-        .merge(absent::of_namespaces())
-        .merge(resource_groups::of_namespaces())
+        .merge(placement::namespace_routes())
+        .merge(unsupported::namespace_routes())
+        .merge(resource_groups::namespace_routes())
         .merge(permissions::namespace_routes())
-        .route("/{tenant}", get(Right::Tenant(TenantOperation::ListNamespaces), list))
+        .route("/{tenant}", get(Permission::Tenant(TenantOperation::ListNamespaces), list))
         .route(
             "/{tenant}/{namespace}",
-            get(Right::NamespacePolicy(PolicyName::All, Access::Read), read)
-                .put(Right::Tenant(TenantOperation::CreateNamespace), create)
-                .delete(Right::Tenant(TenantOperation::DeleteNamespace), remove),
+            get(Permission::NamespacePolicy(PolicyName::All, Access::Read), read)
+                .put(Permission::Tenant(TenantOperation::CreateNamespace), create)
+                .delete(Permission::Tenant(TenantOperation::DeleteNamespace), remove),
         )
-        .route("/{tenant}/{namespace}/topics", get(Right::Namespace(Do::GetTopics), topics))
-        .route("/{tenant}/{namespace}/bundles", get(Right::Namespace(Do::GetBundle), bundles))
-        .route("/{tenant}/{namespace}/unload", put(Right::SuperUser, unload))
+        .route("/{tenant}/{namespace}/topics", get(Permission::Namespace(Do::GetTopics), topics))
+        .route("/{tenant}/{namespace}/bundles", get(Permission::Namespace(Do::GetBundle), bundles))
+        .route("/{tenant}/{namespace}/unload", put(Permission::SuperUser, unload))
         .route(
             "/{tenant}/{namespace}/{bundle}",
-            delete(Right::Namespace(Do::DeleteBundle), remove_bundle).get(Right::Open, placement::members),
+            delete(Permission::Namespace(Do::DeleteBundle), remove_bundle).get(Permission::Open, placement::members),
         )
         .route(
             "/{tenant}/{namespace}/{bundle}/topicHashPositions",
-            get(Right::NamespacePolicy(PolicyName::Persistence, Access::Read), hash_positions),
+            get(Permission::NamespacePolicy(PolicyName::Persistence, Access::Read), hash_positions),
         )
-        .route("/{tenant}/{namespace}/{bundle}/unload", put(Right::SuperUser, unload_bundle))
+        .route("/{tenant}/{namespace}/{bundle}/unload", put(Permission::SuperUser, unload_bundle))
         .route("/{tenant}/{namespace}/clearBacklog", post(clearing, clear_backlog))
         .route("/{tenant}/{namespace}/clearBacklog/{subscription}", post(clearing, clear_backlog))
         .route("/{tenant}/{namespace}/unsubscribe/{subscription}", post(unsubscribing, unsubscribe))
@@ -55,17 +57,18 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Routes that exist only in the V1 admin API.
-pub(crate) fn old_routes() -> Routes {
-    Routes::new().route("/{tenant}/{cluster}", get(Right::Tenant(TenantOperation::ListNamespaces), of_cluster))
+pub(crate) fn v1_routes() -> Routes {
+    Routes::new()
+        .route("/{tenant}/{cluster}", get(Permission::Tenant(TenantOperation::ListNamespaces), list_in_cluster))
 }
 
 async fn list(State(admin): State<Admin>, Path(tenant): Path<String>) -> Answer {
     let names = admin.broker.namespaces(&tenant).await;
-    reply::json(names.say(Kind::NotFound, StatusCode::NOT_FOUND, "Tenant not found")?)
+    reply::json(names.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Tenant not found")?)
 }
 
 /// Lists a tenant's V1 namespaces in one cluster.
-pub(crate) async fn of_cluster(State(admin): State<Admin>, Path((tenant, cluster)): Names) -> Answer {
+pub(crate) async fn list_in_cluster(State(admin): State<Admin>, Path((tenant, cluster)): Names) -> Answer {
     if admin.broker.cluster(&cluster).await?.is_none() {
         return Err(Refusal::not_found("Cluster does not exist"));
     }
@@ -81,14 +84,14 @@ pub(crate) async fn of_cluster(State(admin): State<Admin>, Path((tenant, cluster
 type Names = Path<(String, String)>;
 
 async fn read(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
-    reply::json(policies::shown(&policies::of(&admin, &tenant, &namespace).await?)?)
+    reply::json(policies::with_defaults(&policies::of(&admin, &tenant, &namespace).await?)?)
 }
 
 async fn create(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let policies = match name.cluster() {
-        Some(_) => policies::taken(body.or_bundles())?,
-        None => policies::taken(body)?,
+        Some(_) => policies::from_request(body.or_bundles())?,
+        None => policies::from_request(body)?,
     };
     let Some(info) = admin.broker.tenant(&tenant).await? else {
         return Err(Refusal::not_found("Tenant does not exist"));
@@ -110,18 +113,18 @@ async fn create(State(admin): State<Admin>, Path((tenant, namespace)): Names, bo
         Kind::InvalidArgument => Refusal::new(StatusCode::BAD_REQUEST, error.message),
         _ => error.into(),
     });
-    created.say(Kind::AlreadyExists, StatusCode::CONFLICT, "Namespace already exists").say(
+    created.override_error(Kind::AlreadyExists, StatusCode::CONFLICT, "Namespace already exists").override_error(
         Kind::TooManyRequests,
         StatusCode::PRECONDITION_FAILED,
         too_many,
     )?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove(
     State(admin): State<Admin>,
     Path((tenant, namespace)): Names,
-    Asked(query): Asked<ForceQuery>,
+    QueryParams(query): QueryParams<ForceQuery>,
 ) -> Answer {
     if query.force() && !admin.broker.settings().force_delete_namespace_allowed {
         let reason = "Broker doesn't allow forced deletion of namespaces";
@@ -133,11 +136,11 @@ async fn remove(
     }
     if query.force() {
         delete_with_topics(&admin, name.as_str()).await?;
-        return reply::done();
+        return reply::no_content();
     }
     let done = admin.broker.delete_namespace(&name).await;
-    done.say(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty namespace")?;
-    reply::done()
+    done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty namespace")?;
+    reply::no_content()
 }
 
 /// Deletes a namespace and all of its topics, even those that are in use.
@@ -183,7 +186,7 @@ struct TopicsQuery {
 async fn topics(
     State(admin): State<Admin>,
     Path((tenant, namespace)): Names,
-    Asked(query): Asked<TopicsQuery>,
+    QueryParams(query): QueryParams<TopicsQuery>,
 ) -> Answer {
     let mode = match query.mode {
         Mode::Persistent => TopicsMode::Persistent,
@@ -192,7 +195,7 @@ async fn topics(
     };
     let name = path::namespace(&tenant, &namespace)?;
     let topics = admin.broker.topics(&name, mode, query.include_system_topic.unwrap_or(false)).await;
-    reply::json(topics.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?)
+    reply::json(topics.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?)
 }
 
 async fn bundles(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
@@ -202,8 +205,8 @@ async fn bundles(State(admin): State<Admin>, Path((tenant, namespace)): Names) -
 async fn unload(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let unloaded = admin.broker.unload_namespace(&name).await;
-    unloaded.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
-    reply::done()
+    unloaded.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -216,37 +219,37 @@ struct UnloadQuery {
 async fn unload_bundle(
     State(admin): State<Admin>,
     Path((tenant, namespace, bundle)): Path<(String, String, String)>,
-    Asked(query): Asked<UnloadQuery>,
+    QueryParams(query): QueryParams<UnloadQuery>,
 ) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     match query.destination_broker.trim().trim_start_matches("http://").trim_start_matches("https://") {
         "" => admin.broker.unload_bundle(&name, &bundle).await?,
         broker => admin.broker.move_bundle(&name, &bundle, broker).await?,
     }
-    reply::done()
+    reply::no_content()
 }
 
 /// Deletes a bundle. Other brokers call this when they delete the namespace.
 async fn remove_bundle(
     State(admin): State<Admin>,
     Path((tenant, namespace, bundle)): Path<(String, String, String)>,
-    Asked(query): Asked<ForceQuery>,
+    QueryParams(query): QueryParams<ForceQuery>,
 ) -> Answer {
     let done = admin.broker.delete_bundle(&path::namespace(&tenant, &namespace)?, &bundle, query.force()).await;
-    done.say(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty bundle")?;
-    reply::done()
+    done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "Cannot delete non empty bundle")?;
+    reply::no_content()
 }
 
 /// Selects the topics of a namespace or of one of its bundles, and optionally one subscription on them.
 #[derive(Deserialize)]
-struct Many {
+struct TopicSelection {
     tenant: String,
     namespace: String,
     bundle: Option<String>,
     subscription: Option<String>,
 }
 
-impl Many {
+impl TopicSelection {
     /// The selected persistent topics. As in Pulsar, a missing namespace gives an empty list unless a bundle is named.
     async fn topics(&self, admin: &Admin) -> Result<Vec<TopicName>, Refusal> {
         let name = path::namespace(&self.tenant, &self.namespace)?;
@@ -287,7 +290,7 @@ impl Many {
                 None => admin.broker.subscriptions(&topic).await?,
             };
             for name in names {
-                require(admin, caller, Right::Topic(operation), Object::Subscription(&topic, &name)).await?;
+                require(admin, caller, Permission::Topic(operation), Resource::Subscription(&topic, &name)).await?;
                 all.push((topic.clone(), name));
             }
         }
@@ -307,7 +310,7 @@ impl Many {
 }
 
 /// Treats a missing topic or subscription as success.
-fn if_there(result: Result<(), broker::BrokerError>) -> Result<(), Refusal> {
+fn ignore_not_found(result: Result<(), broker::BrokerError>) -> Result<(), Refusal> {
     match result {
         Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => Ok(()),
         result => Ok(result?),
@@ -317,36 +320,36 @@ fn if_there(result: Result<(), broker::BrokerError>) -> Result<(), Refusal> {
 async fn clear_backlog(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
-    Path(many): Path<Many>,
+    Path(selection): Path<TopicSelection>,
 ) -> Answer {
-    for (topic, subscription) in many.subscriptions(&admin, &caller, TopicOperation::Skip).await? {
-        if_there(admin.broker.skip_all(&topic, &subscription).await)?;
+    for (topic, subscription) in selection.subscriptions(&admin, &caller, TopicOperation::Skip).await? {
+        ignore_not_found(admin.broker.skip_all(&topic, &subscription).await)?;
     }
-    reply::done()
+    reply::no_content()
 }
 
 async fn unsubscribe(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
-    Path(many): Path<Many>,
+    Path(selection): Path<TopicSelection>,
 ) -> Answer {
-    if many.subscription.as_ref().is_some_and(|name| name.starts_with("pulsar.repl")) {
+    if selection.subscription.as_ref().is_some_and(|name| name.starts_with("pulsar.repl")) {
         return Err(Refusal::precondition("Cannot unsubscribe a replication cursor"));
     }
-    for (topic, subscription) in many.subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
-        if_there(admin.broker.delete_subscription(&topic, &subscription, false).await)?;
+    for (topic, subscription) in selection.subscriptions(&admin, &caller, TopicOperation::Unsubscribe).await? {
+        ignore_not_found(admin.broker.delete_subscription(&topic, &subscription, false).await)?;
     }
-    reply::done()
+    reply::no_content()
 }
 
 /// Responds with the hash of each topic in a bundle: all topics, or those named in the query. A partitioned topic is
 /// reported by its partitions.
 async fn hash_positions(
     State(admin): State<Admin>,
-    Path(many): Path<Many>,
-    Asked(query): Asked<Vec<(String, String)>>,
+    Path(selection): Path<TopicSelection>,
+    QueryParams(query): QueryParams<Vec<(String, String)>>,
 ) -> Answer {
-    many.check_bundle(&admin).await?;
+    selection.check_bundle(&admin).await?;
     let mut named = Vec::new();
     for (_, name) in query.iter().filter(|(key, _)| key == "topics") {
         // Pulsar's client URL-encodes the names twice.
@@ -354,11 +357,11 @@ async fn hash_positions(
         named.push(TopicName::parse(&name).map_err(|error| Refusal::precondition(error.to_string()))?);
     }
     let mut positions = Map::new();
-    for topic in many.topics(&admin).await? {
+    for topic in selection.topics(&admin).await? {
         if named.is_empty() || named.contains(&topic) || named.contains(&topic.partitioned_topic()) {
             positions.insert(topic.to_string(), topic.bundle_hash().into());
         }
     }
-    let namespace = format!("{}/{}", many.tenant, many.namespace);
-    reply::json(json!({ "namespace": namespace, "bundle": many.bundle, "topicHashPositions": positions }))
+    let namespace = format!("{}/{}", selection.tenant, selection.namespace);
+    reply::json(json!({ "namespace": namespace, "bundle": selection.bundle, "topicHashPositions": positions }))
 }

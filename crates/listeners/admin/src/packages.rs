@@ -2,40 +2,43 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use authorization::{NamespaceOperation, Right};
+use authorization::{NamespaceOperation, Permission};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
-use broker::door::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
+use broker::api::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
 use bytes::Bytes;
 use futures_util::StreamExt;
 
-use crate::path::Found;
+use crate::path::PathParams;
+use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, get};
 use crate::{Admin, form};
 
-const RIGHT: Right = Right::Namespace(NamespaceOperation::Packages);
+const PERMISSION: Permission = Permission::Namespace(NamespaceOperation::Packages);
 
 const MAX_NAME_BYTES: usize = 255;
 
 pub(crate) fn routes() -> Routes {
     let all = "/admin/v3/packages/{kind}/{tenant}/{namespace}";
     Routes::new()
-        .route(all, get(RIGHT, names))
-        .route(&format!("{all}/{{name}}"), get(RIGHT, versions))
-        .route(&format!("{all}/{{name}}/{{version}}"), get(RIGHT, download).post(RIGHT, upload).delete(RIGHT, remove))
-        .route(&format!("{all}/{{name}}/{{version}}/metadata"), get(RIGHT, metadata).put(RIGHT, describe))
+        .route(all, get(PERMISSION, names))
+        .route(&format!("{all}/{{name}}"), get(PERMISSION, versions))
+        .route(
+            &format!("{all}/{{name}}/{{version}}"),
+            get(PERMISSION, download).post(PERMISSION, upload).delete(PERMISSION, remove),
+        )
+        .route(&format!("{all}/{{name}}/{{version}}/metadata"), get(PERMISSION, metadata).put(PERMISSION, describe))
 }
 
 /// Returns the package store and the package name in the path. Parts of the name that the path lacks are empty.
-fn asked<'a>(admin: &'a Admin, found: &Found) -> Result<(&'a Packages, PackageName), Refusal> {
+fn resolve_package<'a>(admin: &'a Admin, path_params: &PathParams) -> Result<(&'a Packages, PackageName), Refusal> {
     let off =
         || Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Package Management Service is not enabled in the broker.");
     let packages = admin.broker.packages().ok_or_else(off)?;
     let [kind, name, version] =
-        ["kind", "name", "version"].map(|part| found.param(part).unwrap_or_default().to_owned());
+        ["kind", "name", "version"].map(|part| path_params.param(part).unwrap_or_default().to_owned());
     let Some(kind) = PACKAGE_KINDS.into_iter().find(|known| known.eq_ignore_ascii_case(&kind)) else {
         return Err(Refusal::precondition(format!(
             "`{kind}` is not a package type: expected one of {}",
@@ -49,33 +52,33 @@ fn asked<'a>(admin: &'a Admin, found: &Found) -> Result<(&'a Packages, PackageNa
         );
         return Err(Refusal::precondition(reason));
     }
-    Ok((packages, PackageName { kind, namespace: found.namespace()?, name, version }))
+    Ok((packages, PackageName { kind, namespace: path_params.namespace()?, name, version }))
 }
 
-async fn names(State(admin): State<Admin>, found: Found) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn names(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     reply::json(packages.names(&name.namespace, name.kind).await?)
 }
 
-async fn versions(State(admin): State<Admin>, found: Found) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn versions(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     reply::json(packages.versions(&name.namespace, name.kind, &name.name).await?)
 }
 
-async fn metadata(State(admin): State<Admin>, found: Found) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn metadata(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     reply::json(packages.find(&name).await?.metadata)
 }
 
-async fn describe(State(admin): State<Admin>, found: Found, body: Body) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn describe(State(admin): State<Admin>, path_params: PathParams, body: Body) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     let metadata = PackageMetadata { modification_time: now_ms(), ..body.required("the metadata of the package")? };
-    packages.describe(&name, metadata).await?;
-    reply::done()
+    packages.update_metadata(&name, metadata).await?;
+    reply::no_content()
 }
 
-async fn upload(State(admin): State<Admin>, found: Found, headers: HeaderMap, body: Bytes) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn upload(State(admin): State<Admin>, path_params: PathParams, headers: HeaderMap, body: Bytes) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     if admin.broker.namespace(&name.namespace).await?.is_none_or(|policies| policies.deleted) {
         return Err(Refusal::not_found("Namespace does not exist"));
     }
@@ -89,14 +92,14 @@ async fn upload(State(admin): State<Admin>, found: Found, headers: HeaderMap, bo
     let now = now_ms();
     let metadata = PackageMetadata { create_time: now, modification_time: now, ..metadata };
     // The namespace may be deleted during the upload.
-    let stays = admin.broker.check_namespace_stays(&name.namespace);
+    let stays = admin.broker.check_namespace_not_deleted(&name.namespace);
     packages.upload(&name, metadata, body.slice_ref(content), stays).await?;
-    reply::done()
+    reply::no_content()
 }
 
 /// Streams a package. The response has a `Content-Length`, so that clients notice when an entry cannot be read.
-async fn download(State(admin): State<Admin>, found: Found) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn download(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     let (package, packages) = (packages.find(&name).await?, packages.clone());
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
@@ -109,10 +112,10 @@ async fn download(State(admin): State<Admin>, found: Found) -> Answer {
     Ok((headers, axum::body::Body::from_stream(entries)).into_response())
 }
 
-async fn remove(State(admin): State<Admin>, found: Found) -> Answer {
-    let (packages, name) = asked(&admin, &found)?;
+async fn remove(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let (packages, name) = resolve_package(&admin, &path_params)?;
     packages.delete(&name).await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[expect(clippy::disallowed_methods, reason = "the listener reads the clock for package timestamps")]

@@ -2,7 +2,7 @@
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
-use broker::door::{Domain, NamespaceName, TopicName, WebAddress};
+use broker::api::{Domain, NamespaceName, TopicName, WebAddress};
 
 use crate::Admin;
 use crate::reply::Refusal;
@@ -36,12 +36,12 @@ pub(crate) struct Subscription {
 
 /// The parameters in a request's path. Both authorization and the handlers read names through this type, so they always
 /// refer to the same object.
-pub(crate) struct Found {
+pub(crate) struct PathParams {
     domain: Domain,
     params: RawPathParams,
 }
 
-impl Found {
+impl PathParams {
     pub(crate) async fn read<S: Send + Sync>(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
         let invalid = || Refusal::precondition("Topic name is not valid");
         let params = RawPathParams::from_request_parts(parts, state).await.map_err(|_| invalid())?;
@@ -103,11 +103,11 @@ fn form_decoded(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-impl FromRequestParts<Admin> for Found {
+impl FromRequestParts<Admin> for PathParams {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
-        Found::read(parts, admin).await
+        PathParams::read(parts, admin).await
     }
 }
 
@@ -115,23 +115,23 @@ impl<S: Send + Sync> FromRequestParts<S> for Topic {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
-        Found::read(parts, state).await?.topic().map(Self)
+        PathParams::read(parts, state).await?.topic().map(Self)
     }
 }
 
 /// Fails with a redirect if another broker owns the topic.
-pub(crate) async fn find_elsewhere(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
+pub(crate) async fn redirect_to_owner(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
     match admin.broker.lookup(topic).await {
         Ok(owner) if !owner.local => {
-            Err(Refusal::elsewhere(WebAddress { url: owner.web_service_url, url_tls: owner.web_service_url_tls }))
+            Err(Refusal::redirect(WebAddress { url: owner.web_service_url, url_tls: owner.web_service_url_tls }))
         }
         // The handler reports lookup errors.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-async fn find_served_elsewhere(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
-    match find_elsewhere(admin, topic).await {
+async fn redirect_unless_partitioned(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
+    match redirect_to_owner(admin, topic).await {
         Err(_) if admin.broker.partitioned_metadata(topic).await?.is_some() => Ok(()),
         found => found,
     }
@@ -141,8 +141,8 @@ impl FromRequestParts<Admin> for OwnTopic {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
-        let topic = Found::read(parts, admin).await?.topic()?;
-        find_elsewhere(admin, &topic).await?;
+        let topic = PathParams::read(parts, admin).await?.topic()?;
+        redirect_to_owner(admin, &topic).await?;
         Ok(Self(topic))
     }
 }
@@ -151,8 +151,8 @@ impl FromRequestParts<Admin> for ServedTopic {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
-        let topic = Found::read(parts, admin).await?.topic()?;
-        find_served_elsewhere(admin, &topic).await?;
+        let topic = PathParams::read(parts, admin).await?.topic()?;
+        redirect_unless_partitioned(admin, &topic).await?;
         Ok(Self(topic))
     }
 }
@@ -161,9 +161,9 @@ impl FromRequestParts<Admin> for Subscription {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
-        let found = Found::read(parts, admin).await?;
-        let (topic, name) = (found.topic()?, found.subscription().unwrap_or_default());
-        find_served_elsewhere(admin, &topic).await?;
+        let path_params = PathParams::read(parts, admin).await?;
+        let (topic, name) = (path_params.topic()?, path_params.subscription().unwrap_or_default());
+        redirect_unless_partitioned(admin, &topic).await?;
         Ok(Self { topic, name })
     }
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{Caller, NamespaceOperation as Do, Right};
+use authorization::{Caller, NamespaceOperation as Do, Permission};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{Object, Policies, TopicName};
+use broker::api::{Policies, Resource, TopicName};
 use serde::{Deserialize, Serialize};
 
-use crate::absent::check_exists;
-use crate::path::{Found, Topic};
-use crate::reply::{self, Answer, Refusal, Say};
+use crate::path::{PathParams, Topic};
+use crate::permission_checks::{Routes, delete, get, post, require};
+use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, delete, get, post, require};
+use crate::unsupported::check_exists;
 use crate::{Admin, path, policies};
 
 const FIELD: &str = "auth_policies";
@@ -35,33 +35,36 @@ struct AuthPolicies {
 /// Routes below `/namespaces`.
 pub(crate) fn namespace_routes() -> Routes {
     let base = "/{tenant}/{namespace}/permissions";
-    let (look, giving) = (Right::Namespace(Do::GetPermission), Right::Namespace(Do::GrantPermission));
-    let taking = Right::Namespace(Do::RevokePermission);
+    let (reading, granting) = (Permission::Namespace(Do::GetPermission), Permission::Namespace(Do::GrantPermission));
+    let revoking = Permission::Namespace(Do::RevokePermission);
     Routes::new()
         // `grantPermissionsOnTopics` and `revokePermissionsOnTopics` have their tenant in the body. Separate routes for
         // them would shadow tenants with those names.
-        .route("/{tenant}", post(Right::Open, change_several))
-        .route(base, get(look, of_namespace))
+        .route("/{tenant}", post(Permission::Open, change_on_topics))
+        .route(base, get(reading, of_namespace))
         // `subscription` can also be the name of a role or of a subscription. The HTTP method decides which is meant.
         .route(
             &format!("{base}/subscription"),
-            get(look, of_subscriptions)
-                .post(giving, |admin, names, body| grant(admin, with_subscription(names), body))
-                .delete(taking, |admin, names| revoke(admin, with_subscription(names))),
+            get(reading, of_subscriptions)
+                .post(granting, |admin, names, body| grant(admin, with_subscription(names), body))
+                .delete(revoking, |admin, names| revoke(admin, with_subscription(names))),
         )
         .route(
             &format!("{base}/subscription/{{subscription}}"),
-            post(giving, grant_subscription).delete(taking, |admin, Path((tenant, namespace, role)): OneMore| {
-                revoke_subscription(admin, Path((tenant, namespace, "subscription".to_owned(), role)))
-            }),
+            post(granting, grant_subscription).delete(
+                revoking,
+                |admin, Path((tenant, namespace, role)): ThreeNames| {
+                    revoke_subscription(admin, Path((tenant, namespace, "subscription".to_owned(), role)))
+                },
+            ),
         )
-        .route(&format!("{base}/{{role}}"), post(giving, grant).delete(taking, revoke))
-        .route(&format!("{base}/{{subscription}}/{{role}}"), delete(taking, revoke_subscription))
+        .route(&format!("{base}/{{role}}"), post(granting, grant).delete(revoking, revoke))
+        .route(&format!("{base}/{{subscription}}/{{role}}"), delete(revoking, revoke_subscription))
 }
 
 /// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn topic_routes() -> Routes {
-    use Right::TenantAdmin;
+    use Permission::TenantAdmin;
     let base = "/{tenant}/{namespace}/{topic}/permissions";
     Routes::new()
         .route(base, get(TenantAdmin, of_topic))
@@ -76,7 +79,7 @@ fn read(policies: &Policies) -> Result<AuthPolicies, Refusal> {
 
 async fn change(
     admin: &Admin,
-    namespace: &broker::door::NamespaceName,
+    namespace: &broker::api::NamespaceName,
     mut change: impl FnMut(&mut AuthPolicies) + Send,
 ) -> Result<(), Refusal> {
     let change = |policies: &mut Policies| {
@@ -90,11 +93,11 @@ async fn change(
 }
 
 fn actions(body: Body) -> Result<Vec<String>, Refusal> {
-    known(body.parse()?)
+    known_actions(body.parse()?)
 }
 
 /// Validates a list of actions. Unknown actions are dropped, as in Pulsar.
-fn known(actions: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
+fn known_actions(actions: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     let Some(mut actions) = actions else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "Actions should not be null"));
     };
@@ -110,10 +113,10 @@ fn in_order(mut actions: Vec<String>) -> Vec<String> {
 }
 
 type Names = Path<(String, String)>;
-type OneMore = Path<(String, String, String)>;
-type TwoMore = Path<(String, String, String, String)>;
+type ThreeNames = Path<(String, String, String)>;
+type FourNames = Path<(String, String, String, String)>;
 
-fn with_subscription(Path((tenant, namespace)): Names) -> OneMore {
+fn with_subscription(Path((tenant, namespace)): Names) -> ThreeNames {
     Path((tenant, namespace, "subscription".to_owned()))
 }
 
@@ -121,19 +124,19 @@ async fn of_namespace(State(admin): State<Admin>, Path((tenant, namespace)): Nam
     reply::json(read(&policies::of(&admin, &tenant, &namespace).await?)?.namespace_auth)
 }
 
-async fn grant(State(admin): State<Admin>, Path((tenant, namespace, role)): OneMore, body: Body) -> Answer {
+async fn grant(State(admin): State<Admin>, Path((tenant, namespace, role)): ThreeNames, body: Body) -> Answer {
     let actions = actions(body)?;
     let name = path::namespace(&tenant, &namespace)?;
     let done = change(&admin, &name, |auth| drop(auth.namespace_auth.insert(role.clone(), actions.clone()))).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Topic's namespace does not exist")?;
-    reply::done()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Topic's namespace does not exist")?;
+    reply::no_content()
 }
 
-async fn revoke(State(admin): State<Admin>, Path((tenant, namespace, role)): OneMore) -> Answer {
+async fn revoke(State(admin): State<Admin>, Path((tenant, namespace, role)): ThreeNames) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let done = change(&admin, &name, |auth| drop(auth.namespace_auth.remove(&role))).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
-    reply::done()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::no_content()
 }
 
 async fn of_subscriptions(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
@@ -142,7 +145,7 @@ async fn of_subscriptions(State(admin): State<Admin>, Path((tenant, namespace)):
 
 async fn grant_subscription(
     State(admin): State<Admin>,
-    Path((tenant, namespace, subscription)): OneMore,
+    Path((tenant, namespace, subscription)): ThreeNames,
     body: Body,
 ) -> Answer {
     let roles = body.parse::<Vec<String>>()?.unwrap_or_default();
@@ -150,13 +153,13 @@ async fn grant_subscription(
     let change = change(&admin, &name, |auth| {
         auth.subscription_auth_roles.insert(subscription.clone(), roles.clone());
     });
-    change.await.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
-    reply::done()
+    change.await.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::no_content()
 }
 
 async fn revoke_subscription(
     State(admin): State<Admin>,
-    Path((tenant, namespace, subscription, role)): TwoMore,
+    Path((tenant, namespace, subscription, role)): FourNames,
 ) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let change = change(&admin, &name, |auth| {
@@ -167,8 +170,8 @@ async fn revoke_subscription(
             }
         }
     });
-    change.await.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
-    reply::done()
+    change.await.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::no_content()
 }
 
 /// Responds with the effective grants of a topic: its own and those of its namespace.
@@ -205,13 +208,13 @@ async fn grant_topic(
         auth.destination_auth.entry(topic.to_string()).or_default().insert(role.clone(), actions.clone());
     })
     .await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn revoke_topic(State(admin): State<Admin>, Topic(topic): Topic, Path(Role { role }): Path<Role>) -> Answer {
     check_revocable(&admin, &topic).await?;
     change(&admin, &topic.namespace(), |auth| auth.revoke(&topic, &role)).await?;
-    reply::done()
+    reply::no_content()
 }
 
 /// Checks that the topic exists or still has grants. A grant that has outlived its topic can also be revoked.
@@ -243,13 +246,13 @@ struct OnTopic {
 
 /// Handles `grantPermissionsOnTopics` and `revokePermissionsOnTopics`. All topics must be in one namespace, the caller
 /// must be an admin of its tenant, and the change is atomic.
-async fn change_several(
+async fn change_on_topics(
     State(admin): State<Admin>,
-    found: Found,
+    path_params: PathParams,
     caller: Option<Extension<Caller>>,
     body: Body,
 ) -> Answer {
-    let is_granting = match found.param("tenant") {
+    let is_granting = match path_params.param("tenant") {
         Some("grantPermissionsOnTopics") => true,
         Some("revokePermissionsOnTopics") => false,
         _ => return Ok(reply::wrong_method().await),
@@ -257,14 +260,14 @@ async fn change_several(
     let mut all = Vec::new();
     for OnTopic { topic, role, actions } in body.parse::<Vec<OnTopic>>()?.unwrap_or_default() {
         let topic = TopicName::parse(&topic).map_err(|error| Refusal::precondition(error.to_string()))?;
-        all.push((topic, role, is_granting.then(|| known(actions)).transpose()?));
+        all.push((topic, role, is_granting.then(|| known_actions(actions)).transpose()?));
     }
     let namespace = all.first().map(|(topic, ..)| topic.namespace());
     let Some(namespace) = namespace.filter(|first| all.iter().all(|(topic, ..)| topic.namespace() == *first)) else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "expected one or more topics, all in the same namespace"));
     };
     let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
-    require(&admin, &caller, Right::TenantAdmin, Object::Tenant(namespace.tenant())).await?;
+    require(&admin, &caller, Permission::TenantAdmin, Resource::Tenant(namespace.tenant())).await?;
     for (topic, ..) in &all {
         if is_granting { check_exists(&admin, topic).await } else { check_revocable(&admin, topic).await }?;
     }
@@ -279,5 +282,5 @@ async fn change_several(
         }
     })
     .await?;
-    reply::done()
+    reply::no_content()
 }

@@ -1,29 +1,29 @@
 //! Endpoints that control where namespaces are served and stored: isolation policies, failure domains, affinity groups
 //! and bundle splitting.
 
-use authorization::{Access, Caller, PolicyName, Right, TenantOperation};
+use authorization::{Access, Caller, Permission, PolicyName, TenantOperation};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{BookieAffinity, Cut, Isolation, IsolationPolicies, NamespaceName, Object};
+use broker::api::{BookieAffinity, Isolation, IsolationPolicies, NamespaceName, Resource, SplitPoint};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Admin;
-use crate::path::{self, Found};
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::{Asked, Body, flag};
-use crate::rights::{Routes, get, put, require};
+use crate::path::{self, PathParams};
+use crate::permission_checks::{Routes, get, put, require};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::{Body, QueryParams, flag};
 
 const MAX_GROUP_BYTES: usize = 255;
 
 /// Maximum number of boundaries in one split. Each resulting bundle costs a node in the metadata store.
-const MAX_CUTS: usize = 1024;
+const MAX_SPLIT_BOUNDARIES: usize = 1024;
 
 /// Routes below `/clusters`.
-pub(crate) fn of_clusters() -> Routes {
-    use Right::SuperUser;
+pub(crate) fn cluster_routes() -> Routes {
+    use Permission::SuperUser;
     let isolation = "/{cluster}/namespaceIsolationPolicies";
     Routes::new()
         .route("/{cluster}/failureDomains", get(SuperUser, domains))
@@ -41,14 +41,14 @@ pub(crate) fn of_clusters() -> Routes {
 }
 
 /// Routes below `/namespaces`.
-pub(crate) fn of_namespaces() -> Routes {
-    use Right::SuperUser;
-    let [look, change] =
-        [Access::Read, Access::Write].map(|access| Right::NamespacePolicy(PolicyName::AntiAffinity, access));
+pub(crate) fn namespace_routes() -> Routes {
+    use Permission::SuperUser;
+    let [reading, change] =
+        [Access::Read, Access::Write].map(|access| Permission::NamespacePolicy(PolicyName::AntiAffinity, access));
     Routes::new()
         .route(
             "/{tenant}/{namespace}/antiAffinity",
-            get(look, group).post(change, join_group).delete(change, leave_group),
+            get(reading, group).post(change, join_group).delete(change, leave_group),
         )
         .route(
             "/{tenant}/{namespace}/persistence/bookieAffinity",
@@ -79,14 +79,18 @@ async fn domain(State(admin): State<Admin>, Path((cluster, name)): InCluster) ->
 async fn set_domain(State(admin): State<Admin>, Path((cluster, name)): InCluster, body: Body) -> Answer {
     check_cluster(&admin, &cluster).await?;
     admin.broker.set_failure_domain(&cluster, &name, &body.required("the `brokers` of the domain")?).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove_domain(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
     check_cluster(&admin, &cluster).await?;
     let missing = format!("Domain-name {name} or cluster {cluster} does not exist");
-    admin.broker.delete_failure_domain(&cluster, &name).await.say(Kind::NotFound, StatusCode::NOT_FOUND, missing)?;
-    reply::nothing()
+    admin.broker.delete_failure_domain(&cluster, &name).await.override_error(
+        Kind::NotFound,
+        StatusCode::NOT_FOUND,
+        missing,
+    )?;
+    reply::empty_ok()
 }
 
 async fn policies_of(admin: &Admin, cluster: &str) -> Result<IsolationPolicies, Refusal> {
@@ -97,7 +101,9 @@ async fn policies_of(admin: &Admin, cluster: &str) -> Result<IsolationPolicies, 
 
 async fn policies(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     let found = policies_of(&admin, &cluster).await;
-    reply::json(found.map_err(|refusal| refusal.instead_of(StatusCode::PRECONDITION_FAILED, StatusCode::NOT_FOUND))?)
+    reply::json(
+        found.map_err(|refusal| refusal.replace_status(StatusCode::PRECONDITION_FAILED, StatusCode::NOT_FOUND))?,
+    )
 }
 
 async fn policy(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
@@ -108,7 +114,7 @@ async fn policy(State(admin): State<Admin>, Path((cluster, name)): InCluster) ->
 async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster, body: Body) -> Answer {
     check_cluster(&admin, &cluster).await?;
     match admin.broker.set_isolation_policy(&cluster, &name, &body.required("the policy")?).await {
-        Ok(()) => reply::done(),
+        Ok(()) => reply::no_content(),
         Err(error) if error.kind == Kind::InvalidArgument => Err(Refusal::new(
             StatusCode::BAD_REQUEST,
             format!("Invalid format of input policy data. policy: {name}; {error}"),
@@ -120,23 +126,23 @@ async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster
 async fn remove_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
     check_cluster(&admin, &cluster).await?;
     admin.broker.delete_isolation_policy(&cluster, &name).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn brokers(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     let policies = policies_of(&admin, &cluster).await?;
     let (isolation, running) = (Isolation::new(&policies, drop), admin.broker.brokers().await?);
-    reply::json(running.iter().map(|broker| kept_for(broker, &isolation, &policies)).collect::<Value>())
+    reply::json(running.iter().map(|broker| isolation_of_broker(broker, &isolation, &policies)).collect::<Value>())
 }
 
 async fn broker(State(admin): State<Admin>, Path((cluster, broker)): InCluster) -> Answer {
     let policies = policies_of(&admin, &cluster).await?;
-    reply::json(kept_for(&broker, &Isolation::new(&policies, drop), &policies))
+    reply::json(isolation_of_broker(&broker, &Isolation::new(&policies, drop), &policies))
 }
 
 /// The namespaces of all isolation policies that match the broker. The response format has a field for only one policy
 /// name, which gets the last match.
-fn kept_for(broker: &str, isolation: &Isolation, policies: &IsolationPolicies) -> Value {
+fn isolation_of_broker(broker: &str, isolation: &Isolation, policies: &IsolationPolicies) -> Value {
     let rules: Vec<_> =
         isolation.0.iter().filter(|rule| rule.is_primary(broker) || rule.is_secondary(broker)).collect();
     let namespaces: Vec<&String> = rules.iter().flat_map(|rule| &policies[&rule.name].namespaces).collect();
@@ -148,18 +154,18 @@ fn kept_for(broker: &str, isolation: &Isolation, policies: &IsolationPolicies) -
     shown
 }
 
-async fn group(State(admin): State<Admin>, found: Found) -> Answer {
+async fn group(State(admin): State<Admin>, path_params: PathParams) -> Answer {
     admin
         .broker
-        .local_policies(&found.namespace()?)
+        .local_policies(&path_params.namespace()?)
         .await?
         .namespace_anti_affinity_group
-        .map_or_else(reply::done, reply::word)
+        .map_or_else(reply::no_content, reply::bare_string)
 }
 
 /// Sets the anti-affinity group to the raw request body. The Java client sends the name bare and the Go client sends it
 /// quoted, and each expects to read back what it sent.
-async fn join_group(State(admin): State<Admin>, found: Found, name: String) -> Answer {
+async fn join_group(State(admin): State<Admin>, path_params: PathParams, name: String) -> Answer {
     if name.trim().is_empty() {
         return Err(Refusal::precondition("antiAffinityGroup can't be empty"));
     }
@@ -168,19 +174,21 @@ async fn join_group(State(admin): State<Admin>, found: Found, name: String) -> A
             "the name of an anti-affinity group may have at most {MAX_GROUP_BYTES} bytes"
         )));
     }
-    keep_apart(&admin, &found, Some(name)).await
+    set_anti_affinity_group(&admin, &path_params, Some(name)).await
 }
 
-async fn leave_group(State(admin): State<Admin>, found: Found) -> Answer {
-    keep_apart(&admin, &found, None).await
+async fn leave_group(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    set_anti_affinity_group(&admin, &path_params, None).await
 }
 
-async fn keep_apart(admin: &Admin, found: &Found, group: Option<String>) -> Answer {
+async fn set_anti_affinity_group(admin: &Admin, path_params: &PathParams, group: Option<String>) -> Answer {
     admin
         .broker
-        .update_local_policies(&found.namespace()?, |local| local.namespace_anti_affinity_group.clone_from(&group))
+        .update_local_policies(&path_params.namespace()?, |local| {
+            local.namespace_anti_affinity_group.clone_from(&group)
+        })
         .await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -196,7 +204,7 @@ pub(crate) async fn members(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
     Path((cluster, word, group)): Path<(String, String, String)>,
-    Asked(query): Asked<MembersQuery>,
+    QueryParams(query): QueryParams<MembersQuery>,
 ) -> Answer {
     if word != "antiAffinity" {
         return Ok(reply::wrong_method().await);
@@ -205,36 +213,41 @@ pub(crate) async fn members(
     let Some(tenant) = query.tenant.filter(is_name) else {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "the tenant is missing or invalid: add ?tenant=NAME"));
     };
-    require(&admin, &caller, Right::Tenant(TenantOperation::ListNamespaces), Object::Tenant(&tenant)).await?;
+    require(&admin, &caller, Permission::Tenant(TenantOperation::ListNamespaces), Resource::Tenant(&tenant)).await?;
     check_cluster(&admin, &cluster).await?;
     let mut members = Vec::new();
     for name in admin.broker.namespaces(&tenant).await? {
         let Ok(namespace) = NamespaceName::parse(&name) else { continue };
-        if admin.broker.local_policies(&namespace).await?.apart() == Some(group.to_lowercase()) {
+        if admin.broker.local_policies(&namespace).await?.anti_affinity_group() == Some(group.to_lowercase()) {
             members.push(name);
         }
     }
     reply::json(members)
 }
 
-async fn bookies(State(admin): State<Admin>, found: Found) -> Answer {
-    admin.broker.local_policies(&found.namespace()?).await?.bookie_affinity_group.map_or_else(reply::done, reply::json)
-}
-
-async fn set_bookies(State(admin): State<Admin>, found: Found, body: Body) -> Answer {
-    keep_to(&admin, &found, body.parse()?).await
-}
-
-async fn remove_bookies(State(admin): State<Admin>, found: Found) -> Answer {
-    keep_to(&admin, &found, None).await
-}
-
-async fn keep_to(admin: &Admin, found: &Found, groups: Option<BookieAffinity>) -> Answer {
+async fn bookies(State(admin): State<Admin>, path_params: PathParams) -> Answer {
     admin
         .broker
-        .update_local_policies(&found.namespace()?, |local| local.bookie_affinity_group.clone_from(&groups))
+        .local_policies(&path_params.namespace()?)
+        .await?
+        .bookie_affinity_group
+        .map_or_else(reply::no_content, reply::json)
+}
+
+async fn set_bookies(State(admin): State<Admin>, path_params: PathParams, body: Body) -> Answer {
+    set_bookie_affinity(&admin, &path_params, body.parse()?).await
+}
+
+async fn remove_bookies(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    set_bookie_affinity(&admin, &path_params, None).await
+}
+
+async fn set_bookie_affinity(admin: &Admin, path_params: &PathParams, groups: Option<BookieAffinity>) -> Answer {
+    admin
+        .broker
+        .update_local_policies(&path_params.namespace()?, |local| local.bookie_affinity_group.clone_from(&groups))
         .await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -246,17 +259,24 @@ struct SplitQuery {
     split_algorithm_name: String,
 }
 
-async fn split(State(admin): State<Admin>, found: Found, Asked(query): Asked<SplitQuery>, body: Body) -> Answer {
-    let by_load = || Refusal::not_yet("splitting by load, which is part of load balancing, is");
+async fn split(
+    State(admin): State<Admin>,
+    path_params: PathParams,
+    QueryParams(query): QueryParams<SplitQuery>,
+    body: Body,
+) -> Answer {
+    let by_load = || Refusal::not_implemented("splitting by load, which is part of load balancing, is");
     let cut = match query.split_algorithm_name.trim() {
-        "" | "range_equally_divide" => Cut::InTheMiddle,
-        "topic_count_equally_divide" => Cut::BetweenTopics,
+        "" | "range_equally_divide" => SplitPoint::InTheMiddle,
+        "topic_count_equally_divide" => SplitPoint::BetweenTopics,
         "specified_positions_divide" => {
-            let hashes = body.parse::<Vec<u32>>()?.filter(|hashes| (1..=MAX_CUTS).contains(&hashes.len()));
+            let hashes = body.parse::<Vec<u32>>()?.filter(|hashes| (1..=MAX_SPLIT_BOUNDARIES).contains(&hashes.len()));
             let wrong = || {
-                Refusal::precondition(format!("specified_positions_divide needs from 1 to {MAX_CUTS} splitBoundaries"))
+                Refusal::precondition(format!(
+                    "specified_positions_divide needs from 1 to {MAX_SPLIT_BOUNDARIES} splitBoundaries"
+                ))
             };
-            Cut::At(hashes.ok_or_else(wrong)?)
+            SplitPoint::At(hashes.ok_or_else(wrong)?)
         }
         "flow_or_qps_equally_divide" => return Err(by_load()),
         other => {
@@ -266,12 +286,12 @@ async fn split(State(admin): State<Admin>, found: Found, Asked(query): Asked<Spl
             )));
         }
     };
-    let namespace = found.namespace()?;
-    let range = match found.param("bundle").unwrap_or_default() {
+    let namespace = path_params.namespace()?;
+    let range = match path_params.param("bundle").unwrap_or_default() {
         "LARGEST" => admin.broker.largest_bundle(&namespace).await?,
         "HOT" => return Err(by_load()),
         range => range.to_owned(),
     };
     admin.broker.split_bundle(&namespace, &range, cut, query.unload == Some(true)).await?;
-    reply::done()
+    reply::no_content()
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use authorization::{Caller, Right, TopicOperation};
+use authorization::{Caller, Permission, TopicOperation};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
-use broker::door::{
+use broker::api::{
     NewProducer, Outbox, Outgoing, Peer, Position, ProducerHandle, Publish, REST_PRODUCER, SchemaType, TopicName,
     since_start,
 };
@@ -24,11 +24,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::values::Encoding;
-use crate::path::{Found, find_elsewhere};
+use crate::path::{PathParams, redirect_to_owner};
+use crate::permission_checks::{Routes, post};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::{Body, whole_number};
-use crate::rights::{Routes, post};
-use crate::{Admin, absent};
+use crate::{Admin, unsupported};
 
 /// Limits on the messages per request and on the producer name. Every message repeats the name, so together they bound
 /// how much a small body can expand.
@@ -36,19 +36,19 @@ const MAX_MESSAGES: usize = 10_000;
 const MAX_NAME_BYTES: usize = 256;
 
 /// How long to wait for a receipt. Client libraries use the same timeout.
-const RECEIPT_TIME: Duration = Duration::from_secs(30);
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Routes below `/topics`.
 pub(crate) fn routes() -> Routes {
-    let (topic, right) = ("/{domain}/{tenant}/{namespace}/{topic}", Right::Topic(TopicOperation::Produce));
+    let (topic, permission) = ("/{domain}/{tenant}/{namespace}/{topic}", Permission::Topic(TopicOperation::Produce));
     Routes::new()
-        .route(topic, post(right, produce))
-        .route(&format!("{topic}/partitions/{{number}}"), post(right, produce))
+        .route(topic, post(permission, produce))
+        .route(&format!("{topic}/partitions/{{number}}"), post(permission, produce))
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Order {
+struct PublishRequest {
     schema_version: Option<i64>,
     key_schema: Option<String>,
     value_schema: Option<String>,
@@ -78,34 +78,35 @@ const FAILED: u8 = 2;
 
 async fn produce(
     State(admin): State<Admin>,
-    found: Found,
+    path_params: PathParams,
     caller: Option<Extension<Caller>>,
-    client: Option<Extension<http_server::Client>>,
+    client: Option<Extension<http_server::DisconnectWatch>>,
     body: Body,
 ) -> Answer {
     let bad = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
-    let order: Order = body.parse()?.ok_or_else(|| bad(r#"expected {"messages":[{"payload":"…"}]}"#.to_owned()))?;
-    let name = order.producer_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "RestProducer".to_owned());
-    if order.messages.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
+    let publish: PublishRequest =
+        body.parse()?.ok_or_else(|| bad(r#"expected {"messages":[{"payload":"…"}]}"#.to_owned()))?;
+    let name = publish.producer_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "RestProducer".to_owned());
+    if publish.messages.len() > MAX_MESSAGES || name.len() > MAX_NAME_BYTES {
         return Err(bad(format!(
             "expected at most {MAX_MESSAGES} messages and a producerName of at most {MAX_NAME_BYTES} bytes"
         )));
     }
-    let topic = choose(&admin, &found).await?;
+    let topic = choose_topic(&admin, &path_params).await?;
     if admin.broker.effective_policies(&topic).await?.encryption_required {
         return Err(Refusal::precondition("the topic takes encrypted messages only"));
     }
-    let schema = match order.schema_version.filter(|version| *version >= 0) {
+    let schema = match publish.schema_version.filter(|version| *version >= 0) {
         Some(version) => {
             let found = admin.broker.schema(&topic, Some(version)).await?;
             found.ok_or_else(|| Refusal::not_found(format!("the topic has no schema of version {version}")))?.schema
         }
-        None => values::schema(order.key_schema.as_deref(), order.value_schema.as_deref()).map_err(bad)?,
+        None => values::schema(publish.key_schema.as_deref(), publish.value_schema.as_deref()).map_err(bad)?,
     };
     // Validate all messages and their schema before anything is stored.
     let encoding = Encoding::of(&schema).map_err(bad)?;
-    let mut messages: Vec<Built> = Vec::with_capacity(order.messages.len());
-    for (index, message) in order.messages.into_iter().enumerate() {
+    let mut messages: Vec<EncodedMessage> = Vec::with_capacity(publish.messages.len());
+    for (index, message) in publish.messages.into_iter().enumerate() {
         let next_id = messages.last().map_or(0, |(before, _)| before.sequence_id + 1);
         let built = build(message, &name, next_id, &encoding, admin.broker.config().max_message_bytes);
         messages.push(built.map_err(|why| bad(format!("message {index}: {why}")))?);
@@ -115,7 +116,7 @@ async fn produce(
     let peer = Peer {
         address: caller.address().map(|address| format!("/{address}")).unwrap_or_default().into(),
         client_version: None,
-        role: caller.original().or(caller.role()).map(Arc::from),
+        role: caller.original_principal().or(caller.role()).map(Arc::from),
     };
     let outbox = admin.broker.new_outbox();
     let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
@@ -125,15 +126,15 @@ async fn produce(
     // of the branches does not matter.
     let outcomes = tokio::select! {
         outcomes = send(&producer, &outbox, messages, created.schema_version) => outcomes,
-        Some(()) = OptionFuture::from(client.map(|Extension(client)| client.hangs_up())) => Vec::new(),
+        Some(()) = OptionFuture::from(client.map(|Extension(client)| client.disconnected())) => Vec::new(),
     };
 
     let (partition, version) = (topic.partition_index().map_or(-1, i64::from), created.schema_version.unwrap_or(-1));
-    let told = |outcome: &Outcome| match outcome {
+    let to_json = |outcome: &Outcome| match outcome {
         Ok(at) => json!({ "messageId": format!("{at}:{partition}"), "errorCode": 0, "schemaVersion": version }),
         Err(why) => json!({ "errorMsg": &**why, "errorCode": FAILED, "schemaVersion": version }),
     };
-    let results: Vec<Value> = outcomes.iter().map(told).collect();
+    let results: Vec<Value> = outcomes.iter().map(to_json).collect();
     reply::json(json!({ "messagePublishResults": results, "schemaVersion": version }))
 }
 
@@ -160,11 +161,11 @@ pub(crate) fn new_producer(topic: TopicName, outbox: Arc<Outbox>) -> NewProducer
 
 /// Chooses the topic or partition to publish to. Requests that name no partition go round-robin over the partitions
 /// that this broker owns.
-async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
-    let topic = found.topic()?;
-    absent::check_exists(admin, &topic).await?;
+async fn choose_topic(admin: &Admin, path_params: &PathParams) -> Result<TopicName, Refusal> {
+    let topic = path_params.topic()?;
+    unsupported::check_exists(admin, &topic).await?;
     let count = admin.broker.partitioned_metadata(&topic).await?.map_or(0, |stored| stored.partitions);
-    let chosen = match found.param("number") {
+    let chosen = match path_params.param("number") {
         Some(number) => match number.parse().ok().filter(|index| *index < count) {
             Some(index) => topic.partition(index),
             None => {
@@ -175,7 +176,7 @@ async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
         },
         None if count == 0 => topic,
         None => {
-            let first = admin.inner.produced.fetch_add(1, Ordering::Relaxed) % count;
+            let first = admin.inner.next_partition.fetch_add(1, Ordering::Relaxed) % count;
             for partition in (first..count).chain(0..first).map(|index| topic.partition(index)) {
                 if admin.broker.lookup(&partition).await?.local {
                     return Ok(partition);
@@ -184,15 +185,21 @@ async fn choose(admin: &Admin, found: &Found) -> Result<TopicName, Refusal> {
             topic.partition(first)
         }
     };
-    find_elsewhere(admin, &chosen).await?;
+    redirect_to_owner(admin, &chosen).await?;
     Ok(chosen)
 }
 
 /// A message's metadata and payload.
-type Built = (MessageMetadata, Vec<u8>);
+type EncodedMessage = (MessageMetadata, Vec<u8>);
 
 /// Validates and encodes one message. `next_id` is the lowest sequence id that it may have.
-fn build(message: Value, producer: &str, next_id: u64, encoding: &Encoding, max_bytes: usize) -> Result<Built, String> {
+fn build(
+    message: Value,
+    producer: &str,
+    next_id: u64,
+    encoding: &Encoding,
+    max_bytes: usize,
+) -> Result<EncodedMessage, String> {
     let message: Message = serde_json::from_value(message).map_err(|error| error.to_string())?;
     let (key, payload) = encoding.encode(message.key, &message.payload)?;
     let event_time = message.event_time.filter(|time| time != "").map(|time| {
@@ -230,10 +237,15 @@ fn build(message: Value, producer: &str, next_id: u64, encoding: &Encoding, max_
 ///
 /// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
 /// rate limit, all other messages are also sent one at a time.
-async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, version: Option<i64>) -> Vec<Outcome> {
+async fn send(
+    producer: &ProducerHandle,
+    outbox: &Outbox,
+    messages: Vec<EncodedMessage>,
+    version: Option<i64>,
+) -> Vec<Outcome> {
     let count = messages.len();
     let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
-    let (mut outcomes, mut heard, mut rates) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
+    let (mut outcomes, mut received, mut rates) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
     'sending: for (index, (metadata, payload)) in messages.into_iter().enumerate() {
         let block = PayloadBlock::build(&MessageMetadata { schema_version: version.clone(), ..metadata }, &payload);
         let bytes = block.bytes().len() as u64;
@@ -248,12 +260,12 @@ async fn send(producer: &ProducerHandle, outbox: &Outbox, messages: Vec<Built>, 
         });
         let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rates);
         while waits && outcomes.len() <= index {
-            if tokio::time::timeout(RECEIPT_TIME, outbox.ready()).await.is_err() {
+            if tokio::time::timeout(RECEIPT_TIMEOUT, outbox.ready()).await.is_err() {
                 break 'sending;
             }
-            outbox.take(&mut heard);
-            outbox.written(heard.iter().map(Outgoing::weight).sum());
-            for outgoing in heard.drain(..) {
+            outbox.take(&mut received);
+            outbox.written(received.iter().map(Outgoing::weight).sum());
+            for outgoing in received.drain(..) {
                 match outgoing {
                     Outgoing::Receipt { position, .. } => outcomes.push(Ok(position)),
                     Outgoing::SendError { message, .. } => outcomes.push(Err(message)),

@@ -3,11 +3,11 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
-use broker::door::WebAddress;
+use broker::api::WebAddress;
 use broker::{BrokerError, BrokerErrorKind};
 use serde_json::json;
 
-use crate::elsewhere::Elsewhere;
+use crate::redirect::BrokerRedirect;
 pub(crate) use crate::request::ForceQuery;
 
 /// An error response or a redirect.
@@ -15,30 +15,30 @@ pub(crate) use crate::request::ForceQuery;
 pub(crate) struct Refusal {
     status: StatusCode,
     reason: String,
-    form: Form,
+    form: ResponseFormat,
     /// The kind of the broker error that this came from, until an endpoint replaces the status and message.
     kind: Option<BrokerErrorKind>,
 }
 
 #[derive(Debug)]
-enum Form {
+enum ResponseFormat {
     /// `{"reason":"…"}`
     Json,
     Text,
     /// A redirect to the broker that can serve the request.
-    Redirect(Elsewhere),
+    Redirect(BrokerRedirect),
 }
 
 pub(crate) type Answer = Result<Response, Refusal>;
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self { status, reason: reason.into(), form: Form::Json, kind: None }
+        Self { status, reason: reason.into(), form: ResponseFormat::Json, kind: None }
     }
 
     /// A 307 response that makes the client repeat the request at another broker.
-    pub(crate) fn elsewhere(there: WebAddress) -> Self {
-        let form = Form::Redirect(Elsewhere(there.into()));
+    pub(crate) fn redirect(target: WebAddress) -> Self {
+        let form = ResponseFormat::Redirect(BrokerRedirect(target.into()));
         Self { form, ..Self::new(StatusCode::TEMPORARY_REDIRECT, String::new()) }
     }
 
@@ -54,31 +54,37 @@ impl Refusal {
 
     /// A 501 response for an unsupported feature. `what` names the feature and includes the verb, as in
     /// `geo-replication is`.
-    pub(crate) fn not_yet(what: impl std::fmt::Display) -> Self {
+    pub(crate) fn not_implemented(what: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} not supported yet"))
     }
 
     /// A plain-text 400 response for an invalid body.
     pub(crate) fn malformed(error: impl std::fmt::Display) -> Self {
         let reason = format!("cannot read the JSON body: {error}");
-        Self { form: Form::Text, ..Self::new(StatusCode::BAD_REQUEST, reason) }
+        Self { form: ResponseFormat::Text, ..Self::new(StatusCode::BAD_REQUEST, reason) }
     }
 
     /// Replaces the status `usual` with `own`, for endpoints where Pulsar uses a different code. Other statuses are
     /// unchanged.
-    pub(crate) fn instead_of(self, usual: StatusCode, own: StatusCode) -> Self {
+    pub(crate) fn replace_status(self, usual: StatusCode, own: StatusCode) -> Self {
         if self.status == usual { Self { status: own, ..self } } else { self }
     }
 }
 
 /// Lets an endpoint replace a broker error with its own status and message.
-pub(crate) trait Say<T> {
+pub(crate) trait OverrideError<T> {
     /// Responds with `status` and `reason` if the broker failed with `kind`. Other errors are unchanged.
-    fn say(self, kind: BrokerErrorKind, status: StatusCode, reason: impl Into<String>) -> Result<T, Refusal>;
+    fn override_error(self, kind: BrokerErrorKind, status: StatusCode, reason: impl Into<String>)
+    -> Result<T, Refusal>;
 }
 
-impl<T, E: Into<Refusal>> Say<T> for Result<T, E> {
-    fn say(self, kind: BrokerErrorKind, status: StatusCode, reason: impl Into<String>) -> Result<T, Refusal> {
+impl<T, E: Into<Refusal>> OverrideError<T> for Result<T, E> {
+    fn override_error(
+        self,
+        kind: BrokerErrorKind,
+        status: StatusCode,
+        reason: impl Into<String>,
+    ) -> Result<T, Refusal> {
         self.map_err(|error| match error.into() {
             refusal if refusal.kind == Some(kind) => Refusal::new(status, reason),
             refusal => refusal,
@@ -121,7 +127,8 @@ impl From<BrokerError> for Refusal {
             | Kind::ConsumerAssign
             | Kind::ProducerFenced => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let form = error.elsewhere.map_or(Form::Json, |there| Form::Redirect(Elsewhere(there)));
+        let form =
+            error.redirect_to.map_or(ResponseFormat::Json, |there| ResponseFormat::Redirect(BrokerRedirect(there)));
         Self { status, reason: error.message, form, kind: Some(error.kind) }
     }
 }
@@ -129,15 +136,15 @@ impl From<BrokerError> for Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         match self.form {
-            Form::Json => (self.status, Json(json!({ "reason": self.reason }))).into_response(),
-            Form::Text => (self.status, self.reason).into_response(),
-            Form::Redirect(elsewhere) => elsewhere.into_response(),
+            ResponseFormat::Json => (self.status, Json(json!({ "reason": self.reason }))).into_response(),
+            ResponseFormat::Text => (self.status, self.reason).into_response(),
+            ResponseFormat::Redirect(elsewhere) => elsewhere.into_response(),
         }
     }
 }
 
 /// A 204 response, which Pulsar gives for almost every successful change.
-pub(crate) fn done() -> Answer {
+pub(crate) fn no_content() -> Answer {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -150,13 +157,13 @@ pub(crate) fn text(body: impl Into<String>) -> Answer {
 }
 
 /// Unquoted text with the JSON content type, which is how Pulsar returns a single string.
-pub(crate) fn word(body: impl Into<String>) -> Answer {
+pub(crate) fn bare_string(body: impl Into<String>) -> Answer {
     Ok(([(header::CONTENT_TYPE, "application/json")], body.into()).into_response())
 }
 
 /// A 200 response with an empty body. It is used for an unset policy, which clients read as null, and for the few
 /// changes that Pulsar confirms this way.
-pub(crate) fn nothing() -> Answer {
+pub(crate) fn empty_ok() -> Answer {
     Ok(StatusCode::OK.into_response())
 }
 

@@ -1,33 +1,33 @@
 //! Resource groups, and the assignment of namespaces to them.
 
-use authorization::{Access, PolicyName, Right};
+use authorization::{Access, Permission, PolicyName};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{Policies, ResourceGroup};
+use broker::api::{Policies, ResourceGroup};
 use serde_json::json;
 
-use crate::reply::{self, Answer, Refusal, Say};
+use crate::permission_checks::{Routes, get, post};
+use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, get, post};
 use crate::{Admin, path, policies};
 
 const NO_GROUP: &str = "ResourceGroup does not exist";
 const MEMBER: &str = "resource_group_name";
 
 pub(crate) fn routes() -> Routes {
-    use Right::SuperUser;
+    use Permission::SuperUser;
     Routes::new()
         .route("/", get(SuperUser, list))
         .route("/{group}", get(SuperUser, read).put(SuperUser, write).delete(SuperUser, remove))
 }
 
 /// Routes below `/namespaces`.
-pub(crate) fn of_namespaces() -> Routes {
-    let change = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Write);
-    let look = Right::NamespacePolicy(PolicyName::ResourceGroup, Access::Read);
+pub(crate) fn namespace_routes() -> Routes {
+    let change = Permission::NamespacePolicy(PolicyName::ResourceGroup, Access::Write);
+    let reading = Permission::NamespacePolicy(PolicyName::ResourceGroup, Access::Read);
     Routes::new()
-        .route("/{tenant}/{namespace}/resourcegroup", get(look, group_of).delete(change, leave))
+        .route("/{tenant}/{namespace}/resourcegroup", get(reading, group_of).delete(change, leave))
         .route("/{tenant}/{namespace}/resourcegroup/{group}", post(change, join))
 }
 
@@ -47,20 +47,20 @@ async fn write(State(admin): State<Admin>, Path(group): Path<String>, body: Body
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "The request entity cannot be empty."));
     };
     admin.broker.set_resource_group(&group, given).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove(State(admin): State<Admin>, Path(group): Path<String>) -> Answer {
     let deleted = admin.broker.delete_resource_group(&group).await;
-    let deleted = deleted.say(Kind::NotFound, StatusCode::NOT_FOUND, NO_GROUP);
-    deleted.say(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, "ResourceGroup is in use")?;
-    reply::done()
+    let deleted = deleted.override_error(Kind::NotFound, StatusCode::NOT_FOUND, NO_GROUP);
+    deleted.override_error(Kind::PreconditionFailed, StatusCode::PRECONDITION_FAILED, "ResourceGroup is in use")?;
+    reply::no_content()
 }
 
 async fn group_of(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
     match policies::of(&admin, &tenant, &namespace).await?.rest.get(MEMBER).filter(|group| !group.is_null()) {
         Some(group) => reply::json(group),
-        None => reply::nothing(),
+        None => reply::empty_ok(),
     }
 }
 
@@ -84,6 +84,6 @@ async fn change(admin: &Admin, tenant: &str, namespace: &str, group: Option<&str
         Ok::<(), Refusal>(())
     };
     let changed = admin.broker.update_namespace(&path::namespace(tenant, namespace)?, change).await;
-    changed.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
-    reply::done()
+    changed.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::no_content()
 }

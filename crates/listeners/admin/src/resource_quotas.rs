@@ -1,14 +1,14 @@
 //! Resource quotas: the default quota and the quotas of individual bundles.
 
-use authorization::Right::SuperUser;
+use authorization::Permission::SuperUser;
 use axum::extract::State;
-use broker::door::Bundle;
+use broker::api::Bundle;
 
 use crate::Admin;
-use crate::path::Found;
+use crate::path::PathParams;
+use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, get};
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -16,23 +16,23 @@ pub(crate) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/{bundle}", get(SuperUser, read).post(SuperUser, write).delete(SuperUser, remove))
 }
 
-async fn read(State(admin): State<Admin>, found: Found) -> Answer {
-    reply::json(admin.broker.resource_quota(bundle(&admin, &found).await?.as_ref()).await?)
+async fn read(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    reply::json(admin.broker.resource_quota(bundle(&admin, &path_params).await?.as_ref()).await?)
 }
 
-async fn write(State(admin): State<Admin>, found: Found, body: Body) -> Answer {
-    let bundle = bundle(&admin, &found).await?;
+async fn write(State(admin): State<Admin>, path_params: PathParams, body: Body) -> Answer {
+    let bundle = bundle(&admin, &path_params).await?;
     admin.broker.set_resource_quota(bundle.as_ref(), Some(body.required("the resource quota")?)).await?;
-    reply::done()
+    reply::no_content()
 }
 
-async fn remove(State(admin): State<Admin>, found: Found) -> Answer {
-    admin.broker.set_resource_quota(bundle(&admin, &found).await?.as_ref(), None).await?;
-    reply::done()
+async fn remove(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    admin.broker.set_resource_quota(bundle(&admin, &path_params).await?.as_ref(), None).await?;
+    reply::no_content()
 }
 
 /// The bundle in the path, or `None` if the request is about the default quota.
-async fn bundle(admin: &Admin, found: &Found) -> Result<Option<Bundle>, Refusal> {
-    let Some(range) = found.param("bundle") else { return Ok(None) };
-    Ok(Some(admin.broker.bundle(&found.namespace()?, range).await?))
+async fn bundle(admin: &Admin, path_params: &PathParams) -> Result<Option<Bundle>, Refusal> {
+    let Some(range) = path_params.param("bundle") else { return Ok(None) };
+    Ok(Some(admin.broker.bundle(&path_params.namespace()?, range).await?))
 }

@@ -2,33 +2,36 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{Right, TopicOperation};
+use authorization::{Permission, TopicOperation};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use broker::door::{Schema, SchemaPlace, SchemaType, SchemaVersion};
+use broker::api::{Schema, SchemaLocation, SchemaType, SchemaVersion};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Admin;
 use crate::path::Topic;
+use crate::permission_checks::{Routes, get, post};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::request::{Asked, Body};
-use crate::rights::{Routes, get, post};
+use crate::request::{Body, QueryParams};
 
 /// Routes below `/admin/v2/schemas`.
 pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
-    let look = Right::Topic(TopicOperation::GetMetadata);
-    let register = Right::Topic(TopicOperation::Produce);
+    let reading = Permission::Topic(TopicOperation::GetMetadata);
+    let register = Permission::Topic(TopicOperation::Produce);
     Routes::new()
-        .route(&format!("{topic}/schema"), get(look, newest).post(register, add).delete(Right::TenantAdmin, remove))
-        .route(&format!("{topic}/schema/{{version}}"), get(look, one))
-        .route(&format!("{topic}/schemas"), get(look, all))
-        .route(&format!("{topic}/metadata"), get(look, metadata))
-        .route(&format!("{topic}/compatibility"), post(Right::TenantAdmin, compatibility))
-        .route(&format!("{topic}/version"), post(look, version))
+        .route(
+            &format!("{topic}/schema"),
+            get(reading, newest).post(register, add).delete(Permission::TenantAdmin, remove),
+        )
+        .route(&format!("{topic}/schema/{{version}}"), get(reading, by_version))
+        .route(&format!("{topic}/schemas"), get(reading, all))
+        .route(&format!("{topic}/metadata"), get(reading, metadata))
+        .route(&format!("{topic}/compatibility"), post(Permission::TenantAdmin, compatibility))
+        .route(&format!("{topic}/version"), post(reading, version))
 }
 
 #[derive(Deserialize)]
@@ -68,7 +71,7 @@ fn pair_of(text: &str) -> Result<Bytes, Refusal> {
     Ok(Schema::join_key_and_value(part("key").as_bytes(), part("value").as_bytes()))
 }
 
-fn shown(found: &SchemaVersion) -> Value {
+fn schema_to_json(found: &SchemaVersion) -> Value {
     let schema = &found.schema;
     let text = |data: &[u8]| String::from_utf8_lossy(data).into_owned();
     let data = match schema.key_and_value().filter(|_| schema.kind == SchemaType::KeyValue) {
@@ -87,16 +90,16 @@ fn shown(found: &SchemaVersion) -> Value {
     })
 }
 
-fn none() -> Refusal {
+fn schema_not_found() -> Refusal {
     Refusal::not_found("Schema not found")
 }
 
 async fn newest(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let found = admin.broker.schema(&topic, None).await?.ok_or_else(none)?;
-    reply::json(shown(&found))
+    let found = admin.broker.schema(&topic, None).await?.ok_or_else(schema_not_found)?;
+    reply::json(schema_to_json(&found))
 }
 
-async fn one(
+async fn by_version(
     State(admin): State<Admin>,
     Topic(topic): Topic,
     Path(path): Path<BTreeMap<String, String>>,
@@ -106,22 +109,22 @@ async fn one(
         return Err(reply::unknown());
     };
     let found = admin.broker.schema(&topic, Some(version)).await.map_err(Refusal::from);
-    match found.and_then(|found| found.ok_or_else(none)) {
-        Ok(found) => reply::json(shown(&found)).map_err(|refusal| refusal.into_response()),
+    match found.and_then(|found| found.ok_or_else(schema_not_found)) {
+        Ok(found) => reply::json(schema_to_json(&found)).map_err(|refusal| refusal.into_response()),
         Err(refusal) => Err(refusal.into_response()),
     }
 }
 
 async fn all(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     let found = admin.broker.schemas(&topic).await?;
-    reply::json(json!({"getSchemaResponses": found.iter().map(shown).collect::<Vec<_>>()}))
+    reply::json(json!({"getSchemaResponses": found.iter().map(schema_to_json).collect::<Vec<_>>()}))
 }
 
 async fn metadata(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let places = admin.broker.schema_places(&topic).await?;
+    let places = admin.broker.schema_locations(&topic).await?;
     let place =
-        |place: &SchemaPlace| json!({"version": place.version, "ledgerId": place.ledger, "entryId": place.entry});
-    let newest = places.last().ok_or_else(none)?;
+        |place: &SchemaLocation| json!({"version": place.version, "ledgerId": place.ledger, "entryId": place.entry});
+    let newest = places.last().ok_or_else(schema_not_found)?;
     reply::json(json!({"info": place(newest), "index": places.iter().map(place).collect::<Vec<_>>()}))
 }
 
@@ -130,8 +133,12 @@ async fn add(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Ans
     reply::json(json!({"version": {"version": version}}))
 }
 
-async fn remove(State(admin): State<Admin>, Topic(topic): Topic, Asked(query): Asked<ForceQuery>) -> Answer {
-    let version = admin.broker.delete_schema(&topic, query.force()).await?.ok_or_else(none)?;
+async fn remove(
+    State(admin): State<Admin>,
+    Topic(topic): Topic,
+    QueryParams(query): QueryParams<ForceQuery>,
+) -> Answer {
+    let version = admin.broker.delete_schema(&topic, query.force()).await?.ok_or_else(schema_not_found)?;
     reply::json(json!({"version": version}))
 }
 

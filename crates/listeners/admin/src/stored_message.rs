@@ -6,18 +6,18 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use broker::door::{StoredMessage, iso_time};
+use broker::api::{StoredMessage, iso_time};
 use prost::Message as _;
 
+use crate::header_case;
 use crate::reply::{Answer, Refusal};
-use crate::spelling;
 
 /// Responds with the message, or with 404 and the reason `missing` if there is none.
 pub(crate) async fn answer(message: Option<StoredMessage>, missing: &str) -> Answer {
     let Some(message) = message else { return Err(Refusal::new(StatusCode::NOT_FOUND, missing)) };
     let headers = headers(&message);
     let mut response = (headers, message.payload).into_response();
-    spelling::spell(&mut response).await;
+    header_case::apply_pulsar_case(&mut response).await;
     Ok(response)
 }
 

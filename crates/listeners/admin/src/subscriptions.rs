@@ -4,62 +4,62 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use authorization::{Caller, Right, TopicOperation as Do};
+use authorization::{Caller, Permission, TopicOperation as Do};
 use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::door::{Expiry, LastMessageId, Object, Position, ResetTo, SubscriptionStart, TopicName};
+use broker::api::{Expiry, LastMessageId, Position, ResetTo, Resource, SubscriptionStart, TopicName};
 use broker::stats::{LedgerStats, TopicInternalStats};
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::path::{ServedTopic, Subscription, Topic};
+use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
-use crate::rights::{Routes, delete, get, post, put, require};
 use crate::{Admin, producing, stored_message};
 
 pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
     let of_topic = |rest: &str| format!("{topic}/{rest}");
     let subscription = |rest: &str| format!("{topic}/subscription/{{subscription}}{rest}");
-    let (expiry, look) = (Right::Topic(Do::ExpireMessages), Right::Topic(Do::PeekMessages));
+    let (expiry, peeking) = (Permission::Topic(Do::ExpireMessages), Permission::Topic(Do::PeekMessages));
     Routes::new()
-        .route(&of_topic("subscriptions"), get(Right::Topic(Do::GetSubscriptions), list))
+        .route(&of_topic("subscriptions"), get(Permission::Topic(Do::GetSubscriptions), list))
         .route(&of_topic("all_subscription/expireMessages/{number}"), post(expiry, expire_all))
         .route(
             &subscription(""),
-            put(Right::Topic(Do::Subscribe), create).delete(Right::Topic(Do::Unsubscribe), remove),
+            put(Permission::Topic(Do::Subscribe), create).delete(Permission::Topic(Do::Unsubscribe), remove),
         )
-        .route(&subscription("/skip/{number}"), post(Right::Topic(Do::Skip), skip))
-        .route(&subscription("/skip_all"), post(Right::Topic(Do::Skip), skip_all))
-        .route(&subscription("/resetcursor"), post(Right::Topic(Do::ResetCursor), reset_to_message))
-        .route(&subscription("/resetcursor/{number}"), post(Right::Topic(Do::ResetCursor), reset_to_time))
+        .route(&subscription("/skip/{number}"), post(Permission::Topic(Do::Skip), skip))
+        .route(&subscription("/skip_all"), post(Permission::Topic(Do::Skip), skip_all))
+        .route(&subscription("/resetcursor"), post(Permission::Topic(Do::ResetCursor), reset_to_message))
+        .route(&subscription("/resetcursor/{number}"), post(Permission::Topic(Do::ResetCursor), reset_to_time))
         .route(&subscription("/expireMessages"), post(expiry, expire_through))
         .route(&subscription("/expireMessages/{number}"), post(expiry, expire))
-        .route(&subscription("/position/{number}"), get(look, peek))
-        .route(&subscription("/analyzeBacklog"), post(Right::Topic(Do::Consume), analyze_backlog))
-        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(look, message))
-        .route(&of_topic("messageid/{number}"), get(look, message_id_by_time))
-        .route(&of_topic("examinemessage"), get(look, examine))
-        .route(&of_topic("lastMessageId"), get(look, last_message_id))
-        .route(&of_topic("backlogSize"), put(Right::Topic(Do::GetBacklogSize), backlog_size))
-        .route(&of_topic("internal-info"), get(Right::Topic(Do::GetStats), stored_info))
+        .route(&subscription("/position/{number}"), get(peeking, peek))
+        .route(&subscription("/analyzeBacklog"), post(Permission::Topic(Do::Consume), analyze_backlog))
+        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(peeking, message))
+        .route(&of_topic("messageid/{number}"), get(peeking, message_id_by_time))
+        .route(&of_topic("examinemessage"), get(peeking, examine))
+        .route(&of_topic("lastMessageId"), get(peeking, last_message_id))
+        .route(&of_topic("backlogSize"), put(Permission::Topic(Do::GetBacklogSize), backlog_size))
+        .route(&of_topic("internal-info"), get(Permission::Topic(Do::GetStats), stored_info))
         .route(
             &subscription("/properties"),
-            get(Right::Topic(Do::Consume), properties).put(Right::Topic(Do::Subscribe), set_properties),
+            get(Permission::Topic(Do::Consume), properties).put(Permission::Topic(Do::Subscribe), set_properties),
         )
         .route(
             &subscription("/replicatedSubscriptionStatus"),
-            get(Right::Topic(Do::Consume), replication).post(Right::Topic(Do::Consume), set_replication),
+            get(Permission::Topic(Do::Consume), replication).post(Permission::Topic(Do::Consume), set_replication),
         )
-        .route(&of_topic("backlog"), get(Right::Topic(Do::GetBacklogSize), backlog))
-        .route(&of_topic("trim"), post(Right::Topic(Do::TrimTopic), trim))
+        .route(&of_topic("backlog"), get(Permission::Topic(Do::GetBacklogSize), backlog))
+        .route(&of_topic("trim"), post(Permission::Topic(Do::TrimTopic), trim))
         // Pulsar requires the lookup permission first, and then this one.
-        .route(&of_topic("truncate"), delete(Right::TenantAdmin, truncate))
-        .route(&of_topic("terminate"), post(Right::Topic(Do::Terminate), terminate))
-        .route(&of_topic("terminate/partitions"), post(Right::Topic(Do::Terminate), terminate_partitions))
+        .route(&of_topic("truncate"), delete(Permission::TenantAdmin, truncate))
+        .route(&of_topic("terminate"), post(Permission::Topic(Do::Terminate), terminate))
+        .route(&of_topic("terminate/partitions"), post(Permission::Topic(Do::Terminate), terminate_partitions))
 }
 
 /// The number at the end of a path.
@@ -129,9 +129,9 @@ async fn create(State(admin): State<Admin>, Subscription { topic, name }: Subscr
     };
     admin.broker.create_subscription_with(&topic, &name, start).await.map_err(|error| {
         // Pulsar responds with 409 when there are too many subscriptions.
-        Refusal::from(error).instead_of(StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT)
+        Refusal::from(error).replace_status(StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT)
     })?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove(
@@ -140,7 +140,7 @@ async fn remove(
     Query(query): Query<ForceQuery>,
 ) -> Answer {
     admin.broker.delete_subscription(&topic, &name, query.force()).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn skip(
@@ -149,12 +149,12 @@ async fn skip(
     Path(Number { number: count }): Path<Number<u64>>,
 ) -> Answer {
     admin.broker.skip(&topic, &name, count).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn skip_all(State(admin): State<Admin>, Subscription { topic, name }: Subscription) -> Answer {
     admin.broker.skip_all(&topic, &name).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn reset_to_message(
@@ -164,7 +164,7 @@ async fn reset_to_message(
 ) -> Answer {
     let id = required(&body)?;
     admin.broker.reset_cursor(&topic, &name, id.reset_to()).await.map_err(busy)?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn reset_to_time(
@@ -174,7 +174,7 @@ async fn reset_to_time(
 ) -> Answer {
     let time_ms = u64::try_from(time_ms).unwrap_or(0);
     admin.broker.reset_cursor_to_time(&topic, &name, time_ms).await.map_err(busy)?;
-    reply::done()
+    reply::no_content()
 }
 
 fn busy(error: BrokerError) -> Refusal {
@@ -198,7 +198,7 @@ async fn expire(
 ) -> Answer {
     let expiry = Expiry::OlderThan(Duration::from_secs(u64::from(seconds)));
     admin.broker.expire_messages(&topic, &name, expiry).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn expire_through(State(admin): State<Admin>, Subscription { topic, name }: Subscription, body: Bytes) -> Answer {
@@ -211,7 +211,7 @@ async fn expire_through(State(admin): State<Admin>, Subscription { topic, name }
     let position = Position::new(id.ledger_id, id.entry_id);
     let position = if id.excluded { position.next_entry() } else { position };
     admin.broker.expire_messages(&topic, &name, Expiry::Through(position)).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn expire_all(
@@ -220,13 +220,14 @@ async fn expire_all(
     ServedTopic(topic): ServedTopic,
     Path(Number { number: seconds }): Path<Number<u32>>,
 ) -> Answer {
-    if admin.broker.asks_for_rights() {
+    if admin.broker.is_authorization_enabled() {
         for name in admin.broker.subscriptions(&topic).await? {
-            require(&admin, &caller, Right::Topic(Do::ExpireMessages), Object::Subscription(&topic, &name)).await?;
+            require(&admin, &caller, Permission::Topic(Do::ExpireMessages), Resource::Subscription(&topic, &name))
+                .await?;
         }
     }
     admin.broker.expire_all_messages(&topic, Expiry::OlderThan(Duration::from_secs(u64::from(seconds)))).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn peek(
@@ -270,11 +271,11 @@ async fn backlog_size(State(admin): State<Admin>, ServedTopic(topic): ServedTopi
     let id = required(&body)?;
     not_partitioned(&admin, &topic, "calculate backlog size is not allowed for partitioned-topic").await?;
     let stats = admin.broker.topic_internal_stats(&topic).await?;
-    reply::json(bytes_behind(&stats, Position::new(id.ledger_id, id.entry_id)))
+    reply::json(bytes_after(&stats, Position::new(id.ledger_id, id.entry_id)))
 }
 
 /// The number of entries and bytes in a ledger. The statistics report the open ledger separately from the closed ones.
-fn held(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64) {
+fn ledger_totals(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64) {
     let open = stats.ledgers.last().map(|ledger| ledger.ledger_id);
     match Some(ledger.ledger_id) == open && ledger.entries == 0 {
         true => (stats.current_ledger_entries, stats.current_ledger_size),
@@ -282,9 +283,9 @@ fn held(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64) {
     }
 }
 
-fn bytes_behind(stats: &TopicInternalStats, position: Position) -> u64 {
+fn bytes_after(stats: &TopicInternalStats, position: Position) -> u64 {
     let behind = |ledger: &LedgerStats| {
-        let (entries, size) = held(stats, ledger);
+        let (entries, size) = ledger_totals(stats, ledger);
         let read = match ledger.ledger_id.cmp(&position.ledger.0) {
             Ordering::Less => entries,
             Ordering::Equal => u64::try_from(position.entry.0 + 1).unwrap_or(0).min(entries),
@@ -372,8 +373,8 @@ async fn replication(State(admin): State<Admin>, Subscription { topic, name }: S
 async fn set_replication(admin: State<Admin>, subscription: Subscription, body: Bytes) -> Answer {
     replication(admin, subscription).await?;
     match reply::body::<Value>(&body)? {
-        Some(Value::Bool(false)) => reply::done(),
-        Some(Value::Bool(true)) => Err(Refusal::not_yet("geo-replication is")),
+        Some(Value::Bool(false)) => reply::no_content(),
+        Some(Value::Bool(true)) => Err(Refusal::not_implemented("geo-replication is")),
         _ => Err(Refusal::new(StatusCode::BAD_REQUEST, "true or false is expected in the body")),
     }
 }
@@ -387,7 +388,7 @@ async fn backlog(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) ->
         Some((name.clone(), json!({ "cursorBacklog": one.msg_backlog, "cursorLedgerId": ledger })))
     });
     let ledgers = internal.ledgers.iter().map(|ledger| {
-        let (entries, size) = held(&internal, ledger);
+        let (entries, size) = ledger_totals(&internal, ledger);
         json!({ "ledgerId": ledger.ledger_id, "entries": entries, "size": size })
     });
     reply::json(json!({
@@ -408,7 +409,7 @@ async fn trim(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> An
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
     admin.broker.trim_topic(&topic).await?;
-    reply::nothing()
+    reply::empty_ok()
 }
 
 async fn truncate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {
@@ -416,13 +417,13 @@ async fn truncate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -
         return Err(Refusal::precondition("unsupport truncate"));
     }
     admin.broker.truncate_topic(&topic).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn set_properties(State(admin): State<Admin>, Subscription { topic, name }: Subscription, body: Bytes) -> Answer {
     let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
     admin.broker.set_subscription_properties(&topic, &name, properties).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn terminate(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> Answer {

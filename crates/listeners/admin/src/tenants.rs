@@ -1,23 +1,23 @@
 //! `/admin/v2/tenants`: creating, reading, updating and deleting tenants.
 
-use authorization::{Right, TenantOperation as Do};
+use authorization::{Permission, TenantOperation as Do};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::TenantInfo;
+use broker::api::TenantInfo;
 
 use crate::Admin;
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::{Asked, Body, ForceQuery};
-use crate::rights::{Routes, get};
+use crate::permission_checks::{Routes, get};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::{Body, ForceQuery, QueryParams};
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/", get(Right::Tenant(Do::ListTenants), list)).route(
+    Routes::new().route("/", get(Permission::Tenant(Do::ListTenants), list)).route(
         "/{tenant}",
-        get(Right::Tenant(Do::GetTenant), read)
-            .put(Right::Tenant(Do::CreateTenant), create)
-            .post(Right::Tenant(Do::UpdateTenant), update)
-            .delete(Right::Tenant(Do::DeleteTenant), remove),
+        get(Permission::Tenant(Do::GetTenant), read)
+            .put(Permission::Tenant(Do::CreateTenant), create)
+            .post(Permission::Tenant(Do::UpdateTenant), update)
+            .delete(Permission::Tenant(Do::DeleteTenant), remove),
     )
 }
 
@@ -55,20 +55,28 @@ async fn create(State(admin): State<Admin>, Path(tenant): Path<String>, body: Bo
         .broker
         .create_tenant(&tenant, info)
         .await
-        .say(Kind::InvalidArgument, StatusCode::PRECONDITION_FAILED, "Tenant name is not valid")
-        .say(Kind::AlreadyExists, StatusCode::CONFLICT, "Tenant already exist")
-        .say(Kind::TooManyRequests, StatusCode::PRECONDITION_FAILED, "Exceed the maximum number of tenants")?;
-    reply::done()
+        .override_error(Kind::InvalidArgument, StatusCode::PRECONDITION_FAILED, "Tenant name is not valid")
+        .override_error(Kind::AlreadyExists, StatusCode::CONFLICT, "Tenant already exist")
+        .override_error(
+            Kind::TooManyRequests,
+            StatusCode::PRECONDITION_FAILED,
+            "Exceed the maximum number of tenants",
+        )?;
+    reply::no_content()
 }
 
 async fn update(State(admin): State<Admin>, Path(tenant): Path<String>, body: Body) -> Answer {
     let info = check(&admin, body).await?;
     let done = admin.broker.update_tenant(&tenant, info).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, format!("Tenant {tenant} not found"))?;
-    reply::done()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, format!("Tenant {tenant} not found"))?;
+    reply::no_content()
 }
 
-async fn remove(State(admin): State<Admin>, Path(tenant): Path<String>, Asked(query): Asked<ForceQuery>) -> Answer {
+async fn remove(
+    State(admin): State<Admin>,
+    Path(tenant): Path<String>,
+    QueryParams(query): QueryParams<ForceQuery>,
+) -> Answer {
     if query.force() && !admin.broker.settings().force_delete_tenant_allowed {
         let reason = "Broker doesn't allow forced deletion of tenants";
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, reason));
@@ -82,6 +90,6 @@ async fn remove(State(admin): State<Admin>, Path(tenant): Path<String>, Asked(qu
         }
     }
     let done = admin.broker.delete_tenant(&tenant).await;
-    done.say(Kind::PreconditionFailed, StatusCode::CONFLICT, "The tenant still has active namespaces")?;
-    reply::done()
+    done.override_error(Kind::PreconditionFailed, StatusCode::CONFLICT, "The tenant still has active namespaces")?;
+    reply::no_content()
 }

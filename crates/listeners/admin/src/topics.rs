@@ -3,28 +3,28 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{Access, NamespaceOperation as Of, PolicyName, Right, TopicOperation as Do};
+use authorization::{Access, NamespaceOperation as Of, Permission, PolicyName, TopicOperation as Do};
 use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use broker::door::{Domain, PartitionedTopicMetadata, PropertyChanges, SHADOW_SOURCE, TopicName, TopicsMode};
+use broker::api::{Domain, PartitionedTopicMetadata, PropertyChanges, SHADOW_SOURCE, TopicName, TopicsMode};
 use broker::stats::StatsDetail;
 use broker::{BrokerError, BrokerErrorKind};
 use serde::Deserialize;
 
 use crate::path::{self, ServedTopic, Topic};
-use crate::reply::{self, Answer, ForceQuery, Refusal, Say};
-use crate::request::{Asked, flag};
-use crate::rights::{Routes, get, post, put};
+use crate::permission_checks::{Routes, get, post, put};
+use crate::reply::{self, Answer, ForceQuery, OverrideError, Refusal};
+use crate::request::{QueryParams, flag};
 use crate::{Admin, policies};
 
 /// Routes below `/admin/v2/persistent` and `/admin/v2/non-persistent`.
 pub(crate) fn routes() -> Routes {
-    let (creation, deletion) = (Right::Namespace(Of::CreateTopic), Right::Namespace(Of::DeleteTopic));
-    let (list_all, look) = (Right::Namespace(Of::GetTopics), Right::Topic(Do::GetStats));
-    let more_partitions = Right::TopicPolicy(PolicyName::Partition, Access::Write);
+    let (creation, deletion) = (Permission::Namespace(Of::CreateTopic), Permission::Namespace(Of::DeleteTopic));
+    let (list_all, get_stats) = (Permission::Namespace(Of::GetTopics), Permission::Topic(Do::GetStats));
+    let more_partitions = Permission::TopicPolicy(PolicyName::Partition, Access::Write);
     Routes::new()
         .route("/{tenant}/{namespace}", get(list_all, list))
         .route(
@@ -33,30 +33,30 @@ pub(crate) fn routes() -> Routes {
         )
         .route(
             "/{tenant}/{namespace}/{topic}",
-            get(Right::Namespace(Of::GetBundle), list_bundle).put(creation, create).delete(deletion, remove),
+            get(Permission::Namespace(Of::GetBundle), list_bundle).put(creation, create).delete(deletion, remove),
         )
         .route(
             "/{tenant}/{namespace}/{topic}/partitions",
-            get(Right::Topic(Do::Lookup), partitions)
+            get(Permission::Topic(Do::Lookup), partitions)
                 .put(creation, create_partitions)
                 .post(more_partitions, update_partitions)
                 .delete(deletion, remove_partitions),
         )
         .route(
             "/{tenant}/{namespace}/{topic}/createMissedPartitions",
-            post(Right::Topic(Do::Lookup), create_missed_partitions),
+            post(Permission::Topic(Do::Lookup), create_missed_partitions),
         )
         .route(
             "/{tenant}/{namespace}/{topic}/properties",
-            get(Right::Topic(Do::GetMetadata), properties)
-                .put(Right::Topic(Do::UpdateMetadata), set_properties)
-                .delete(Right::Topic(Do::DeleteMetadata), remove_property),
+            get(Permission::Topic(Do::GetMetadata), properties)
+                .put(Permission::Topic(Do::UpdateMetadata), set_properties)
+                .delete(Permission::Topic(Do::DeleteMetadata), remove_property),
         )
-        .route("/{tenant}/{namespace}/{topic}/stats", get(look, stats))
-        .route("/{tenant}/{namespace}/{topic}/partitioned-stats", get(look, partitioned_stats))
-        .route("/{tenant}/{namespace}/{topic}/partitioned-internalStats", get(look, partitioned_internal_stats))
-        .route("/{tenant}/{namespace}/{topic}/internalStats", get(look, internal_stats))
-        .route("/{tenant}/{namespace}/{topic}/unload", put(Right::Topic(Do::Unload), unload))
+        .route("/{tenant}/{namespace}/{topic}/stats", get(get_stats, stats))
+        .route("/{tenant}/{namespace}/{topic}/partitioned-stats", get(get_stats, partitioned_stats))
+        .route("/{tenant}/{namespace}/{topic}/partitioned-internalStats", get(get_stats, partitioned_internal_stats))
+        .route("/{tenant}/{namespace}/{topic}/internalStats", get(get_stats, internal_stats))
+        .route("/{tenant}/{namespace}/{topic}/unload", put(Permission::Topic(Do::Unload), unload))
 }
 
 #[derive(Deserialize)]
@@ -79,12 +79,12 @@ async fn list(
     State(admin): State<Admin>,
     Extension(domain): Extension<Domain>,
     Path((tenant, namespace)): Path<(String, String)>,
-    Asked(query): Asked<ListQuery>,
+    QueryParams(query): QueryParams<ListQuery>,
 ) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     let system = query.include_system_topic.unwrap_or(false);
     let topics = admin.broker.topics(&name, mode_of(domain), system).await;
-    let topics = topics.say(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    let topics = topics.override_error(BrokerErrorKind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
     let Some(bundle) = query.bundle.filter(|bundle| !bundle.is_empty()) else { return reply::json(topics) };
     let mut inside = Vec::new();
     for name in topics {
@@ -108,7 +108,7 @@ async fn list_bundle(
         return reply::wrong_method().await;
     }
     let query = ListQuery { include_system_topic: None, bundle: Some(bundle) };
-    list(admin, Extension(domain), Path((tenant, namespace)), Asked(query)).await.into_response()
+    list(admin, Extension(domain), Path((tenant, namespace)), QueryParams(query)).await.into_response()
 }
 
 async fn list_partitioned(
@@ -126,12 +126,12 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
     check_lone_partition(&admin, &topic).await?;
     admin.broker.create_topic(&topic).await.map_err(|error| {
         // Pulsar responds with 409 when there are too many topics.
-        Refusal::from(error).instead_of(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT)
+        Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT)
     })?;
     if topic.is_persistent() {
         admin.broker.change_topic_properties(&topic, set(properties)).await?;
     }
-    reply::done()
+    reply::no_content()
 }
 
 /// Refuses a topic whose name looks like a partition, unless its partitioned topic has that partition.
@@ -152,7 +152,7 @@ async fn check_lone_partition(admin: &Admin, topic: &TopicName) -> Result<(), Re
 fn check_properties(properties: &BTreeMap<String, String>) -> Result<(), Refusal> {
     match properties.get(SHADOW_SOURCE) {
         Some(source) => {
-            Err(Refusal::not_yet(format!("a shadow topic (property `{SHADOW_SOURCE}`, here of {source}) is")))
+            Err(Refusal::not_implemented(format!("a shadow topic (property `{SHADOW_SOURCE}`, here of {source}) is")))
         }
         None => Ok(()),
     }
@@ -163,7 +163,7 @@ fn set(properties: BTreeMap<String, String>) -> PropertyChanges {
 }
 
 /// Refuses non-persistent topics, which have no properties.
-fn stored(topic: &TopicName) -> Result<(), Refusal> {
+fn check_persistent(topic: &TopicName) -> Result<(), Refusal> {
     if topic.is_persistent() {
         return Ok(());
     }
@@ -171,16 +171,16 @@ fn stored(topic: &TopicName) -> Result<(), Refusal> {
 }
 
 async fn properties(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    stored(&topic)?;
+    check_persistent(&topic)?;
     reply::json(admin.broker.topic_properties(&topic).await?)
 }
 
 async fn set_properties(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) -> Answer {
-    stored(&topic)?;
+    check_persistent(&topic)?;
     let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
     check_properties(&properties)?;
     admin.broker.change_topic_properties(&topic, set(properties)).await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -189,10 +189,10 @@ struct KeyQuery {
 }
 
 async fn remove_property(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<KeyQuery>) -> Answer {
-    stored(&topic)?;
+    check_persistent(&topic)?;
     let keys = query.key.into_iter().map(|key| (key, None)).collect();
     admin.broker.change_topic_properties(&topic, keys).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove(
@@ -207,7 +207,7 @@ async fn remove(
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
     admin.broker.delete_topic(&topic, query.force()).await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -248,9 +248,9 @@ async fn create_partitions(State(admin): State<Admin>, Topic(topic): Topic, body
     created.map_err(|error| {
         // For a partitioned topic, Pulsar responds with 412 when there are too many topics.
         with_code_for_count(error, StatusCode::NOT_ACCEPTABLE)
-            .instead_of(StatusCode::TOO_MANY_REQUESTS, StatusCode::PRECONDITION_FAILED)
+            .replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::PRECONDITION_FAILED)
     })?;
-    reply::done()
+    reply::no_content()
 }
 
 /// Maps an invalid partition count to `status`, because Pulsar's code for it differs between endpoints.
@@ -270,12 +270,12 @@ async fn update_partitions(
     let count = u32::try_from(reply::body::<i64>(&body)?.unwrap_or(0)).unwrap_or(0);
     let updated = admin.broker.update_partitions(&topic, count, query.force()).await;
     updated.map_err(|error| with_code_for_count(error, StatusCode::UNPROCESSABLE_ENTITY))?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn create_missed_partitions(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     admin.broker.create_missed_partitions(&topic).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<ForceQuery>) -> Answer {
@@ -286,7 +286,7 @@ async fn remove_partitions(State(admin): State<Admin>, Topic(topic): Topic, Quer
         return Err(Refusal::new(StatusCode::CONFLICT, reason));
     }
     admin.broker.delete_partitioned_topic(&topic, query.force()).await?;
-    reply::done()
+    reply::no_content()
 }
 
 #[derive(Deserialize)]
@@ -316,22 +316,30 @@ impl StatsQuery {
     }
 }
 
-async fn partitioned_stats(State(admin): State<Admin>, Topic(topic): Topic, Asked(query): Asked<StatsQuery>) -> Answer {
+async fn partitioned_stats(
+    State(admin): State<Admin>,
+    Topic(topic): Topic,
+    QueryParams(query): QueryParams<StatsQuery>,
+) -> Answer {
     let per_partition = query.per_partition.unwrap_or(true);
     let stats = admin.broker.partitioned_stats(&topic, per_partition, query.detail()).await;
-    reply::json(stats.say(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
+    reply::json(stats.override_error(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
 }
 
 async fn partitioned_internal_stats(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
     let stats = admin.broker.partitioned_internal_stats(&topic).await;
-    reply::json(stats.say(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
+    reply::json(stats.override_error(BrokerErrorKind::TopicNotFound, StatusCode::NOT_FOUND, not_partitioned(&topic))?)
 }
 
 fn not_partitioned(topic: &TopicName) -> String {
     format!("Partitioned Topic {topic} not found")
 }
 
-async fn stats(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, Asked(query): Asked<StatsQuery>) -> Answer {
+async fn stats(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    QueryParams(query): QueryParams<StatsQuery>,
+) -> Answer {
     reply::json(admin.broker.topic_stats_with(&topic, query.detail()).await?)
 }
 
@@ -344,7 +352,7 @@ struct InternalQuery {
 async fn internal_stats(
     State(admin): State<Admin>,
     ServedTopic(topic): ServedTopic,
-    Asked(query): Asked<InternalQuery>,
+    QueryParams(query): QueryParams<InternalQuery>,
 ) -> Answer {
     let mut stats = admin.broker.topic_internal_stats(&topic).await?;
     if query.metadata == Some(true) {
@@ -357,5 +365,5 @@ async fn unload(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> 
     // Check that the topic exists.
     admin.broker.partitions(&topic, false).await?;
     admin.broker.unload_topic(&topic).await?;
-    reply::done()
+    reply::no_content()
 }

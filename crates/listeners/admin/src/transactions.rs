@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use authorization::{Caller, Right, TopicOperation};
+use authorization::{Caller, Permission, TopicOperation};
 use axum::extract::{Extension, FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
-use broker::door::{
-    ActiveTransaction, CoordinatorError, CoordinatorRequest, NotLetIn, Object, Outcome, Participant, Position,
-    Refusal as Refused, TopicName, TransactionOwner, TxnId, coordinators_topic,
+use broker::api::{
+    ActiveTransaction, AuthorizationError, CoordinatorError, CoordinatorRefusal as Refused, CoordinatorRequest,
+    Outcome, Participant, Position, Resource, TopicName, TransactionOwner, TxnId, coordinators_topic,
 };
 use broker::stats::LogStats;
 use broker::{BrokerError, BrokerErrorKind as Kind};
@@ -17,28 +17,28 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::Admin;
-use crate::neighbours::OverHttp;
 use crate::path::{ServedTopic, Subscription};
+use crate::peer_brokers::HttpPeerBrokers;
+use crate::permission_checks::{Routes, get, post};
 use crate::reply::{self, Answer, Refusal};
-use crate::request::{Asked, Body, flag, whole_number};
-use crate::rights::{Routes, get, post};
+use crate::request::{Body, QueryParams, flag, whole_number};
 
 pub(crate) const ROOT: &str = "/admin/v3/transactions";
 
 /// The transaction routes. Coordinator data is restricted to super-users, because it names topics and roles of all
 /// tenants. Other callers see only the parts of a transaction that they have permissions for.
 pub(crate) fn routes() -> Routes {
-    use Right::SuperUser;
-    let stats = Right::Topic(TopicOperation::GetStats);
+    use Permission::SuperUser;
+    let stats = Permission::Topic(TopicOperation::GetStats);
     let (topic, id) = ("{tenant}/{namespace}/{topic}", "{coordinator}/{sequence}");
     let subscription = format!("{topic}/{{subscription}}");
     Routes::new()
-        .route("/coordinators", get(Right::Open, coordinators))
+        .route("/coordinators", get(Permission::Open, coordinators))
         .route("/coordinatorStats", get(SuperUser, coordinator_stats))
         .route("/coordinatorInternalStats/{coordinator}", get(SuperUser, coordinator_log))
         .route("/transactionCoordinator/replicas", post(SuperUser, scale))
         .route("/slowTransactions/{milliseconds}", get(SuperUser, slow))
-        .route(&format!("/transactionMetadata/{id}"), get(Right::Open, metadata))
+        .route(&format!("/transactionMetadata/{id}"), get(Permission::Open, metadata))
         .route(&format!("/abortTransaction/{id}"), post(SuperUser, abort))
         .route(&format!("/transactionBufferStats/{topic}"), get(stats, buffer))
         .route(&format!("/transactionBufferInternalStats/{topic}"), get(stats, snapshots))
@@ -50,9 +50,9 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Extracts the listener's state if transactions are enabled, and responds with 503 otherwise.
-struct Enabled(Admin);
+struct TransactionsEnabled(Admin);
 
-impl FromRequestParts<Admin> for Enabled {
+impl FromRequestParts<Admin> for TransactionsEnabled {
     type Rejection = Refusal;
 
     async fn from_request_parts(_: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {
@@ -116,14 +116,14 @@ fn low_watermark(oldest: u64) -> i64 {
 }
 
 /// Returns the local result. If that is a redirect, requests `path` from the owning broker instead.
-async fn or_there(admin: &Admin, here: Result<Value, BrokerError>, path: &str) -> Result<Value, BrokerError> {
-    let Err(BrokerError { elsewhere: Some(there), .. }) = &here else { return here };
-    let way = OverHttp { options: admin.settings().between_brokers.clone() };
-    let url = broker::door::asked_at(&way, &there.url, there.url_tls.as_deref())?;
-    way.ask(url, Method::GET, &format!("{ROOT}/{path}"), Value::Null).await
+async fn local_or_forward(admin: &Admin, local: Result<Value, BrokerError>, path: &str) -> Result<Value, BrokerError> {
+    let Err(BrokerError { redirect_to: Some(there), .. }) = &local else { return local };
+    let client = HttpPeerBrokers { options: admin.settings().broker_client.clone() };
+    let url = broker::api::peer_url(&client, &there.url, there.url_tls.as_deref())?;
+    client.call(url, Method::GET, &format!("{ROOT}/{path}"), Value::Null).await
 }
 
-async fn coordinators(Enabled(admin): Enabled) -> Answer {
+async fn coordinators(TransactionsEnabled(admin): TransactionsEnabled) -> Answer {
     let mut all = Vec::new();
     for id in 0..admin.broker.coordinators().await? {
         let owner = admin.broker.lookup(&coordinators_topic().partition(id)).await?;
@@ -132,14 +132,17 @@ async fn coordinators(Enabled(admin): Enabled) -> Answer {
     reply::json(all)
 }
 
-async fn coordinator_stats(Enabled(admin): Enabled, Asked(query): Asked<Query>) -> Answer {
+async fn coordinator_stats(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    QueryParams(query): QueryParams<Query>,
+) -> Answer {
     if let Some(id) = query.coordinator_id {
         return reply::json(stats_of(&admin, id).await?);
     }
     let mut all = BTreeMap::new();
     for id in 0..admin.broker.coordinators().await? {
         let here = stats_of(&admin, id.into()).await;
-        all.insert(id, or_there(&admin, here, &format!("coordinatorStats?coordinatorId={id}")).await?);
+        all.insert(id, local_or_forward(&admin, here, &format!("coordinatorStats?coordinatorId={id}")).await?);
     }
     reply::json(all)
 }
@@ -156,12 +159,16 @@ async fn stats_of(admin: &Admin, coordinator: u64) -> Result<Value, BrokerError>
     }))
 }
 
-async fn coordinator_log(Enabled(admin): Enabled, Path(id): Path<u64>, Asked(query): Asked<Query>) -> Answer {
+async fn coordinator_log(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    Path(id): Path<u64>,
+    QueryParams(query): QueryParams<Query>,
+) -> Answer {
     let log = admin.broker.coordinator_log_stats(id).await?;
     reply::json(json!({ "transactionLogStats": query.with_metadata(&admin, log).await? }))
 }
 
-async fn scale(Enabled(admin): Enabled, body: Body) -> Answer {
+async fn scale(TransactionsEnabled(admin): TransactionsEnabled, body: Body) -> Answer {
     let wanted = body.value().as_ref().and_then(whole_number).and_then(|count| i32::try_from(count).ok());
     let wanted = wanted.ok_or_else(|| Refusal::malformed("expected the number of coordinators"))?;
     let present = admin.broker.coordinators().await?;
@@ -170,10 +177,14 @@ async fn scale(Enabled(admin): Enabled, body: Body) -> Answer {
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
     };
     admin.broker.add_coordinators(wanted).await?;
-    reply::done()
+    reply::no_content()
 }
 
-async fn slow(Enabled(admin): Enabled, Path(age_ms): Path<u64>, Asked(query): Asked<Query>) -> Answer {
+async fn slow(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    Path(age_ms): Path<u64>,
+    QueryParams(query): QueryParams<Query>,
+) -> Answer {
     if let Some(id) = query.coordinator_id {
         return reply::json(older_than(&admin, id, age_ms).await?);
     }
@@ -181,7 +192,7 @@ async fn slow(Enabled(admin): Enabled, Path(age_ms): Path<u64>, Asked(query): As
     for id in 0..admin.broker.coordinators().await? {
         let here = older_than(&admin, id.into(), age_ms).await;
         let path = format!("slowTransactions/{age_ms}?coordinatorId={id}");
-        if let Value::Object(found) = or_there(&admin, here, &path).await? {
+        if let Value::Object(found) = local_or_forward(&admin, here, &path).await? {
             all.extend(found);
         }
     }
@@ -198,15 +209,21 @@ async fn older_than(admin: &Admin, coordinator: u64, age_ms: u64) -> Result<Valu
     Ok(found.into())
 }
 
-async fn metadata(Enabled(admin): Enabled, Extension(caller): Extension<Caller>, Path(id): Path<Id>) -> Answer {
+async fn metadata(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<Id>,
+) -> Answer {
     let id = TxnId::from(id);
     let found = admin.broker.active_transactions(id.coordinator).await?.into_iter().find(|one| one.id == id);
     let mut shown = found.ok_or_else(|| Refusal::not_found(Refused::NotFound { id }.to_string()))?;
-    if !has(&admin, &caller, Right::SuperUser, Object::Cluster).await? {
-        shown.owner.take_if(|owner| caller.original().or(caller.role()) != Some(&**owner));
+    if !is_authorized(&admin, &caller, Permission::SuperUser, Resource::Cluster).await? {
+        shown.owner.take_if(|owner| caller.original_principal().or(caller.role()) != Some(&**owner));
         for participant in std::mem::take(&mut shown.participants) {
             let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
-            if has(&admin, &caller, Right::Topic(TopicOperation::GetStats), Object::Topic(&topic)).await? {
+            if is_authorized(&admin, &caller, Permission::Topic(TopicOperation::GetStats), Resource::Topic(&topic))
+                .await?
+            {
                 shown.participants.push(participant);
             }
         }
@@ -214,11 +231,16 @@ async fn metadata(Enabled(admin): Enabled, Extension(caller): Extension<Caller>,
     reply::json(describe(&admin, &shown).await?)
 }
 
-async fn has(admin: &Admin, caller: &Caller, right: Right, object: Object<'_>) -> Result<bool, BrokerError> {
-    match admin.broker.may(caller, right, object).await {
+async fn is_authorized(
+    admin: &Admin,
+    caller: &Caller,
+    permission: Permission,
+    object: Resource<'_>,
+) -> Result<bool, BrokerError> {
+    match admin.broker.authorize(caller, permission, object).await {
         Ok(()) => Ok(true),
-        Err(NotLetIn::Denied(_)) => Ok(false),
-        Err(NotLetIn::Undecided(error)) => Err(error),
+        Err(AuthorizationError::Denied(_)) => Ok(false),
+        Err(AuthorizationError::Undecided(error)) => Err(error),
     }
 }
 
@@ -239,7 +261,7 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
                 (&mut acked[&**participant.topic()][&**name], here, path)
             }
         };
-        *place = match or_there(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
+        *place = match local_or_forward(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
             Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => json!({}),
             found => found?,
         };
@@ -256,11 +278,11 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
     }))
 }
 
-async fn abort(Enabled(admin): Enabled, Path(id): Path<Id>) -> Answer {
+async fn abort(TransactionsEnabled(admin): TransactionsEnabled, Path(id): Path<Id>) -> Answer {
     let id = TxnId::from(id);
     admin.broker.connect_coordinator(id.coordinator).await?;
-    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Anybody, outcome: Outcome::Aborted };
-    let Err(error) = admin.broker.ask_coordinator(id.coordinator, what).await else { return reply::done() };
+    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Unrestricted, outcome: Outcome::Aborted };
+    let Err(error) = admin.broker.ask_coordinator(id.coordinator, what).await else { return reply::no_content() };
     let status = match error {
         CoordinatorError::Refused(Refused::NotFound { .. }) => StatusCode::NOT_FOUND,
         CoordinatorError::Refused(Refused::WrongStatus { .. }) => StatusCode::CONFLICT,
@@ -272,7 +294,11 @@ async fn abort(Enabled(admin): Enabled, Path(id): Path<Id>) -> Answer {
     Err(Refusal::new(status, error.to_string()))
 }
 
-async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(query): Asked<Query>) -> Answer {
+async fn buffer(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    ServedTopic(topic): ServedTopic,
+    QueryParams(query): QueryParams<Query>,
+) -> Answer {
     let stats = admin.broker.buffer_stats(&topic, None).await?;
     let shown = json!({
         "state": "Ready",
@@ -287,13 +313,17 @@ async fn buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Asked(
     query.with_low_watermarks(shown, &stats.over_below)
 }
 
-async fn snapshots(_: Enabled, ServedTopic(topic): ServedTopic) -> Answer {
+async fn snapshots(_: TransactionsEnabled, ServedTopic(topic): ServedTopic) -> Answer {
     Err(Refusal::not_found(format!(
         "this broker does not use transaction buffer snapshots: it recovers the transactions of {topic} from the topic's log"
     )))
 }
 
-async fn in_buffer(Enabled(admin): Enabled, ServedTopic(topic): ServedTopic, Path(id): Path<Id>) -> Answer {
+async fn in_buffer(
+    TransactionsEnabled(admin): TransactionsEnabled,
+    ServedTopic(topic): ServedTopic,
+    Path(id): Path<Id>,
+) -> Answer {
     reply::json(of_buffer(&admin, &topic, id.into()).await?)
 }
 
@@ -303,9 +333,9 @@ async fn of_buffer(admin: &Admin, topic: &TopicName, id: TxnId) -> Result<Value,
 }
 
 async fn pending_acks(
-    Enabled(admin): Enabled,
+    TransactionsEnabled(admin): TransactionsEnabled,
     Subscription { topic, name }: Subscription,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let stats = admin.broker.pending_ack_stats(&topic, &name).await?;
     let shown = json!({
@@ -318,16 +348,16 @@ async fn pending_acks(
 }
 
 async fn pending_ack_log(
-    Enabled(admin): Enabled,
+    TransactionsEnabled(admin): TransactionsEnabled,
     Subscription { topic, name }: Subscription,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let log = admin.broker.pending_ack_log_stats(&topic, &name).await?;
     reply::json(json!({ "pendingAckLogStats": query.with_metadata(&admin, log).await? }))
 }
 
 async fn in_pending_acks(
-    Enabled(admin): Enabled,
+    TransactionsEnabled(admin): TransactionsEnabled,
     Subscription { topic, name }: Subscription,
     Path(id): Path<Id>,
 ) -> Answer {
@@ -340,10 +370,10 @@ async fn of_pending_acks(admin: &Admin, topic: &TopicName, name: &str, id: TxnId
 }
 
 async fn message_state(
-    Enabled(admin): Enabled,
+    TransactionsEnabled(admin): TransactionsEnabled,
     Subscription { topic, name }: Subscription,
     Path(EntryPath { ledger, entry }): Path<EntryPath>,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let state = admin.broker.message_state(&topic, &name, Position::new(ledger, entry), query.batch_index).await?;
     reply::json(json!({ "state": state }))

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crate::Place;
+use crate::BrokerAddress;
 
 /// The three allow lists. A broker must match all of them.
 #[derive(Clone, Debug)]
@@ -27,12 +27,12 @@ pub struct Networks(Vec<(u128, u128)>);
 pub struct PortRanges(Vec<RangeInclusive<u16>>);
 
 impl Allowed {
-    pub(crate) fn has_place(&self, place: &Place) -> bool {
-        self.hosts.0.iter().any(|pattern| fits(pattern, &place.host))
-            && self.ports.0.iter().any(|range| range.contains(&place.port))
+    pub(crate) fn allows_host_and_port(&self, broker: &BrokerAddress) -> bool {
+        self.hosts.0.iter().any(|pattern| matches_pattern(pattern, &broker.host))
+            && self.ports.0.iter().any(|range| range.contains(&broker.port))
     }
 
-    pub(crate) fn has_address(&self, address: IpAddr) -> bool {
+    pub(crate) fn allows_ip(&self, address: IpAddr) -> bool {
         self.networks.0.iter().any(|(network, mask)| (bits(address) ^ network) & mask == 0)
     }
 }
@@ -88,7 +88,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-fn fits(pattern: &str, name: &str) -> bool {
+fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     let Some(between) = name.strip_prefix(first).and_then(|name| name.strip_suffix(last)) else { return false };
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn broker_1_at_10_1_2_3() {
+    fn a_broker_must_match_all_three_lists() {
         for (hosts, networks, ports, expected) in [
             ("*", "*", "*", true),
             ("other, Broker-*.svc", "10.1.2.3", "1,6650", true),
@@ -118,14 +118,14 @@ mod tests {
                 networks: Networks::parse(networks).unwrap(),
                 ports: PortRanges::parse(ports).unwrap(),
             };
-            let place = Place::parse("broker-1.svc:6650").unwrap();
-            let found = allowed.has_place(&place) && allowed.has_address([10, 1, 2, 3].into());
+            let place = BrokerAddress::parse("broker-1.svc:6650").unwrap();
+            let found = allowed.allows_host_and_port(&place) && allowed.allows_ip([10, 1, 2, 3].into());
             assert_eq!(found, expected, "{hosts} {networks} {ports}");
         }
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn invalid_lists_are_rejected() {
         assert!(["10.*.0.1", "10.*", "10.0.0.0/33", "host", ""].iter().all(|text| Networks::parse(text).is_none()));
         assert!(["2-1", "70000", "1-*", "1,"].iter().all(|text| PortRanges::parse(text).is_none()));
     }

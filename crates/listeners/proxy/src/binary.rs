@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use authentication::{Identity, Presented};
 use bytes::Bytes;
-use connection_limit::{Replaced, Seat};
+use connection_limit::{ConnectionPermit, Evicted};
 use http_server::Listener;
 use pulsar_proto::proto::{CommandConnect, CommandError, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
-use crate::brokers::DialError;
+use crate::brokers::ConnectError;
 use crate::link::Link;
-use crate::{Door, Place, Shared, boxed, relay};
+use crate::{BrokerAddress, Protocol, Shared, boxed, relay};
 
 /// The timeout for the TLS handshake and `CONNECT` together, including authentication.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// A client that the proxy has admitted.
 #[derive(Clone)]
-pub(crate) struct Guest {
+pub(crate) struct AdmittedClient {
     /// The client's `CONNECT` command, updated with its newest credentials.
     pub(crate) connect: CommandConnect,
     /// The client's identity. `None` if the proxy does not authenticate.
@@ -53,8 +53,8 @@ impl Refusal {
     }
 }
 
-impl From<DialError> for Refusal {
-    fn from(error: DialError) -> Self {
+impl From<ConnectError> for Refusal {
+    fn from(error: ConnectError) -> Self {
         Self::not_ready(error.to_string())
     }
 }
@@ -74,14 +74,14 @@ pub(crate) async fn accept(listener: Listener, shared: Arc<Shared>, runtimes: Ve
                 continue;
             }
         };
-        let Ok(seat) = shared.seats.take(peer.ip()) else {
+        let Ok(permit) = shared.limiter.acquire(peer.ip()) else {
             shared.counters.rejected.add(1);
             continue;
         };
         let (shared, tls) = (Arc::clone(&shared), listener.tls.clone());
         let serving = async move {
             shared.counters.opened.add(1);
-            if let Err(error) = serve(socket, peer, tls, seat, &shared).await {
+            if let Err(error) = serve(socket, peer, tls, permit, &shared).await {
                 debug!(%error, "the client connection failed");
             }
             shared.counters.closed.add(1);
@@ -97,29 +97,29 @@ async fn serve(
     socket: std::net::TcpStream,
     peer: std::net::SocketAddr,
     tls: Option<ServerTls>,
-    (seat, replaced): (Seat, Replaced),
+    (permit, evicted): (ConnectionPermit, Evicted),
     shared: &Shared,
 ) -> io::Result<()> {
-    let beginning = Box::pin(async {
-        let (client, guest) = timeout(HANDSHAKE_TIME, receive(socket, tls, shared)).await??;
+    let handshake = Box::pin(async {
+        let (client, admitted) = timeout(HANDSHAKE_TIME, receive(socket, tls, shared)).await??;
         let introduced = async {
-            let guest = guest?;
-            Ok::<_, Refusal>((guest.introduce(shared, guest.target()?.as_ref()).await?, guest))
+            let admitted = admitted?;
+            Ok::<_, Refusal>((admitted.connect_to_broker(shared, admitted.target()?.as_ref()).await?, admitted))
         };
         io::Result::Ok((client, introduced.await))
     });
     // An evicted client has not been sent anything yet, so nothing is lost by dropping its handshake.
     let (mut client, introduced) = tokio::select! {
         biased;
-        () = replaced => return Ok(()),
-        begun = beginning => begun?,
+        () = evicted => return Ok(()),
+        begun = handshake => begun?,
     };
     match introduced {
-        Ok(_) if !seat.begin() => Ok(()),
-        Ok(((broker, welcome), guest)) => {
-            let sent = shared.connections.begin(peer, guest.connect.proxy_to_broker_url());
-            timeout(HANDSHAKE_TIME, client.say(welcome)).await??;
-            if let Err(reason) = relay::run(shared, guest, client, broker, sent).await {
+        Ok(_) if !permit.mark_busy() => Ok(()),
+        Ok(((broker, welcome), admitted)) => {
+            let sent = shared.connections.begin(peer, admitted.connect.proxy_to_broker_url());
+            timeout(HANDSHAKE_TIME, client.send(welcome)).await??;
+            if let Err(reason) = relay::run(shared, admitted, client, broker, sent).await {
                 info!(reason, "closed a client connection");
             }
             Ok(())
@@ -127,7 +127,7 @@ async fn serve(
         Err(Refusal { code, message }) => {
             info!(reason = message, "cannot connect a client to a broker");
             let error = CommandError { request_id: NO_REQUEST, error: code as i32, message };
-            timeout(HANDSHAKE_TIME, client.say(error.into())).await?
+            timeout(HANDSHAKE_TIME, client.send(error.into())).await?
         }
     }
 }
@@ -136,7 +136,7 @@ async fn receive(
     socket: std::net::TcpStream,
     tls: Option<ServerTls>,
     shared: &Shared,
-) -> io::Result<(Link, Result<Guest, Refusal>)> {
+) -> io::Result<(Link, Result<AdmittedClient, Refusal>)> {
     let socket = TcpStream::from_std(socket)?;
     socket.set_nodelay(true)?;
     let (mut client, certificate) = match tls {
@@ -147,23 +147,27 @@ async fn receive(
             (Link::new(Box::new(stream)), certificate)
         }
     };
-    let Command::Connect(connect) = client.hear().await? else {
+    let Command::Connect(connect) = client.receive().await? else {
         return Err(io::Error::other("the client sent a command before CONNECT"));
     };
-    Ok((client, Guest::admit(shared, *connect, certificate.as_deref()).await))
+    Ok((client, AdmittedClient::admit(shared, *connect, certificate.as_deref()).await))
 }
 
-impl Guest {
-    async fn admit(shared: &Shared, connect: CommandConnect, certificate: Option<&[u8]>) -> Result<Guest, Refusal> {
-        let guest = Guest { connect, identity: None };
-        let Some(authentication) = &shared.settings.authentication else { return Ok(guest) };
-        if !guest.connect.original_principal().is_empty() {
+impl AdmittedClient {
+    async fn admit(
+        shared: &Shared,
+        connect: CommandConnect,
+        certificate: Option<&[u8]>,
+    ) -> Result<AdmittedClient, Refusal> {
+        let client = AdmittedClient { connect, identity: None };
+        let Some(authentication) = &shared.settings.authentication else { return Ok(client) };
+        if !client.connect.original_principal().is_empty() {
             let message = "a client of a proxy must not set an original principal".to_owned();
             return Err(Refusal { code: ServerError::AuthorizationError, message });
         }
-        let presented = Presented { method: guest.method(), data: guest.connect.auth_data(), certificate };
+        let presented = Presented { method: client.method(), data: client.connect.auth_data(), certificate };
         match authentication.authenticator.authenticate(presented).await {
-            Ok(identity) => Ok(Guest { identity: Some(identity), ..guest }),
+            Ok(identity) => Ok(AdmittedClient { identity: Some(identity), ..client }),
             Err(reason) => {
                 info!(%reason, "authentication failed");
                 Err(Refusal { code: ServerError::AuthenticationError, message: "Failed to authenticate".to_owned() })
@@ -180,24 +184,30 @@ impl Guest {
     }
 
     /// Returns the broker that the client asked for, or `None` if any broker will do.
-    fn target(&self) -> Result<Option<Place>, Refusal> {
+    fn target(&self) -> Result<Option<BrokerAddress>, Refusal> {
         match self.connect.proxy_to_broker_url() {
             "" => Ok(None),
-            text => Place::parse(text).map(Some).ok_or_else(|| Refusal::not_ready("expected a broker as HOST:PORT")),
+            text => {
+                BrokerAddress::parse(text).map(Some).ok_or_else(|| Refusal::not_ready("expected a broker as HOST:PORT"))
+            }
         }
     }
 
     /// Connects to a broker on this client's behalf. Returns the connection and the broker's response to `CONNECT`.
-    pub(crate) async fn introduce(&self, shared: &Shared, target: Option<&Place>) -> Result<(Link, Command), Refusal> {
+    pub(crate) async fn connect_to_broker(
+        &self,
+        shared: &Shared,
+        target: Option<&BrokerAddress>,
+    ) -> Result<(Link, Command), Refusal> {
         let brokers = &shared.brokers;
         let (place, stream) = match target {
-            Some(place) => (place.clone(), brokers.dial(&brokers.find(Door::Binary, place).await?).await?),
-            None => brokers.dial_any(Door::Binary).await?,
+            Some(place) => (place.clone(), brokers.connect(&brokers.find(Protocol::Binary, place).await?).await?),
+            None => brokers.connect_any(Protocol::Binary).await?,
         };
-        let (mut broker, connect) = (Link::new(stream), self.introduction(shared).await?);
+        let (mut broker, connect) = (Link::new(stream), self.connect_command(shared).await?);
         let answer = timeout(shared.settings.connect_timeout, async {
-            broker.say(connect.into()).await?;
-            broker.hear().await
+            broker.send(connect.into()).await?;
+            broker.receive().await
         });
         match answer.await.unwrap_or_else(|late| Err(late.into())) {
             Ok(welcome @ Command::Connected(_)) => Ok((broker, welcome)),
@@ -208,15 +218,15 @@ impl Guest {
                 message: format!("the broker rejected the connection: {}", error.message),
             }),
             Ok(_) => Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the handshake"))),
-            Err(error) => Err(DialError::Unreachable(place, error).into()),
+            Err(error) => Err(ConnectError::Unreachable(place, error).into()),
         }
     }
 
-    async fn introduction(&self, shared: &Shared) -> Result<CommandConnect, Refusal> {
+    async fn connect_command(&self, shared: &Shared) -> Result<CommandConnect, Refusal> {
         let (Some(authentication), Some(identity)) = (&shared.settings.authentication, &self.identity) else {
             return Ok(CommandConnect { proxy_to_broker_url: None, ..self.connect.clone() });
         };
-        let own: Bytes = authentication.own.shown(None).await.map_err(|error| {
+        let own: Bytes = authentication.own.auth_data(None).await.map_err(|error| {
             warn!(%error, "cannot obtain the proxy's own credentials");
             Refusal::not_ready("the proxy cannot authenticate to the brokers")
         })?;

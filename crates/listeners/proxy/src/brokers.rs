@@ -20,18 +20,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::link::Stream;
-use crate::{Allowed, Door, Place, Settings};
+use crate::{Allowed, BrokerAddress, Protocol, Settings};
 
 pub(crate) struct Brokers {
-    configured: Vec<(Door, Place)>,
+    configured: Vec<(Protocol, BrokerAddress)>,
     store: Option<Arc<dyn MetadataStore>>,
     /// The known broker addresses. The most recently named one is last.
-    known: Mutex<Vec<Known>>,
+    known: Mutex<Vec<KnownBroker>>,
     /// Signals that a broker was not found, so the metadata store should be read again.
     missed: Notify,
     /// Signals that the metadata store has been read.
     read: Notify,
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
     allowed: Allowed,
     tls: Option<ClientTls>,
     connect_timeout: Duration,
@@ -39,20 +39,20 @@ pub(crate) struct Brokers {
 
 /// An address that is known to belong to a broker of the cluster.
 pub(crate) struct Broker {
-    place: Place,
+    address: BrokerAddress,
     /// Whether the operator's allow lists apply to this connection.
-    is_narrowed: bool,
+    checks_allow_lists: bool,
 }
 
-struct Known {
-    door: Door,
-    place: Place,
-    witness: Witness,
+struct KnownBroker {
+    protocol: Protocol,
+    address: BrokerAddress,
+    source: AddressSource,
 }
 
 /// The source from which the proxy learned a broker's address.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Witness {
+enum AddressSource {
     Store,
     /// The metadata store lists it in `advertisedListeners`. It is used only for clients that ask for it.
     Listener,
@@ -62,15 +62,15 @@ enum Witness {
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum DialError {
+pub(crate) enum ConnectError {
     #[error("{0} is not known as a broker of this cluster")]
-    Unknown(Place),
+    Unknown(BrokerAddress),
     #[error("broker {0} is not allowed by the proxy's brokerProxyAllowed… keys")]
-    NotAllowed(Place),
+    NotAllowed(BrokerAddress),
     #[error("no broker is registered")]
-    Nobody,
+    NoBrokers,
     #[error("cannot reach broker {0}: {1}")]
-    Unreachable(Place, io::Error),
+    Unreachable(BrokerAddress, io::Error),
 }
 
 const REGISTRATIONS: &str = "/loadbalance/brokers";
@@ -87,15 +87,15 @@ const MAX_NAMED: usize = 4096;
 
 impl Brokers {
     pub(crate) fn new(settings: &Settings, store: Option<Arc<dyn MetadataStore>>) -> Self {
-        let binary = settings.brokers.iter().map(|place| (Door::Binary, place.clone()));
-        let web = settings.web_brokers.iter().map(|place| (Door::Web, place.clone()));
+        let binary = settings.brokers.iter().map(|place| (Protocol::Binary, place.clone()));
+        let web = settings.web_brokers.iter().map(|place| (Protocol::Web, place.clone()));
         Self {
             configured: binary.chain(web).collect(),
             store,
             known: Mutex::default(),
             missed: Notify::new(),
             read: Notify::new(),
-            turn: AtomicUsize::new(0),
+            round_robin: AtomicUsize::new(0),
             allowed: settings.allowed.clone(),
             tls: settings.tls.clone(),
             connect_timeout: settings.connect_timeout,
@@ -112,54 +112,63 @@ impl Brokers {
 
     /// Chooses between a broker's plaintext and TLS URLs, according to this proxy's settings, and parses the chosen
     /// one.
-    pub(crate) fn place(&self, door: Door, clear: Option<&str>, secured: Option<&str>) -> Option<Place> {
-        Place::of(if self.is_tls() { secured } else { clear }?, door, self.is_tls())
+    pub(crate) fn select_address(
+        &self,
+        protocol: Protocol,
+        clear: Option<&str>,
+        secured: Option<&str>,
+    ) -> Option<BrokerAddress> {
+        BrokerAddress::first_in_url(if self.is_tls() { secured } else { clear }?, protocol, self.is_tls())
     }
 
     /// Records an address that a broker has named as another broker. It is ignored if there is a metadata store, which
     /// is then the only source.
-    pub(crate) fn named(&self, door: Door, place: &Place) {
+    pub(crate) fn record_named(&self, protocol: Protocol, address: &BrokerAddress) {
         if self.has_store() {
             return;
         }
         let mut known = self.known.lock();
-        known.retain(|one| one.door != door || one.place != *place);
+        known.retain(|one| one.protocol != protocol || one.address != *address);
         if known.len() == MAX_NAMED {
             known.remove(0);
         }
-        known.push(Known { door, place: place.clone(), witness: Witness::Broker { at: Instant::now() } });
+        known.push(KnownBroker {
+            protocol,
+            address: address.clone(),
+            source: AddressSource::Broker { at: Instant::now() },
+        });
     }
 
     /// Checks that an untrusted address belongs to a known broker.
-    pub(crate) async fn find(&self, door: Door, place: &Place) -> Result<Broker, DialError> {
-        if !self.knows(door, place) {
+    pub(crate) async fn find(&self, protocol: Protocol, address: &BrokerAddress) -> Result<Broker, ConnectError> {
+        if !self.knows(protocol, address) {
             self.read_again().await;
-            if !self.knows(door, place) {
-                return Err(DialError::Unknown(place.clone()));
+            if !self.knows(protocol, address) {
+                return Err(ConnectError::Unknown(address.clone()));
             }
         }
-        Ok(Broker { place: place.clone(), is_narrowed: door == Door::Binary })
+        Ok(Broker { address: address.clone(), checks_allow_lists: protocol == Protocol::Binary })
     }
 
-    fn knows(&self, door: Door, place: &Place) -> bool {
-        let counts = |one: &Known| match one.witness {
-            Witness::Store | Witness::Listener => true,
-            Witness::Broker { at } => at.elapsed() < NAMED_FOR,
+    fn knows(&self, protocol: Protocol, address: &BrokerAddress) -> bool {
+        let counts = |one: &KnownBroker| match one.source {
+            AddressSource::Store | AddressSource::Listener => true,
+            AddressSource::Broker { at } => at.elapsed() < NAMED_FOR,
         };
-        self.configured.iter().any(|one| one.0 == door && one.1 == *place)
-            || self.known.lock().iter().any(|one| one.door == door && one.place == *place && counts(one))
+        self.configured.iter().any(|one| one.0 == protocol && one.1 == *address)
+            || self.known.lock().iter().any(|one| one.protocol == protocol && one.address == *address && counts(one))
     }
 
     /// Connects to any broker, in round-robin order. Unreachable brokers are skipped.
-    pub(crate) async fn dial_any(&self, door: Door) -> Result<(Place, Stream), DialError> {
-        if self.entrances(door).is_empty() {
+    pub(crate) async fn connect_any(&self, protocol: Protocol) -> Result<(BrokerAddress, Stream), ConnectError> {
+        if self.entry_points(protocol).is_empty() {
             self.read_again().await;
         }
-        let places = self.entrances(door);
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % places.len().max(1);
-        let mut failure = DialError::Nobody;
-        for place in places[first..].iter().chain(&places[..first]) {
-            match self.dial(&Broker { place: place.clone(), is_narrowed: false }).await {
+        let addresses = self.entry_points(protocol);
+        let first = self.round_robin.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
+        let mut failure = ConnectError::NoBrokers;
+        for place in addresses[first..].iter().chain(&addresses[..first]) {
+            match self.connect(&Broker { address: place.clone(), checks_allow_lists: false }).await {
                 Ok(stream) => return Ok((place.clone(), stream)),
                 Err(error) => failure = error,
             }
@@ -168,34 +177,37 @@ impl Brokers {
         Err(failure)
     }
 
-    fn entrances(&self, door: Door) -> Vec<Place> {
-        let mut places: Vec<Place> =
-            self.configured.iter().filter(|one| one.0 == door).map(|one| one.1.clone()).collect();
-        if places.is_empty() {
-            let is_entrance = |one: &&Known| one.door == door && one.witness == Witness::Store;
-            places.extend(self.known.lock().iter().filter(is_entrance).map(|one| one.place.clone()));
+    fn entry_points(&self, protocol: Protocol) -> Vec<BrokerAddress> {
+        let mut addresses: Vec<BrokerAddress> =
+            self.configured.iter().filter(|one| one.0 == protocol).map(|one| one.1.clone()).collect();
+        if addresses.is_empty() {
+            let is_entrance = |one: &&KnownBroker| one.protocol == protocol && one.source == AddressSource::Store;
+            addresses.extend(self.known.lock().iter().filter(is_entrance).map(|one| one.address.clone()));
         }
-        places
+        addresses
     }
 
-    pub(crate) async fn dial(&self, broker: &Broker) -> Result<Stream, DialError> {
-        let Broker { place, is_narrowed } = broker;
-        let failed = |error| DialError::Unreachable(place.clone(), error);
-        let dialling = async {
+    pub(crate) async fn connect(&self, broker: &Broker) -> Result<Stream, ConnectError> {
+        let Broker { address, checks_allow_lists } = broker;
+        let failed = |error| ConnectError::Unreachable(address.clone(), error);
+        let connecting = async {
             // Resolve only once, so that the addresses that are checked are the ones that are connected to.
-            let mut addresses: Vec<_> = lookup_host((place.host.as_str(), place.port)).await.map_err(failed)?.collect();
-            addresses.retain(|one| !is_narrowed || self.allowed.has_place(place) && self.allowed.has_address(one.ip()));
+            let mut addresses: Vec<_> =
+                lookup_host((address.host.as_str(), address.port)).await.map_err(failed)?.collect();
+            addresses.retain(|one| {
+                !checks_allow_lists || self.allowed.allows_host_and_port(address) && self.allowed.allows_ip(one.ip())
+            });
             if addresses.is_empty() {
-                return Err(DialError::NotAllowed(place.clone()));
+                return Err(ConnectError::NotAllowed(address.clone()));
             }
             let socket = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
             socket.set_nodelay(true).map_err(failed)?;
             let Some(tls) = &self.tls else { return Ok(Box::new(socket) as Stream) };
-            let name = ServerName::try_from(place.host.clone()).map_err(io::Error::other).map_err(failed)?;
+            let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other).map_err(failed)?;
             Ok(Box::new(tls.connector().connect(name, socket).await.map_err(failed)?))
         };
-        let dialled = timeout(self.connect_timeout, Box::pin(dialling)).await;
-        dialled.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())))
+        let connected = timeout(self.connect_timeout, Box::pin(connecting)).await;
+        connected.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())))
     }
 
     async fn read_again(&self) {
@@ -209,7 +221,7 @@ impl Brokers {
 
     /// Polls the metadata store for brokers until it is dropped. It uses no watch, because Pulsar brokers rewrite their
     /// nodes with every load report.
-    pub(crate) async fn follow(&self) {
+    pub(crate) async fn poll_store(&self) {
         let Some(store) = &self.store else { return };
         let mut was_read = true;
         loop {
@@ -229,21 +241,21 @@ impl Brokers {
         }
     }
 
-    async fn registered(&self, store: &dyn MetadataStore) -> Result<Vec<Known>, MetadataError> {
+    async fn registered(&self, store: &dyn MetadataStore) -> Result<Vec<KnownBroker>, MetadataError> {
         let mut found = Vec::new();
         for name in store.children(REGISTRATIONS).await? {
             let Some(node) = store.get(&format!("{REGISTRATIONS}/{name}")).await? else { continue };
             // A registration that cannot be parsed contributes no address.
             let data: Value = serde_json::from_slice(&node.value).unwrap_or_default();
-            let mut take = |data: &Value, door, clear: &str, secured: &str, witness| {
-                let place = self.place(door, data[clear].as_str(), data[secured].as_str());
-                found.extend(place.map(|place| Known { door, place, witness }));
+            let mut take = |data: &Value, protocol, clear: &str, secured: &str, source| {
+                let place = self.select_address(protocol, data[clear].as_str(), data[secured].as_str());
+                found.extend(place.map(|address| KnownBroker { protocol, address, source }));
             };
-            take(&data, Door::Binary, "pulsarServiceUrl", "pulsarServiceUrlTls", Witness::Store);
-            take(&data, Door::Web, "webServiceUrl", "webServiceUrlTls", Witness::Store);
+            take(&data, Protocol::Binary, "pulsarServiceUrl", "pulsarServiceUrlTls", AddressSource::Store);
+            take(&data, Protocol::Web, "webServiceUrl", "webServiceUrlTls", AddressSource::Store);
             for (_, listener) in data["advertisedListeners"].as_object().into_iter().flatten() {
-                take(listener, Door::Binary, "brokerServiceUrl", "brokerServiceUrlTls", Witness::Listener);
-                take(listener, Door::Web, "brokerHttpUrl", "brokerHttpsUrl", Witness::Listener);
+                take(listener, Protocol::Binary, "brokerServiceUrl", "brokerServiceUrlTls", AddressSource::Listener);
+                take(listener, Protocol::Web, "brokerHttpUrl", "brokerHttpsUrl", AddressSource::Listener);
             }
         }
         Ok(found)

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rate_limit::{TALLY_WINDOW, Tallies, Tally};
+use rate_limit::{COUNTER_WINDOW, TrafficCounter, TrafficCounters};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -11,24 +11,24 @@ use crate::Sample;
 
 /// The traffic of the connections for which the client has named a broker.
 pub(crate) struct Connections {
-    tallies: Tallies<Ends, 2>,
+    counters: TrafficCounters<Endpoints, 2>,
     origin: Instant,
 }
 
 /// The addresses of a connection's client and broker.
-type Ends = (SocketAddr, String);
+type Endpoints = (SocketAddr, String);
 
 /// The counter of the frames and bytes that a client has sent.
-pub(crate) type Sent = Tally<Ends, 2>;
+pub(crate) type Sent = TrafficCounter<Endpoints, 2>;
 
 impl Connections {
     pub(crate) fn new() -> Self {
-        Self { tallies: Tallies::default(), origin: Instant::now() }
+        Self { counters: TrafficCounters::default(), origin: Instant::now() }
     }
 
     /// Starts counting a connection. Returns `None` if it names no broker and is therefore only for lookups.
     pub(crate) fn begin(&self, client: SocketAddr, broker: &str) -> Option<Sent> {
-        (!broker.is_empty()).then(|| self.tallies.begin((client, broker.to_owned())))
+        (!broker.is_empty()).then(|| self.counters.register((client, broker.to_owned())))
     }
 
     pub(crate) fn count(&self, sent: &Sent, frames: u64, bytes: usize) {
@@ -36,9 +36,9 @@ impl Connections {
     }
 
     pub(crate) fn page(&self) -> Value {
-        let all = self.tallies.read(self.origin.elapsed()).into_iter();
+        let all = self.counters.read(self.origin.elapsed()).into_iter();
         all.map(|((client, broker), counts)| {
-            let [frames, bytes] = counts.recent.map(|count| count as f64 / TALLY_WINDOW.as_secs_f64());
+            let [frames, bytes] = counts.recent.map(|count| count as f64 / COUNTER_WINDOW.as_secs_f64());
             json!({ "requestRate": frames, "byteRate": bytes, "clientAddress": client, "brokerAddress": broker })
         })
         .collect()

@@ -8,9 +8,9 @@ use pulsar_proto::proto::base_command::Type;
 const HEAD_BYTES: usize = 10;
 const TYPE_TAG: u8 = 0x08;
 
-pub(crate) struct Frames {
+pub(crate) struct FrameScanner {
     /// The types of the frames that the proxy decodes itself.
-    wanted: &'static [Type],
+    intercepted: &'static [Type],
     /// The bytes that remain of the frame that is being relayed.
     left_bytes: u64,
 }
@@ -27,9 +27,9 @@ pub(crate) enum Step {
     Read,
 }
 
-impl Frames {
-    pub(crate) fn new(wanted: &'static [Type]) -> Self {
-        Self { wanted, left_bytes: 0 }
+impl FrameScanner {
+    pub(crate) fn new(intercepted: &'static [Type]) -> Self {
+        Self { intercepted, left_bytes: 0 }
     }
 
     /// Returns whether the stream is between two frames, so that the proxy may insert one of its own.
@@ -46,11 +46,12 @@ impl Frames {
             self.left_bytes -= part;
             bytes += part as usize;
             let Some(&[a, b, c, d, .., tag, kind]) = buffer[bytes..].first_chunk::<HEAD_BYTES>() else { break };
-            let is_wanted = tag == TYPE_TAG && self.wanted.iter().any(|wanted| *wanted as i32 == i32::from(kind));
-            if bytes > 0 && (is_wanted || needs_gap) {
+            let is_intercepted =
+                tag == TYPE_TAG && self.intercepted.iter().any(|wanted| *wanted as i32 == i32::from(kind));
+            if bytes > 0 && (is_intercepted || needs_gap) {
                 break;
             }
-            if is_wanted {
+            if is_intercepted {
                 return Step::Take;
             }
             self.left_bytes = 4 + u64::from(u32::from_be_bytes([a, b, c, d]));
@@ -70,7 +71,7 @@ mod tests {
     use crate::link::{decoder, encoded};
 
     #[test]
-    fn however_the_bytes_are_cut_wanted_frames_are_taken_and_all_others_pass() {
+    fn only_intercepted_frames_are_taken_however_the_bytes_are_split() {
         let (lookup, ping) = (encoded(CommandLookupTopic::default().into()), encoded(CommandPing::default().into()));
         // The payload of this frame looks like an intercepted frame.
         let mut send = BytesMut::new();
@@ -79,7 +80,7 @@ mod tests {
         let all = [&lookup[..], &send, &send, &lookup, &lookup, &ping].concat();
         let ends = [send.len(), 2 * send.len(), 2 * send.len() + ping.len()];
         for (piece, needs_gap) in (1..=all.len()).flat_map(|piece| [(piece, false), (piece, true)]) {
-            let (mut frames, mut buffer) = (Frames::new(&[Type::Lookup]), BytesMut::new());
+            let (mut frames, mut buffer) = (FrameScanner::new(&[Type::Lookup]), BytesMut::new());
             let (mut passed, mut gaps, mut counts) = (Vec::new(), Vec::new(), (0, 0));
             for piece in all.chunks(piece) {
                 buffer.extend_from_slice(piece);

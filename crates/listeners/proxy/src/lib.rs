@@ -20,13 +20,13 @@
 //! - Everything after the handshake, including lookups and credential refresh: `relay` and `renewal`.
 //! - HTTP requests and WebSockets: `web`.
 
+mod address;
 mod allowed;
 mod binary;
 mod brokers;
 mod counters;
 mod frames;
 mod link;
-mod place;
 mod relay;
 mod renewal;
 mod web;
@@ -35,10 +35,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use authentication::{Authenticator, Identity, Refused};
+use authentication::{AuthenticationError, Authenticator, Identity};
 use axum::http::HeaderMap;
 use client::Credentials;
-use connection_limit::Seats;
+use connection_limit::ConnectionLimiter;
 use futures_util::future::BoxFuture;
 use metadata::MetadataStore;
 use tls::ClientTls;
@@ -48,17 +48,17 @@ use tokio::task::{JoinHandle, JoinSet};
 use crate::brokers::Brokers;
 use crate::counters::{Connections, Counters};
 
+pub use address::{BrokerAddress, Protocol};
 pub use allowed::{Allowed, Hosts, Networks, PortRanges};
 pub use connection_limit::Limits as ConnectionLimits;
 pub use http_server::Listener;
-pub use place::{Door, Place};
 
 /// The typed settings of a proxy.
 pub struct Settings {
     /// The brokers that receive lookups. If empty, those in the metadata store are used.
-    pub brokers: Vec<Place>,
+    pub brokers: Vec<BrokerAddress>,
     /// The brokers that receive HTTP requests. If empty, those in the metadata store are used.
-    pub web_brokers: Vec<Place>,
+    pub web_brokers: Vec<BrokerAddress>,
     /// Restricts the brokers to which binary-protocol clients are connected.
     pub allowed: Allowed,
     /// The TLS client for connections to brokers. `None` means plaintext.
@@ -88,7 +88,7 @@ pub type Sample = (&'static str, &'static str, f64);
 /// The settings for authenticating clients to the proxy, and the proxy to the brokers.
 pub struct Authentication {
     pub authenticator: Authenticator,
-    pub of_request: Box<RequestProof>,
+    pub authenticate_request: Box<RequestAuthenticator>,
     /// How long before its credentials expire a client is asked for new ones.
     pub renewal_time: Duration,
     /// The credentials that the proxy presents to brokers.
@@ -99,8 +99,9 @@ pub struct Authentication {
 }
 
 /// Authenticates an HTTP request from its headers and client certificate, in the same way as a broker.
-pub type RequestProof =
-    dyn for<'a> Fn(&'a HeaderMap, Option<&'a [u8]>) -> BoxFuture<'a, Result<Identity, Refused>> + Send + Sync;
+pub type RequestAuthenticator = dyn for<'a> Fn(&'a HeaderMap, Option<&'a [u8]>) -> BoxFuture<'a, Result<Identity, AuthenticationError>>
+    + Send
+    + Sync;
 
 /// A running proxy.
 pub struct Proxy {
@@ -114,7 +115,7 @@ pub struct Proxy {
 struct Shared {
     settings: Settings,
     brokers: Brokers,
-    seats: Seats,
+    limiter: ConnectionLimiter,
     lookups: Semaphore,
     counters: Counters,
     connections: Connections,
@@ -132,7 +133,7 @@ impl Proxy {
     pub fn start(
         settings: Settings,
         store: Option<Arc<dyn MetadataStore>>,
-        listeners: Vec<(Door, Listener)>,
+        listeners: Vec<(Protocol, Listener)>,
     ) -> std::io::Result<Proxy> {
         let count = settings.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
         let (mut threads, mut runtimes) = (Vec::new(), Vec::new());
@@ -149,7 +150,7 @@ impl Proxy {
         }
         let shared = Arc::new(Shared {
             brokers: Brokers::new(&settings, store),
-            seats: Seats::new(settings.connections),
+            limiter: ConnectionLimiter::new(settings.connections),
             lookups: Semaphore::new(settings.max_lookups),
             counters: Counters::default(),
             connections: Connections::new(),
@@ -157,12 +158,14 @@ impl Proxy {
         });
         let mut tasks = JoinSet::new();
         let following = Arc::clone(&shared);
-        tasks.spawn(boxed(async move { following.brokers.follow().await }));
+        tasks.spawn(boxed(async move { following.brokers.poll_store().await }));
         let mut web_ports = Vec::new();
-        for (door, listener) in listeners {
-            match door {
-                Door::Binary => drop(tasks.spawn(boxed(binary::accept(listener, shared.clone(), runtimes.clone())))),
-                Door::Web => web_ports.push(listener),
+        for (protocol, listener) in listeners {
+            match protocol {
+                Protocol::Binary => {
+                    drop(tasks.spawn(boxed(binary::accept(listener, shared.clone(), runtimes.clone()))))
+                }
+                Protocol::Web => web_ports.push(listener),
             }
         }
         let (stop, stopped) = oneshot::channel();

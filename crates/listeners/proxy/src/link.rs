@@ -37,16 +37,16 @@ impl Link {
         Self { stream, buffer: BytesMut::new() }
     }
 
-    pub(crate) async fn say(&mut self, command: Command) -> io::Result<()> {
+    pub(crate) async fn send(&mut self, command: Command) -> io::Result<()> {
         self.stream.write_all(&encoded(command)).await?;
         self.stream.flush().await
     }
 
     /// Receives the next command. Keep-alive pings are answered and skipped, as are pongs.
-    pub(crate) async fn hear(&mut self) -> io::Result<Command> {
+    pub(crate) async fn receive(&mut self) -> io::Result<Command> {
         loop {
             match decoder().decode(&mut self.buffer).map_err(io::Error::other)?.map(|frame| frame.command) {
-                Some(Command::Ping(_)) => self.say(CommandPong::default().into()).await?,
+                Some(Command::Ping(_)) => self.send(CommandPong::default().into()).await?,
                 Some(Command::Pong(_)) => {}
                 Some(command) => return Ok(command),
                 None => {

@@ -17,13 +17,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, SemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
 
-use crate::binary::{Guest, Refusal};
-use crate::brokers::DialError;
+use crate::binary::{AdmittedClient, Refusal};
+use crate::brokers::ConnectError;
 use crate::counters::Sent;
-use crate::frames::{Frames, Step};
+use crate::frames::{FrameScanner, Step};
 use crate::link::{Link, Stream, decoder, encoded};
 use crate::renewal::{Effect, Event, Renewal, due};
-use crate::{Authentication, Door, Place, Shared};
+use crate::{Authentication, BrokerAddress, Protocol, Shared};
 
 /// The bounds of the read size, which is twice what the previous read returned.
 const MIN_READ_BYTES: usize = 4 << 10;
@@ -42,14 +42,14 @@ const MAX_LOOKUPS: usize = 5000;
 
 /// The interval at which credentials are checked for expiry, because the system clock may be changed while they are
 /// valid.
-const LOOK: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The grace period after credentials expire, the same as on a broker. Some clients fetch new credentials only after
 /// the old ones have expired.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The reason why the proxy closes a connection, for the log.
-type Breach = String;
+type CloseReason = String;
 
 #[derive(Clone, Copy)]
 enum Side {
@@ -63,15 +63,15 @@ struct Relay<'a> {
     /// The proxy's own frames for the client. Senders wait if the channel is full.
     to_client: mpsc::Sender<BytesMut>,
     redirected: Notify,
-    end_moved: Notify,
+    deadline_changed: Notify,
     sent: Option<Sent>,
 }
 
 struct State<'a> {
-    guest: Guest,
+    client: AdmittedClient,
     renewal: Renewal,
     /// The time at which new credentials must be requested or, if they were, must have arrived.
-    end: Option<SystemTime>,
+    deadline: Option<SystemTime>,
     /// The pending lookups, by request id.
     lookups: BTreeMap<u64, Lookup<'a>>,
     /// The lookups that the proxy must follow, each with the response that redirected it.
@@ -82,24 +82,24 @@ struct State<'a> {
 struct Lookup<'a> {
     /// The request in encoded form, so that it takes no more memory than was accounted for.
     frame: BytesMut,
-    _room: SemaphorePermit<'a>,
+    _permit: SemaphorePermit<'a>,
 }
 
 /// Relays the connection until either side closes it.
 pub(crate) async fn run(
     shared: &Shared,
-    guest: Guest,
+    admitted: AdmittedClient,
     client: Link,
     broker: Link,
     sent: Option<Sent>,
-) -> Result<(), Breach> {
-    let renews = guest.connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
+) -> Result<(), CloseReason> {
+    let renews = admitted.connect.feature_flags.is_some_and(|flags| flags.supports_auth_refresh());
     let lead =
         shared.settings.authentication.as_ref().filter(|_| renews).map_or(Duration::ZERO, |one| one.renewal_time);
     let state = State {
-        renewal: if renews { Renewal::Held } else { Renewal::Impossible },
-        end: due(guest.expires(), lead, now()),
-        guest,
+        renewal: if renews { Renewal::Valid } else { Renewal::Unsupported },
+        deadline: due(admitted.expires(), lead, now()),
+        client: admitted,
         lookups: BTreeMap::new(),
         redirects: Vec::new(),
     };
@@ -109,13 +109,13 @@ pub(crate) async fn run(
         state: Mutex::new(state),
         to_client,
         redirected: Notify::new(),
-        end_moved: Notify::new(),
+        deadline_changed: Notify::new(),
         sent,
     };
     let (from_client, to_client) = tokio::io::split(client.stream);
     let (from_broker, to_broker) = tokio::io::split(broker.stream);
-    let mut up = Box::pin(relay.carry(Side::Client, from_client, client.buffer, to_broker, None));
-    let mut down = Box::pin(relay.carry(Side::Broker, from_broker, broker.buffer, to_client, Some(own)));
+    let mut up = Box::pin(relay.relay_direction(Side::Client, from_client, client.buffer, to_broker, None));
+    let mut down = Box::pin(relay.relay_direction(Side::Broker, from_broker, broker.buffer, to_client, Some(own)));
     // The branches are polled in random order, so that neither direction starves the other. Data in flight is dropped
     // only when the proxy closes the connection with an error.
     let other = tokio::select! {
@@ -129,22 +129,22 @@ pub(crate) async fn run(
 
 impl Relay<'_> {
     /// Relays one direction. `own` supplies the proxy's own frames, which are inserted between relayed ones.
-    async fn carry(
+    async fn relay_direction(
         &self,
         side: Side,
         mut from: ReadHalf<Stream>,
         mut buffer: BytesMut,
         mut to: WriteHalf<Stream>,
         mut own: Option<mpsc::Receiver<BytesMut>>,
-    ) -> Result<(), Breach> {
+    ) -> Result<(), CloseReason> {
         let counters = &self.shared.counters;
-        let mut frames = Frames::new(match side {
+        let mut frames = FrameScanner::new(match side {
             Side::Client => &[Type::Lookup, Type::AuthResponse, Type::PartitionedMetadata, Type::GetTopicsOfNamespace],
             Side::Broker => &[Type::LookupResponse, Type::AuthChallenge, Type::CloseProducer, Type::CloseConsumer],
         });
         let mut read_bytes = MIN_READ_BYTES;
-        let mut is_heard = true;
-        while is_heard {
+        let mut is_writable = true;
+        while is_writable {
             let needs_gap = own.as_ref().is_some_and(|own| !own.is_empty());
             let step = if needs_gap && frames.is_between() { Step::Read } else { frames.step(&buffer, needs_gap) };
             let frame = match step {
@@ -154,7 +154,7 @@ impl Relay<'_> {
                     if let (Side::Client, Some(sent)) = (side, &self.sent) {
                         self.shared.connections.count(sent, frames, bytes);
                     }
-                    is_heard = write(&mut to, &buffer[..bytes]).await;
+                    is_writable = write(&mut to, &buffer[..bytes]).await;
                     buffer.advance(bytes);
                     continue;
                 }
@@ -163,11 +163,11 @@ impl Relay<'_> {
             };
             if let Some(frame) = frame {
                 let passed = match side {
-                    Side::Client => Box::pin(self.client_says(frame.command)).await?,
-                    Side::Broker => self.broker_says(frame.command)?,
+                    Side::Client => Box::pin(self.on_client_command(frame.command)).await?,
+                    Side::Broker => self.on_broker_command(frame.command)?,
                 };
                 if let Some(command) = passed {
-                    is_heard = write(&mut to, &encoded(command)).await;
+                    is_writable = write(&mut to, &encoded(command)).await;
                 }
                 continue;
             }
@@ -177,7 +177,7 @@ impl Relay<'_> {
             tokio::select! {
                 biased;
                 Some(frame) = async { own.as_mut()?.recv().await }, if frames.is_between() => {
-                    is_heard = write(&mut to, &frame).await;
+                    is_writable = write(&mut to, &frame).await;
                 }
                 read = from.read_buf(&mut buffer) => match read {
                     Ok(0) | Err(_) => break,
@@ -186,7 +186,7 @@ impl Relay<'_> {
             }
         }
         let _ = timeout(LINGER, to.shutdown()).await;
-        if !is_heard {
+        if !is_writable {
             // Drain the socket. Closing it with unread bytes would reset it, and the peer would lose the last data sent
             // to it, usually receipts.
             let _ = timeout(LINGER, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
@@ -195,16 +195,19 @@ impl Relay<'_> {
     }
 
     /// Handles an intercepted command from the client. Returns the command to forward to the broker, if any.
-    async fn client_says(&self, command: Command) -> Result<Option<Command>, Breach> {
+    async fn on_client_command(&self, command: Command) -> Result<Option<Command>, CloseReason> {
         let counters = &self.shared.counters;
         match (&command, &self.shared.settings.authentication) {
             (Command::LookupTopic(request), _) => {
                 counters.lookups.add(1);
-                if !self.remember(request.request_id, encoded(command.clone())) {
+                if !self.track_lookup(request.request_id, encoded(command.clone())) {
                     counters.rejected_lookups.add(1);
                     let message = "too many lookups are pending at the proxy (maxConcurrentLookupRequests)".to_owned();
-                    self.tell(failed(request.request_id, Refusal { code: ServerError::TooManyRequests, message }))
-                        .await;
+                    self.send_to_client(failed(
+                        request.request_id,
+                        Refusal { code: ServerError::TooManyRequests, message },
+                    ))
+                    .await;
                     return Ok(None);
                 }
             }
@@ -221,7 +224,7 @@ impl Relay<'_> {
     }
 
     /// Handles an intercepted command from the broker. Returns the command to forward to the client, if any.
-    fn broker_says(&self, mut command: Command) -> Result<Option<Command>, Breach> {
+    fn on_broker_command(&self, mut command: Command) -> Result<Option<Command>, CloseReason> {
         match (&mut command, &self.shared.settings.authentication) {
             (Command::LookupTopicResponse(answer), _) => {
                 let answer = CommandLookupTopicResponse::clone(answer);
@@ -253,32 +256,32 @@ impl Relay<'_> {
         Ok(Some(command))
     }
 
-    async fn tell(&self, command: Command) {
+    async fn send_to_client(&self, command: Command) {
         // If the receiver is gone, the connection is closing.
         let _ = self.to_client.send(encoded(command)).await;
     }
 
     /// Records a pending lookup. Returns `false` if a limit on pending lookups is reached.
-    fn remember(&self, request_id: u64, frame: BytesMut) -> bool {
-        let Ok(room) = self.shared.lookups.try_acquire_many(frame.len().div_ceil(1024) as u32) else { return false };
+    fn track_lookup(&self, request_id: u64, frame: BytesMut) -> bool {
+        let Ok(permit) = self.shared.lookups.try_acquire_many(frame.len().div_ceil(1024) as u32) else { return false };
         let mut state = self.state.lock();
         let fits = state.lookups.len() + state.redirects.len() < MAX_LOOKUPS;
         if fits {
-            state.lookups.insert(request_id, Lookup { frame, _room: room });
+            state.lookups.insert(request_id, Lookup { frame, _permit: permit });
         }
         fits
     }
 
     /// Returns the broker that a lookup response names, and records it as a known broker.
-    fn named(&self, answer: &CommandLookupTopicResponse) -> Result<Place, Refusal> {
+    fn broker_in_response(&self, answer: &CommandLookupTopicResponse) -> Result<BrokerAddress, Refusal> {
         let brokers = &self.shared.brokers;
         let (clear, secured) = (answer.broker_service_url.as_deref(), answer.broker_service_url_tls.as_deref());
-        let place = brokers.place(Door::Binary, clear, secured).ok_or_else(|| {
-            let scheme = Door::Binary.scheme(brokers.is_tls());
+        let address = brokers.select_address(Protocol::Binary, clear, secured).ok_or_else(|| {
+            let scheme = Protocol::Binary.scheme(brokers.is_tls());
             Refusal::not_ready(format!("the topic's broker has no {scheme}:// address: see tlsEnabledWithBroker"))
         })?;
-        brokers.named(Door::Binary, &place);
-        Ok(place)
+        brokers.record_named(Protocol::Binary, &address);
+        Ok(address)
     }
 
     /// Rewrites a lookup response so that the client connects through the proxy. Whether or not the client uses TLS, it
@@ -287,7 +290,7 @@ impl Relay<'_> {
         let owner = match answer.response() {
             LookupType::Failed => return answer.into(),
             LookupType::Redirect => Err(Refusal::not_ready("the brokers do not agree on the owner of the topic")),
-            LookupType::Connect => self.named(&answer),
+            LookupType::Connect => self.broker_in_response(&answer),
         };
         match owner {
             Ok(owner) => {
@@ -301,7 +304,7 @@ impl Relay<'_> {
     }
 
     /// Follows the redirects of lookups, which Pulsar brokers send while a bundle has no owner. Never returns.
-    async fn follow_redirects(&self) -> Result<(), Breach> {
+    async fn follow_redirects(&self) -> Result<(), CloseReason> {
         loop {
             self.redirected.notified().await;
             // The lookups for a topic's partitions arrive together and share these connections.
@@ -315,7 +318,7 @@ impl Relay<'_> {
                     Ok(Err(refusal)) => failed(request.request_id, refusal),
                     Err(_) => failed(request.request_id, Refusal::not_ready("no broker has answered in time")),
                 };
-                self.tell(answer).await;
+                self.send_to_client(answer).await;
             }
         }
     }
@@ -324,23 +327,23 @@ impl Relay<'_> {
         &self,
         request: &CommandLookupTopic,
         mut answer: CommandLookupTopicResponse,
-        links: &mut Vec<(Place, Link)>,
+        links: &mut Vec<(BrokerAddress, Link)>,
     ) -> Result<CommandLookupTopicResponse, Refusal> {
         for _ in 0..MAX_REDIRECTS {
-            let place = self.named(&answer)?;
+            let place = self.broker_in_response(&answer)?;
             // Take the connection out of the list, so that it is not reused while a response is outstanding.
             let open = links.iter().position(|(known, _)| *known == place);
             let mut link = match open {
                 Some(at) => links.swap_remove(at).1,
                 None => {
-                    let guest = self.state.lock().guest.clone();
-                    guest.introduce(self.shared, Some(&place)).await?.0
+                    let client = self.state.lock().client.clone();
+                    client.connect_to_broker(self.shared, Some(&place)).await?.0
                 }
             };
-            let lost = |error| DialError::Unreachable(place.clone(), error);
+            let lost = |error| ConnectError::Unreachable(place.clone(), error);
             let again = CommandLookupTopic { authoritative: answer.authoritative, ..request.clone() };
-            link.say(again.into()).await.map_err(lost)?;
-            let Command::LookupTopicResponse(next) = link.hear().await.map_err(lost)? else {
+            link.send(again.into()).await.map_err(lost)?;
+            let Command::LookupTopicResponse(next) = link.receive().await.map_err(lost)? else {
                 return Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the lookup")));
             };
             links.push((place, link));
@@ -354,42 +357,43 @@ impl Relay<'_> {
 
     /// Asks the client for new credentials in time, and returns an error once they have expired. A broker that only
     /// gets the role from the proxy cannot enforce this.
-    async fn watch_credentials(&self) -> Result<(), Breach> {
+    async fn watch_credentials(&self) -> Result<(), CloseReason> {
         let Some(authentication) = &self.shared.settings.authentication else { return std::future::pending().await };
         loop {
-            let end = self.state.lock().end;
-            let left = end.map_or(LOOK, |end| end.duration_since(now()).unwrap_or_default());
+            let end = self.state.lock().deadline;
+            let left = end.map_or(EXPIRY_CHECK_INTERVAL, |end| end.duration_since(now()).unwrap_or_default());
             if !left.is_zero() {
                 // Both branches just restart the check.
                 tokio::select! {
-                    () = sleep(left.min(LOOK)) => {}
-                    () = self.end_moved.notified() => {}
+                    () = sleep(left.min(EXPIRY_CHECK_INTERVAL)) => {}
+                    () = self.deadline_changed.notified() => {}
                 }
                 continue;
             }
             self.renewal(Event::TimeOver, authentication)?;
-            let guest = self.state.lock().guest.clone();
+            let client = self.state.lock().client.clone();
             let challenge = CommandAuthChallenge {
                 server_version: None,
-                protocol_version: guest.connect.protocol_version,
+                protocol_version: client.connect.protocol_version,
                 challenge: Some(AuthData {
-                    auth_method_name: Some(guest.method().to_owned()),
+                    auth_method_name: Some(client.method().to_owned()),
                     auth_data: Some("PulsarAuthRefresh".into()),
                 }),
             };
             // A client that does not read must not be able to block the expiry check.
-            let _ = timeout(GRACE, self.tell(challenge.into())).await;
+            let _ = timeout(GRACE, self.send_to_client(challenge.into())).await;
         }
     }
 
-    fn renewal(&self, event: Event, authentication: &Authentication) -> Result<Effect, Breach> {
+    fn renewal(&self, event: Event, authentication: &Authentication) -> Result<Effect, CloseReason> {
         let mut state = self.state.lock();
         let effect = state.renewal.on_event(event);
         match effect {
             Effect::Close(reason) => return Err(reason.to_owned()),
             Effect::AskClient => {
-                state.end = state.guest.expires().map(|end| end.max(now()) + GRACE.min(authentication.renewal_time));
-                self.end_moved.notify_one();
+                state.deadline =
+                    state.client.expires().map(|end| end.max(now()) + GRACE.min(authentication.renewal_time));
+                self.deadline_changed.notify_one();
             }
             Effect::Wait | Effect::Check | Effect::CheckAndPassOn => {}
         }
@@ -398,21 +402,25 @@ impl Relay<'_> {
 
     /// Authenticates refreshed credentials. They must be for the same role, because the broker keeps the role that it
     /// was given at the handshake.
-    async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), Breach> {
+    async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), CloseReason> {
         let data = response.response.as_ref().and_then(|shown| shown.auth_data.clone()).unwrap_or_default();
-        let method = self.state.lock().guest.method().to_owned();
+        let method = self.state.lock().client.method().to_owned();
         let presented = Presented { method: &method, data: &data, certificate: None };
-        let renewed = authentication.authenticator.prove(presented).await.map_err(|refused| refused.to_string())?;
+        let renewed = authentication
+            .authenticator
+            .authenticate_credentials(presented)
+            .await
+            .map_err(|refused| refused.to_string())?;
         let mut state = self.state.lock();
-        if state.guest.identity.as_ref().is_none_or(|identity| identity.role != renewed.role) {
+        if state.client.identity.as_ref().is_none_or(|identity| identity.role != renewed.role) {
             return Err("the client's new credentials are for a different role".to_owned());
         }
-        state.guest.connect.auth_data = Some(data);
+        state.client.connect.auth_data = Some(data);
         // A client that responded with its old credentials is asked once more when they expire.
-        let lead = if renewed.expires == state.guest.expires() { Duration::ZERO } else { authentication.renewal_time };
-        state.end = due(renewed.expires, lead, now());
-        state.guest.identity = Some(renewed);
-        self.end_moved.notify_one();
+        let lead = if renewed.expires == state.client.expires() { Duration::ZERO } else { authentication.renewal_time };
+        state.deadline = due(renewed.expires, lead, now());
+        state.client.identity = Some(renewed);
+        self.deadline_changed.notify_one();
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
     /// The client library does not support credential refresh.
-    Impossible,
-    Held,
+    Unsupported,
+    Valid,
     Asked,
     AskedForBroker,
 }
@@ -35,18 +35,18 @@ pub(crate) enum Effect {
 
 impl Renewal {
     pub(crate) fn on_event(&mut self, event: Event) -> Effect {
-        use Renewal::{Asked, AskedForBroker, Held, Impossible};
+        use Renewal::{Asked, AskedForBroker, Unsupported, Valid};
         let effect;
         (*self, effect) = match (*self, event) {
-            (Held, Event::TimeOver) => (Asked, Effect::AskClient),
-            (Held, Event::BrokerAsks) => (AskedForBroker, Effect::AskClient),
+            (Valid, Event::TimeOver) => (Asked, Effect::AskClient),
+            (Valid, Event::BrokerAsks) => (AskedForBroker, Effect::AskClient),
             (Asked | AskedForBroker, Event::BrokerAsks) => (AskedForBroker, Effect::Wait),
-            (Asked, Event::ClientAnswers) => (Held, Effect::Check),
-            (AskedForBroker, Event::ClientAnswers) => (Held, Effect::CheckAndPassOn),
-            (Asked | AskedForBroker, Event::TimeOver) | (Impossible, Event::TimeOver | Event::BrokerAsks) => {
+            (Asked, Event::ClientAnswers) => (Valid, Effect::Check),
+            (AskedForBroker, Event::ClientAnswers) => (Valid, Effect::CheckAndPassOn),
+            (Asked | AskedForBroker, Event::TimeOver) | (Unsupported, Event::TimeOver | Event::BrokerAsks) => {
                 (*self, Effect::Close("the client's credentials have expired and were not refreshed"))
             }
-            (Held | Impossible, Event::ClientAnswers) => {
+            (Valid | Unsupported, Event::ClientAnswers) => {
                 (*self, Effect::Close("the client sent credentials that were not requested"))
             }
         };
@@ -83,11 +83,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_first() {
-        check(Renewal::Held, "tbctc", "?.>?+");
-        check(Renewal::Held, "tcbc", "?+?>");
-        check(Renewal::Held, "bt", "?!");
-        check(Renewal::Held, "tcc", "?+!");
-        check(Renewal::Impossible, "t", "!");
+    fn proxy_and_broker_share_one_challenge() {
+        check(Renewal::Valid, "tbctc", "?.>?+");
+        check(Renewal::Valid, "tcbc", "?+?>");
+        check(Renewal::Valid, "bt", "?!");
+        check(Renewal::Valid, "tcc", "?+!");
+        check(Renewal::Unsupported, "t", "!");
     }
 }

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use http_server::Remote;
+use http_server::PeerInfo;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -21,16 +21,16 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::brokers::{Broker, DialError};
+use crate::brokers::{Broker, ConnectError};
 use crate::link::Stream;
 use crate::relay::now;
-use crate::{Authentication, Door, Place, Shared, boxed};
+use crate::{Authentication, BrokerAddress, Protocol, Shared, boxed};
 
-const ORIGINAL: &str = "x-original-principal";
+const ORIGINAL_PRINCIPAL: &str = "x-original-principal";
 const METHOD: &str = "x-pulsar-auth-method-name";
 
 /// The hop-by-hop headers, which apply to one connection and are not forwarded.
-const OF_ONE_HOP: [&str; 9] = [
+const HOP_BY_HOP: [&str; 9] = [
     "connection",
     "expect",
     "keep-alive",
@@ -45,18 +45,18 @@ const OF_ONE_HOP: [&str; 9] = [
 const MAX_REDIRECTS: usize = 10;
 
 /// The maximum size of the responses that the proxy parses itself.
-const MAX_ANSWER_BYTES: usize = 256 << 10;
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 struct Refusal(StatusCode, String);
 
-impl From<DialError> for Refusal {
-    fn from(error: DialError) -> Self {
+impl From<ConnectError> for Refusal {
+    fn from(error: ConnectError) -> Self {
         Self(StatusCode::BAD_GATEWAY, error.to_string())
     }
 }
 
 /// A request that is forwarded to a broker, and again to each broker that it is redirected to.
-struct Errand {
+struct ForwardedRequest {
     method: Method,
     /// The path, including the query.
     path: String,
@@ -66,14 +66,14 @@ struct Errand {
 
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
     Router::new().fallback(move |request: Request| async move {
-        answer(&shared, request).await.unwrap_or_else(|Refusal(status, reason)| {
+        handle(&shared, request).await.unwrap_or_else(|Refusal(status, reason)| {
             let body = json!({ "reason": reason }).to_string();
             (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
         })
     })
 }
 
-async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> {
+async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> {
     let settings = &shared.settings;
     let refuse = |status, reason: &str| Err(Refusal(status, reason.to_owned()));
     let (mut head, body) = request.into_parts();
@@ -87,7 +87,7 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
     let is_metrics = matches!(path, "/metrics" | "/metrics/");
     let mut headers = end_to_end(&head.headers);
     let expires = match settings.authentication.as_ref().filter(|one| one.guards_metrics || !is_metrics) {
-        Some(authentication) => vouch(authentication, &head, &mut headers).await?,
+        Some(authentication) => authenticate(authentication, &head, &mut headers).await?,
         None => None,
     };
     let is_socket = path.starts_with("/ws/");
@@ -123,8 +123,8 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
     let Ok(body) = to_bytes(body, usize::MAX).await else {
         return refuse(StatusCode::BAD_REQUEST, "cannot read the request body");
     };
-    let errand = Errand { method: head.method, path: path_of(&head.uri), headers, body };
-    let Ok(answer) = timeout(settings.http_timeout, pass_on(shared, errand)).await else {
+    let forwarded = ForwardedRequest { method: head.method, path: path_of(&head.uri), headers, body };
+    let Ok(answer) = timeout(settings.http_timeout, forward(shared, forwarded)).await else {
         let reason = "the broker did not respond in time (httpProxyTimeout); it may still execute the request";
         return refuse(StatusCode::GATEWAY_TIMEOUT, reason);
     };
@@ -134,7 +134,7 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
         Some(client) => drop(tokio::spawn(boxed(tunnel(client, hyper::upgrade::on(&mut answer), expires)))),
         None => *answer.headers_mut() = end_to_end(answer.headers()),
     }
-    Ok(answer.map(|body| in_pieces(body, settings.http_timeout)))
+    Ok(answer.map(|body| stream_body(body, settings.http_timeout)))
 }
 
 /// Serves the connection statistics, which are for superusers only. Only brokers know the superusers, so the proxy
@@ -142,8 +142,8 @@ async fn answer(shared: &Shared, request: Request) -> Result<Response, Refusal> 
 async fn connections(shared: &Shared, mut headers: HeaderMap) -> Result<Response, Refusal> {
     headers.remove(header::CONTENT_LENGTH);
     let path = "/admin/v2/broker-stats/load-report".to_owned();
-    let errand = Errand { method: Method::GET, path, headers, body: Bytes::new() };
-    let status = match timeout(shared.settings.http_timeout, pass_on(shared, errand)).await {
+    let forwarded = ForwardedRequest { method: Method::GET, path, headers, body: Bytes::new() };
+    let status = match timeout(shared.settings.http_timeout, forward(shared, forwarded)).await {
         Ok(answer) => answer?.status(),
         Err(_) => StatusCode::GATEWAY_TIMEOUT,
     };
@@ -156,14 +156,14 @@ async fn connections(shared: &Shared, mut headers: HeaderMap) -> Result<Response
 /// Authenticates a request and adds the original principal to `headers`. As with Pulsar's proxy, a token or password is
 /// forwarded to the broker; for clients without one, the proxy presents its own credentials. Returns when the client's
 /// credentials expire.
-async fn vouch(
+async fn authenticate(
     authentication: &Authentication,
     head: &Parts,
     headers: &mut HeaderMap,
 ) -> Result<Option<SystemTime>, Refusal> {
-    let remote = head.extensions.get::<Remote>();
+    let remote = head.extensions.get::<PeerInfo>();
     let certificate = remote.and_then(|remote| remote.certificate.as_deref());
-    let identity = (authentication.of_request)(headers, certificate).await.map_err(|reason| {
+    let identity = (authentication.authenticate_request)(headers, certificate).await.map_err(|reason| {
         // The path is not logged, because it may contain a secret.
         let from = remote.map(|remote| tracing::field::display(remote.address));
         info!(from, %reason, "authentication of an HTTP request failed");
@@ -173,7 +173,7 @@ async fn vouch(
     let role = HeaderValue::from_str(&identity.role).ok().filter(|_| identity.role.trim() == &*identity.role);
     let role = role
         .ok_or_else(|| Refusal(StatusCode::FORBIDDEN, "the role cannot be represented in an HTTP header".to_owned()))?;
-    headers.insert(ORIGINAL, role);
+    headers.insert(ORIGINAL_PRINCIPAL, role);
     if !headers.contains_key(header::AUTHORIZATION) {
         headers.remove(METHOD);
         let own = authentication.own.authorization().await.map_err(|error| {
@@ -190,7 +190,7 @@ async fn vouch(
 fn end_to_end(all: &HeaderMap) -> HeaderMap {
     let named = all.get_all(header::CONNECTION).iter().flat_map(|list| list.to_str().unwrap_or_default().split(','));
     let mut headers = all.clone();
-    for name in named.map(str::trim).chain(OF_ONE_HOP) {
+    for name in named.map(str::trim).chain(HOP_BY_HOP) {
         headers.remove(name);
     }
     headers
@@ -200,19 +200,19 @@ fn path_of(uri: &Uri) -> String {
     uri.path_and_query().map_or("/", |path| path.as_str()).to_owned()
 }
 
-async fn pass_on(shared: &Shared, mut errand: Errand) -> Result<Response<Incoming>, Refusal> {
+async fn forward(shared: &Shared, mut request: ForwardedRequest) -> Result<Response<Incoming>, Refusal> {
     let brokers = &shared.brokers;
-    let (mut place, mut stream) = brokers.dial_any(Door::Web).await?;
+    let (mut place, mut stream) = brokers.connect_any(Protocol::Web).await?;
     for _ in 0..MAX_REDIRECTS {
-        let answer = errand.send(&place, stream).await.map_err(|error| {
+        let answer = request.send(&place, stream).await.map_err(|error| {
             let reason = format!("broker {place} did not respond, but may have executed the request: {error}");
             Refusal(StatusCode::BAD_GATEWAY, reason)
         })?;
         let Some((there, path)) = redirect(&answer, brokers.is_tls()) else { return Ok(answer) };
         // Brokers also redirect to other clusters, whose addresses any user with the permission may have entered.
         // Clients must follow such redirects themselves.
-        let Some(broker) = confirm(shared, &errand, &there).await else { return Ok(answer) };
-        (stream, place, errand.path) = (brokers.dial(&broker).await?, there, path);
+        let Some(broker) = confirm_broker(shared, &request, &there).await else { return Ok(answer) };
+        (stream, place, request.path) = (brokers.connect(&broker).await?, there, path);
     }
     Err(Refusal(
         StatusCode::BAD_GATEWAY,
@@ -220,33 +220,38 @@ async fn pass_on(shared: &Shared, mut errand: Errand) -> Result<Response<Incomin
     ))
 }
 
-fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(Place, String)> {
+fn redirect(answer: &Response<Incoming>, is_tls: bool) -> Option<(BrokerAddress, String)> {
     let location = answer.headers().get(header::LOCATION).filter(|_| answer.status() == StatusCode::TEMPORARY_REDIRECT);
     let uri: Uri = location?.to_str().ok()?.parse().ok()?;
-    Some((Place::of(&format!("{}://{}", uri.scheme()?, uri.authority()?), Door::Web, is_tls)?, path_of(&uri)))
+    Some((
+        BrokerAddress::first_in_url(&format!("{}://{}", uri.scheme()?, uri.authority()?), Protocol::Web, is_tls)?,
+        path_of(&uri),
+    ))
 }
 
 /// Checks that a redirect target is a broker of this cluster. Without a metadata store, the proxy asks the cluster with
 /// the client's permissions: for the owner of the topic, or else for the list of brokers.
-async fn confirm(shared: &Shared, errand: &Errand, place: &Place) -> Option<Broker> {
+async fn confirm_broker(shared: &Shared, request: &ForwardedRequest, address: &BrokerAddress) -> Option<Broker> {
     let brokers = &shared.brokers;
-    let known = brokers.find(Door::Web, place).await.ok();
+    let known = brokers.find(Protocol::Web, address).await.ok();
     if known.is_some() || brokers.has_store() {
         return known;
     }
-    for path in lookup_path(&errand.path).into_iter().chain(["/admin/v2/brokers".to_owned()]) {
-        let Some((asked, answer)) = errand.ask(shared, path).await else { continue };
-        let owner = brokers.place(Door::Web, answer["httpUrl"].as_str(), answer["httpUrlTls"].as_str());
-        let mut listed = answer.as_array().into_iter().flatten().filter_map(|id| Place::parse(id.as_str()?));
+    for path in lookup_path(&request.path).into_iter().chain(["/admin/v2/brokers".to_owned()]) {
+        let Some((asked, answer)) = request.get_json(shared, path).await else { continue };
+        let owner = brokers.select_address(Protocol::Web, answer["httpUrl"].as_str(), answer["httpUrlTls"].as_str());
+        let mut listed = answer.as_array().into_iter().flatten().filter_map(|id| BrokerAddress::parse(id.as_str()?));
         // The list contains only plaintext ports. A TLS port is trusted if it is the one that the operator has
         // configured.
-        let is_tls_port = brokers.is_tls() && place.port == asked.port;
-        if owner.as_ref() == Some(place) || listed.any(|one| one == *place || is_tls_port && one.host == place.host) {
-            brokers.named(Door::Web, place);
+        let is_tls_port = brokers.is_tls() && address.port == asked.port;
+        if owner.as_ref() == Some(address)
+            || listed.any(|one| one == *address || is_tls_port && one.host == address.host)
+        {
+            brokers.record_named(Protocol::Web, address);
             break;
         }
     }
-    brokers.find(Door::Web, place).await.ok()
+    brokers.find(Protocol::Web, address).await.ok()
 }
 
 /// Returns the lookup path for the topic that a request refers to, if there is one.
@@ -263,13 +268,13 @@ fn lookup_path(path: &str) -> Option<String> {
     Some(format!("/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}{partition}"))
 }
 
-impl Errand {
-    async fn send(&self, place: &Place, stream: Stream) -> io::Result<Response<Incoming>> {
+impl ForwardedRequest {
+    async fn send(&self, address: &BrokerAddress, stream: Stream) -> io::Result<Response<Incoming>> {
         let mut request = hyper::Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.path.parse().map_err(io::Error::other)?;
         *request.headers_mut() = self.headers.clone();
-        request.headers_mut().insert(header::HOST, place.to_string().parse().map_err(io::Error::other)?);
+        request.headers_mut().insert(header::HOST, address.to_string().parse().map_err(io::Error::other)?);
         let mut settings = hyper::client::conn::http1::Builder::new();
         // The Java client finds message properties only if the header names keep the broker's capitalization.
         let handshake = settings.preserve_header_case(true).max_buf_size(128 << 10).handshake(TokioIo::new(stream));
@@ -282,25 +287,26 @@ impl Errand {
 
     /// Sends a `GET` request of the proxy's own with the same client's credentials. Returns the broker that responded
     /// and its JSON response.
-    async fn ask(&self, shared: &Shared, path: String) -> Option<(Place, Value)> {
+    async fn get_json(&self, shared: &Shared, path: String) -> Option<(BrokerAddress, Value)> {
         let mut headers = HeaderMap::new();
-        for name in ["authorization", METHOD, ORIGINAL] {
+        for name in ["authorization", METHOD, ORIGINAL_PRINCIPAL] {
             if let Some(value) = self.headers.get(name) {
                 headers.insert(name, value.clone());
             }
         }
-        let (place, stream) = shared.brokers.dial_any(Door::Web).await.ok()?;
-        let answer = Errand { method: Method::GET, path, headers, body: Bytes::new() }.send(&place, stream).await;
+        let (address, stream) = shared.brokers.connect_any(Protocol::Web).await.ok()?;
+        let answer =
+            ForwardedRequest { method: Method::GET, path, headers, body: Bytes::new() }.send(&address, stream).await;
         let answer = answer.ok().filter(|answer| answer.status() == StatusCode::OK)?;
-        let body = to_bytes(Body::new(answer.into_body()), MAX_ANSWER_BYTES).await.ok()?;
-        Some((place, serde_json::from_slice(&body).ok()?))
+        let body = to_bytes(Body::new(answer.into_body()), MAX_RESPONSE_BYTES).await.ok()?;
+        Some((address, serde_json::from_slice(&body).ok()?))
     }
 }
 
 /// Streams a response body as fast as the client reads it, with a timeout for each chunk.
-fn in_pieces(body: Incoming, patience: Duration) -> Body {
+fn stream_body(body: Incoming, chunk_timeout: Duration) -> Body {
     Body::from_stream(futures_util::stream::try_unfold(body, move |mut body| async move {
-        let frame = timeout(patience, body.frame()).await?.transpose().map_err(io::Error::other)?;
+        let frame = timeout(chunk_timeout, body.frame()).await?.transpose().map_err(io::Error::other)?;
         io::Result::Ok(frame.and_then(|frame| frame.into_data().ok()).map(|piece| (piece, body)))
     }))
 }

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::task::{Context, Poll};
 
-use connection_limit::{Full, Limits, Replaced, Seats};
+use connection_limit::{ConnectionLimiter, Evicted, LimitReached, Limits};
 
 /// Limits on the number of open connections. `None` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -20,7 +20,7 @@ pub struct ConnectionLimits {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refused {
+pub(super) enum ConnectionLimitExceeded {
     #[error("Reached the maximum number of connections")]
     Total,
     #[error("Reached the maximum number of connections on address {0}")]
@@ -28,42 +28,42 @@ pub(super) enum Refused {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Admission(Seats);
+pub(super) struct Admission(ConnectionLimiter);
 
 /// The connection-limit permit of one connection. Dropping it releases the permit.
 #[derive(Debug)]
-pub(super) struct Seat {
-    seat: connection_limit::Seat,
+pub(super) struct AdmissionPermit {
+    permit: connection_limit::ConnectionPermit,
     /// Resolves when the connection is evicted. `None` after the handshake, when it can no longer be evicted.
-    replaced: Option<Replaced>,
+    replaced: Option<Evicted>,
 }
 
 impl Admission {
     pub(super) fn new(limits: ConnectionLimits) -> Self {
         let ConnectionLimits { total, per_ip, half_open } = limits;
-        Self(Seats::new(Limits { in_all: total, by_address: per_ip, waiting: half_open }))
+        Self(ConnectionLimiter::new(Limits { total, per_address: per_ip, idle: half_open }))
     }
 
-    pub(super) fn admit(&self, ip: IpAddr) -> Result<Seat, Refused> {
-        match self.0.take(ip) {
-            Ok((seat, replaced)) => Ok(Seat { seat, replaced: Some(replaced) }),
-            Err(Full::InAll) => Err(Refused::Total),
-            Err(Full::ByAddress(ip)) => Err(Refused::PerIp(ip)),
+    pub(super) fn admit(&self, ip: IpAddr) -> Result<AdmissionPermit, ConnectionLimitExceeded> {
+        match self.0.acquire(ip) {
+            Ok((permit, replaced)) => Ok(AdmissionPermit { permit, replaced: Some(replaced) }),
+            Err(LimitReached::Total) => Err(ConnectionLimitExceeded::Total),
+            Err(LimitReached::PerAddress(ip)) => Err(ConnectionLimitExceeded::PerIp(ip)),
         }
     }
 }
 
-impl Seat {
+impl AdmissionPermit {
     /// Records that the peer has completed the handshake, which protects the connection from eviction.
-    pub(super) fn keep(&mut self) {
+    pub(super) fn mark_established(&mut self) {
         // If the connection has just been evicted, `replaced` stays set and reports the eviction.
-        if self.seat.begin() {
+        if self.permit.mark_busy() {
             self.replaced = None;
         }
     }
 
     /// Ready when the connection has been evicted to make space for a new one.
-    pub(super) fn poll_replaced(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_evicted(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.replaced {
             Some(replaced) => std::pin::Pin::new(replaced).poll(cx),
             None => Poll::Pending,
@@ -78,34 +78,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_is_free_again_after_its_connection() {
+    fn a_permit_is_released_when_its_connection_closes() {
         let a: IpAddr = [10, 0, 0, 1].into();
         let b: IpAddr = [10, 0, 0, 2].into();
         let admission = Admission::new(ConnectionLimits { total: Some(2), per_ip: Some(1), half_open: None });
         let admit = |ip| {
-            admission.admit(ip).map(|mut seat| {
-                seat.keep();
-                seat
+            admission.admit(ip).map(|mut permit| {
+                permit.mark_established();
+                permit
             })
         };
         let first = admit(a).unwrap();
-        assert_eq!(admit(a).unwrap_err(), Refused::PerIp(a));
+        assert_eq!(admit(a).unwrap_err(), ConnectionLimitExceeded::PerIp(a));
         let _second = admit(b).unwrap();
-        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), Refused::Total);
+        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), ConnectionLimitExceeded::Total);
         drop(first);
         let _third = admit(a).unwrap();
-        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), Refused::Total);
+        assert_eq!(admit([10, 0, 0, 3].into()).unwrap_err(), ConnectionLimitExceeded::Total);
     }
 
     #[test]
-    fn only_who_has_not_introduced_himself_has_to_go() {
+    fn only_half_open_connections_are_evicted() {
         let ip: IpAddr = [10, 0, 0, 1].into();
         let admission = Admission::new(ConnectionLimits { half_open: Some(2), ..ConnectionLimits::default() });
-        let mut seats: Vec<Seat> = (0..2).map(|_| admission.admit(ip).unwrap()).collect();
-        seats[0].keep();
-        seats.extend((0..3).map(|_| admission.admit(ip).unwrap()));
-        let is_replaced = |seat: &mut Seat| std::future::poll_fn(|cx| seat.poll_replaced(cx)).now_or_never().is_some();
-        let replaced: Vec<bool> = seats.iter_mut().map(is_replaced).collect();
+        let mut permits: Vec<AdmissionPermit> = (0..2).map(|_| admission.admit(ip).unwrap()).collect();
+        permits[0].mark_established();
+        permits.extend((0..3).map(|_| admission.admit(ip).unwrap()));
+        let is_replaced =
+            |permit: &mut AdmissionPermit| std::future::poll_fn(|cx| permit.poll_evicted(cx)).now_or_never().is_some();
+        let replaced: Vec<bool> = permits.iter_mut().map(is_replaced).collect();
         assert_eq!(replaced, [false, true, true, false, false]);
     }
 }

@@ -28,7 +28,7 @@ pub struct PublishBudget {
 }
 
 /// Sentinel value that is never the id of a connection.
-const NOBODY: u64 = u64::MAX;
+const NO_CONNECTION: u64 = u64::MAX;
 
 impl PublishBudget {
     /// Creates a budget of `limit_bytes`, or an unlimited one for `None`. `largest_frame` is the size in bytes of the
@@ -42,7 +42,7 @@ impl PublishBudget {
             // two such frames.
             hard_limit: soft_limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
-            completing: AtomicU64::new(NOBODY),
+            completing: AtomicU64::new(NO_CONNECTION),
             contended: AtomicBool::new(false),
             waiters: Mutex::new(Vec::new()),
         }
@@ -70,9 +70,9 @@ impl PublishBudget {
     /// Releases the bytes that a connection acquired for a large frame, once the frame is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
-        let had_place = self.completing.compare_exchange(connection, NOBODY, SeqCst, SeqCst).is_ok();
+        let had_reserve = self.completing.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.used.fetch_sub(bytes, SeqCst);
-        if bytes > 0 || had_place {
+        if bytes > 0 || had_reserve {
             self.wake_waiters();
         }
     }
@@ -113,9 +113,9 @@ impl PublishBudget {
             }
             // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
             // release their memory, and then it can continue.
-            let place = budget.completing.compare_exchange(NOBODY, connection, SeqCst, SeqCst);
-            let has_place = place.is_ok() || place == Err(connection);
-            has_place && take(budget.hard_limit)
+            let reserve = budget.completing.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+            let has_reserve = reserve.is_ok() || reserve == Err(connection);
+            has_reserve && take(budget.hard_limit)
         })
     }
 
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_completes_a_frame_waits_for_what_is_published() {
+    fn the_holder_of_the_reserve_waits_for_publishes_to_complete() {
         let cx = &mut Context::from_waker(Waker::noop());
         let budget = PublishBudget::new(Some(100), 30);
         budget.charge(80);

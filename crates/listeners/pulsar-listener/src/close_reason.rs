@@ -5,8 +5,8 @@ use std::io;
 use pulsar_proto::FrameError;
 use pulsar_proto::proto::base_command::Type;
 
-use super::admission::Refused;
-use super::session::Breach;
+use super::admission::ConnectionLimitExceeded;
+use super::session::SessionViolation;
 
 /// Why a connection is closed.
 ///
@@ -21,9 +21,9 @@ pub(super) enum CloseReason {
     #[error("the broker is stopping")]
     Stopping,
     #[error("refused: {0}")]
-    Refused(Refused),
+    Refused(ConnectionLimitExceeded),
     #[error("authentication failed")]
-    NotLetIn,
+    AuthenticationFailed,
     /// The peer's unread messages hold memory that other consumers need. They are redelivered when it reconnects.
     #[error("the peer has stopped reading, and other consumers are waiting for the memory that its messages hold")]
     NotReading,
@@ -33,9 +33,9 @@ pub(super) enum CloseReason {
     )]
     NotSending,
     #[error("evicted before completing the handshake because a connection limit was reached")]
-    Replaced,
+    Evicted,
     #[error(transparent)]
-    Session(Breach),
+    Session(SessionViolation),
     #[error("cannot read a frame")]
     Frame(#[from] FrameError),
     #[error("command {0:?} is not valid in a request to a broker")]
@@ -50,12 +50,12 @@ pub(super) enum CloseReason {
     BadNamespace(String),
     /// The client's protocol version has no command for closing a single producer or consumer.
     #[error("protocol version {0} cannot close a single producer or consumer, so the whole connection is closed")]
-    TooOldToClosePart(i32),
+    TooOldToCloseResource(i32),
 }
 
 impl CloseReason {
     /// Whether pending output should be flushed to the peer before the socket is closed.
-    pub(super) fn is_polite(&self) -> bool {
-        matches!(self, Self::Stopping | Self::Refused(_) | Self::NotLetIn | Self::TooOldToClosePart(_))
+    pub(super) fn is_graceful(&self) -> bool {
+        matches!(self, Self::Stopping | Self::Refused(_) | Self::AuthenticationFailed | Self::TooOldToCloseResource(_))
     }
 }

@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::door::{Chain, Comeback, Outbox, Outgoing, Peer, TxnId};
+use broker::api::{ErrorChain, Outbox, Outgoing, Peer, ReconnectHint, TxnId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use pulsar_proto::frame::{MessageHeader, SendReceipt, encode_command, encode_message_header, encode_send_receipt};
@@ -26,53 +26,53 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep, timeout};
 use tracing::{Instrument as _, debug, info_span, warn};
 
-use super::admission::{Refused, Seat};
-use super::arrival::Arrival;
+use super::accept_throttle::AcceptCost;
+use super::admission::{AdmissionPermit, ConnectionLimitExceeded};
 use super::close_reason::CloseReason;
-use super::credentials::{Credentials, NotLetIn, Proved};
+use super::credentials::{Authenticated, AuthenticationFailure, Credentials};
+use super::frame_progress::FrameProgress;
 use super::input::{Input, SMALL_FRAME};
-use super::listings::Asker;
 use super::liveness::Liveness;
-use super::lodging::Lodging;
 use super::output::{MAX_SLICES, Output};
-use super::resources::{Consumers, Done, ProducerSlot, Producers};
-use super::resting::Resting;
-use super::rights::Guests;
-use super::session::{Breach, Probe, Reading, Session, Tick};
-use super::slowness::{DOUBTFUL_MS, Look, STOPPED_MS, Slowness};
+use super::permission_checks::AuthorizedResources;
+use super::publish_pause::PublishPause;
+use super::resources::{Consumers, ProducerSlot, Producers, RequestOutcome};
+use super::session::{Probe, Reading, Session, SessionViolation, Tick};
+use super::shard_affinity::ShardAffinity;
+use super::slow_reader::{DOUBTFUL_MS, STOPPED_MS, SlowReaderDetector, WriteProgress};
 use super::stream::Stream;
 use super::throttle::Throttle;
-use super::turnstile::Toll;
+use super::topic_list_history::ListRequester;
 use super::{Shared, replies};
 
 /// Maximum number of requests in progress per connection. At this limit the connection stops reading.
 const MAX_REQUESTS: usize = 1024;
 
 /// Encoding of outbox items pauses while this many bytes are waiting to be written to the socket.
-const OUTPUT_MARK: usize = 512 * 1024;
+const OUTPUT_HIGH_WATERMARK: usize = 512 * 1024;
 
 /// Bytes of unwritten responses, on top of [`OUTPUT_HIGH_WATERMARK`] and one message, at which the connection stops
 /// reading.
 const MAX_UNREAD_ANSWERS: usize = 1024 * 1024;
 
 /// Capacity, in items, that the outbox buffers retain between uses.
-const KEPT_BATCH: usize = 1024;
+const RETAINED_BATCH_CAPACITY: usize = 1024;
 
 /// How long a graceful close waits for the peer to read the final responses and disconnect.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of a graceful close during broker shutdown. Peers normally disconnect within milliseconds, and one that does
 /// not is not worth a slower restart.
-const LAST_FAREWELL: Duration = Duration::from_millis(250);
+const SHUTDOWN_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Timeout of a graceful close during broker shutdown, for a connection with producers. If it were cut off before
 /// reading all receipts, the client would resend messages that are already stored, and a busy machine may delay its
 /// reads.
-const LAST_RECEIPTS: Duration = Duration::from_secs(3);
+const SHUTDOWN_RECEIPTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The oldest protocol version that supports each of these features. The first is closing a single producer or
 /// consumer.
-const CLOSES_PARTS: i32 = 5;
+const CLOSE_BY_BROKER: i32 = 5;
 const END_OF_TOPIC: i32 = 9;
 const CHECKSUMS_IN_MESSAGES: i32 = 11;
 const ACTIVE_CONSUMER: i32 = 12;
@@ -82,7 +82,7 @@ pub(super) struct Connection {
     pub(super) session: Session,
     pub(super) producers: Producers,
     /// Publishes that are held back because their producers are throttled by a rate limit.
-    pub(super) resting: Resting,
+    pub(super) publish_pause: PublishPause,
     pub(super) consumers: Consumers,
     /// Topic list watchers, keyed by the id that the client chose. Dropping the sender stops the watcher.
     pub(super) watchers: FxHashMap<u64, oneshot::Sender<()>>,
@@ -95,13 +95,13 @@ pub(super) struct Connection {
     /// The principal on whose behalf all requests of this connection are authorized. It is complete after the
     /// handshake.
     pub(super) caller: Caller,
-    pub(super) guests: Guests,
+    pub(super) authorized: AuthorizedResources,
     pub(super) credentials: Credentials,
     /// The result of a finished authentication that the event loop has not yet handled.
-    pub(super) proved: Option<Result<Proved, NotLetIn>>,
-    requests: FuturesUnordered<BoxFuture<'static, Done>>,
+    pub(super) authentication_result: Option<Result<Authenticated, AuthenticationFailure>>,
+    requests: FuturesUnordered<BoxFuture<'static, RequestOutcome>>,
     /// Items taken from the outbox but not yet encoded, and responses that must not overtake them.
-    taken: VecDeque<Said>,
+    taken: VecDeque<PendingOutput>,
     /// Reusable buffer for draining the outbox.
     batch: Vec<Outgoing>,
     output: Output,
@@ -112,9 +112,9 @@ pub(super) struct Connection {
     written_bytes: u64,
     /// Total number of items from `taken` that have been encoded.
     encoded_items: u64,
-    slowness: Slowness,
+    slow_reader: SlowReaderDetector,
     /// Timer for the next slow-reader check. It runs only while output is waiting for the socket.
-    next_look: Option<Pin<Box<Sleep>>>,
+    next_slow_check: Option<Pin<Box<Sleep>>>,
     pub(super) liveness: Liveness,
     /// Whether the warning about a refused transaction request has been logged for this connection.
     pub(super) asked_for_transactions: bool,
@@ -123,9 +123,9 @@ pub(super) struct Connection {
 
     /// Connection-limit permit. It is declared before the socket so that it is dropped first: a client that sees the
     /// close can reconnect at once.
-    pub(super) seat: Option<Seat>,
+    pub(super) permit: Option<AdmissionPermit>,
     pub(super) stream: Stream,
-    pub(super) lodging: Lodging,
+    pub(super) affinity: ShardAffinity,
     opened: Instant,
     input: Input,
     decoder: FrameDecoder,
@@ -139,7 +139,7 @@ pub(super) struct Connection {
     /// Bytes acquired from the budget for the large frame that is being read.
     reserved: usize,
     /// Detects a peer that stalls in the middle of a large frame.
-    arrival: Arrival,
+    frame_progress: FrameProgress,
     /// Whether back-pressure stopped frame handling, possibly with complete frames left in `input`.
     stalled: bool,
     paused: bool,
@@ -147,16 +147,16 @@ pub(super) struct Connection {
 }
 
 /// An item waiting to be encoded. Items are sent in the order in which they were queued.
-pub(super) enum Said {
-    ByShard(Outgoing),
+pub(super) enum PendingOutput {
+    FromShard(Outgoing),
     Answer(Command),
 }
 
 /// The reason why [`Connection::wait`] returned.
-enum Waited {
+enum Wakeup {
     Progress,
     Tick,
-    CredentialsEnd,
+    CredentialsDue,
     Closed(CloseReason),
 }
 
@@ -165,24 +165,24 @@ impl Connection {
         shared: Arc<Shared>,
         stream: Stream,
         remote: SocketAddr,
-        seat: Option<Seat>,
+        permit: Option<AdmissionPermit>,
         shard: usize,
     ) -> Self {
         let config = shared.broker.config();
         let address: Arc<str> = format!("/{remote}").into();
         Self {
-            session: Session::new(shared.config.guard()),
+            session: Session::new(shared.config.authentication_mode()),
             producers: Producers::default(),
-            resting: Resting::new(shard),
+            publish_pause: PublishPause::new(shard),
             consumers: Consumers::default(),
             watchers: FxHashMap::default(),
             outbox: shared.broker.new_outbox(),
             peer: Peer { address: Arc::clone(&address), ..Peer::default() },
             address,
             caller: Caller::new(None, None, Some(remote)),
-            guests: Guests::default(),
+            authorized: AuthorizedResources::default(),
             credentials: Credentials::default(),
-            proved: None,
+            authentication_result: None,
             host: remote.ip(),
             requests: FuturesUnordered::new(),
             taken: VecDeque::new(),
@@ -192,13 +192,13 @@ impl Connection {
             encoded_bytes: 0,
             written_bytes: 0,
             encoded_items: 0,
-            slowness: Slowness::default(),
-            next_look: None,
+            slow_reader: SlowReaderDetector::default(),
+            next_slow_check: None,
             liveness: Liveness::default(),
             asked_for_transactions: false,
             last_transaction: None,
             stream,
-            lodging: Lodging::new(shard),
+            affinity: ShardAffinity::new(shard),
             opened: Instant::now(),
             input: Input::new(),
             decoder: FrameDecoder::new(config.max_message_bytes),
@@ -208,11 +208,11 @@ impl Connection {
             uncharged: 0,
             unreleased: 0,
             reserved: 0,
-            arrival: Arrival::default(),
+            frame_progress: FrameProgress::default(),
             stalled: false,
             paused: false,
             paused_since_tick: false,
-            seat,
+            permit,
             shared,
         }
     }
@@ -225,19 +225,19 @@ impl Connection {
             Err(reason) => {
                 // An evicted connection has already lost its permit. Permits bound the number of open sockets, so its
                 // socket is closed without waiting for the throttle.
-                let has_seat = !matches!(reason, CloseReason::Replaced);
-                self.leave(reason).instrument(span).await;
-                if has_seat {
-                    self.close_parts();
+                let has_permit = !matches!(reason, CloseReason::Evicted);
+                self.close(reason).instrument(span).await;
+                if has_permit {
+                    self.close_resources();
                     // Closing the socket is most of the cost, so it passes through the accept throttle.
-                    self.shared.turnstiles[self.lodging.shard()].pass(Toll::Plain).await;
+                    self.shared.accept_throttles[self.affinity.shard()].pass(AcceptCost::Plain).await;
                 }
             }
         }
     }
 
     /// Closes the outbox, and then closes the producers and consumers by dropping their handles.
-    fn close_parts(&mut self) {
+    fn close_resources(&mut self) {
         self.outbox.close();
         self.producers = Producers::default();
         self.consumers = Consumers::default();
@@ -248,7 +248,7 @@ impl Connection {
         debug!(cnx = %self.address, shard, "moving the connection to another shard thread");
         self.shared.counters.moved();
         self.shared.broker.clone().spawn_on(shard, move || async move {
-            if let Err(error) = self.stream.watch_from_here() {
+            if let Err(error) = self.stream.register_with_current_runtime() {
                 debug!(cnx = %self.address, %error, "cannot register the socket with the new thread; the previous thread keeps polling it");
             }
             self.keepalive = keepalive(self.keepalive.period());
@@ -257,26 +257,26 @@ impl Connection {
     }
 
     /// Tells the peer that a connection limit has been reached, and closes the connection.
-    pub(super) async fn refuse(mut self: Box<Self>, refused: Refused) {
+    pub(super) async fn refuse(mut self: Box<Self>, refused: ConnectionLimitExceeded) {
         self.answer(replies::error(pulsar_proto::NO_REQUEST, ServerError::NotAllowedError, refused.to_string()));
-        self.leave(CloseReason::Refused(refused)).await;
+        self.close(CloseReason::Refused(refused)).await;
     }
 
-    async fn leave(&mut self, reason: CloseReason) {
+    async fn close(&mut self, reason: CloseReason) {
         // If the peer closed the connection itself, its throttled publishes are still stored. In all other cases the
         // client reconnects and resends the messages for which it has no receipt.
         if matches!(reason, CloseReason::ByPeer) {
             let producers: Vec<u64> = self.producers.slots.keys().copied().collect();
-            producers.into_iter().for_each(|producer_id| self.pass_on_all(producer_id));
+            producers.into_iter().for_each(|producer_id| self.forward_all_publishes(producer_id));
         }
-        if reason.is_polite() {
-            let patience = match reason {
-                CloseReason::Stopping if self.producers.were_there() => LAST_RECEIPTS,
-                CloseReason::Stopping => LAST_FAREWELL,
-                _ => FAREWELL,
+        if reason.is_graceful() {
+            let close_timeout = match reason {
+                CloseReason::Stopping if self.producers.any_open_or_recently_closed() => SHUTDOWN_RECEIPTS_TIMEOUT,
+                CloseReason::Stopping => SHUTDOWN_CLOSE_TIMEOUT,
+                _ => CLOSE_TIMEOUT,
             };
             // Best effort: the timeout bounds the wait for a peer that does not read.
-            let _ = timeout(patience, self.say_farewell()).await;
+            let _ = timeout(close_timeout, self.close_gracefully()).await;
         } else {
             // Responses from before the error are still sent, if the socket accepts them immediately.
             poll_fn(|cx| {
@@ -289,7 +289,7 @@ impl Connection {
             CloseReason::NotReading | CloseReason::NotSending => {
                 warn!(cnx = %self.address, reason = %reason, "connection closed")
             }
-            reason => debug!(cnx = %self.address, reason = %Chain(&reason), "connection closed"),
+            reason => debug!(cnx = %self.address, reason = %ErrorChain(&reason), "connection closed"),
         }
     }
 
@@ -302,27 +302,29 @@ impl Connection {
             if let Some(shard) = self.better_thread() {
                 return Ok(shard);
             }
-            self.pass_on_rested();
-            self.let_in()?;
+            self.forward_due_publishes();
+            self.finish_authentication()?;
             self.encode_taken()?;
             self.serve_frames()?;
             self.encode_taken()?;
-            let waited = if self.has_parts() {
+            let waited = if self.has_producers_or_consumers() {
                 self.wait().await
             } else {
-                Arc::clone(&self.shared).turnstiles[self.lodging.shard()].in_turns(Toll::Plain, self.wait()).await
+                Arc::clone(&self.shared).accept_throttles[self.affinity.shard()]
+                    .run_throttled(AcceptCost::Plain, self.wait())
+                    .await
             };
             match waited {
-                Waited::Progress => {}
-                Waited::Tick => self.tick()?,
-                Waited::CredentialsEnd => self.ask_for_credentials()?,
-                Waited::Closed(reason) => return Err(reason),
+                Wakeup::Progress => {}
+                Wakeup::Tick => self.tick()?,
+                Wakeup::CredentialsDue => self.ask_for_credentials()?,
+                Wakeup::Closed(reason) => return Err(reason),
             }
         }
     }
 
     /// Whether the connection has any producers or consumers.
-    pub(super) fn has_parts(&self) -> bool {
+    pub(super) fn has_producers_or_consumers(&self) -> bool {
         !self.producers.slots.is_empty() || !self.consumers.slots.is_empty()
     }
 
@@ -332,34 +334,34 @@ impl Connection {
     }
 
     /// Queues a response behind everything that shards have put in the outbox so far.
-    pub(super) fn answer_in_turn(&mut self, command: Command) {
+    pub(super) fn answer_in_order(&mut self, command: Command) {
         self.take_outbox();
-        self.taken.push_back(Said::Answer(command));
+        self.taken.push_back(PendingOutput::Answer(command));
     }
 
     /// Identifies this connection and its client in the topic list history.
-    pub(super) fn asker(&self) -> Asker {
+    pub(super) fn list_requester(&self) -> ListRequester {
         let library = self.peer.client_version.clone().unwrap_or_default();
-        Asker { connection: self.outbox.id(), host: self.host, library }
+        ListRequester { connection: self.outbox.id(), host: self.host, library }
     }
 
     /// The number of requests that run until the connection closes: topic list watchers and the permission watch.
-    fn lasting_requests(&self) -> usize {
-        self.watchers.len() + usize::from(self.guests.is_followed)
+    fn long_lived_requests(&self) -> usize {
+        self.watchers.len() + usize::from(self.authorized.is_watching_permissions)
     }
 
     /// Runs `request` concurrently with the connection's other work. [`Self::on_done`] handles its result.
-    pub(super) fn start(&mut self, request: impl Future<Output = Done> + Send + 'static) {
+    pub(super) fn start(&mut self, request: impl Future<Output = RequestOutcome> + Send + 'static) {
         self.requests.push(Box::pin(request));
     }
 
     /// Records that a publish has been read and will hold `bytes` of memory.
-    pub(super) fn take_up(&mut self, bytes: usize) {
+    pub(super) fn charge_memory(&mut self, bytes: usize) {
         self.uncharged += bytes;
     }
 
     /// Records that `bytes` of publish memory have been freed.
-    pub(super) fn give_back(&mut self, bytes: usize) {
+    pub(super) fn release_memory(&mut self, bytes: usize) {
         self.unreleased += bytes;
     }
 
@@ -375,13 +377,13 @@ impl Connection {
     }
 
     /// Applies the accumulated charges and releases to the shared budget, so that it is not updated for every message.
-    fn balance(&mut self) {
-        let (come, gone) = (std::mem::take(&mut self.uncharged), std::mem::take(&mut self.unreleased));
-        self.charged = self.charged + come - gone;
-        if come > 0 {
-            self.shared.budget.charge(come);
+    fn update_budget(&mut self) {
+        let (added, released) = (std::mem::take(&mut self.uncharged), std::mem::take(&mut self.unreleased));
+        self.charged = self.charged + added - released;
+        if added > 0 {
+            self.shared.budget.charge(added);
         }
-        self.shared.budget.release(gone);
+        self.shared.budget.release(released);
     }
 
     // ---- reading
@@ -390,36 +392,37 @@ impl Connection {
     fn serve_frames(&mut self) -> Result<(), CloseReason> {
         while self.may_serve() {
             // An unauthenticated peer must not send large frames, because they use the memory reserved for messages.
-            if self.session.is_stranger() && self.input.front_frame_len().is_some_and(|len| len > SMALL_FRAME) {
-                return Err(self.turn_away(&NotLetIn::TooLarge));
+            if self.session.is_unauthenticated() && self.input.front_frame_len().is_some_and(|len| len > SMALL_FRAME) {
+                return Err(self.reject_authentication(&AuthenticationFailure::TooLarge));
             }
             let Some(frame) = self.decoder.decode(&mut self.input.bytes)? else { break };
             self.serve_command(frame)?;
             if self.reserved > 0 {
                 // The reservation was for this frame. If the frame was a publish, its message is charged separately
                 // from now on.
-                self.balance();
+                self.update_budget();
                 self.shared.budget.release_frame(self.outbox.id(), std::mem::take(&mut self.reserved));
-                self.arrival = Arrival::default();
+                self.frame_progress = FrameProgress::default();
             }
         }
         self.stalled = !self.may_serve();
-        self.balance();
+        self.update_budget();
         Ok(())
     }
 
     /// Whether frames that are already in memory may be handled, that is, no back-pressure applies.
     fn may_serve(&self) -> bool {
         !self.throttle.is_stopped()
-            && !self.resting.is_full(&self.shared)
-            && self.requests.len() < MAX_REQUESTS + self.lasting_requests()
-            && self.output.len() < OUTPUT_MARK + MAX_UNREAD_ANSWERS + self.shared.broker.config().max_message_bytes
+            && !self.publish_pause.is_full(&self.shared)
+            && self.requests.len() < MAX_REQUESTS + self.long_lived_requests()
+            && self.output.len()
+                < OUTPUT_HIGH_WATERMARK + MAX_UNREAD_ANSWERS + self.shared.broker.config().max_message_bytes
     }
 
     /// Whether a large frame that has just started is left in the socket because a producer is throttled. The frame
     /// might have to wait, and other connections need the memory that it would hold.
-    fn keeps_large_frame_out(&self) -> bool {
-        self.reserved == 0 && self.resting.somebody_rests() && self.input.large_frame_bytes().is_some()
+    fn defers_large_frame(&self) -> bool {
+        self.reserved == 0 && self.publish_pause.is_any_throttled() && self.input.large_frame_bytes().is_some()
     }
 
     /// Ready when the connection may read from its socket.
@@ -427,7 +430,7 @@ impl Connection {
         if !self.may_serve() {
             return Poll::Pending; // The event that lifts the back-pressure wakes the task.
         }
-        if self.keeps_large_frame_out() {
+        if self.defers_large_frame() {
             return Poll::Pending; // The end of the throttling wakes the task.
         }
         // A connection without producers adds nothing to the budget, so its acknowledgements and requests keep flowing.
@@ -457,22 +460,22 @@ impl Connection {
         if self.stream.poll_read_ready(cx).map_err(CloseReason::Lost)?.is_pending() {
             self.note_paused(false);
             self.input.before_wait();
-            return self.poll_arrival(cx).map(Err);
+            return self.poll_stalled_frame(cx).map(Err);
         }
         let has_memory = self.poll_memory(cx).is_ready();
         self.note_paused(!has_memory);
         if !has_memory {
-            self.arrival.not_waited_for();
+            self.frame_progress.suspend();
             return Poll::Pending;
         }
         self.input.prepare();
-        let room = self.input.bytes.capacity() - self.input.bytes.len();
+        let spare = self.input.bytes.capacity() - self.input.bytes.len();
         let read = pin!(self.stream.read_buf(&mut self.input.bytes)).poll(cx);
         match std::task::ready!(read).map_err(CloseReason::Lost)? {
             0 => Poll::Ready(Err(CloseReason::ByPeer)),
             read => {
                 self.shared.counters.received(read);
-                self.input.on_read(read, room, self.shared.block_share());
+                self.input.on_read(read, spare, self.shared.read_buffer_share());
                 if !self.producers.slots.is_empty() {
                     self.input.compact();
                 }
@@ -483,13 +486,13 @@ impl Connection {
 
     /// Polled while the socket has no data. Ready when the connection must close, because it holds memory for a stalled
     /// frame while other connections wait for memory.
-    fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
+    fn poll_stalled_frame(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.reserved == 0 {
             return Poll::Pending;
         }
         loop {
-            let has_come = std::task::ready!(self.arrival.poll_look(self.input.bytes.len(), cx));
-            if !has_come && self.shared.budget.is_contended() {
+            let has_progressed = std::task::ready!(self.frame_progress.poll_check(self.input.bytes.len(), cx));
+            if !has_progressed && self.shared.budget.is_contended() {
                 return Poll::Ready(CloseReason::NotSending);
             }
         }
@@ -510,17 +513,17 @@ impl Connection {
     // ---- waiting
 
     /// Pings the peer if shards have asked whether it is still alive.
-    fn ask_peer(&mut self) {
+    fn probe_liveness(&mut self) {
         let probes = self.outbox.take_probes();
         if probes.is_empty() {
             return;
         }
-        self.liveness.ask(probes, self.shared.broker.config().connection_liveness_check_timeout);
+        self.liveness.add_probes(probes, self.shared.broker.config().connection_liveness_check_timeout);
         match self.session.probe() {
             // The keepalive does not count this ping, because its next tick may come before the peer can answer.
             Some(Probe::SendPing) => self.answer(Command::Ping(proto::CommandPing {})),
-            Some(Probe::UnderWay) => {}
-            None => self.liveness.heard(),
+            Some(Probe::Outstanding) => {}
+            None => self.liveness.confirm_alive(),
         }
     }
 
@@ -529,10 +532,10 @@ impl Connection {
         std::task::ready!(self.liveness.poll_silent(cx));
         if self.paused && !self.has_hung_up() {
             // Reading is paused, so the peer's answer may be unread in the socket.
-            self.liveness.heard();
+            self.liveness.confirm_alive();
             return Poll::Pending;
         }
-        Poll::Ready(CloseReason::Session(Breach::PeerSilent))
+        Poll::Ready(CloseReason::Session(SessionViolation::PeerSilent))
     }
 
     /// Whether the peer has closed its side, even if unread data precedes the close. A connection with throttled
@@ -542,7 +545,7 @@ impl Connection {
     }
 
     /// Returns when there is something to do.
-    async fn wait(&mut self) -> Waited {
+    async fn wait(&mut self) -> Wakeup {
         let outbox = Arc::clone(&self.outbox);
         let mut ready = pin!(outbox.ready());
         poll_fn(|cx| {
@@ -554,35 +557,35 @@ impl Connection {
             }
             match self.poll_write(cx) {
                 Ok(may_encode) => progress |= may_encode && !self.taken.is_empty(),
-                Err(reason) => return Poll::Ready(Waited::Closed(reason)),
+                Err(reason) => return Poll::Ready(Wakeup::Closed(reason)),
             }
-            if let Poll::Ready(reason) = self.poll_slowness(cx) {
-                return Poll::Ready(Waited::Closed(reason));
+            if let Poll::Ready(reason) = self.poll_slow_reader(cx) {
+                return Poll::Ready(Wakeup::Closed(reason));
             }
             if let Poll::Ready(reason) = self.poll_silent(cx) {
-                return Poll::Ready(Waited::Closed(reason));
+                return Poll::Ready(Wakeup::Closed(reason));
             }
-            if let Some(seat) = &mut self.seat
-                && seat.poll_replaced(cx).is_ready()
+            if let Some(permit) = &mut self.permit
+                && permit.poll_evicted(cx).is_ready()
             {
-                return Poll::Ready(Waited::Closed(CloseReason::Replaced));
+                return Poll::Ready(Wakeup::Closed(CloseReason::Evicted));
             }
             progress |= ready.as_mut().poll(cx).is_ready();
-            progress |= self.resting.poll_rested(self.keeps_large_frame_out(), cx).is_ready();
+            progress |= self.publish_pause.poll_resume(self.defers_large_frame(), cx).is_ready();
             // Handle frames that are already in memory without waiting for a read that may never happen.
             progress |= self.stalled && self.may_serve();
             match self.poll_read(cx) {
                 Poll::Ready(Ok(())) => progress = true,
-                Poll::Ready(Err(reason)) => return Poll::Ready(Waited::Closed(reason)),
+                Poll::Ready(Err(reason)) => return Poll::Ready(Wakeup::Closed(reason)),
                 Poll::Pending => {}
             }
-            if self.credentials.poll_end(cx).is_ready() {
-                return Poll::Ready(Waited::CredentialsEnd);
+            if self.credentials.poll_deadline(cx).is_ready() {
+                return Poll::Ready(Wakeup::CredentialsDue);
             }
             if self.keepalive.poll_tick(cx).is_ready() {
-                return Poll::Ready(Waited::Tick);
+                return Poll::Ready(Wakeup::Tick);
             }
-            if progress { Poll::Ready(Waited::Progress) } else { Poll::Pending }
+            if progress { Poll::Ready(Wakeup::Progress) } else { Poll::Pending }
         })
         .await
     }
@@ -597,9 +600,9 @@ impl Connection {
         }
         self.producers.forget_old_closings();
         self.input.tick();
-        self.lodging.tick();
+        self.affinity.tick();
         self.output.release_memory();
-        self.taken.shrink_to(KEPT_BATCH);
+        self.taken.shrink_to(RETAINED_BATCH_CAPACITY);
         Ok(())
     }
 
@@ -607,34 +610,34 @@ impl Connection {
 
     fn take_outbox(&mut self) {
         self.outbox.take(&mut self.batch);
-        self.taken.extend(self.batch.drain(..).map(Said::ByShard));
-        if self.batch.capacity() > KEPT_BATCH {
+        self.taken.extend(self.batch.drain(..).map(PendingOutput::FromShard));
+        if self.batch.capacity() > RETAINED_BATCH_CAPACITY {
             self.batch = Vec::new();
         }
     }
 
     /// Encodes items from the outbox until the output reaches its high watermark.
     fn encode_taken(&mut self) -> Result<(), CloseReason> {
-        self.ask_peer();
+        self.probe_liveness();
         self.take_outbox();
         let mut weight = 0;
-        while self.output.len() < OUTPUT_MARK {
-            let Some(said) = self.taken.pop_front() else { break };
+        while self.output.len() < OUTPUT_HIGH_WATERMARK {
+            let Some(item) = self.taken.pop_front() else { break };
             self.encoded_items += 1;
-            match said {
-                Said::ByShard(outgoing) => {
+            match item {
+                PendingOutput::FromShard(outgoing) => {
                     weight += outgoing.weight();
                     self.encode_outgoing(outgoing)?;
                 }
-                Said::Answer(command) => self.answer(command),
+                PendingOutput::Answer(command) => self.answer(command),
             }
         }
         if weight > 0 {
             self.unwritten.push_back((self.encoded_bytes, weight));
             // Some items encode to nothing, so the batch may already count as written.
-            self.tell_written();
+            self.report_written();
         }
-        self.balance();
+        self.update_budget();
         Ok(())
     }
 
@@ -681,33 +684,35 @@ impl Connection {
             Outgoing::Limits { producer_id, limits } => self.set_limits(producer_id, limits),
             Outgoing::CloseProducer { producer_id, moved } => {
                 let is_open = matches!(self.producers.slots.get(&producer_id), Some(ProducerSlot::Open(_)));
-                self.forget_held(producer_id);
+                self.discard_held_publishes(producer_id);
                 let (count, bytes) = self.producers.closed_by_broker(producer_id);
                 self.settle(count, bytes);
-                if version < CLOSES_PARTS {
-                    return Err(CloseReason::TooOldToClosePart(version));
+                if version < CLOSE_BY_BROKER {
+                    return Err(CloseReason::TooOldToCloseResource(version));
                 }
                 match moved.filter(|_| is_open) {
                     Some(moved) => {
                         let broker = self.shared.broker.clone();
-                        self.start(
-                            async move { Done::ProducerMoved { producer_id, to: broker.owner_after(*moved).await } },
-                        );
+                        self.start(async move {
+                            RequestOutcome::ProducerMoved { producer_id, to: broker.owner_after(*moved).await }
+                        });
                     }
                     None => self.answer(replies::close_producer(producer_id, None)),
                 }
                 self.finish_closing(producer_id);
             }
-            Outgoing::CloseConsumer { consumer_id, comeback } => {
+            Outgoing::CloseConsumer { consumer_id, reconnect } => {
                 self.consumers.closed_by_broker(consumer_id);
-                if version < CLOSES_PARTS {
-                    return Err(CloseReason::TooOldToClosePart(version));
+                if version < CLOSE_BY_BROKER {
+                    return Err(CloseReason::TooOldToCloseResource(version));
                 }
-                let at_once = self.session.peer().is_some_and(|peer| peer.may_return_at_once());
+                let at_once = self.session.peer().is_some_and(|peer| peer.may_reconnect_immediately());
                 let config = self.shared.broker.config();
-                let here = match comeback {
-                    Comeback::AtOnce if at_once => Some((config.service_url.clone(), config.service_url_tls.clone())),
-                    Comeback::AtOnce | Comeback::LookUp => None,
+                let here = match reconnect {
+                    ReconnectHint::AtOnce if at_once => {
+                        Some((config.service_url.clone(), config.service_url_tls.clone()))
+                    }
+                    ReconnectHint::AtOnce | ReconnectHint::LookUp => None,
                 };
                 self.answer(replies::close_consumer(consumer_id, here));
             }
@@ -748,40 +753,40 @@ impl Connection {
         // TLS may have buffered more than the socket accepted. Without a flush, the end of a response could remain
         // unsent.
         let _ = Pin::new(&mut self.stream).poll_flush(cx).map_err(CloseReason::Lost)?;
-        Ok(self.output.len() < OUTPUT_MARK / 2)
+        Ok(self.output.len() < OUTPUT_HIGH_WATERMARK / 2)
     }
 
     /// Periodically checks whether the peer keeps up with the output. Ready when the connection must close because the
     /// peer has stopped reading.
-    fn poll_slowness(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
+    fn poll_slow_reader(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.output.is_empty() {
-            if self.slowness.is_slow() {
-                self.slowness = Slowness::default();
+            if self.slow_reader.is_slow() {
+                self.slow_reader = SlowReaderDetector::default();
                 self.outbox.set_slow(false);
             }
-            self.next_look = None;
+            self.next_slow_check = None;
             return Poll::Pending;
         }
         loop {
-            let next = self.next_look.get_or_insert_with(|| Box::pin(sleep(self.slowness.pause())));
+            let next = self.next_slow_check.get_or_insert_with(|| Box::pin(sleep(self.slow_reader.check_interval())));
             std::task::ready!(next.as_mut().poll(cx));
-            self.next_look = None;
-            let was_slow = self.slowness.is_slow();
-            let look = Look {
+            self.next_slow_check = None;
+            let was_slow = self.slow_reader.is_slow();
+            let progress = WriteProgress {
                 now_ms: self.opened.elapsed().as_millis() as u64,
                 written_bytes: self.written_bytes,
                 encoded_bytes: self.encoded_bytes,
                 encoded_items: self.encoded_items,
                 taken_items: self.encoded_items + self.taken.len() as u64,
             };
-            let nothing_ms = self.slowness.look(look);
-            if nothing_ms >= DOUBTFUL_MS {
-                self.outbox.doubt();
+            let stalled_ms = self.slow_reader.observe(progress);
+            if stalled_ms >= DOUBTFUL_MS {
+                self.outbox.mark_not_reading();
             }
-            if nothing_ms >= STOPPED_MS && self.outbox.is_in_the_way() {
+            if stalled_ms >= STOPPED_MS && self.outbox.holds_contended_memory() {
                 return Poll::Ready(CloseReason::NotReading);
             }
-            let is_slow = self.slowness.is_slow();
+            let is_slow = self.slow_reader.is_slow();
             if is_slow != was_slow {
                 self.outbox.set_slow(is_slow);
             }
@@ -790,8 +795,8 @@ impl Connection {
                 // queued.
                 self.take_outbox();
                 self.output.unpin();
-                for said in &mut self.taken {
-                    if let Said::ByShard(outgoing) = said {
+                for item in &mut self.taken {
+                    if let PendingOutput::FromShard(outgoing) = item {
                         outgoing.unpin();
                     }
                 }
@@ -803,10 +808,10 @@ impl Connection {
         self.output.advance(written);
         self.shared.counters.sent(written);
         self.written_bytes += written as u64;
-        self.tell_written();
+        self.report_written();
     }
 
-    fn tell_written(&mut self) {
+    fn report_written(&mut self) {
         let mut weight = 0;
         while let Some((end, batch)) = self.unwritten.front()
             && *end <= self.written_bytes
@@ -821,7 +826,7 @@ impl Connection {
 
     /// Flushes all pending output, shuts down the write side and waits for the peer to disconnect. Closing a socket
     /// that has unread input would make the kernel discard the output that was just written.
-    async fn say_farewell(&mut self) -> io::Result<()> {
+    async fn close_gracefully(&mut self) -> io::Result<()> {
         poll_fn(|cx| {
             // The topics are closed, so all requests complete, except the long-lived watchers.
             while let Poll::Ready(Some(done)) = self.requests.poll_next_unpin(cx) {
@@ -831,7 +836,7 @@ impl Connection {
                 self.take_outbox();
                 // Skip messages, which are redelivered to the next consumer. Receipts are never resent, so they are
                 // kept.
-                self.taken.retain(|said| !matches!(said, Said::ByShard(Outgoing::Message(_))));
+                self.taken.retain(|said| !matches!(said, PendingOutput::FromShard(Outgoing::Message(_))));
                 // Commands that an old client does not understand are skipped. It sees the connection close instead.
                 let _ = self.encode_taken();
                 if self.poll_write(cx).is_err() {
@@ -841,7 +846,7 @@ impl Connection {
                     return Poll::Pending;
                 }
                 if self.taken.is_empty() {
-                    let is_done = self.requests.len() <= self.lasting_requests();
+                    let is_done = self.requests.len() <= self.long_lived_requests();
                     return if is_done { Poll::Ready(()) } else { Poll::Pending };
                 }
             }
@@ -862,8 +867,8 @@ fn keepalive(period: Duration) -> Interval {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.close_parts();
-        self.shared.listings.closed(&self.asker());
+        self.close_resources();
+        self.shared.topic_list_history.closed(&self.list_requester());
         self.shared.budget.release_frame(self.outbox.id(), self.charged + self.reserved);
         self.note_paused(false);
         self.shared.on_connection_closed(self.outbox.id(), self.session.peer().is_some());
@@ -871,4 +876,4 @@ impl Drop for Connection {
 }
 
 /// A consumer handle shared with the requests in progress, which keep the consumer alive.
-pub(super) type SharedConsumer = Arc<broker::door::ConsumerHandle>;
+pub(super) type SharedConsumer = Arc<broker::api::ConsumerHandle>;

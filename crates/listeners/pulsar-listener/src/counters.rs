@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Live counters of the listener, updated by all connections. [`Self::read`] takes a snapshot.
 #[derive(Debug, Default)]
-pub struct NativeCounters {
+pub struct PulsarListenerCounters {
     opened: AtomicU64,
     closed: AtomicU64,
     handshakes: AtomicU64,
@@ -19,7 +19,7 @@ pub struct NativeCounters {
 
 /// A snapshot of [`PulsarListenerCounters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct NativeStats {
+pub struct PulsarListenerStats {
     /// Connections accepted since the start (`pulsar_connection_created_total_count`).
     pub opened: u64,
     /// Connections closed since the start (`pulsar_connection_closed_total_count`).
@@ -41,13 +41,13 @@ pub struct NativeStats {
     pub moved: u64,
 }
 
-impl NativeCounters {
+impl PulsarListenerCounters {
     /// Takes a snapshot. The counters are read one at a time, so the snapshot is not atomic.
-    pub fn read(&self) -> NativeStats {
+    pub fn read(&self) -> PulsarListenerStats {
         // Read `closed` first, so that `active` never falls below zero.
         let closed = self.closed.load(Relaxed);
         let opened = self.opened.load(Relaxed);
-        NativeStats {
+        PulsarListenerStats {
             opened,
             closed,
             active: opened.saturating_sub(closed),

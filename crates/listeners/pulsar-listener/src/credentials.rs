@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use authentication::{Authenticator, Identity, OwnName, Presented, Refused};
+use authentication::{AuthenticationError, Authenticator, Identity, Presented, SelfAsPrincipal};
 use authorization::Caller;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
@@ -18,8 +18,8 @@ use tracing::info;
 use super::close_reason::CloseReason;
 use super::connection::Connection;
 use super::replies;
-use super::resources::Done;
-use super::session::{Breach, End, Peer, Verdict};
+use super::resources::RequestOutcome;
+use super::session::{ExpiryAction, Peer, SessionViolation, Verdict};
 
 /// Authentication settings of the listener.
 #[derive(Debug, Clone)]
@@ -30,16 +30,16 @@ pub struct Authentication {
 }
 
 /// The AUTH_CHALLENGE payload that client libraries recognize as a request to refresh their credentials.
-const RENEW: &[u8] = b"PulsarAuthRefresh";
+const REFRESH_CHALLENGE: &[u8] = b"PulsarAuthRefresh";
 
 /// Maximum interval between expiry checks. The system clock may be changed while the credentials are valid.
-const LOOK: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum grace period after expiry. Some clients fetch new credentials only once the old ones have expired.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a successful authentication.
-pub(super) struct Proved {
+pub(super) struct Authenticated {
     role: Arc<str>,
     original: Option<Arc<str>>,
     /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
@@ -47,19 +47,19 @@ pub(super) struct Proved {
     renewed: Identity,
     /// When the proxy's own credentials expire, if the original principal's are the ones refreshed. The proxy's cannot
     /// be refreshed, so the connection closes at this time.
-    last_end: Option<SystemTime>,
+    proxy_expiry: Option<SystemTime>,
 }
 
 /// Why authentication failed. The client receives only a generic error, and the detailed reason is logged.
-pub(super) enum NotLetIn {
-    Credentials(Refused),
-    Roles(Refused),
+pub(super) enum AuthenticationFailure {
+    Credentials(AuthenticationError),
+    Roles(AuthenticationError),
     Version,
     TooLarge,
 }
 
 /// Credentials to pass to the authenticator. `data` holds the bytes that the client sent.
-struct Shown {
+struct RawCredentials {
     method: String,
     data: Vec<u8>,
 }
@@ -71,37 +71,37 @@ pub(super) struct Credentials {
     method: String,
     expires: Option<SystemTime>,
     /// See [`Authenticated::proxy_expiry`].
-    last_end: Option<SystemTime>,
+    proxy_expiry: Option<SystemTime>,
     /// When a refresh is due, or when the time allowed for a requested refresh runs out.
-    end: Option<SystemTime>,
-    next_look: Option<Pin<Box<Sleep>>>,
+    deadline: Option<SystemTime>,
+    next_check: Option<Pin<Box<Sleep>>>,
 }
 
 impl Credentials {
-    fn end_at(&mut self, end: Option<SystemTime>) {
-        self.end = end.into_iter().chain(self.last_end).min();
-        self.next_look = None;
+    fn set_deadline(&mut self, end: Option<SystemTime>) {
+        self.deadline = end.into_iter().chain(self.proxy_expiry).min();
+        self.next_check = None;
     }
 
     /// Schedules a refresh `lead` before `expires`, but no earlier than halfway through the remaining lifetime. A
     /// client that answered with its old credentials is asked once more when they expire.
-    fn hold_until(&mut self, expires: Option<SystemTime>, lead: Duration, now: SystemTime) {
+    fn schedule_refresh(&mut self, expires: Option<SystemTime>, lead: Duration, now: SystemTime) {
         let lead = if expires == self.expires { Duration::ZERO } else { lead };
         self.expires = expires;
-        self.end_at(expires.map(|end| end - lead.min(end.duration_since(now).unwrap_or_default() / 2)));
+        self.set_deadline(expires.map(|end| end - lead.min(end.duration_since(now).unwrap_or_default() / 2)));
     }
 
     /// Ready when the deadline has passed. The caller must then set the next deadline.
-    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(end) = self.end else { return Poll::Pending };
+    pub(super) fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(end) = self.deadline else { return Poll::Pending };
         loop {
             let Ok(left) = end.duration_since(now()) else { return Poll::Ready(()) };
             if left.is_zero() {
                 return Poll::Ready(());
             }
-            let next = self.next_look.get_or_insert_with(|| Box::pin(sleep(left.min(LOOK))));
+            let next = self.next_check.get_or_insert_with(|| Box::pin(sleep(left.min(EXPIRY_CHECK_INTERVAL))));
             std::task::ready!(next.as_mut().poll(cx));
-            self.next_look = None;
+            self.next_check = None;
         }
     }
 }
@@ -110,22 +110,22 @@ impl Connection {
     pub(super) fn peer_of(&self, connect: &proto::CommandConnect) -> Peer {
         let flags = connect.feature_flags.unwrap_or_default();
         // An original principal that the proxy only named, without its credentials, cannot be asked for a refresh.
-        let is_somebodys_word = connect.original_principal.is_some() && !self.original_proves_itself();
+        let is_asserted_by_proxy = connect.original_principal.is_some() && !self.authenticates_original_principal();
         let version = connect.client_version.clone();
         Peer {
-            renews_credentials: flags.supports_auth_refresh() && !is_somebodys_word,
+            renews_credentials: flags.supports_auth_refresh() && !is_asserted_by_proxy,
             ..Peer::new(connect.protocol_version(), version, flags.supports_partial_producer())
         }
     }
 
-    fn original_proves_itself(&self) -> bool {
+    fn authenticates_original_principal(&self) -> bool {
         let authentication = self.shared.config.authentication.as_ref();
-        authentication.is_some_and(|authentication| authentication.authenticator.original_proves_itself())
+        authentication.is_some_and(|authentication| authentication.authenticator.authenticates_original_principal())
     }
 
     /// Starts authenticating the credentials of a CONNECT or AUTH_RESPONSE. [`Self::finish_authentication`] handles the
     /// result.
-    pub(super) fn find_out_who(&mut self, command: Command) -> Result<(), CloseReason> {
+    pub(super) fn start_authentication(&mut self, command: Command) -> Result<(), CloseReason> {
         let Some(Authentication { authenticator, .. }) = self.shared.config.authentication.clone() else {
             return Ok(());
         };
@@ -133,28 +133,32 @@ impl Connection {
             Command::Connect(connect) => {
                 let certificate = self.stream.certificate().map(<[u8]>::to_vec);
                 let method = method_of(&connect);
-                let is_of_original = connect.original_principal.is_some() && authenticator.original_proves_itself();
+                let is_of_original =
+                    connect.original_principal.is_some() && authenticator.authenticates_original_principal();
                 let original = connect.original_auth_method.clone().filter(|_| is_of_original);
                 self.credentials.method = original.unwrap_or_else(|| method.clone());
                 self.start(async move {
-                    Done::Proved(Box::new(prove(&authenticator, method, *connect, certificate.as_deref()).await))
+                    RequestOutcome::Authenticated(Box::new(
+                        authenticate_connect(&authenticator, method, *connect, certificate.as_deref()).await,
+                    ))
                 });
             }
             Command::AuthResponse(response) => {
                 let shown = response.response.and_then(|response| response.auth_data);
                 let data = shown.ok_or(CloseReason::MissingField(proto::base_command::Type::AuthResponse))?;
-                let shown = Shown { method: self.credentials.method.clone(), data: data.to_vec() };
-                let (role, original) = (self.caller.role().map(Arc::from), self.caller.original().map(Arc::from));
+                let shown = RawCredentials { method: self.credentials.method.clone(), data: data.to_vec() };
+                let (role, original) =
+                    (self.caller.role().map(Arc::from), self.caller.original_principal().map(Arc::from));
                 self.start(async move {
                     // Certificates need no refresh, because TLS checks their validity period.
                     let renewed = shown.identity(&authenticator, None).await;
-                    let proved = renewed.map(|renewed| Proved {
+                    let proved = renewed.map(|renewed| Authenticated {
                         role: role.unwrap_or_default(),
                         original,
                         renewed,
-                        last_end: None,
+                        proxy_expiry: None,
                     });
-                    Done::Proved(Box::new(proved.map_err(NotLetIn::Credentials)))
+                    RequestOutcome::Authenticated(Box::new(proved.map_err(AuthenticationFailure::Credentials)))
                 });
             }
             _ => {}
@@ -163,31 +167,31 @@ impl Connection {
     }
 
     /// Handles a finished authentication, if there is one: accepts the client, or refuses it and closes the connection.
-    pub(super) fn let_in(&mut self) -> Result<(), CloseReason> {
-        let Some(result) = self.proved.take() else { return Ok(()) };
-        let proved = result.map_err(|why| self.turn_away(&why))?;
-        let verdict = self.session.proved(proved.renewed.role.clone());
+    pub(super) fn finish_authentication(&mut self) -> Result<(), CloseReason> {
+        let Some(result) = self.authentication_result.take() else { return Ok(()) };
+        let proved = result.map_err(|why| self.reject_authentication(&why))?;
+        let verdict = self.session.on_authenticated(proved.renewed.role.clone());
         if let Verdict::Close(breach) = verdict {
             info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
             return Err(CloseReason::Session(breach));
         }
         let can_be_asked = self.session.peer().is_some_and(|peer| peer.renews_credentials);
         let lead = if can_be_asked { self.renewal_time() } else { Duration::ZERO };
-        self.credentials.last_end = self.credentials.last_end.or(proved.last_end);
-        self.credentials.hold_until(proved.renewed.expires, lead, now());
-        if verdict == Verdict::Welcome {
+        self.credentials.proxy_expiry = self.credentials.proxy_expiry.or(proved.proxy_expiry);
+        self.credentials.schedule_refresh(proved.renewed.expires, lead, now());
+        if verdict == Verdict::SendConnected {
             self.peer.role = Some(proved.original.clone().unwrap_or_else(|| proved.role.clone()));
             self.caller = Caller::new(Some(proved.role), proved.original, self.caller.address());
-            self.welcome();
+            self.complete_handshake();
         }
         Ok(())
     }
 
-    pub(super) fn turn_away(&mut self, why: &NotLetIn) -> CloseReason {
+    pub(super) fn reject_authentication(&mut self, why: &AuthenticationFailure) -> CloseReason {
         let method: String = self.credentials.method.escape_debug().take(32).collect();
         info!(cnx = %self.address, method, reason = %why.reason(), "authentication failed");
         self.answer(why.answer());
-        CloseReason::NotLetIn
+        CloseReason::AuthenticationFailed
     }
 
     fn renewal_time(&self) -> Duration {
@@ -197,17 +201,17 @@ impl Connection {
     /// Handles the credentials deadline: sends AUTH_CHALLENGE, or closes the connection if a refresh is impossible or
     /// overdue.
     pub(super) fn ask_for_credentials(&mut self) -> Result<(), CloseReason> {
-        let end = match self.credentials.end == self.credentials.last_end {
-            true => End::Close(Breach::CredentialsEnded),
-            false => self.session.credentials_end(),
+        let end = match self.credentials.deadline == self.credentials.proxy_expiry {
+            true => ExpiryAction::Close(SessionViolation::CredentialsExpired),
+            false => self.session.on_credentials_deadline(),
         };
         match end {
-            End::Challenge => {
+            ExpiryAction::Challenge => {
                 let grace = GRACE.min(self.renewal_time());
-                self.credentials.end_at(self.credentials.expires.map(|end| end.max(now()) + grace));
+                self.credentials.set_deadline(self.credentials.expires.map(|end| end.max(now()) + grace));
                 let challenge = proto::AuthData {
                     auth_method_name: Some(self.credentials.method.clone()),
-                    auth_data: Some(RENEW.into()),
+                    auth_data: Some(REFRESH_CHALLENGE.into()),
                 };
                 self.answer(Command::AuthChallenge(proto::CommandAuthChallenge {
                     server_version: None,
@@ -216,7 +220,7 @@ impl Connection {
                 }));
                 Ok(())
             }
-            End::Close(breach) => {
+            ExpiryAction::Close(breach) => {
                 info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
                 Err(CloseReason::Session(breach))
             }
@@ -224,13 +228,17 @@ impl Connection {
     }
 }
 
-impl Shown {
-    async fn identity(&self, authenticator: &Authenticator, certificate: Option<&[u8]>) -> Result<Identity, Refused> {
+impl RawCredentials {
+    async fn identity(
+        &self,
+        authenticator: &Authenticator,
+        certificate: Option<&[u8]>,
+    ) -> Result<Identity, AuthenticationError> {
         authenticator.authenticate(Presented { method: &self.method, data: &self.data, certificate }).await
     }
 }
 
-impl NotLetIn {
+impl AuthenticationFailure {
     fn answer(&self) -> Command {
         let (error, message) = match self {
             Self::Credentials(_) | Self::TooLarge => (ServerError::AuthenticationError, "Failed to authenticate"),
@@ -266,32 +274,34 @@ fn method_of(connect: &proto::CommandConnect) -> String {
     }
 }
 
-async fn prove(
+async fn authenticate_connect(
     authenticator: &Authenticator,
     method: String,
     connect: proto::CommandConnect,
     certificate: Option<&[u8]>,
-) -> Result<Proved, NotLetIn> {
-    let shown = Shown { method, data: connect.auth_data.unwrap_or_default().to_vec() };
-    let identity = shown.identity(authenticator, certificate).await.map_err(NotLetIn::Credentials)?;
+) -> Result<Authenticated, AuthenticationFailure> {
+    let shown = RawCredentials { method, data: connect.auth_data.unwrap_or_default().to_vec() };
+    let identity = shown.identity(authenticator, certificate).await.map_err(AuthenticationFailure::Credentials)?;
     let role = identity.role.clone();
-    let (original, renewed, last_end) = match connect.original_principal {
-        Some(_) if authenticator.original_proves_itself() => {
-            let original = Shown {
+    let (original, renewed, proxy_expiry) = match connect.original_principal {
+        Some(_) if authenticator.authenticates_original_principal() => {
+            let original = RawCredentials {
                 method: connect.original_auth_method.unwrap_or_else(|| "none".to_owned()),
                 data: connect.original_auth_data.unwrap_or_default().into_bytes(),
             };
             // The TLS certificate belongs to the proxy, not to the original principal.
-            let original = original.identity(authenticator, None).await.map_err(NotLetIn::Credentials)?;
+            let original = original.identity(authenticator, None).await.map_err(AuthenticationFailure::Credentials)?;
             (Some(original.role.clone()), original, identity.expires)
         }
         original => (original.filter(|name| !name.is_empty()).map(Arc::from), identity, None),
     };
-    authenticator.check_original(&role, original.as_deref(), OwnName::Refused).map_err(NotLetIn::Roles)?;
-    if connect.proxy_version.is_some() && authenticator.is_no_proxy(&role) {
-        return Err(NotLetIn::Version);
+    authenticator
+        .check_original_principal(&role, original.as_deref(), SelfAsPrincipal::Refused)
+        .map_err(AuthenticationFailure::Roles)?;
+    if connect.proxy_version.is_some() && authenticator.lacks_proxy_role(&role) {
+        return Err(AuthenticationFailure::Version);
     }
-    Ok(Proved { role, original, renewed, last_end })
+    Ok(Authenticated { role, original, renewed, proxy_expiry })
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
@@ -304,12 +314,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_credentials_are_due_before_the_old_ones_end() {
+    fn a_refresh_is_due_before_the_credentials_expire() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let mut credentials = Credentials { last_end: Some(at(3000)), ..Credentials::default() };
+        let mut credentials = Credentials { proxy_expiry: Some(at(3000)), ..Credentials::default() };
         for (now, expires, due) in [(0, 1000, 940), (940, 1000, 1000), (1000, 1020, 1010), (1010, 9000, 3000)] {
-            credentials.hold_until(Some(at(expires)), Duration::from_secs(60), at(now));
-            assert_eq!(credentials.end, Some(at(due)), "at {now}");
+            credentials.schedule_refresh(Some(at(expires)), Duration::from_secs(60), at(now));
+            assert_eq!(credentials.deadline, Some(at(due)), "at {now}");
         }
     }
 }

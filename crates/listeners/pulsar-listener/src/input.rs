@@ -64,10 +64,10 @@ impl Input {
 
     /// Adapts the block size after a read of `read` bytes into `spare` bytes of capacity. `share` is the block memory,
     /// in bytes, that one connection may use.
-    pub(super) fn on_read(&mut self, read: usize, room: usize, share: usize) {
+    pub(super) fn on_read(&mut self, read: usize, spare: usize, share: usize) {
         self.read_since_tick = true;
         let largest = share.clamp(SMALL_BLOCK, LARGE_BLOCK);
-        if read == room && room >= SMALL_BLOCK / 4 {
+        if read == spare && spare >= SMALL_BLOCK / 4 {
             self.block = (2 * self.block).min(largest);
         } else if read < self.block / 8 {
             self.block = (self.block / 2).max(SMALL_BLOCK);
@@ -106,10 +106,10 @@ mod tests {
 
     fn read_sharing(input: &mut Input, n: usize, share: usize) -> usize {
         input.prepare();
-        let room = input.bytes.capacity() - input.bytes.len();
-        let n = n.min(room);
+        let spare = input.bytes.capacity() - input.bytes.len();
+        let n = n.min(spare);
         input.bytes.resize(input.bytes.len() + n, 0);
-        input.on_read(n, room, share);
+        input.on_read(n, spare, share);
         n
     }
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_grow_with_traffic_and_go_when_it_ends() {
+    fn blocks_grow_with_traffic_and_are_freed_when_it_ends() {
         let mut input = Input::new();
         for _ in 0..10 {
             read(&mut input, usize::MAX);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_frame_is_kept_and_an_announced_one_costs_nothing_yet() {
+    fn a_partial_frame_is_kept_and_its_announced_size_is_not_allocated() {
         let mut input = Input::new();
         input.prepare();
         input.bytes.extend_from_slice(&(5 * 1024 * 1024u32).to_be_bytes());
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_for_a_large_frame_is_asked_for_as_it_comes() {
+    fn memory_for_a_large_frame_is_acquired_incrementally() {
         let frame = 1024 * 1024 + SIZE_FIELD;
         for (held, asked) in [(1000, None), (16 << 10, None), (20 << 10, Some(60 << 10)), (900 << 10, Some(frame))] {
             let mut input = Input::new();

@@ -33,58 +33,58 @@
 //! - To change which threads list the topics of a namespace, start in `background_pool`.
 //! - To change where a pattern consumer starts on a new topic, start in `topic_list_history` and `serve::consuming`.
 
+mod accept_throttle;
 mod admission;
-mod arrival;
-mod aside;
+mod background_pool;
 mod budget;
 mod close_reason;
 mod connection;
 mod counters;
 mod credentials;
+mod frame_progress;
 mod input;
 mod listener;
-mod listings;
 mod liveness;
-mod lodging;
 mod output;
+mod permission_checks;
+mod publish_pause;
 mod replies;
 mod resources;
-mod resting;
-mod rights;
 mod serve;
 mod session;
-mod slowness;
+mod shard_affinity;
+mod slow_reader;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod texts;
+mod text_limits;
 mod throttle;
-mod turnstile;
+mod topic_list_history;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use broker::door::{Broker, Outbox};
+use broker::api::{Broker, Outbox};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, Semaphore};
 
-use self::listings::Listings;
-use self::lodging::Load;
-use self::session::Guard;
-use self::turnstile::Turnstile;
+use self::accept_throttle::AcceptThrottle;
+use self::session::AuthenticationMode;
+use self::shard_affinity::ShardLoad;
+use self::topic_list_history::TopicListHistory;
 
 pub use self::admission::ConnectionLimits;
 pub use self::budget::PublishBudget;
-pub use self::counters::{NativeCounters, NativeStats};
+pub use self::counters::{PulsarListenerCounters, PulsarListenerStats};
 pub use self::credentials::Authentication;
-pub use self::listener::{NativeDoor, Port};
-pub use self::texts::TextLimits;
+pub use self::listener::{Port, PulsarListener};
+pub use self::text_limits::TextLimits;
 
-/// Settings that apply only to this listener. Its other settings come from [`broker::door::BrokerConfig`].
+/// Settings that apply only to this listener. Its other settings come from [`broker::api::BrokerConfig`].
 #[derive(Debug, Clone)]
-pub struct NativeConfig {
+pub struct PulsarListenerConfig {
     /// The server version sent in CONNECTED. Clients detect features from this string, so it names a Pulsar version.
     pub server_version: String,
     /// Whether lookup responses tell clients to keep using the address that they connected to.
@@ -95,7 +95,7 @@ pub struct NativeConfig {
     pub authentication: Option<Authentication>,
 }
 
-impl Default for NativeConfig {
+impl Default for PulsarListenerConfig {
     fn default() -> Self {
         Self {
             server_version: "Pulsar Server4.0.1".to_owned(),
@@ -107,52 +107,52 @@ impl Default for NativeConfig {
     }
 }
 
-impl NativeConfig {
-    fn guard(&self) -> Guard {
-        if self.authentication.is_some() { Guard::Credentials } else { Guard::None }
+impl PulsarListenerConfig {
+    fn authentication_mode(&self) -> AuthenticationMode {
+        if self.authentication.is_some() { AuthenticationMode::Credentials } else { AuthenticationMode::None }
     }
 }
 
 /// State shared by all connections of the listener.
 struct Shared {
     broker: Broker,
-    config: NativeConfig,
+    config: PulsarListenerConfig,
     budget: PublishBudget,
-    counters: NativeCounters,
+    counters: PulsarListenerCounters,
     /// One permit per concurrent lookup (`maxConcurrentLookupRequest`).
     lookups: Arc<Semaphore>,
-    listings: Listings,
-    aside: aside::Aside,
+    topic_list_history: TopicListHistory,
+    background_pool: background_pool::BackgroundPool,
     /// CPU load of each shard thread, indexed by shard.
-    loads: Box<[Mutex<Load>]>,
-    turnstiles: Box<[Turnstile]>,
+    loads: Box<[Mutex<ShardLoad>]>,
+    accept_throttles: Box<[AcceptThrottle]>,
     stopping: AtomicBool,
-    live: Mutex<Live>,
+    live: Mutex<OpenConnections>,
     /// Notified when the last connection has closed.
-    all_gone: Notify,
+    all_closed: Notify,
 }
 
 /// The open connections, keyed by outbox id. A connection's task is woken through its outbox.
 #[derive(Default)]
-struct Live {
+struct OpenConnections {
     connections: FxHashMap<u64, Arc<Outbox>>,
 }
 
 impl Shared {
-    fn new(broker: Broker, config: NativeConfig) -> Arc<Self> {
+    fn new(broker: Broker, config: PulsarListenerConfig) -> Arc<Self> {
         let settings = broker.config();
         let largest_frame = settings.max_message_bytes + pulsar_proto::frame::FRAME_OVERHEAD_BYTES;
         Arc::new(Self {
             budget: PublishBudget::new(Some(settings.max_publish_buffer_bytes), largest_frame),
-            counters: NativeCounters::default(),
+            counters: PulsarListenerCounters::default(),
             lookups: Arc::new(Semaphore::new(settings.max_concurrent_lookups.min(Semaphore::MAX_PERMITS))),
-            listings: Listings::default(),
-            aside: aside::Aside::new(),
+            topic_list_history: TopicListHistory::default(),
+            background_pool: background_pool::BackgroundPool::new(),
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
-            turnstiles: (0..broker.shards()).map(|_| Turnstile::new()).collect(),
+            accept_throttles: (0..broker.shards()).map(|_| AcceptThrottle::new()).collect(),
             stopping: AtomicBool::new(false),
             live: Mutex::default(),
-            all_gone: Notify::new(),
+            all_closed: Notify::new(),
             config,
             broker,
         })
@@ -164,7 +164,7 @@ impl Shared {
 
     /// The read buffer size, in bytes, that one connection may use. All connections share a quarter of the publish
     /// buffer.
-    fn block_share(&self) -> usize {
+    fn read_buffer_share(&self) -> usize {
         let connections = self.counters.read().active.max(1) as usize;
         self.broker.config().max_publish_buffer_bytes / 4 / connections
     }
@@ -182,7 +182,7 @@ impl Shared {
         let mut live = self.live.lock();
         live.connections.remove(&outbox);
         if live.connections.is_empty() {
-            self.all_gone.notify_one();
+            self.all_closed.notify_one();
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::task::Poll;
 use std::time::Duration;
 
-use broker::door::Broker;
+use broker::api::Broker;
 use tls::ServerTls;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -17,11 +17,11 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
+use super::accept_throttle::AcceptCost;
 use super::admission::Admission;
 use super::connection::Connection;
 use super::stream::Stream;
-use super::turnstile::Toll;
-use super::{NativeConfig, NativeStats, Shared};
+use super::{PulsarListenerConfig, PulsarListenerStats, Shared};
 
 /// Delay after a failed `accept`. The usual cause is too many open files, and the delay lets other connections close.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -38,17 +38,17 @@ pub struct Port {
 }
 
 /// A running listener for Pulsar's binary protocol. Call [`Self::stop`] before shutting down the broker.
-pub struct NativeDoor {
+pub struct PulsarListener {
     shared: Arc<Shared>,
     local_addresses: Vec<SocketAddr>,
     acceptors: Vec<JoinHandle<()>>,
 }
 
-impl NativeDoor {
+impl PulsarListener {
     /// Binds every address, without TLS, and starts serving connections on the broker's shard threads.
     ///
     /// The accept tasks run on the calling runtime, which must have I/O and time enabled.
-    pub async fn listen(broker: Broker, config: NativeConfig, addresses: &[SocketAddr]) -> io::Result<Self> {
+    pub async fn listen(broker: Broker, config: PulsarListenerConfig, addresses: &[SocketAddr]) -> io::Result<Self> {
         let mut listeners = Vec::new();
         for address in addresses {
             listeners.push((TcpListener::bind(address).await?, None));
@@ -58,14 +58,14 @@ impl NativeDoor {
 
     /// Like [`Self::listen`], but on sockets that are already bound. A process binds its ports before it opens its
     /// storage.
-    pub fn serve(broker: Broker, config: NativeConfig, ports: Vec<Port>) -> io::Result<Self> {
+    pub fn serve(broker: Broker, config: PulsarListenerConfig, ports: Vec<Port>) -> io::Result<Self> {
         let listeners = ports.into_iter().map(|Port { listener, tls }| Ok((TcpListener::from_std(listener)?, tls)));
         Self::serve_on(broker, config, listeners.collect::<io::Result<_>>()?)
     }
 
     fn serve_on(
         broker: Broker,
-        config: NativeConfig,
+        config: PulsarListenerConfig,
         listeners: Vec<(TcpListener, Option<ServerTls>)>,
     ) -> io::Result<Self> {
         let admission = Admission::new(config.limits);
@@ -73,13 +73,13 @@ impl NativeDoor {
         let next_shard = Arc::new(AtomicUsize::new(0));
         let local_addresses = listeners.iter().map(|(listener, _)| listener.local_addr()).collect::<io::Result<_>>()?;
         let accept = |(listener, tls)| {
-            let arrivals = Arrivals {
+            let acceptor = Acceptor {
                 tls,
                 shared: Arc::clone(&shared),
                 admission: admission.clone(),
                 next_shard: Arc::clone(&next_shard),
             };
-            accept(listener, arrivals)
+            accept(listener, acceptor)
         };
         let acceptors = listeners.into_iter().map(|listener| tokio::spawn(accept(listener))).collect();
         Ok(Self { shared, local_addresses, acceptors })
@@ -91,7 +91,7 @@ impl NativeDoor {
     }
 
     /// A snapshot of the listener's counters.
-    pub fn stats(&self) -> NativeStats {
+    pub fn stats(&self) -> PulsarListenerStats {
         self.shared.counters.read()
     }
 
@@ -102,7 +102,7 @@ impl NativeDoor {
 
     /// Returns a function that reads the listener's counters, for metrics. It stays valid after the listener has
     /// stopped.
-    pub fn stats_source(&self) -> impl Fn() -> NativeStats + Send + Sync + Clone + 'static {
+    pub fn stats_source(&self) -> impl Fn() -> PulsarListenerStats + Send + Sync + Clone + 'static {
         let shared = Arc::clone(&self.shared);
         move || shared.counters.read()
     }
@@ -127,13 +127,13 @@ impl NativeDoor {
             if open == 0 {
                 break;
             }
-            self.shared.all_gone.notified().await;
+            self.shared.all_closed.notified().await;
         }
         info!("binary protocol stopped");
     }
 }
 
-impl Drop for NativeDoor {
+impl Drop for PulsarListener {
     fn drop(&mut self) {
         for acceptor in &self.acceptors {
             acceptor.abort();
@@ -142,19 +142,19 @@ impl Drop for NativeDoor {
 }
 
 /// The state that one port's accept task needs to set up new connections.
-struct Arrivals {
+struct Acceptor {
     tls: Option<ServerTls>,
     shared: Arc<Shared>,
     admission: Admission,
     next_shard: Arc<AtomicUsize>,
 }
 
-async fn accept(listener: TcpListener, arrivals: Arrivals) {
+async fn accept(listener: TcpListener, acceptor: Acceptor) {
     let queue = Arc::new(Semaphore::new(MAX_QUEUED));
-    while let Ok(place) = Arc::clone(&queue).acquire_owned().await {
+    while let Ok(queue_permit) = Arc::clone(&queue).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, remote)) => {
-                if let Err(error) = arrivals.hand_over(stream, remote, place) {
+                if let Err(error) = acceptor.hand_over(stream, remote, queue_permit) {
                     debug!(%remote, %error, "connection lost before it was served");
                 }
             }
@@ -166,49 +166,49 @@ async fn accept(listener: TcpListener, arrivals: Arrivals) {
     }
 }
 
-impl Arrivals {
+impl Acceptor {
     /// Moves an accepted socket to the next shard's thread. `queue_permit` is held until that thread starts working on
     /// the socket.
-    fn hand_over(&self, stream: TcpStream, remote: SocketAddr, place: OwnedSemaphorePermit) -> io::Result<()> {
+    fn hand_over(&self, stream: TcpStream, remote: SocketAddr, queue_permit: OwnedSemaphorePermit) -> io::Result<()> {
         let shard = self.next_shard.fetch_add(1, SeqCst) % self.shared.broker.shards();
         stream.set_nodelay(true)?;
         let stream = stream.into_std()?;
-        let seat = self.admission.admit(remote.ip());
+        let permit = self.admission.admit(remote.ip());
         let (shared, tls) = (Arc::clone(&self.shared), self.tls.clone());
         self.shared.broker.spawn_on(shard, move || async move {
-            let turnstile = &shared.turnstiles[shard];
-            turnstile.pass(Toll::Plain).await;
-            drop(place);
+            let accept_throttle = &shared.accept_throttles[shard];
+            accept_throttle.pass(AcceptCost::Plain).await;
+            drop(queue_permit);
             let stream = match TcpStream::from_std(stream) {
                 Ok(stream) => stream,
                 Err(error) => return warn!(%remote, %error, "cannot serve a connection"),
             };
-            let (mut seat, refused) = match seat {
+            let (mut permit, refused) = match permit {
                 Ok(seat) => (Some(seat), None),
                 Err(refused) => (None, Some(refused)),
             };
             let stream = match (tls, refused) {
-                (None, _) => Stream::Clear(stream),
+                (None, _) => Stream::Plaintext(stream),
                 // TLS handshakes for connections that are refused anyway would cost unbounded CPU and memory.
                 (Some(_), Some(refused)) => return debug!(%remote, %refused, "connection closed before TLS"),
                 (Some(tls), None) => {
-                    let replaced = poll_fn(|cx| seat.as_mut().map_or(Poll::Pending, |seat| seat.poll_replaced(cx)));
+                    let replaced = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |seat| seat.poll_evicted(cx)));
                     // Eviction takes priority. Nothing is lost by dropping an unfinished handshake.
                     let secured = tokio::select! {
                         biased;
                         () = replaced => return debug!(%remote, "connection closed: evicted during the TLS handshake because a connection limit was reached"),
-                        secured = turnstile.in_turns(Toll::Handshake, Stream::secured(stream, &tls)) => secured,
+                        secured = accept_throttle.run_throttled(AcceptCost::Handshake, Stream::accept_tls(stream, &tls)) => secured,
                     };
                     match secured {
                         Ok(stream) => stream,
-                        Err(error) if tls::is_clear_text(&error) => {
+                        Err(error) if tls::is_plaintext(&error) => {
                             return info!(%remote, "connection closed: this port is for TLS only, but the client sent plaintext");
                         }
                         Err(error) => return info!(%remote, %error, "connection closed: TLS handshake failed"),
                     }
                 }
             };
-            let connection = Box::new(Connection::new(Arc::clone(&shared), stream, remote, seat, shard));
+            let connection = Box::new(Connection::new(Arc::clone(&shared), stream, remote, permit, shard));
             shared.on_connection_opened(&connection.outbox);
             match refused {
                 None => connection.run().await,

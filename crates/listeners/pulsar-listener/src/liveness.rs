@@ -15,18 +15,18 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    pub(super) fn is_asked(&self) -> bool {
+    pub(super) fn has_probes(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Adds probes for which the peer has been pinged. If a check is already in progress, they share its deadline.
-    pub(super) fn ask(&mut self, mut probes: Vec<oneshot::Sender<()>>, limit: Duration) {
+    pub(super) fn add_probes(&mut self, mut probes: Vec<oneshot::Sender<()>>, limit: Duration) {
         self.waiting.append(&mut probes);
         self.deadline.get_or_insert_with(|| Box::pin(sleep(limit)));
     }
 
     /// Reports to all probes that the peer is alive: it has sent something, or its silence is not its fault.
-    pub(super) fn heard(&mut self) {
+    pub(super) fn confirm_alive(&mut self) {
         self.deadline = None;
         for probe in self.waiting.drain(..) {
             // A probe whose receiver is gone needs no answer.

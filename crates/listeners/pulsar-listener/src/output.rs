@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use broker::door::unpinned;
+use broker::api::unpinned;
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Payloads up to this size are copied after their command. For them a copy is cheaper than two more slices in a
@@ -23,7 +23,7 @@ pub(super) const MAX_SLICES: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Output {
     head: BytesMut,
-    parts: VecDeque<Part>,
+    parts: VecDeque<OutputChunk>,
     /// Number of bytes in `head` that follow the last part.
     tail: usize,
     len: usize,
@@ -31,7 +31,7 @@ pub(super) struct Output {
 
 /// `head` bytes of encoded commands, followed by one payload that is not copied.
 #[derive(Debug)]
-struct Part {
+struct OutputChunk {
     head: usize,
     payload: Bytes,
 }
@@ -60,7 +60,7 @@ impl Output {
             return self.encode(|head| head.extend_from_slice(&payload));
         }
         self.len += payload.len();
-        self.parts.push_back(Part { head: std::mem::take(&mut self.tail), payload });
+        self.parts.push_back(OutputChunk { head: std::mem::take(&mut self.tail), payload });
     }
 
     /// Fills `slices` with the next bytes to write and returns how many slices are used.

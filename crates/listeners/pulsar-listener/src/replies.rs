@@ -1,8 +1,8 @@
 //! Builds protocol responses, and maps the broker's results and error kinds to wire codes.
 
-use broker::door::{
-    BrokerError, BrokerErrorKind, ConsumerSnapshot, CoordinatorError, LastMessageId, Lookup, Position, ProducerCreated,
-    Refusal, TopicListChange, TxnId,
+use broker::api::{
+    BrokerError, BrokerErrorKind, ConsumerSnapshot, CoordinatorError, CoordinatorRefusal, LastMessageId, Lookup,
+    Position, ProducerCreated, TopicListChange, TxnId,
 };
 use bytes::Bytes;
 use pulsar_proto::proto::{self, CommandError, CommandSuccess, ServerError};
@@ -65,19 +65,21 @@ pub(super) fn no_transactions(request_id: u64) -> Command {
 
 pub(super) const NO_TRANSACTIONS: &str = "Transaction manager is not not enabled";
 
-pub(super) type Refused = Option<(ServerError, String)>;
+pub(super) type WireError = Option<(ServerError, String)>;
 
 /// Maps a coordinator's error to a wire code and message. Clients use the code to decide whether to look the
 /// coordinator up again.
-pub(super) fn transaction_error(result: &Result<TxnId, CoordinatorError>) -> Refused {
+pub(super) fn transaction_error(result: &Result<TxnId, CoordinatorError>) -> WireError {
     let error = result.as_ref().err()?;
     let code = match error {
-        CoordinatorError::NotHere(_) | CoordinatorError::Refused(Refusal::NotReady { .. }) => {
+        CoordinatorError::NotHere(_) | CoordinatorError::Refused(CoordinatorRefusal::NotReady { .. }) => {
             ServerError::TransactionCoordinatorNotFound
         }
-        CoordinatorError::Refused(Refusal::NotFound { .. }) => ServerError::TransactionNotFound,
-        CoordinatorError::Refused(Refusal::WrongStatus { .. }) => ServerError::InvalidTxnStatus,
-        CoordinatorError::Refused(Refusal::TooMany { .. } | Refusal::Full { .. }) => ServerError::TooManyRequests,
+        CoordinatorError::Refused(CoordinatorRefusal::NotFound { .. }) => ServerError::TransactionNotFound,
+        CoordinatorError::Refused(CoordinatorRefusal::WrongStatus { .. }) => ServerError::InvalidTxnStatus,
+        CoordinatorError::Refused(CoordinatorRefusal::TooMany { .. } | CoordinatorRefusal::Full { .. }) => {
+            ServerError::TooManyRequests
+        }
     };
     Some((code, error.to_string()))
 }
@@ -98,7 +100,7 @@ pub(super) fn coordinator_connected(request_id: u64, result: Result<(), BrokerEr
     })
 }
 
-pub(super) fn transaction_begun(request_id: u64, coordinator: u64, id: Option<TxnId>, refused: Refused) -> Command {
+pub(super) fn transaction_begun(request_id: u64, coordinator: u64, id: Option<TxnId>, refused: WireError) -> Command {
     let (error, message) = refused.unzip();
     Command::NewTxnResponse(proto::CommandNewTxnResponse {
         request_id,
@@ -109,7 +111,7 @@ pub(super) fn transaction_begun(request_id: u64, coordinator: u64, id: Option<Tx
     })
 }
 
-pub(super) fn topics_added(request_id: u64, id: TxnId, refused: Refused) -> Command {
+pub(super) fn topics_added(request_id: u64, id: TxnId, refused: WireError) -> Command {
     let (error, message) = refused.unzip();
     Command::AddPartitionToTxnResponse(proto::CommandAddPartitionToTxnResponse {
         request_id,
@@ -120,7 +122,7 @@ pub(super) fn topics_added(request_id: u64, id: TxnId, refused: Refused) -> Comm
     })
 }
 
-pub(super) fn subscriptions_added(request_id: u64, id: TxnId, refused: Refused) -> Command {
+pub(super) fn subscriptions_added(request_id: u64, id: TxnId, refused: WireError) -> Command {
     let (error, message) = refused.unzip();
     Command::AddSubscriptionToTxnResponse(proto::CommandAddSubscriptionToTxnResponse {
         request_id,
@@ -157,7 +159,7 @@ pub(super) fn transaction_ended_on_subscription(
     })
 }
 
-pub(super) fn transaction_ended(request_id: u64, id: TxnId, refused: Refused) -> Command {
+pub(super) fn transaction_ended(request_id: u64, id: TxnId, refused: WireError) -> Command {
     let (error, message) = refused.unzip();
     Command::EndTxnResponse(proto::CommandEndTxnResponse {
         request_id,

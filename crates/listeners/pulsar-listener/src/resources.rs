@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use broker::door::{
+use broker::api::{
     BrokerError, ConsumerHandle, Lookup, ProducerCreated, ProducerHandle, Publish, TopicListChange, TopicWatcher,
 };
 use pulsar_proto::Command;
@@ -12,9 +12,9 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use super::connection::{Connection, SharedConsumer};
-use super::credentials::{NotLetIn, Proved};
+use super::credentials::{Authenticated, AuthenticationFailure};
+use super::permission_checks::ResourceId;
 use super::replies;
-use super::rights::Guest;
 
 /// Distinguishes two requests for the same producer or consumer id, when the client has abandoned the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum ProducerSlot {
     /// access indefinitely.
     Opening {
         attempt: Attempt,
-        _wanted: oneshot::Sender<()>,
+        _cancel_on_drop: oneshot::Sender<()>,
     },
     Open(OpenProducer),
     /// The producer is closing, and its pending publishes are still being answered.
@@ -86,14 +86,14 @@ pub(super) struct Consumers {
     pub(super) slots: FxHashMap<u64, ConsumerSlot>,
     attempts: u64,
     /// Names of known pattern consumers. A pattern consumer uses the same name on all of its topics.
-    of_patterns: BTreeSet<String>,
+    pattern_consumer_names: BTreeSet<String>,
 }
 
 /// Maximum number of pattern consumer names that are remembered per connection.
 const MAX_PATTERNS: usize = 1000;
 
 /// The result of an asynchronous request of this connection.
-pub(super) enum Done {
+pub(super) enum RequestOutcome {
     Answer(Command),
     ProducerOpened {
         producer_id: u64,
@@ -109,14 +109,14 @@ pub(super) enum Done {
         name: String,
     },
     /// An open topic list watcher has produced an event. The receiver resolves when the watcher is closed.
-    Watched(Box<Watched>, oneshot::Receiver<()>),
+    Watched(Box<WatcherEvent>, oneshot::Receiver<()>),
     /// The lookup of a transaction coordinator failed because no broker runs it.
     NoCoordinator {
         request_id: u64,
         error: BrokerError,
     },
     /// Authentication has finished, successfully or not.
-    Proved(Box<Result<Proved, NotLetIn>>),
+    Authenticated(Box<Result<Authenticated, AuthenticationFailure>>),
     /// No response is needed.
     Nothing,
     ProducerClosed {
@@ -129,10 +129,10 @@ pub(super) enum Done {
         to: Option<Lookup>,
     },
     /// Permissions may have changed and must be checked again.
-    RightsChanged,
+    PermissionsChanged,
     /// Producers, consumers and watchers that have lost their permission, each with the id of the request that opened
     /// it and the error to report.
-    PutOut(Vec<(Guest, u64, BrokerError)>),
+    Revoked(Vec<(ResourceId, u64, BrokerError)>),
     ConsumerOpened {
         consumer_id: u64,
         request_id: u64,
@@ -149,7 +149,7 @@ pub(super) enum Done {
 }
 
 /// An event of a topic list watcher.
-pub(super) enum Watched {
+pub(super) enum WatcherEvent {
     Listed {
         watcher_id: u64,
         request_id: u64,
@@ -178,7 +178,7 @@ impl InFlight {
     fn pop(&mut self) -> Option<usize> {
         let bytes = self.sizes.pop_front()? as usize;
         self.bytes -= bytes;
-        if self.sizes.is_empty() && self.sizes.capacity() > KEPT_SIZES {
+        if self.sizes.is_empty() && self.sizes.capacity() > RETAINED_SIZES_CAPACITY {
             self.sizes = VecDeque::new();
         }
         Some(bytes)
@@ -189,7 +189,7 @@ impl InFlight {
     }
 }
 
-const KEPT_SIZES: usize = 128;
+const RETAINED_SIZES_CAPACITY: usize = 128;
 
 impl Producers {
     /// Marks a producer as opening. The receiver resolves when the request is cancelled.
@@ -197,7 +197,7 @@ impl Producers {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
         let (wanted, given_up) = oneshot::channel();
-        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _wanted: wanted });
+        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _cancel_on_drop: wanted });
         (attempt, given_up)
     }
 
@@ -210,7 +210,7 @@ impl Producers {
     }
 
     /// Whether the connection has producers, or had some that the broker closed recently.
-    pub(super) fn were_there(&self) -> bool {
+    pub(super) fn any_open_or_recently_closed(&self) -> bool {
         !self.slots.is_empty() || self.closed_recently.iter().any(|closed| !closed.is_empty())
     }
 
@@ -222,7 +222,7 @@ impl Producers {
 
     /// Marks a producer as closing because its permission was revoked. Its pending publishes are still answered.
     /// Publishes that arrive before the client learns of the close are ignored.
-    pub(super) fn put_out(&mut self, producer_id: u64, in_flight: InFlight) {
+    pub(super) fn revoke(&mut self, producer_id: u64, in_flight: InFlight) {
         self.closed_recently[0].insert(producer_id);
         self.slots.insert(producer_id, ProducerSlot::Closing(Closing { in_flight, closed: None }));
     }
@@ -262,14 +262,14 @@ impl Consumers {
         attempt
     }
 
-    pub(super) fn follows_pattern(&mut self, name: &str) {
-        if !name.is_empty() && !self.is_of_pattern(name) && self.of_patterns.len() < MAX_PATTERNS {
-            self.of_patterns.insert(name.to_owned());
+    pub(super) fn record_pattern_consumer(&mut self, name: &str) {
+        if !name.is_empty() && !self.is_pattern_consumer(name) && self.pattern_consumer_names.len() < MAX_PATTERNS {
+            self.pattern_consumer_names.insert(name.to_owned());
         }
     }
 
-    pub(super) fn is_of_pattern(&self, name: &str) -> bool {
-        self.of_patterns.contains(name)
+    pub(super) fn is_pattern_consumer(&self, name: &str) -> bool {
+        self.pattern_consumer_names.contains(name)
     }
 
     pub(super) fn open(&self, consumer_id: u64) -> Option<&SharedConsumer> {
@@ -312,15 +312,15 @@ impl Connection {
             && let Some(answer) = closing.closed.take()
         {
             self.producers.slots.remove(&producer_id);
-            self.answer_in_turn(answer);
+            self.answer_in_order(answer);
         }
     }
 
-    pub(super) fn on_done(&mut self, done: Done) {
+    pub(super) fn on_done(&mut self, done: RequestOutcome) {
         match done {
-            Done::Answer(command) => self.answer(command),
-            Done::ConsumerAnswer(command) => self.answer_in_turn(command),
-            Done::ProducerOpened { producer_id, request_id, attempt, result } => {
+            RequestOutcome::Answer(command) => self.answer(command),
+            RequestOutcome::ConsumerAnswer(command) => self.answer_in_order(command),
+            RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result } => {
                 let wanted = self.producers.is_opening(producer_id, attempt);
                 match (wanted, result) {
                     (true, Ok((handle, created))) => {
@@ -337,28 +337,28 @@ impl Connection {
                     (false, _) => {}
                 }
             }
-            Done::Watched(watched, given_up) => self.on_watched(*watched, given_up),
-            Done::NoCoordinator { request_id, error } => self.refuse_coordinator(request_id, error),
-            Done::Proved(result) => self.proved = Some(*result),
-            Done::Nothing => {}
-            Done::ProducerQueued { producer_id, request_id, attempt, name } => {
+            RequestOutcome::Watched(watched, given_up) => self.on_watcher_event(*watched, given_up),
+            RequestOutcome::NoCoordinator { request_id, error } => self.refuse_coordinator(request_id, error),
+            RequestOutcome::Authenticated(result) => self.authentication_result = Some(*result),
+            RequestOutcome::Nothing => {}
+            RequestOutcome::ProducerQueued { producer_id, request_id, attempt, name } => {
                 // Exclusive access may have been granted before this result is handled.
                 if self.producers.is_opening(producer_id, attempt) {
                     self.answer(replies::producer_queued(request_id, name));
                 }
             }
             // The client has reused the id for another producer in the meantime.
-            Done::ProducerMoved { producer_id, .. } if self.producers.slots.contains_key(&producer_id) => {}
-            Done::ProducerMoved { producer_id, to } => self.answer(replies::close_producer(producer_id, to)),
-            Done::RightsChanged => self.on_rights_changed(),
-            Done::PutOut(unwanted) => self.put_out(unwanted),
-            Done::ProducerClosed { producer_id, answer } => {
+            RequestOutcome::ProducerMoved { producer_id, .. } if self.producers.slots.contains_key(&producer_id) => {}
+            RequestOutcome::ProducerMoved { producer_id, to } => self.answer(replies::close_producer(producer_id, to)),
+            RequestOutcome::PermissionsChanged => self.on_permissions_changed(),
+            RequestOutcome::Revoked(unwanted) => self.close_revoked(unwanted),
+            RequestOutcome::ProducerClosed { producer_id, answer } => {
                 if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id) {
                     closing.closed = Some(answer);
                 }
                 self.finish_closing(producer_id);
             }
-            Done::ConsumerOpened { consumer_id, request_id, attempt, result } => {
+            RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result } => {
                 let wanted = matches!(
                     self.consumers.slots.get(&consumer_id),
                     Some(ConsumerSlot::Opening(current)) if *current == attempt
@@ -375,11 +375,11 @@ impl Connection {
                     (false, _) => {}
                 }
             }
-            Done::Unsubscribed { consumer_id, request_id, result } => {
+            RequestOutcome::Unsubscribed { consumer_id, request_id, result } => {
                 if result.is_ok() {
                     self.consumers.slots.remove(&consumer_id);
                 }
-                self.answer_in_turn(replies::outcome(request_id, result));
+                self.answer_in_order(replies::outcome(request_id, result));
             }
         }
     }

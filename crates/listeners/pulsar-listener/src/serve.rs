@@ -5,7 +5,7 @@
 
 mod consuming;
 mod coordinators;
-mod finding;
+mod lookup;
 mod publishing;
 mod schemas;
 mod transactions;
@@ -19,26 +19,26 @@ use pulsar_proto::{Command, Frame, PayloadBlock};
 
 use super::close_reason::CloseReason;
 use super::connection::Connection;
-use super::rights::right_of;
-use super::session::{Heard, Verdict};
+use super::permission_checks::required_permission;
+use super::session::{Received, Verdict};
 
 impl Connection {
     pub(super) fn serve_command(&mut self, frame: Frame) -> Result<(), CloseReason> {
         let Frame { command, payload } = frame;
-        let heard = match &command {
-            Command::Connect(connect) => Heard::Connect(self.peer_of(connect)),
-            Command::AuthResponse(_) => Heard::Credentials,
-            Command::Ping(_) => Heard::Ping,
-            Command::Pong(_) => Heard::Pong,
-            _ => Heard::Request,
+        let received = match &command {
+            Command::Connect(connect) => Received::Connect(self.peer_of(connect)),
+            Command::AuthResponse(_) => Received::Credentials,
+            Command::Ping(_) => Received::Ping,
+            Command::Pong(_) => Received::Pong,
+            _ => Received::Request,
         };
-        if self.liveness.is_asked() {
-            self.liveness.heard();
+        if self.liveness.has_probes() {
+            self.liveness.confirm_alive();
         }
-        match self.session.heard(heard) {
+        match self.session.on_command(received) {
             Verdict::Pong => self.answer(Command::Pong(proto::CommandPong {})),
-            Verdict::Welcome => self.welcome(),
-            Verdict::Prove => self.find_out_who(command)?,
+            Verdict::SendConnected => self.complete_handshake(),
+            Verdict::Authenticate => self.start_authentication(command)?,
             Verdict::Nothing => {}
             Verdict::Close(breach) => return Err(CloseReason::Session(breach)),
             Verdict::Serve => return self.serve_request(command, payload),
@@ -46,7 +46,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn welcome(&mut self) {
+    pub(super) fn complete_handshake(&mut self) {
         let Some(peer) = self.session.peer() else { return };
         let connected = proto::CommandConnected {
             server_version: self.shared.config.server_version.clone(),
@@ -60,16 +60,16 @@ impl Connection {
         };
         self.peer.client_version = Some(peer.client_version.as_str().into());
         self.shared.counters.handshake();
-        if let Some(seat) = &mut self.seat {
-            seat.keep();
+        if let Some(permit) = &mut self.permit {
+            permit.mark_established();
         }
         self.answer(connected.into());
-        self.follow_rights();
+        self.watch_permissions();
     }
 
     fn serve_request(&mut self, command: Command, payload: Option<PayloadBlock>) -> Result<(), CloseReason> {
         let kind = command.command_type();
-        let right = right_of(kind).ok_or(CloseReason::NotForBroker(kind))?;
+        let permission = required_permission(kind).ok_or(CloseReason::NotForBroker(kind))?;
         match command {
             Command::Send(send) => {
                 let block = payload.ok_or(CloseReason::MissingField(Type::Send))?;
@@ -100,15 +100,15 @@ impl Connection {
             Command::ConsumerStats(request) => self.consumer_stats(request),
             Command::LookupTopic(request) => match transactions::coordinator(&request.topic) {
                 Some(topic) if !self.shared.broker.has_transactions() => {
-                    self.look_up_coordinator(request.request_id, topic, right)
+                    self.look_up_coordinator(request.request_id, topic, permission)
                 }
-                Some(_) | None => self.lookup(*request, right),
+                Some(_) | None => self.lookup(*request, permission),
             },
-            Command::PartitionMetadata(request) => self.partition_metadata(*request, right),
-            Command::GetTopicsOfNamespace(request) => return self.topics_of_namespace(*request, right),
+            Command::PartitionMetadata(request) => self.partition_metadata(*request, permission),
+            Command::GetTopicsOfNamespace(request) => return self.topics_of_namespace(*request, permission),
 
-            Command::GetSchema(request) => self.get_schema(request, right),
-            Command::GetOrCreateSchema(request) => self.get_or_create_schema(*request, right),
+            Command::GetSchema(request) => self.get_schema(request, permission),
+            Command::GetOrCreateSchema(request) => self.get_or_create_schema(*request, permission),
 
             Command::WatchTopicList(request) => return self.watch_topic_list(request),
             Command::WatchTopicListClose(request) => self.close_topic_watcher(request),

@@ -11,7 +11,7 @@ use pulsar_proto::PROTOCOL_VERSION;
 const KEEPALIVE_SINCE: i32 = 1;
 
 /// Maximum number of pings answered before authentication. Responses that the peer does not read use memory.
-const PINGS_OF_STRANGERS: u8 = 4;
+const MAX_UNAUTHENTICATED_PINGS: u8 = 4;
 
 /// The client's description of itself, from CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Peer {
     /// deliver a message from before the seek after it has cleared its queue on the seek response. The Java client does
     /// so in about one of 5,000 seeks, and its own 100 ms reconnect delay hides the race. The C++ client, and the
     /// clients built on it (Python, Node.js), do both in one thread.
-    pub(super) fn may_return_at_once(&self) -> bool {
+    pub(super) fn may_reconnect_immediately(&self) -> bool {
         self.library() == Library::Cpp
     }
 
@@ -67,7 +67,7 @@ pub(super) enum Library {
 
 /// A received command, reduced to what the session needs to know.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum Received {
     Connect(Peer),
     /// An AUTH_RESPONSE command.
     Credentials,
@@ -81,13 +81,13 @@ pub(super) enum Verdict {
     /// Respond with PONG.
     Pong,
     /// Respond with CONNECTED.
-    Welcome,
+    SendConnected,
     /// Authenticate the credentials and report the role to [`Session::on_authenticated`].
-    Prove,
+    Authenticate,
     /// The command may be served.
     Serve,
     Nothing,
-    Close(Breach),
+    Close(SessionViolation),
 }
 
 /// How to check that the peer is alive. Any command that it sends next counts as an answer.
@@ -95,7 +95,7 @@ pub(super) enum Verdict {
 pub(super) enum Probe {
     SendPing,
     /// A ping is already outstanding.
-    UnderWay,
+    Outstanding,
 }
 
 /// The action to take at the end of a keepalive interval.
@@ -103,7 +103,7 @@ pub(super) enum Probe {
 pub(super) enum Tick {
     SendPing,
     Nothing,
-    Close(Breach),
+    Close(SessionViolation),
 }
 
 /// Whether the connection was being read throughout the last keepalive interval. A peer does not count as silent while
@@ -116,7 +116,7 @@ pub(super) enum Reading {
 
 /// Why the session closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Breach {
+pub(super) enum SessionViolation {
     #[error("the handshake was not completed in time")]
     HandshakeTimeout,
     #[error("the peer did not answer the keepalive ping")]
@@ -130,9 +130,9 @@ pub(super) enum Breach {
     #[error("received a command before CONNECTED was sent")]
     CommandBeforeConnected,
     #[error("received an AUTH_RESPONSE without a pending AUTH_CHALLENGE")]
-    UnwantedCredentials,
+    UnexpectedCredentials,
     #[error("the credentials have expired and cannot be refreshed")]
-    CredentialsEnded,
+    CredentialsExpired,
     #[error("the credentials have expired and the client did not refresh them in time")]
     NoNewCredentials,
     #[error("the refreshed credentials belong to a different role")]
@@ -141,15 +141,15 @@ pub(super) enum Breach {
 
 /// The action to take when the credentials of a peer reach their deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ExpiryAction {
     /// Send AUTH_CHALLENGE, and ask the session again when the time for a response has run out.
     Challenge,
-    Close(Breach),
+    Close(SessionViolation),
 }
 
 /// Whether the listener requires authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Guard {
+pub(super) enum AuthenticationMode {
     /// Every client is accepted.
     None,
     /// Clients must present valid credentials.
@@ -161,7 +161,7 @@ enum State {
     /// Only CONNECT, PING and PONG are accepted.
     Start,
     /// CONNECT has been received, and its credentials are being verified.
-    Proving(Peer),
+    Authenticating(Peer),
     Connected(Peer),
     /// Like `Connected`, with an unanswered PING outstanding.
     Pinged(Peer),
@@ -169,12 +169,12 @@ enum State {
 
 /// The refresh state of a connected peer's credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Credentials {
-    Held,
+enum RefreshState {
+    Valid,
     /// A refresh has been requested.
     Awaited,
     /// Refreshed credentials have been received and are being verified.
-    Renewed,
+    Verifying,
 }
 
 /// The handshake, keepalive and credential refresh state of one connection.
@@ -183,95 +183,105 @@ enum Credentials {
 /// been reported (the caller then closes the connection).
 #[derive(Debug)]
 pub(super) struct Session {
-    guard: Guard,
+    authentication_mode: AuthenticationMode,
     state: State,
-    credentials: Credentials,
+    credentials: RefreshState,
     /// The authenticated role. `None` before authentication, or if authentication is disabled.
     role: Option<Arc<str>>,
     early_pings: u8,
 }
 
 impl Session {
-    pub(super) fn new(guard: Guard) -> Self {
-        Self { guard, state: State::Start, credentials: Credentials::Held, role: None, early_pings: 0 }
+    pub(super) fn new(authentication_mode: AuthenticationMode) -> Self {
+        Self { authentication_mode, state: State::Start, credentials: RefreshState::Valid, role: None, early_pings: 0 }
     }
 
     /// Whether the peer must authenticate and has not done so yet.
-    pub(super) fn is_stranger(&self) -> bool {
-        self.guard == Guard::Credentials && self.role.is_none()
+    pub(super) fn is_unauthenticated(&self) -> bool {
+        self.authentication_mode == AuthenticationMode::Credentials && self.role.is_none()
     }
 
     /// The peer, once the handshake is done.
     pub(super) fn peer(&self) -> Option<&Peer> {
         match &self.state {
-            State::Start | State::Proving(_) => None,
+            State::Start | State::Authenticating(_) => None,
             State::Connected(peer) | State::Pinged(peer) => Some(peer),
         }
     }
 
-    pub(super) fn heard(&mut self, heard: Heard) -> Verdict {
+    pub(super) fn on_command(&mut self, received: Received) -> Verdict {
         // Anything that arrives is a sign of life, not only PONG.
         if let State::Pinged(peer) = &self.state {
             self.state = State::Connected(peer.clone());
         }
-        match (&self.state, heard) {
-            (_, Heard::Ping) if self.is_stranger() => {
+        match (&self.state, received) {
+            (_, Received::Ping) if self.is_unauthenticated() => {
                 self.early_pings += 1;
-                if self.early_pings > PINGS_OF_STRANGERS { Verdict::Close(Breach::TooManyPings) } else { Verdict::Pong }
+                if self.early_pings > MAX_UNAUTHENTICATED_PINGS {
+                    Verdict::Close(SessionViolation::TooManyPings)
+                } else {
+                    Verdict::Pong
+                }
             }
-            (_, Heard::Ping) => Verdict::Pong,
-            (_, Heard::Pong) => Verdict::Nothing,
-            (State::Start, Heard::Connect(peer)) => match self.guard {
-                Guard::None => {
+            (_, Received::Ping) => Verdict::Pong,
+            (_, Received::Pong) => Verdict::Nothing,
+            (State::Start, Received::Connect(peer)) => match self.authentication_mode {
+                AuthenticationMode::None => {
                     self.state = State::Connected(peer);
-                    Verdict::Welcome
+                    Verdict::SendConnected
                 }
-                Guard::Credentials => {
-                    self.state = State::Proving(peer);
-                    Verdict::Prove
+                AuthenticationMode::Credentials => {
+                    self.state = State::Authenticating(peer);
+                    Verdict::Authenticate
                 }
             },
-            (State::Start, Heard::Request | Heard::Credentials) => Verdict::Close(Breach::CommandBeforeConnect),
-            (State::Proving(_) | State::Connected(_) | State::Pinged(_), Heard::Connect(_)) => {
-                Verdict::Close(Breach::SecondConnect)
+            (State::Start, Received::Request | Received::Credentials) => {
+                Verdict::Close(SessionViolation::CommandBeforeConnect)
             }
-            (State::Proving(_), Heard::Request | Heard::Credentials) => Verdict::Close(Breach::CommandBeforeConnected),
-            (State::Connected(_) | State::Pinged(_), Heard::Credentials) => match self.credentials {
-                Credentials::Awaited => {
-                    self.credentials = Credentials::Renewed;
-                    Verdict::Prove
+            (State::Authenticating(_) | State::Connected(_) | State::Pinged(_), Received::Connect(_)) => {
+                Verdict::Close(SessionViolation::SecondConnect)
+            }
+            (State::Authenticating(_), Received::Request | Received::Credentials) => {
+                Verdict::Close(SessionViolation::CommandBeforeConnected)
+            }
+            (State::Connected(_) | State::Pinged(_), Received::Credentials) => match self.credentials {
+                RefreshState::Awaited => {
+                    self.credentials = RefreshState::Verifying;
+                    Verdict::Authenticate
                 }
-                Credentials::Held | Credentials::Renewed => Verdict::Close(Breach::UnwantedCredentials),
+                RefreshState::Valid | RefreshState::Verifying => {
+                    Verdict::Close(SessionViolation::UnexpectedCredentials)
+                }
             },
-            (State::Connected(_) | State::Pinged(_), Heard::Request) => Verdict::Serve,
+            (State::Connected(_) | State::Pinged(_), Received::Request) => Verdict::Serve,
         }
     }
 
     /// Records that the credentials have been verified and belong to `role`.
-    pub(super) fn proved(&mut self, role: Arc<str>) -> Verdict {
-        if let State::Proving(peer) = &self.state {
+    pub(super) fn on_authenticated(&mut self, role: Arc<str>) -> Verdict {
+        if let State::Authenticating(peer) = &self.state {
             self.state = State::Connected(peer.clone());
             self.role = Some(role);
-            return Verdict::Welcome;
+            return Verdict::SendConnected;
         }
         // A client that changed its role would keep producers and consumers that the new role may not be authorized
         // for.
         if self.role.as_ref() != Some(&role) {
-            return Verdict::Close(Breach::RoleChanged);
+            return Verdict::Close(SessionViolation::RoleChanged);
         }
-        self.credentials = Credentials::Held;
+        self.credentials = RefreshState::Valid;
         Verdict::Nothing
     }
 
     /// Decides what to do when a refresh is due, or when the time for a requested refresh has run out.
-    pub(super) fn credentials_end(&mut self) -> End {
+    pub(super) fn on_credentials_deadline(&mut self) -> ExpiryAction {
         match self.credentials {
-            Credentials::Held if self.peer().is_some_and(|peer| peer.renews_credentials) => {
-                self.credentials = Credentials::Awaited;
-                End::Challenge
+            RefreshState::Valid if self.peer().is_some_and(|peer| peer.renews_credentials) => {
+                self.credentials = RefreshState::Awaited;
+                ExpiryAction::Challenge
             }
-            Credentials::Held => End::Close(Breach::CredentialsEnded),
-            Credentials::Awaited | Credentials::Renewed => End::Close(Breach::NoNewCredentials),
+            RefreshState::Valid => ExpiryAction::Close(SessionViolation::CredentialsExpired),
+            RefreshState::Awaited | RefreshState::Verifying => ExpiryAction::Close(SessionViolation::NoNewCredentials),
         }
     }
 
@@ -280,18 +290,18 @@ impl Session {
     pub(super) fn probe(&self) -> Option<Probe> {
         match &self.state {
             State::Connected(peer) if peer.protocol_version >= KEEPALIVE_SINCE => Some(Probe::SendPing),
-            State::Pinged(_) => Some(Probe::UnderWay),
-            State::Start | State::Proving(_) | State::Connected(_) => None,
+            State::Pinged(_) => Some(Probe::Outstanding),
+            State::Start | State::Authenticating(_) | State::Connected(_) => None,
         }
     }
 
     /// Advances the keepalive. Call it once per keepalive interval.
     pub(super) fn tick(&mut self, reading: Reading) -> Tick {
         match (&self.state, reading) {
-            (State::Start, _) => Tick::Close(Breach::HandshakeTimeout),
+            (State::Start, _) => Tick::Close(SessionViolation::HandshakeTimeout),
             // The peer has done its part, and the authenticator has its own timeouts.
-            (State::Proving(_), _) => Tick::Nothing,
-            (State::Pinged(_), Reading::Open) => Tick::Close(Breach::PeerSilent),
+            (State::Authenticating(_), _) => Tick::Nothing,
+            (State::Pinged(_), Reading::Open) => Tick::Close(SessionViolation::PeerSilent),
             // The peer's answer may be unread in the socket, so check again at the next tick.
             (State::Pinged(_), Reading::Suspended) => Tick::Nothing,
             (State::Connected(peer), _) if peer.protocol_version >= KEEPALIVE_SINCE => {
@@ -316,31 +326,31 @@ mod tests {
     /// Actions: `W` send CONNECTED, `P` send PONG, `S` serve, `!` send PING, `-` nothing, `?` authenticate, `N` request
     /// a refresh, `X` close.
     fn check(events: &str, expected: &str) {
-        check_at(Guard::None, events, expected);
+        check_with(AuthenticationMode::None, events, expected);
     }
 
-    fn check_at(guard: Guard, events: &str, expected: &str) {
-        let mut session = Session::new(guard);
+    fn check_with(mode: AuthenticationMode, events: &str, expected: &str) {
+        let mut session = Session::new(mode);
         let mut got = String::new();
         for event in events.chars() {
             let verdict = match event {
                 'c' => {
                     let peer = Peer { renews_credentials: true, ..Peer::new(21, "x".into(), true) };
-                    session.heard(Heard::Connect(peer))
+                    session.on_command(Received::Connect(peer))
                 }
-                'a' => session.heard(Heard::Credentials),
-                '1' | '2' => session.proved(event.to_string().into()),
-                'e' => match session.credentials_end() {
-                    End::Challenge => {
+                'a' => session.on_command(Received::Credentials),
+                '1' | '2' => session.on_authenticated(event.to_string().into()),
+                'e' => match session.on_credentials_deadline() {
+                    ExpiryAction::Challenge => {
                         got.push('N');
                         continue;
                     }
-                    End::Close(breach) => Verdict::Close(breach),
+                    ExpiryAction::Close(breach) => Verdict::Close(breach),
                 },
-                'o' => session.heard(Heard::Connect(Peer::new(0, "x".into(), false))),
-                'p' => session.heard(Heard::Ping),
-                'q' => session.heard(Heard::Pong),
-                'r' => session.heard(Heard::Request),
+                'o' => session.on_command(Received::Connect(Peer::new(0, "x".into(), false))),
+                'p' => session.on_command(Received::Ping),
+                'q' => session.on_command(Received::Pong),
+                'r' => session.on_command(Received::Request),
                 't' | 's' => {
                     let reading = if event == 't' { Reading::Open } else { Reading::Suspended };
                     got.push(match session.tick(reading) {
@@ -353,8 +363,8 @@ mod tests {
                 other => panic!("unknown event {other}"),
             };
             got.push(match verdict {
-                Verdict::Welcome => 'W',
-                Verdict::Prove => '?',
+                Verdict::SendConnected => 'W',
+                Verdict::Authenticate => '?',
                 Verdict::Pong => 'P',
                 Verdict::Serve => 'S',
                 Verdict::Nothing => '-',
@@ -383,8 +393,8 @@ mod tests {
     }
 
     #[test]
-    fn who_has_to_prove_who_he_is() {
-        let check = |events, expected| check_at(Guard::Credentials, events, expected);
+    fn authentication_and_credential_refresh() {
+        let check = |events, expected| check_with(AuthenticationMode::Credentials, events, expected);
         check("c1r", "?WS");
         check("cr", "?X");
         check("cc", "?X");
@@ -401,7 +411,7 @@ mod tests {
         check("c1eae", "?WN?X");
         check("c1eaa", "?WN?X");
         check("o1re", "?WSX"); // This client cannot refresh its credentials.
-        check_at(Guard::None, "ca", "WX");
+        check_with(AuthenticationMode::None, "ca", "WX");
     }
 
     #[test]

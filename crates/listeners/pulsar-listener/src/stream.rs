@@ -14,14 +14,14 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Timeout of the TLS handshake. Pulsar uses the same value.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) enum Stream {
-    Clear(TcpStream),
-    Tls(Box<Secured>),
+    Plaintext(TcpStream),
+    Tls(Box<TlsConnection>),
 }
 
-pub(super) struct Secured {
+pub(super) struct TlsConnection {
     stream: TlsStream<LargeReads<TcpStream>>,
     /// Whether decrypted data may still be buffered. The socket's readiness does not reflect that data.
     has_more: bool,
@@ -31,17 +31,17 @@ pub(super) struct Secured {
 
 impl Stream {
     /// Performs the server side of the TLS handshake.
-    pub(super) async fn secured(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
-        let stream = timeout(HANDSHAKE, tls.acceptor().accept(LargeReads::new(socket))).await??;
+    pub(super) async fn accept_tls(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
+        let stream = timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(LargeReads::new(socket))).await??;
         let certificate = tls.peer_certificate(stream.get_ref().1);
         // The first request may have arrived together with the end of the handshake.
-        Ok(Stream::Tls(Box::new(Secured { stream, has_more: true, certificate })))
+        Ok(Stream::Tls(Box::new(TlsConnection { stream, has_more: true, certificate })))
     }
 
     /// The client's verified mTLS certificate, in DER format.
     pub(super) fn certificate(&self) -> Option<&[u8]> {
         match self {
-            Stream::Clear(_) => None,
+            Stream::Plaintext(_) => None,
             Stream::Tls(secured) => secured.certificate.as_deref(),
         }
     }
@@ -61,9 +61,9 @@ impl Stream {
     }
 
     /// Registers the socket with the current thread's runtime. After an error the previous registration stays in place.
-    pub(super) fn watch_from_here(&mut self) -> io::Result<()> {
+    pub(super) fn register_with_current_runtime(&mut self) -> io::Result<()> {
         let socket = match self {
-            Stream::Clear(socket) => socket,
+            Stream::Plaintext(socket) => socket,
             Stream::Tls(secured) => secured.stream.get_mut().0.get_mut(),
         };
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
@@ -72,13 +72,13 @@ impl Stream {
 
     fn socket(&self) -> &TcpStream {
         match self {
-            Stream::Clear(socket) => socket,
+            Stream::Plaintext(socket) => socket,
             Stream::Tls(secured) => secured.stream.get_ref().0.get_ref(),
         }
     }
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for TlsConnection {
     /// Fills as much of `buf` as possible. The TLS stream alone returns only one record of 16 KiB per read.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
@@ -108,7 +108,7 @@ impl AsyncRead for Secured {
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
+            Stream::Plaintext(socket) => Pin::new(socket).poll_read(cx, buf),
             Stream::Tls(secured) => Pin::new(&mut **secured).poll_read(cx, buf),
         }
     }
@@ -117,7 +117,7 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
+            Stream::Plaintext(socket) => Pin::new(socket).poll_write(cx, buf),
             Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write(cx, buf),
         }
     }
@@ -128,7 +128,7 @@ impl AsyncWrite for Stream {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Clear(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
+            Stream::Plaintext(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
             Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write_vectored(cx, bufs),
         }
     }
@@ -139,14 +139,14 @@ impl AsyncWrite for Stream {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Clear(_) => Poll::Ready(Ok(())),
+            Stream::Plaintext(_) => Poll::Ready(Ok(())),
             Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Clear(socket) => Pin::new(socket).poll_shutdown(cx),
+            Stream::Plaintext(socket) => Pin::new(socket).poll_shutdown(cx),
             Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_shutdown(cx),
         }
     }

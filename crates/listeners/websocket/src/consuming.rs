@@ -20,14 +20,14 @@ use tracing::warn;
 use crate::Refused;
 use crate::frames::{self, Command, Delivery, EndOfTopic};
 use crate::parameters::{BadParameter, Parameters};
-use crate::session::{Over, Session, now};
-use crate::stats::Passed;
+use crate::session::{Session, SessionEnded, now};
+use crate::stats::SessionEvent;
 
 /// Maximum number of delivered messages that a session may have without a response.
 const MAX_PENDING: u32 = 1000;
 
 /// Maximum number of messages tracked until their acknowledgement or redelivery. At this limit delivery pauses.
-const MAX_HELD: usize = 10_000;
+const MAX_TRACKED: usize = 10_000;
 
 /// Minimum acknowledgement timeout. The Java client has the same minimum.
 const SHORTEST_ACK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,10 +36,10 @@ pub(crate) struct Consuming {
     source: Source,
     client: Client,
     /// The delivered messages that are not acknowledged, keyed by their Base64 id.
-    held: HashMap<String, Held>,
+    unacked: HashMap<String, UnackedMessage>,
     /// Number of further messages that may be delivered.
-    room: i64,
-    is_pulled: bool,
+    permits: i64,
+    is_pull_mode: bool,
     ack_timeout: Option<Duration>,
     redelivery_delay: Duration,
     dead_letters: Option<DeadLetters>,
@@ -50,10 +50,10 @@ enum Source {
     Reader(client::Reader),
 }
 
-struct Held {
+struct UnackedMessage {
     id: MessageId,
     /// When the message is returned to the subscription for redelivery.
-    back_at: Option<Instant>,
+    redeliver_at: Option<Instant>,
     /// Whether the client has negatively acknowledged the message, so that it no longer uses a permit.
     is_answered: bool,
     /// The message itself, if it has reached the redelivery limit and goes to the dead letter topic on its next
@@ -64,7 +64,7 @@ struct Held {
 /// The dead letter policy of a session.
 struct DeadLetters {
     topic: String,
-    after: u32,
+    max_redeliveries: u32,
     /// The producer for the dead letter topic, which is opened on first use.
     producer: Option<Producer>,
 }
@@ -104,15 +104,15 @@ pub(crate) async fn subscribe(
         redelivery_delay: Duration::ZERO,
         ..Default::default()
     };
-    let is_pulled = parameters.is_set("pullMode");
+    let is_pull_mode = parameters.is_set("pullMode");
     let redelivery_delay = parameters.millis("negativeAckRedeliveryDelay")?.unwrap_or(Duration::from_secs(60));
     let consumer = client.subscribe(&topics, subscription, options).await?;
     Ok(Consuming {
         source: Source::Subscription(consumer),
         client: client.clone(),
-        held: HashMap::new(),
-        room: if is_pulled { 0 } else { i64::from(queue) },
-        is_pulled,
+        unacked: HashMap::new(),
+        permits: if is_pull_mode { 0 } else { i64::from(queue) },
+        is_pull_mode,
         ack_timeout,
         redelivery_delay,
         dead_letters,
@@ -147,7 +147,7 @@ fn dead_letters(
     };
     let first = topics.first().map_or("", String::as_str);
     let topic = topic.unwrap_or_else(|| format!("{first}-{subscription}-DLQ"));
-    Ok(Some(DeadLetters { topic, after: after.max(1), producer: None }))
+    Ok(Some(DeadLetters { topic, max_redeliveries: after.max(1), producer: None }))
 }
 
 pub(crate) async fn read(client: &Client, topic: &str, parameters: &Parameters) -> Result<Consuming, Refused> {
@@ -171,9 +171,9 @@ pub(crate) async fn read(client: &Client, topic: &str, parameters: &Parameters) 
     Ok(Consuming {
         source: Source::Reader(reader),
         client: client.clone(),
-        held: HashMap::new(),
-        room: i64::from(queue),
-        is_pulled: false,
+        unacked: HashMap::new(),
+        permits: i64::from(queue),
+        is_pull_mode: false,
         ack_timeout: None,
         redelivery_delay: Duration::ZERO,
         dead_letters: None,
@@ -181,7 +181,7 @@ pub(crate) async fn read(client: &Client, topic: &str, parameters: &Parameters) 
 }
 
 pub(crate) async fn run(mut consuming: Consuming, mut session: Session) {
-    let Over = consuming.serve(&mut session).await;
+    let SessionEnded = consuming.serve(&mut session).await;
     session.end().await;
     match consuming.source {
         // Closing the consumer makes the broker redeliver its unacknowledged messages.
@@ -203,17 +203,17 @@ impl Source {
 }
 
 impl Consuming {
-    async fn serve(&mut self, session: &mut Session) -> Over {
+    async fn serve(&mut self, session: &mut Session) -> SessionEnded {
         loop {
-            let back_at = self.held.values().filter_map(|held| held.back_at).min();
+            let back_at = self.unacked.values().filter_map(|held| held.redeliver_at).min();
             let done = tokio::select! {
                 text = session.next() => match text {
-                    Ok(text) => self.obey(&text, session).await,
+                    Ok(text) => self.handle_command(&text, session).await,
                     Err(over) => Err(over),
                 },
-                message = self.source.next(), if self.room > 0 && self.held.len() < MAX_HELD => self.hand_out(message, session).await,
+                message = self.source.next(), if self.permits > 0 && self.unacked.len() < MAX_TRACKED => self.deliver(message, session).await,
                 () = sleep_until(back_at.unwrap_or_else(now)), if back_at.is_some() => {
-                    self.give_back().await;
+                    self.redeliver_due().await;
                     Ok(())
                 }
             };
@@ -223,7 +223,11 @@ impl Consuming {
         }
     }
 
-    async fn hand_out(&mut self, message: Result<Message, ReceiveError>, session: &mut Session) -> Result<(), Over> {
+    async fn deliver(
+        &mut self,
+        message: Result<Message, ReceiveError>,
+        session: &mut Session,
+    ) -> Result<(), SessionEnded> {
         let message = match message {
             Ok(message) => message,
             Err(error @ ReceiveError::Unreadable { .. }) => {
@@ -232,29 +236,36 @@ impl Consuming {
             }
             Err(error) => {
                 session.close(1011, &error.to_string()).await;
-                return Err(Over);
+                return Err(SessionEnded);
             }
         };
         let delivery = Delivery::new(&message);
-        self.room -= 1;
+        self.permits -= 1;
         if matches!(self.source, Source::Subscription(_)) {
-            let is_last = self.dead_letters.as_ref().is_some_and(|letters| message.redelivery_count() >= letters.after);
-            let back_at = self.ack_timeout.map(|timeout| now() + timeout);
-            let held =
-                Held { id: message.id(), back_at, is_answered: false, last_try: is_last.then(|| message.clone()) };
-            self.held.insert(delivery.message_id.clone(), held);
+            let is_last = self
+                .dead_letters
+                .as_ref()
+                .is_some_and(|letters| message.redelivery_count() >= letters.max_redeliveries);
+            let redeliver_at = self.ack_timeout.map(|timeout| now() + timeout);
+            let held = UnackedMessage {
+                id: message.id(),
+                redeliver_at,
+                is_answered: false,
+                last_try: is_last.then(|| message.clone()),
+            };
+            self.unacked.insert(delivery.message_id.clone(), held);
         }
-        session.count(Passed::Delivered { bytes: message.payload.len() });
+        session.count(SessionEvent::Delivered { bytes: message.payload.len() });
         session.send(&delivery).await
     }
 
-    async fn obey(&mut self, text: &str, session: &mut Session) -> Result<(), Over> {
+    async fn handle_command(&mut self, text: &str, session: &mut Session) -> Result<(), SessionEnded> {
         let Some(command) = frames::command(text) else {
             session.close(1007, "Failed to de-serialize from JSON").await;
-            return Err(Over);
+            return Err(SessionEnded);
         };
         match command {
-            Command::Permit(more) if self.is_pulled => self.room += i64::from(more),
+            Command::Permit(more) if self.is_pull_mode => self.permits += i64::from(more),
             Command::Permit(_) => {}
             Command::IsEndOfTopic => {
                 let end_of_topic = match &self.source {
@@ -264,23 +275,26 @@ impl Consuming {
                 return session.send(&EndOfTopic { end_of_topic }).await;
             }
             Command::Acknowledge(id) => {
-                let held = self.held.remove(&id);
-                self.answered();
-                if let Some(id) = held.map(|held| held.id).or_else(|| self.of_earlier_session(&id))
+                let held = self.unacked.remove(&id);
+                self.return_permit();
+                if let Some(id) = held.map(|held| held.id).or_else(|| self.id_from_earlier_session(&id))
                     && let Source::Subscription(consumer) = &self.source
                 {
-                    ended(consumer.acknowledge(id))?;
-                    session.count(Passed::Acknowledged);
+                    end_session_on_error(consumer.acknowledge(id))?;
+                    session.count(SessionEvent::Acknowledged);
                 }
             }
-            Command::GiveBack(id) => {
-                let back_at = Some(now() + self.redelivery_delay);
+            Command::NegativeAcknowledge(id) => {
+                let redeliver_at = Some(now() + self.redelivery_delay);
                 // Free the permit now, so that the next message does not wait for the redelivery delay.
-                self.answered();
-                if let Some(held) = self.held.get_mut(&id) {
-                    (held.back_at, held.is_answered) = (back_at, true);
-                } else if let Some(known) = self.of_earlier_session(&id).filter(|_| self.held.len() < MAX_HELD) {
-                    self.held.insert(id, Held { id: known, back_at, is_answered: true, last_try: None });
+                self.return_permit();
+                if let Some(held) = self.unacked.get_mut(&id) {
+                    (held.redeliver_at, held.is_answered) = (redeliver_at, true);
+                } else if let Some(known) =
+                    self.id_from_earlier_session(&id).filter(|_| self.unacked.len() < MAX_TRACKED)
+                {
+                    self.unacked
+                        .insert(id, UnackedMessage { id: known, redeliver_at, is_answered: true, last_try: None });
                 }
             }
             Command::Unsubscribe => {
@@ -288,46 +302,46 @@ impl Consuming {
                     && let Err(error) = consumer.unsubscribe_all().await
                 {
                     session.close(1011, &error.to_string()).await;
-                    return Err(Over);
+                    return Err(SessionEnded);
                 }
             }
         }
         Ok(())
     }
 
-    fn answered(&mut self) {
-        if !self.is_pulled {
-            self.room = (self.room + 1).min(i64::from(MAX_PENDING));
+    fn return_permit(&mut self) {
+        if !self.is_pull_mode {
+            self.permits = (self.permits + 1).min(i64::from(MAX_PENDING));
         }
     }
 
     /// Parses the id of a message that was delivered to an earlier session.
-    fn of_earlier_session(&self, id: &str) -> Option<MessageId> {
+    fn id_from_earlier_session(&self, id: &str) -> Option<MessageId> {
         let Source::Subscription(consumer) = &self.source else { return None };
         consumer.message_id(&STANDARD.decode(id).ok()?)
     }
 
     /// Redelivers the messages that are due, or moves them to the dead letter topic.
-    async fn give_back(&mut self) {
+    async fn redeliver_due(&mut self) {
         let time = now();
         let due: Vec<String> = self
-            .held
+            .unacked
             .iter()
-            .filter(|(_, held)| held.back_at.is_some_and(|at| at <= time))
+            .filter(|(_, held)| held.redeliver_at.is_some_and(|at| at <= time))
             .map(|(id, _)| id.clone())
             .collect();
         for id in due {
-            let Some(held) = self.held.remove(&id) else { continue };
+            let Some(held) = self.unacked.remove(&id) else { continue };
             if !held.is_answered {
-                self.answered();
+                self.return_permit();
             }
             let Source::Subscription(consumer) = &self.source else { return };
-            let is_buried = match (held.last_try, &mut self.dead_letters) {
-                (Some(message), Some(letters)) => letters.take(&self.client, message).await,
+            let is_dead_lettered = match (held.last_try, &mut self.dead_letters) {
+                (Some(message), Some(letters)) => letters.publish(&self.client, message).await,
                 _ => false,
             };
             // If the consumer has closed, the next receive reports that.
-            let _ = match is_buried {
+            let _ = match is_dead_lettered {
                 true => consumer.acknowledge(held.id),
                 false => consumer.negative_acknowledge(held.id),
             };
@@ -335,14 +349,14 @@ impl Consuming {
     }
 }
 
-fn ended(acknowledged: Result<(), AckError>) -> Result<(), Over> {
-    acknowledged.map_err(|_| Over)
+fn end_session_on_error(acknowledged: Result<(), AckError>) -> Result<(), SessionEnded> {
+    acknowledged.map_err(|_| SessionEnded)
 }
 
 impl DeadLetters {
     /// Publishes a message to the dead letter topic and returns whether it was stored. If not, the caller redelivers it
     /// as usual.
-    async fn take(&mut self, client: &Client, message: Message) -> bool {
+    async fn publish(&mut self, client: &Client, message: Message) -> bool {
         let producer = match &mut self.producer {
             Some(producer) => producer,
             slot @ None => match client.producer(&self.topic, ProducerOptions::default()).await {

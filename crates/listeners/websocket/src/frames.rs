@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// Pulsar's error codes for a failed publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum ErrorCode {
     Json = 3,
     Payload = 7,
     Other = 8,
@@ -34,13 +34,13 @@ struct ProducerMessage {
 }
 
 /// A reserved cluster name that disables replication of a message.
-const NOWHERE: &str = "__local__";
+const LOCAL_ONLY: &str = "__local__";
 
 /// Parses a producer's frame into the message and its context. `now_ms` is the base for relative delivery times.
 pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Option<String>), Answer> {
     let request: ProducerMessage =
-        serde_json::from_str(text).map_err(|error| Answer::failed(Fault::Json, error.to_string(), None))?;
-    let refuse = |why: String| Answer::failed(Fault::Payload, why, request.context.clone());
+        serde_json::from_str(text).map_err(|error| Answer::failed(ErrorCode::Json, error.to_string(), None))?;
+    let refuse = |why: String| Answer::failed(ErrorCode::Payload, why, request.context.clone());
     let payload = request.payload.as_deref().ok_or_else(|| refuse("the message has no payload".to_owned()))?;
     let payload = STANDARD.decode(payload);
     let payload = payload.map_err(|error| refuse(format!("Invalid Base64 message-payload error={error}")))?;
@@ -60,7 +60,7 @@ pub(crate) fn message(text: &str, now_ms: u64) -> Result<(OutgoingMessage, Optio
         event_time_ms,
         deliver_at_ms: after.map(|after| now_ms.saturating_add(after)).or(at),
         replicate_to: match request.disable_replication {
-            true => vec![NOWHERE.to_owned()],
+            true => vec![LOCAL_ONLY.to_owned()],
             false => request.replication_clusters.unwrap_or_default(),
         },
         ..Default::default()
@@ -87,7 +87,7 @@ impl Answer {
         Self { result: "ok".to_owned(), message_id: Some(STANDARD.encode(id)), error_msg: None, context, error_code: 0 }
     }
 
-    pub(crate) fn failed(fault: Fault, why: String, context: Option<String>) -> Self {
+    pub(crate) fn failed(fault: ErrorCode, why: String, context: Option<String>) -> Self {
         let code = fault as i32;
         Self { result: format!("send-error:{code}"), message_id: None, error_msg: Some(why), context, error_code: code }
     }
@@ -126,7 +126,7 @@ impl Delivery {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Acknowledge(String),
-    GiveBack(String),
+    NegativeAcknowledge(String),
     Permit(u32),
     Unsubscribe,
     IsEndOfTopic,
@@ -147,7 +147,7 @@ pub(crate) fn command(text: &str) -> Option<Command> {
     Some(match kind.as_deref() {
         Some("permit") => Command::Permit(permit_messages?),
         Some("unsubscribe") => Command::Unsubscribe,
-        Some("negativeAcknowledge") => Command::GiveBack(message_id?),
+        Some("negativeAcknowledge") => Command::NegativeAcknowledge(message_id?),
         Some("isEndOfTopic") => Command::IsEndOfTopic,
         // Acknowledgements need no type.
         _ => Command::Acknowledge(message_id?),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_gets_its_code_and_context() {
+    fn an_invalid_message_gets_an_error_code_and_its_context() {
         let cases = [
             ("{", 3, None),
             ("7", 3, None),
@@ -198,10 +198,10 @@ mod tests {
     }
 
     #[test]
-    fn answers_have_the_fields_of_the_original() {
+    fn responses_have_pulsars_fields() {
         let text = serde_json::to_string(&Answer::stored(&[8, 1, 16, 2], Some("c".to_owned()))).unwrap();
         assert_eq!(text, r#"{"result":"ok","messageId":"CAEQAg==","context":"c","errorCode":0}"#);
-        let text = serde_json::to_string(&Answer::failed(Fault::Other, "full".to_owned(), None)).unwrap();
+        let text = serde_json::to_string(&Answer::failed(ErrorCode::Other, "full".to_owned(), None)).unwrap();
         assert_eq!(text, r#"{"result":"send-error:8","errorMsg":"full","errorCode":8}"#);
     }
 
@@ -211,7 +211,7 @@ mod tests {
         let cases = [
             (r#"{"messageId":"CAEQAg=="}"#, Some(Command::Acknowledge(id()))),
             (r#"{"type":"ack","messageId":"CAEQAg=="}"#, Some(Command::Acknowledge(id()))),
-            (r#"{"type":"negativeAcknowledge","messageId":"CAEQAg=="}"#, Some(Command::GiveBack(id()))),
+            (r#"{"type":"negativeAcknowledge","messageId":"CAEQAg=="}"#, Some(Command::NegativeAcknowledge(id()))),
             (r#"{"type":"permit","permitMessages":3}"#, Some(Command::Permit(3))),
             (r#"{"type":"permit"}"#, None),
             (r#"{"type":"permit","permitMessages":-1}"#, None),

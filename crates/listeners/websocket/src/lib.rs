@@ -43,7 +43,7 @@ use crate::parameters::BadParameter;
 pub use crate::parameters::Parameters;
 use crate::session::Session;
 pub use crate::stats::TopicSessions;
-use crate::stats::{Sessions, Subscribed, Visitor};
+use crate::stats::{SessionInfo, Sessions, SubscriptionInfo};
 
 /// Settings of the WebSocket service. Each field names its configuration key.
 #[derive(Clone, Copy, Debug)]
@@ -91,60 +91,60 @@ impl WebSockets {
 }
 
 /// An authorized request for a session, ready to be upgraded to a producer, consumer or reader.
-pub struct Visit {
+pub struct AuthorizedSession {
     pub sockets: WebSockets,
     pub parameters: Parameters,
     pub upgrade: WebSocketUpgrade,
-    pub dismissal: Dismissal,
+    pub termination: Termination,
     pub from: Option<SocketAddr>,
 }
 
 /// Resolves when the caller may no longer keep the session, with the reason for the close frame.
-pub type Dismissal = Pin<Box<dyn Future<Output = &'static str> + Send>>;
+pub type Termination = Pin<Box<dyn Future<Output = &'static str> + Send>>;
 
-impl Visit {
+impl AuthorizedSession {
     /// Opens a producer on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn produce(self, topic: &str) -> Result<Response, Refused> {
-        let visitor = self.visitor(topic, None)?;
+        let info = self.session_info(topic, None)?;
         let producing = producing::open(&self.sockets.client, topic, &self.parameters).await?;
-        Ok(self.accept(visitor, |session| producing::run(producing, session)))
+        Ok(self.accept(info, |session| producing::run(producing, session)))
     }
 
     /// Subscribes to `topics` and returns the upgrade response. The session may also publish to its
     /// [`dead_letter_topic`].
     pub async fn consume(self, topics: Vec<String>, subscription: &str) -> Result<Response, Refused> {
-        self.parameters.without(&["topicsPattern"])?;
+        self.parameters.reject_unsupported(&["topicsPattern"])?;
         let chosen = |name, default| self.parameters.text(name).unwrap_or(default).to_owned();
         let (kind, mode) = (chosen("subscriptionType", "Exclusive"), chosen("subscriptionMode", "Durable"));
-        let subscribed = Subscribed { name: Some(subscription.to_owned()), kind, mode };
-        let visitor = self.visitor(topics.first().ok_or(OpenError::NoTopic)?, Some(subscribed))?;
+        let subscribed = SubscriptionInfo { name: Some(subscription.to_owned()), kind, mode };
+        let info = self.session_info(topics.first().ok_or(OpenError::NoTopic)?, Some(subscribed))?;
         let consuming = consuming::subscribe(&self.sockets.client, topics, subscription, &self.parameters).await?;
-        Ok(self.accept(visitor, |session| consuming::run(consuming, session)))
+        Ok(self.accept(info, |session| consuming::run(consuming, session)))
     }
 
     /// Opens a reader on `topic` and returns the upgrade response. The session runs after the upgrade.
     pub async fn read(self, topic: &str) -> Result<Response, Refused> {
-        let subscribed = Subscribed { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
-        let visitor = self.visitor(topic, Some(subscribed))?;
+        let subscribed = SubscriptionInfo { name: None, kind: "Exclusive".to_owned(), mode: "NonDurable".to_owned() };
+        let info = self.session_info(topic, Some(subscribed))?;
         let consuming = consuming::read(&self.sockets.client, topic, &self.parameters).await?;
-        Ok(self.accept(visitor, |session| consuming::run(consuming, session)))
+        Ok(self.accept(info, |session| consuming::run(consuming, session)))
     }
 
-    fn visitor(&self, topic: &str, subscription: Option<Subscribed>) -> Result<Visitor, Refused> {
+    fn session_info(&self, topic: &str, subscription: Option<SubscriptionInfo>) -> Result<SessionInfo, Refused> {
         let topic = TopicName::parse(topic).map_err(|error| Refused::parameter(&error))?;
-        Ok(Visitor { topic, from: self.from, subscription })
+        Ok(SessionInfo { topic, from: self.from, subscription })
     }
 
     /// Accepts the upgrade. `serve` runs the session until either side closes it.
-    fn accept<F>(self, visitor: Visitor, serve: impl FnOnce(Session) -> F + Send + 'static) -> Response
+    fn accept<F>(self, info: SessionInfo, serve: impl FnOnce(Session) -> F + Send + 'static) -> Response
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Self { sockets, upgrade, dismissal, .. } = self;
+        let Self { sockets, upgrade, termination, .. } = self;
         let (settings, stop) = (sockets.settings, sockets.stop.subscribe());
         let upgrade = upgrade.max_message_size(settings.max_frame_bytes).max_frame_size(settings.max_frame_bytes);
-        let tally = sockets.sessions.begin(visitor);
-        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, dismissal, tally)))
+        let tally = sockets.sessions.register(info);
+        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, termination, tally)))
     }
 }
 
@@ -158,7 +158,7 @@ impl Refused {
     }
 
     /// A 404 response for a broker on which WebSockets are disabled.
-    pub fn off() -> Self {
+    pub fn disabled() -> Self {
         Self(StatusCode::NOT_FOUND, "WebSockets are disabled (webSocketServiceEnabled)".to_owned())
     }
 

@@ -9,7 +9,7 @@ pub(crate) enum BadParameter {
     #[error("Invalid {name} {value}")]
     Value { name: &'static str, value: String },
     #[error("{name} is not supported yet")]
-    NotThere { name: &'static str },
+    Unsupported { name: &'static str },
 }
 
 /// The URL-decoded names and values of the query parameters.
@@ -53,9 +53,9 @@ impl Parameters {
     }
 
     /// Refuses the listed parameters, which would otherwise be silently ignored.
-    pub(crate) fn without(&self, names: &[&'static str]) -> Result<(), BadParameter> {
+    pub(crate) fn reject_unsupported(&self, names: &[&'static str]) -> Result<(), BadParameter> {
         match names.iter().find(|name| self.text(name).is_some()) {
-            Some(name) => Err(BadParameter::NotThere { name }),
+            Some(name) => Err(BadParameter::Unsupported { name }),
             None => Ok(()),
         }
     }

@@ -10,22 +10,22 @@ use tokio::sync::mpsc;
 use tracing::debug;
 
 use crate::Refused;
-use crate::frames::{self, Answer, Fault};
+use crate::frames::{self, Answer, ErrorCode};
 use crate::parameters::{BadParameter, Parameters};
-use crate::session::{Over, Session};
-use crate::stats::Passed;
+use crate::session::{Session, SessionEnded};
+use crate::stats::SessionEvent;
 
 pub(crate) struct Producing {
     producer: Producer,
     receipts: mpsc::UnboundedReceiver<Receipt>,
     /// The messages that await a receipt, with their tags and contexts. The producer's limit on pending messages bounds
     /// this queue.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingPublish>,
     next_tag: u64,
     is_batching: bool,
 }
 
-struct Waiting {
+struct PendingPublish {
     tag: u64,
     context: Option<String>,
     /// Whether the message is sent in a batch, even if it is the only message in it.
@@ -33,10 +33,10 @@ struct Waiting {
 }
 
 pub(crate) async fn open(client: &Client, topic: &str, parameters: &Parameters) -> Result<Producing, Refused> {
-    let (told, receipts) = mpsc::unbounded_channel();
+    let (sender, receipts) = mpsc::unbounded_channel();
     let on_receipt = Arc::new(move |receipt: &Receipt| {
         // A session that has ended needs no receipts.
-        let _ = told.send(receipt.clone());
+        let _ = sender.send(receipt.clone());
     });
     let options = ProducerOptions { on_receipt: Some(on_receipt), ..options(parameters)? };
     let is_batching = options.batching.is_some();
@@ -45,9 +45,9 @@ pub(crate) async fn open(client: &Client, topic: &str, parameters: &Parameters) 
 }
 
 fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
-    parameters.without(&["encryptionKeys", "initialSequenceId"])?;
+    parameters.reject_unsupported(&["encryptionKeys", "initialSequenceId"])?;
     if parameters.text("hashingScheme").is_some_and(|scheme| scheme != "JavaStringHash") {
-        return Err(BadParameter::NotThere { name: "hashingScheme" });
+        return Err(BadParameter::Unsupported { name: "hashingScheme" });
     }
     let compression = [
         ("NONE", CompressionType::None),
@@ -91,7 +91,7 @@ fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
 }
 
 pub(crate) async fn run(mut producing: Producing, mut session: Session) {
-    let Over = producing.serve(&mut session).await;
+    let SessionEnded = producing.serve(&mut session).await;
     // Flush the accepted messages, and report their outcomes if the client is still connected.
     producing.producer.flush().await;
     while let Ok(receipt) = producing.receipts.try_recv() {
@@ -104,12 +104,12 @@ pub(crate) async fn run(mut producing: Producing, mut session: Session) {
 }
 
 impl Producing {
-    async fn serve(&mut self, session: &mut Session) -> Over {
+    async fn serve(&mut self, session: &mut Session) -> SessionEnded {
         loop {
             let done = tokio::select! {
                 receipt = self.receipts.recv() => match receipt {
                     Some(receipt) => self.answer(&receipt, session).await,
-                    None => Err(Over),
+                    None => Err(SessionEnded),
                 },
                 text = session.next() => match text {
                     Ok(text) => self.send(&text, session).await,
@@ -122,7 +122,7 @@ impl Producing {
         }
     }
 
-    async fn send(&mut self, text: &str, session: &mut Session) -> Result<(), Over> {
+    async fn send(&mut self, text: &str, session: &mut Session) -> Result<(), SessionEnded> {
         let (mut message, context) = match frames::message(text, unix_ms()) {
             Ok(parsed) => parsed,
             Err(refusal) => return session.send(&refusal).await,
@@ -130,30 +130,30 @@ impl Producing {
         let tag = self.next_tag;
         self.next_tag += 1;
         message.tag = Some(tag);
-        let is_batched = self.is_batching && !message.stands_alone();
-        self.waiting.push_back(Waiting { tag, context, is_batched });
+        let is_batched = self.is_batching && !message.needs_own_entry();
+        self.waiting.push_back(PendingPublish { tag, context, is_batched });
         // This waits while too many messages are pending, which stops reading from the socket.
         match self.producer.queue(message).await {
             Ok(_) => Ok(()),
             Err(error) => {
-                session.count(Passed::Failed { messages: 1 });
+                session.count(SessionEvent::Failed { messages: 1 });
                 let context = self.waiting.pop_back().and_then(|waiting| waiting.context);
                 session.send(&failure(&error, context)).await
             }
         }
     }
 
-    async fn answer(&mut self, receipt: &Receipt, session: &mut Session) -> Result<(), Over> {
+    async fn answer(&mut self, receipt: &Receipt, session: &mut Session) -> Result<(), SessionEnded> {
         let Receipt { messages, bytes, .. } = *receipt;
         session.count(if receipt.outcome.is_ok() {
-            Passed::Published { messages, bytes }
+            SessionEvent::Published { messages, bytes }
         } else {
-            Passed::Failed { messages }
+            SessionEvent::Failed { messages }
         });
         for (index, (tag, _)) in receipt.tags.iter().enumerate() {
             // Receipts arrive in order within each partition, so the entry is near the front.
             let Some(at) = self.waiting.iter().position(|waiting| waiting.tag == *tag) else { continue };
-            let Some(Waiting { context, is_batched, .. }) = self.waiting.remove(at) else { continue };
+            let Some(PendingPublish { context, is_batched, .. }) = self.waiting.remove(at) else { continue };
             let answer = match &receipt.outcome {
                 Ok(entry) if is_batched => Answer::stored(&id_in_batch(*entry, index, receipt.messages), context),
                 Ok(entry) => Answer::stored(&entry.to_bytes(0), context),
@@ -173,7 +173,7 @@ fn id_in_batch(entry: MessageId, index: usize, messages: u32) -> Vec<u8> {
 }
 
 fn failure(error: &SendError, context: Option<String>) -> Answer {
-    Answer::failed(Fault::Other, error.to_string(), context)
+    Answer::failed(ErrorCode::Other, error.to_string(), context)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]

@@ -8,17 +8,17 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::stats::{Passed, SessionTally};
-use crate::{Dismissal, Settings};
+use crate::stats::{SessionEvent, SessionTally};
+use crate::{Settings, Termination};
 
 /// Once a session has to end, a write that the peer does not accept within this time is abandoned.
-const LAST_WORDS_WITHIN: Duration = Duration::from_secs(1);
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The code and reason of a close frame.
-type Farewell = (u16, &'static str);
+type CloseReason = (u16, &'static str);
 
-const GOING_AWAY: Farewell = (1001, "Going away");
-const AGAINST_POLICY: u16 = 1008;
+const GOING_AWAY: CloseReason = (1001, "Going away");
+const POLICY_VIOLATION: u16 = 1008;
 
 pub(crate) struct Session {
     socket: WebSocket,
@@ -26,27 +26,27 @@ pub(crate) struct Session {
     ping_every: Option<Duration>,
     last_frame: Instant,
     next_ping: Option<Instant>,
-    ending: Ending,
+    ending: EndSignals,
     tally: SessionTally,
 }
 
 /// The signals that end a session from the server's side.
-struct Ending {
+struct EndSignals {
     stop: watch::Receiver<bool>,
-    dismissal: Dismissal,
-    reason: Option<Farewell>,
+    termination: Termination,
+    reason: Option<CloseReason>,
 }
 
 /// The session has ended: the peer disconnected or was idle for too long, or the server is closing it.
 #[derive(Debug)]
-pub(crate) struct Over;
+pub(crate) struct SessionEnded;
 
 impl Session {
     pub(crate) fn new(
         socket: WebSocket,
         settings: &Settings,
         stop: watch::Receiver<bool>,
-        dismissal: Dismissal,
+        termination: Termination,
         tally: SessionTally,
     ) -> Self {
         let now = now();
@@ -56,37 +56,37 @@ impl Session {
             ping_every: settings.ping_every,
             last_frame: now,
             next_ping: settings.ping_every.map(|every| now + every),
-            ending: Ending { stop, dismissal, reason: None },
+            ending: EndSignals { stop, termination, reason: None },
             tally,
         }
     }
 
-    pub(crate) fn count(&self, passed: Passed) {
-        self.tally.add(broker_types::since_start(), passed.amounts());
+    pub(crate) fn count(&self, event: SessionEvent) {
+        self.tally.add(broker_types::since_start(), event.amounts());
     }
 
     /// Receives the next text frame. This is cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, Over> {
+    pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, SessionEnded> {
         loop {
             let idle_until = self.last_frame + self.idle_timeout;
             let wake_at = self.next_ping.map_or(idle_until, |ping| ping.min(idle_until));
             tokio::select! {
                 // Check the end signals first, so that a session that must end accepts no more frames.
                 biased;
-                () = self.ending.comes() => return Err(Over),
+                () = self.ending.wait() => return Err(SessionEnded),
                 received = self.socket.recv() => {
-                    let frame = received.and_then(Result::ok).ok_or(Over)?;
+                    let frame = received.and_then(Result::ok).ok_or(SessionEnded)?;
                     self.last_frame = now();
                     match frame {
                         Message::Text(text) => return Ok(text),
-                        Message::Close(_) => return Err(Over),
+                        Message::Close(_) => return Err(SessionEnded),
                         // The WebSocket library answers pings.
                         Message::Ping(_) | Message::Pong(_) | Message::Binary(_) => {}
                     }
                 }
                 () = sleep_until(wake_at) => {
                     if now() >= idle_until {
-                        return Err(Over);
+                        return Err(SessionEnded);
                     }
                     self.next_ping = self.ping_every.map(|every| now() + every);
                     self.write(Message::Ping(Bytes::from_static(b"PING"))).await?;
@@ -95,8 +95,8 @@ impl Session {
         }
     }
 
-    pub(crate) async fn send(&mut self, frame: &impl Serialize) -> Result<(), Over> {
-        let text = serde_json::to_string(frame).map_err(|_| Over)?;
+    pub(crate) async fn send(&mut self, frame: &impl Serialize) -> Result<(), SessionEnded> {
+        let text = serde_json::to_string(frame).map_err(|_| SessionEnded)?;
         self.write(Message::Text(text.into())).await?;
         self.last_frame = now();
         Ok(())
@@ -115,29 +115,29 @@ impl Session {
     }
 
     /// Writes a frame. The write times out, so that a peer cannot keep its session open by not reading.
-    async fn write(&mut self, message: Message) -> Result<(), Over> {
-        let patience = async {
-            let _ = tokio::time::timeout(self.idle_timeout, self.ending.comes()).await;
+    async fn write(&mut self, message: Message) -> Result<(), SessionEnded> {
+        let deadline = async {
+            let _ = tokio::time::timeout(self.idle_timeout, self.ending.wait()).await;
             self.ending.reason.get_or_insert(GOING_AWAY);
-            sleep(LAST_WORDS_WITHIN).await;
+            sleep(FINAL_WRITE_TIMEOUT).await;
         };
         tokio::select! {
             // Try the write first, so that no timer is set for a frame that is sent immediately.
             biased;
-            sent = self.socket.send(message) => sent.map_err(|_| Over),
-            () = patience => Err(Over),
+            sent = self.socket.send(message) => sent.map_err(|_| SessionEnded),
+            () = deadline => Err(SessionEnded),
         }
     }
 }
 
-impl Ending {
+impl EndSignals {
     /// Resolves when the session must end, and records the reason. This is cancel-safe.
-    async fn comes(&mut self) {
+    async fn wait(&mut self) {
         if self.reason.is_none() {
             // Either signal ends the session. A dropped sender also means shutdown.
             self.reason = Some(tokio::select! {
                 _ = self.stop.wait_for(|stop| *stop) => GOING_AWAY,
-                reason = &mut self.dismissal => (AGAINST_POLICY, reason),
+                reason = &mut self.termination => (POLICY_VIOLATION, reason),
             });
         }
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use pulsar_proto::TopicName;
-use rate_limit::{Tallies, Tally};
+use rate_limit::{TrafficCounter, TrafficCounters};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -19,8 +19,8 @@ const METRICS: [&str; 6] = [
     "ns_msg_ack_rate",
 ];
 
-pub(crate) type Sessions = Tallies<Visitor, { METRICS.len() }>;
-pub(crate) type SessionTally = Tally<Visitor, { METRICS.len() }>;
+pub(crate) type Sessions = TrafficCounters<SessionInfo, { METRICS.len() }>;
+pub(crate) type SessionTally = TrafficCounter<SessionInfo, { METRICS.len() }>;
 
 /// The sessions of one topic.
 #[derive(Debug, Default, Serialize)]
@@ -31,50 +31,50 @@ pub struct TopicSessions {
 }
 
 #[derive(Clone)]
-pub(crate) struct Visitor {
+pub(crate) struct SessionInfo {
     /// The session's topic, or the first one if it has several.
     pub topic: TopicName,
     pub from: Option<SocketAddr>,
     /// `None` for a producer.
-    pub subscription: Option<Subscribed>,
+    pub subscription: Option<SubscriptionInfo>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Subscribed {
+pub(crate) struct SubscriptionInfo {
     /// `None` for a reader.
     pub name: Option<String>,
     pub kind: String,
     pub mode: String,
 }
 
-pub(crate) enum Passed {
+pub(crate) enum SessionEvent {
     Published { messages: u32, bytes: usize },
     Failed { messages: u32 },
     Delivered { bytes: usize },
     Acknowledged,
 }
 
-impl Passed {
+impl SessionEvent {
     pub(crate) fn amounts(self) -> [u64; METRICS.len()] {
         match self {
-            Passed::Published { messages, bytes } => [messages.into(), bytes as u64, 0, 0, 0, 0],
-            Passed::Failed { messages } => [0, 0, messages.into(), 0, 0, 0],
-            Passed::Delivered { bytes } => [0, 0, 0, 1, bytes as u64, 0],
-            Passed::Acknowledged => [0, 0, 0, 0, 0, 1],
+            SessionEvent::Published { messages, bytes } => [messages.into(), bytes as u64, 0, 0, 0, 0],
+            SessionEvent::Failed { messages } => [0, 0, messages.into(), 0, 0, 0],
+            SessionEvent::Delivered { bytes } => [0, 0, 0, 1, bytes as u64, 0],
+            SessionEvent::Acknowledged => [0, 0, 0, 0, 0, 1],
         }
     }
 }
 
 pub(crate) fn by_topic(sessions: &Sessions, now: Duration) -> BTreeMap<String, TopicSessions> {
     let mut topics: BTreeMap<String, TopicSessions> = BTreeMap::new();
-    for (visitor, counts) in sessions.read(now) {
-        let topic = topics.entry(visitor.topic.to_string()).or_default();
+    for (info, counts) in sessions.read(now) {
+        let topic = topics.entry(info.topic.to_string()).or_default();
         let [published, _, _, delivered, ..] = counts.total;
         // Format the address as Java does.
-        let from = visitor.from.map(|address| format!("/{address}"));
-        match visitor.subscription {
+        let from = info.from.map(|address| format!("/{address}"));
+        match info.subscription {
             None => topic.producer_stats.push(json!({ "remoteConnection": from, "numberOfMsgPublished": published })),
-            Some(Subscribed { name, kind, mode }) => topic.consumer_stats.push(json!({
+            Some(SubscriptionInfo { name, kind, mode }) => topic.consumer_stats.push(json!({
                 "remoteConnection": from,
                 "subscriptionName": name,
                 "subscriptionType": kind,
@@ -88,8 +88,8 @@ pub(crate) fn by_topic(sessions: &Sessions, now: Duration) -> BTreeMap<String, T
 
 pub(crate) fn by_namespace(sessions: &Sessions, now: Duration) -> Vec<Value> {
     let mut namespaces: BTreeMap<String, BTreeMap<&str, u64>> = BTreeMap::new();
-    for (visitor, counts) in sessions.read(now) {
-        let sums = namespaces.entry(visitor.topic.namespace_str().to_owned()).or_default();
+    for (info, counts) in sessions.read(now) {
+        let sums = namespaces.entry(info.topic.namespace_str().to_owned()).or_default();
         METRICS.into_iter().zip(counts.recent).for_each(|(name, count)| *sums.entry(name).or_default() += count);
     }
     namespaces.iter().map(|(name, sums)| json!({ "metrics": sums, "dimensions": { "namespace": name } })).collect()
@@ -102,20 +102,21 @@ mod tests {
     #[test]
     fn the_last_minute_is_added_up_by_namespace() {
         let sessions = Sessions::default();
-        let begin =
-            |topic: &str| sessions.begin(Visitor { topic: topic.parse().unwrap(), from: None, subscription: None });
+        let begin = |topic: &str| {
+            sessions.register(SessionInfo { topic: topic.parse().unwrap(), from: None, subscription: None })
+        };
         let tallies = ["t/n/a", "t/n/b"].map(begin);
         for tally in &tallies {
-            for passed in [
-                Passed::Published { messages: 2, bytes: 9 },
-                Passed::Failed { messages: 3 },
-                Passed::Delivered { bytes: 5 },
+            for event in [
+                SessionEvent::Published { messages: 2, bytes: 9 },
+                SessionEvent::Failed { messages: 3 },
+                SessionEvent::Delivered { bytes: 5 },
             ] {
-                tally.add(Duration::ZERO, passed.amounts());
+                tally.add(Duration::ZERO, event.amounts());
             }
         }
-        tallies[0].add(Duration::ZERO, Passed::Acknowledged.amounts());
-        let [group] = &by_namespace(&sessions, rate_limit::TALLY_WINDOW)[..] else { panic!("one namespace") };
+        tallies[0].add(Duration::ZERO, SessionEvent::Acknowledged.amounts());
+        let [group] = &by_namespace(&sessions, rate_limit::COUNTER_WINDOW)[..] else { panic!("one namespace") };
         assert_eq!(METRICS.map(|name| group["metrics"][name].as_u64().unwrap()), [4, 18, 6, 2, 10, 1]);
     }
 }

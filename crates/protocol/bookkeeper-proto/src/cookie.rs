@@ -106,7 +106,7 @@ fn decode_message(text: &str) -> Result<Cookie, CookieError> {
     let (mut bookie, mut journals, mut ledgers, mut instance_id, mut indexes) = (None, None, None, None, None);
     let mut reader = Reader::new(text);
     while let Some(field) = reader.field()? {
-        let place = match field {
+        let target = match field {
             "bookieHost" => &mut bookie,
             "journalDir" => &mut journals,
             "ledgerDirs" => &mut ledgers,
@@ -114,7 +114,7 @@ fn decode_message(text: &str) -> Result<Cookie, CookieError> {
             "indexDirs" => &mut indexes,
             other => return Err(malformed(format!("unknown field `{other}`"))),
         };
-        *place = Some(reader.utf8()?);
+        *target = Some(reader.utf8()?);
     }
     let missing = |name| move || malformed(format!("it has no field `{name}`"));
     let not_empty = |value: Option<String>| value.filter(|value| !value.is_empty());

@@ -8,7 +8,7 @@ use crate::{BookieId, DigestType, LedgerMetadata, LedgerState};
 impl LedgerMetadata {
     /// Formats all fields, including the password. `format_version` is the version of the bytes that the metadata was
     /// decoded from.
-    pub fn whole_line(&self, format_version: &str) -> String {
+    pub fn line_with_password(&self, format_version: &str) -> String {
         self.line(format_version, base64)
     }
 

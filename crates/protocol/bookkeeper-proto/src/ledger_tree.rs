@@ -10,15 +10,15 @@ use crate::ledger_path::{self, RootChild};
 #[derive(Debug)]
 pub struct LedgerTreeWalk {
     root: String,
-    accepted: Accepted,
+    accepted: AcceptedPaths,
     /// Directories still to be listed, and how many levels of directories lie between them and the leaves.
-    waiting: Vec<(String, Below)>,
+    pending: Vec<(String, Depth)>,
     ledgers: Vec<LedgerId>,
 }
 
 /// Which ledger paths the walk accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Accepted {
+pub enum AcceptedPaths {
     /// Only paths in the form that matches the id, which is where a client of the hierarchical layout looks.
     UsualPaths,
     /// Also short ids in the long form.
@@ -26,7 +26,7 @@ pub enum Accepted {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Below {
+enum Depth {
     Root,
     Directories(usize),
 }
@@ -40,37 +40,37 @@ pub struct UnexpectedNode {
 
 impl LedgerTreeWalk {
     /// Starts a walk at `root`, which must not have a trailing slash.
-    pub fn new(root: &str, accepted: Accepted) -> Self {
-        Self { root: root.to_owned(), accepted, waiting: vec![(root.to_owned(), Below::Root)], ledgers: Vec::new() }
+    pub fn new(root: &str, accepted: AcceptedPaths) -> Self {
+        Self { root: root.to_owned(), accepted, pending: vec![(root.to_owned(), Depth::Root)], ledgers: Vec::new() }
     }
 
     /// The next node whose children must be listed, or `None` when the walk is complete.
     pub fn next_directory(&self) -> Option<&str> {
-        self.waiting.last().map(|(path, _)| path.as_str())
+        self.pending.last().map(|(path, _)| path.as_str())
     }
 
     /// Takes the children of [`LedgerTreeWalk::next_directory`]. A directory without children is not an error, because
     /// directories vanish with their last ledger during the walk.
     pub fn listed(&mut self, children: &[String]) -> Result<(), UnexpectedNode> {
         let (directory, below) =
-            self.waiting.pop().expect("`listed` is called only after `next_directory` returned a path");
+            self.pending.pop().expect("`listed` is called only after `next_directory` returned a path");
         for name in children {
             let path = format!("{directory}/{name}");
             match below {
-                Below::Root => match RootChild::of(name) {
+                Depth::Root => match RootChild::of(name) {
                     // A ledger of the flat layout, which Hulse would never find.
                     RootChild::Special if is_leaf(name) => return Err(UnexpectedNode { path }),
                     RootChild::Special => {}
                     kind @ (RootChild::Short | RootChild::Long) => {
-                        self.waiting.push((path, Below::Directories(kind.directories_below())))
+                        self.pending.push((path, Depth::Directories(kind.directories_below())))
                     }
                 },
-                Below::Directories(0) => match self.parse(&path) {
+                Depth::Directories(0) => match self.parse(&path) {
                     Some(ledger) => self.ledgers.push(ledger),
                     None => return Err(UnexpectedNode { path }),
                 },
-                Below::Directories(_) if !is_directory(name) => return Err(UnexpectedNode { path }),
-                Below::Directories(levels) => self.waiting.push((path, Below::Directories(levels - 1))),
+                Depth::Directories(_) if !is_directory(name) => return Err(UnexpectedNode { path }),
+                Depth::Directories(levels) => self.pending.push((path, Depth::Directories(levels - 1))),
             }
         }
         Ok(())
@@ -79,7 +79,8 @@ impl LedgerTreeWalk {
     fn parse(&self, path: &str) -> Option<LedgerId> {
         let below_root = &path[self.root.len()..];
         let ledger = ledger_path::parse_below_root(below_root)?;
-        (self.accepted == Accepted::PossiblePaths || ledger_path::below_root(ledger) == below_root).then_some(ledger)
+        (self.accepted == AcceptedPaths::PossiblePaths || ledger_path::below_root(ledger) == below_root)
+            .then_some(ledger)
     }
 
     /// All ledgers that were found, ascending, each once. Complete when there is no next directory.

@@ -41,7 +41,7 @@ pub use entry::{ENTRY_HEADER_LEN, EntryBuf, EntryError, EntryHeader, EntryView, 
 pub use ids::{BookieId, BookieIdError, EntryId, LedgerId};
 pub use layout::{LedgerManager, LedgersRoot};
 pub use ledger_metadata::{LedgerMetadata, LedgerState, Segment};
-pub use ledger_tree::{Accepted, LedgerTreeWalk, UnexpectedNode};
-pub use op::{AddDone, AddOp, AddSink, BookieError, Fenced, Remedy, Seat};
+pub use ledger_tree::{AcceptedPaths, LedgerTreeWalk, UnexpectedNode};
+pub use op::{AddDone, AddOp, AddSink, BookieError, EnsembleSlotId, Fenced, Remedy};
 pub use service_info::ServiceInfo;
 pub use under_replication::{UnderReplicated, UnderReplicationPaths};

@@ -18,14 +18,14 @@ pub struct AddOp {
     /// An opaque tag that the bookie returns in [`AddDone`].
     pub owner: u64,
     /// The ensemble slot that the entry was sent to. The bookie only returns it in [`AddDone`].
-    pub seat: Seat,
+    pub slot: EnsembleSlotId,
 }
 
 /// Identifies one bookie's membership in the ensemble of a ledger that is being written, counted from 0 in the order of
 /// joining. A replacement bookie gets a new id, so that late responses from its predecessor are not mistaken for its
 /// own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Seat(pub u32);
+pub struct EnsembleSlotId(pub u32);
 
 /// The result of an [`AddOp`].
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct AddDone {
     pub ledger: LedgerId,
     pub entry: EntryId,
     pub owner: u64,
-    pub seat: Seat,
+    pub slot: EnsembleSlotId,
     /// The whole entry, durable, as a slice of the block it was committed in.
     pub result: Result<Bytes, BookieError>,
 }
@@ -83,7 +83,7 @@ pub enum BookieError {
     BadRequest { ledger: LedgerId, detail: Arc<str> },
     /// The bookie once acknowledged this entry, but its bytes are now corrupt.
     #[error("entry {entry} of ledger {ledger} is corrupt at offset {offset} of {file}: {detail}")]
-    Damaged { ledger: LedgerId, entry: EntryId, file: Arc<str>, offset: u64, detail: Arc<str> },
+    Corrupt { ledger: LedgerId, entry: EntryId, file: Arc<str>, offset: u64, detail: Arc<str> },
     /// The entry is not known, but it may have been in a corrupt range of the log after the ledger's last surviving
     /// entry.
     #[error("entry {entry} of ledger {ledger} may have been in {file}, which is corrupt at offset {offset}")]
@@ -124,7 +124,7 @@ impl BookieError {
             | BookieError::NoEntry { .. }
             | BookieError::Fenced { .. }
             | BookieError::ReadOnly { .. }
-            | BookieError::Damaged { .. }
+            | BookieError::Corrupt { .. }
             | BookieError::InDoubt { .. }
             | BookieError::UnknownLedgerState { .. }
             | BookieError::ReadFailed { .. } => Remedy::RetryElsewhere,
@@ -137,7 +137,7 @@ impl BookieError {
 
     /// Whether the bookie has lost the entry, or may have lost it, so that retrying there will never help.
     pub fn is_loss(&self) -> bool {
-        matches!(self, BookieError::Damaged { .. } | BookieError::InDoubt { .. })
+        matches!(self, BookieError::Corrupt { .. } | BookieError::InDoubt { .. })
     }
 
     /// Whether this error proves that the bookie does not hold the entry. After any other error, the entry may be

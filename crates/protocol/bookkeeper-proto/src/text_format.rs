@@ -11,7 +11,7 @@ pub(crate) struct TextError {
     reason: String,
 }
 
-fn wrong(reason: impl ToString) -> TextError {
+fn text_error(reason: impl ToString) -> TextError {
     TextError { reason: reason.to_string() }
 }
 
@@ -70,17 +70,17 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn number<T: std::str::FromStr>(&mut self) -> Result<T, TextError> {
         let word = self.value()?;
-        word.parse().map_err(|_| wrong(format!("`{word}`: expected a number")))
+        word.parse().map_err(|_| text_error(format!("`{word}`: expected a number")))
     }
 
     pub(crate) fn one_of(&mut self, names: &[(&str, i32)]) -> Result<i32, TextError> {
         let word = self.value()?;
         let known = names.iter().find(|(name, number)| *name == word || number.to_string() == word);
-        known.map(|(_, number)| *number).ok_or_else(|| wrong(format!("`{word}` is not a known name")))
+        known.map(|(_, number)| *number).ok_or_else(|| text_error(format!("`{word}` is not a known name")))
     }
 
     pub(crate) fn utf8(&mut self) -> Result<String, TextError> {
-        String::from_utf8(self.string()?.into()).map_err(wrong)
+        String::from_utf8(self.string()?.into()).map_err(text_error)
     }
 
     /// Parses a quoted string. Protobuf escapes bytes that are not printable ASCII as `\n`, `\"` and so on, or as three
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
         let mut bytes = Vec::new();
         let mut chars = self.rest.chars();
         loop {
-            match chars.next().ok_or_else(|| wrong("unterminated string"))? {
+            match chars.next().ok_or_else(|| text_error("unterminated string"))? {
                 end if end == quote => break,
                 '\\' => bytes.push(escaped(&mut chars)?),
                 plain => bytes.extend_from_slice(plain.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
 
     fn expected(&self, what: &str) -> TextError {
         let found: String = self.rest.chars().take(20).collect();
-        wrong(format!("`{found}`: expected {what}"))
+        text_error(format!("`{found}`: expected {what}"))
     }
 }
 
@@ -160,9 +160,9 @@ fn escaped(chars: &mut std::str::Chars<'_>) -> Result<u8, TextError> {
             chars.next();
             value = value * radix + digit;
         }
-        u8::try_from(value).map_err(|_| wrong("an escaped byte is above 255"))
+        u8::try_from(value).map_err(|_| text_error("an escaped byte is above 255"))
     };
-    match chars.next().ok_or_else(|| wrong("unterminated string"))? {
+    match chars.next().ok_or_else(|| text_error("unterminated string"))? {
         'n' => Ok(b'\n'),
         'r' => Ok(b'\r'),
         't' => Ok(b'\t'),
@@ -173,6 +173,6 @@ fn escaped(chars: &mut std::str::Chars<'_>) -> Result<u8, TextError> {
         'x' | 'X' => digits(chars, 16, 0, 2),
         octal @ '0'..='7' => digits(chars, 8, octal as u32 - '0' as u32, 2),
         plain @ ('\\' | '\'' | '"' | '?') => Ok(plain as u8),
-        other => Err(wrong(format!("unknown escape `\\{other}`"))),
+        other => Err(text_error(format!("unknown escape `\\{other}`"))),
     }
 }

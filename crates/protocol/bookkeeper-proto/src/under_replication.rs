@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_as_the_original_writes_them() {
+    fn markers_match_bookkeeper() {
         // BookKeeper 4.17.1.
         let text = "replica: \"127.0.0.1:23184\"\nctime: 1796006467049\n";
         let found = UnderReplicated::decode(text.as_bytes()).unwrap();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_and_times_as_the_original_writes_them() {
+    fn holders_and_times_match_bookkeeper() {
         assert_eq!(encode_holder("127.0.0.1:23999"), "bookieId: \"127.0.0.1:23999\"\n");
         assert_eq!(decode_holder(b"bookieId: \"localhost\"\n"), Ok(Some("localhost".to_owned())));
         assert_eq!(decode_holder(b""), Ok(None));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_tells_its_holder_from_others_of_the_host() {
+    fn a_lock_token_distinguishes_workers_on_one_host() {
         let lock = encode_lock("a#b", 0xc0ffee);
         assert_eq!(lock, "bookieId: \"a#b\"\n# 0000000000c0ffee\n");
         assert_eq!(decode_holder(&lock), Ok(Some("a#b".to_owned())));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_as_the_original_has_them() {
+    fn paths_match_bookkeeper() {
         let paths = UnderReplicationPaths::new(&LedgersRoot::default());
         let check = |id: i64, expected: &str| {
             let path = paths.ledger(LedgerId(id));

@@ -5,7 +5,7 @@ use bookkeeper_proto::cookie::CookieError;
 use bookkeeper_proto::ledger_path::{RootChild, ledger_path, parse_ledger_path};
 use bookkeeper_proto::service_info::Endpoint;
 use bookkeeper_proto::{
-    Accepted, BookieId, Cookie, DigestType, Digester, EntryBuf, EntryHeader, EntryId, EntryView, LedgerId,
+    AcceptedPaths, BookieId, Cookie, DigestType, Digester, EntryBuf, EntryHeader, EntryId, EntryView, LedgerId,
     LedgerManager, LedgerMetadata, LedgerState, LedgerTreeWalk, LedgersRoot, MasterKey, Segment, ServiceInfo,
     UnexpectedNode,
 };
@@ -52,9 +52,9 @@ fn check_entry(
     view.check_digest(&digester).unwrap();
     assert_eq!(view.payload(), payload, "{name} payload");
     for at in 0..if digest == DigestType::Dummy { 0 } else { golden.len() } {
-        let mut damaged = golden.to_vec();
-        damaged[at] ^= 0x10;
-        let view = EntryView::parse(damaged.into(), digest).unwrap();
+        let mut corrupt = golden.to_vec();
+        corrupt[at] ^= 0x10;
+        let view = EntryView::parse(corrupt.into(), digest).unwrap();
         assert!(view.check_digest(&digester).is_err(), "{name} corrupt at {at}");
     }
 }
@@ -105,7 +105,7 @@ fn ledger_metadata_of_all_versions() {
 }
 
 #[test]
-fn ledger_metadata_that_is_none() {
+fn invalid_ledger_metadata_is_refused() {
     let check = |bytes: &[u8], expected: &str| {
         let error = LedgerMetadata::decode(bytes).expect_err("must not be accepted").to_string();
         assert!(error.contains(expected), "{error}");
@@ -173,9 +173,9 @@ fn walks_over_all_ledgers() {
         Ok(walk.into_ledgers())
     };
     let all = [12345, 12346, 19999, 5_000_000_000].map(LedgerId).to_vec();
-    assert_eq!(walk(Accepted::PossiblePaths, ("", "")), Ok(all));
+    assert_eq!(walk(AcceptedPaths::PossiblePaths, ("", "")), Ok(all));
     let long_form = "/r/000/0000/0000/0001/L2345".to_owned();
-    assert_eq!(walk(Accepted::UsualPaths, ("", "")), Err(UnexpectedNode { path: long_form }));
+    assert_eq!(walk(AcceptedPaths::UsualPaths, ("", "")), Err(UnexpectedNode { path: long_form }));
     for (directory, child) in [
         ("/r", "L0000012345"),
         ("/r/00", "L0001"),
@@ -185,14 +185,14 @@ fn walks_over_all_ledgers() {
         ("/r/000/0000/0050/0000", "x"),
     ] {
         assert_eq!(
-            walk(Accepted::PossiblePaths, (directory, child)),
+            walk(AcceptedPaths::PossiblePaths, (directory, child)),
             Err(UnexpectedNode { path: format!("{directory}/{child}") })
         );
     }
 }
 
 #[test]
-fn paths_of_no_ledger() {
+fn other_paths_are_not_ledger_paths() {
     for path in [
         "/ledgers",
         "/ledgers/LAYOUT",

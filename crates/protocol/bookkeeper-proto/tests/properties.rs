@@ -73,19 +73,19 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn cookies_survive(cookie in cookie()) {
+    fn cookies_round_trip(cookie in cookie()) {
         let text = cookie.encode();
         prop_assert!(text.is_ascii(), "{}", text);
         prop_assert_eq!(Cookie::decode(text.as_bytes()), Ok(cookie));
     }
 
     #[test]
-    fn any_cookie_is_met_calmly(version in 0..9u8, body in "(bookieHost: \"[^\"]*\"|[a-zA-Z]{1,10}|\\PC|\\\\|\n|\t){0,20}") {
+    fn arbitrary_cookies_cause_no_panic(version in 0..9u8, body in "(bookieHost: \"[^\"]*\"|[a-zA-Z]{1,10}|\\PC|\\\\|\n|\t){0,20}") {
         let _ = Cookie::decode(format!("{version}\n{body}").as_bytes());
     }
 
     #[test]
-    fn service_info_survives(
+    fn service_info_round_trips(
         endpoints in vec(endpoint(), 0..4), properties in proptest::collection::btree_map(".{0,4}", ".{0,4}", 0..3),
     ) {
         let info = ServiceInfo { endpoints, properties };
@@ -95,13 +95,13 @@ proptest! {
     }
 
     #[test]
-    fn any_service_info_and_layout_are_met_calmly(bytes in bytes(100)) {
+    fn arbitrary_service_info_and_layouts_cause_no_panic(bytes in bytes(100)) {
         let _ = ServiceInfo::decode(&bytes);
         let _ = LedgerManager::of_layout(&bytes);
     }
 
     #[test]
-    fn entries_survive(
+    fn entries_round_trip(
         digest in digest_type(), password in bytes(10), prefix in bytes(MAX_PREFIX_LEN), payload in bytes(300),
         ledger: i64, entry: i64, lac: i64, length: u64,
     ) {
@@ -130,29 +130,29 @@ proptest! {
     }
 
     #[test]
-    fn ledger_metadata_survives(metadata in metadata()) {
+    fn ledger_metadata_round_trips(metadata in metadata()) {
         prop_assert_eq!(LedgerMetadata::decode(&metadata.encode()), Ok(metadata));
     }
 
     #[test]
-    fn cut_ledger_metadata_is_refused(metadata in metadata(), cut in any::<prop::sample::Index>()) {
+    fn truncated_ledger_metadata_is_refused(metadata in metadata(), cut in any::<prop::sample::Index>()) {
         let bytes = metadata.encode();
         prop_assert!(LedgerMetadata::decode(&bytes[..cut.index(bytes.len())]).is_err());
     }
 
     #[test]
-    fn any_bytes_are_met_calmly(version in 1..4u8, body in bytes(200)) {
+    fn arbitrary_metadata_bytes_cause_no_panic(version in 1..4u8, body in bytes(200)) {
         let bytes = [format!("BookieMetadataFormatVersion\t{version}\n").as_bytes(), &body].concat();
         let _ = LedgerMetadata::decode(&bytes);
     }
 
     #[test]
-    fn any_text_is_met_calmly(body in "(quorumSize: 1|segment ?\\{|\\}|key: \"[^\"]*\"|state: OPEN|\\\\|[a-z:0-9\" ]){0,20}") {
+    fn arbitrary_metadata_text_causes_no_panic(body in "(quorumSize: 1|segment ?\\{|\\}|key: \"[^\"]*\"|state: OPEN|\\\\|[a-z:0-9\" ]){0,20}") {
         let _ = LedgerMetadata::decode(format!("BookieMetadataFormatVersion\t2\n{body}").as_bytes());
     }
 
     #[test]
-    fn ledger_paths_lead_back(ledger in prop_oneof![0..=i64::MAX, 0..3_000_000_000i64]) {
+    fn ledger_paths_round_trip(ledger in prop_oneof![0..=i64::MAX, 0..3_000_000_000i64]) {
         prop_assert_eq!(parse_ledger_path(&ledger_path(LedgerId(ledger))), Some(LedgerId(ledger)));
     }
 }

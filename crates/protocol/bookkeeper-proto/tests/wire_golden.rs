@@ -16,10 +16,10 @@ const V3_LEDGER: LedgerId = LedgerId(30_064_771_075);
 
 /// Requests that do not re-encode to the same bytes, because they hold more than is decoded or something that Hulse's
 /// client never sends.
-const NOT_SAID_AGAIN: [&str; 2] = ["v3-version-2-header", "v3-read-no-previous-lac"];
+const NOT_REENCODED: [&str; 2] = ["v3-version-2-header", "v3-read-no-previous-lac"];
 
 #[test]
-fn every_frame_is_read_and_said_again() {
+fn every_frame_is_decoded_and_reencoded() {
     for file in FILES {
         for case in golden(file) {
             let name = case["name"].as_str().unwrap();
@@ -30,7 +30,7 @@ fn every_frame_is_read_and_said_again() {
             }
             let request = decode_request(cut(&case["request"])).unwrap_or_else(|error| panic!("{name}: {error}"));
             let response = decode_response(cut(&case["response"])).unwrap_or_else(|error| panic!("{name}: {error}"));
-            if !NOT_SAID_AGAIN.contains(&name) {
+            if !NOT_REENCODED.contains(&name) {
                 let mut out = Output::default();
                 encode_request(&request, &mut out).unwrap();
                 assert_eq!(hex(&out.to_bytes()), case["request"].as_str().unwrap(), "{file} {name}: request");
@@ -161,7 +161,7 @@ fn explicit_lac() {
 }
 
 #[test]
-fn the_others() {
+fn force_info_auth_tls_and_unknown_operations() {
     let (request, response) = exchange("wire-v3.json", "force");
     assert_eq!(request.request, Request::ForceLedger { ledger: V3_LEDGER });
     assert_eq!(response.response, Response::ForceLedger { status: Status::Ok, ledger: V3_LEDGER });
@@ -237,10 +237,10 @@ fn frames_are_cut_where_they_end() {
     let frames = golden("wire-v2.json");
     let whole: Vec<u8> = frames.iter().flat_map(|case| unhex(&case["request"])).collect();
     let cutter = FrameCutter::new(100);
-    for portion in [1, 7, 1000] {
+    for chunk_len in [1, 7, 1000] {
         let mut buffer = BytesMut::new();
         let mut found = Vec::new();
-        for bytes in whole.chunks(portion) {
+        for bytes in whole.chunks(chunk_len) {
             buffer.extend_from_slice(bytes);
             while let Some(frame) = cutter.cut(&mut buffer).unwrap() {
                 found.push(frame);

@@ -206,28 +206,28 @@ fn check_response(envelope: Envelope, response: Response) {
 
 proptest! {
     #[test]
-    fn requests_survive_in_version_2(frame in v2_request()) {
+    fn requests_round_trip_in_version_2(frame in v2_request()) {
         check_request(&frame);
     }
 
     #[test]
-    fn requests_survive_in_version_3(frame in v3_request()) {
+    fn requests_round_trip_in_version_3(frame in v3_request()) {
         check_request(&frame);
     }
 
     #[test]
-    fn responses_survive_in_version_2(response in v2_response()) {
+    fn responses_round_trip_in_version_2(response in v2_response()) {
         check_response(Envelope::V2, response);
     }
 
     #[test]
-    fn responses_survive_in_version_3(txn: u64, response in v3_response()) {
+    fn responses_round_trip_in_version_3(txn: u64, response in v3_response()) {
         check_response(Envelope::v3(txn), response);
     }
 
     /// A refusal has the form of the request's normal response.
     #[test]
-    fn refusals_can_be_said(frame in prop_oneof![v2_request(), v3_request()], status in status()) {
+    fn refusals_can_be_encoded(frame in prop_oneof![v2_request(), v3_request()], status in status()) {
         let refusal = frame.request.refusal(status);
         prop_assert_eq!(refusal.status(), status);
         prop_assert!(encode_response(frame.envelope, &refusal, &mut Output::default()).is_ok());
@@ -255,7 +255,7 @@ proptest! {
     /// A truncated message decodes to an error or, where the format cannot detect truncation, to a shorter message. It
     /// never causes a panic.
     #[test]
-    fn cut_messages_are_met_calmly(
+    fn truncated_messages_cause_no_panic(
         frame in prop_oneof![v2_request(), v3_request()], response in v3_response(), at in any::<prop::sample::Index>(),
     ) {
         let mut out = Output::default();
@@ -269,7 +269,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_met_calmly(start in prop_oneof![Just(vec![0x0a]), vec(0..8u8, 4)], rest in vec(any::<u8>(), 0..80)) {
+    fn arbitrary_bytes_cause_no_panic(start in prop_oneof![Just(vec![0x0a]), vec(0..8u8, 4)], rest in vec(any::<u8>(), 0..80)) {
         let bytes = Bytes::from([start, rest].concat());
         let _ = decode_request(bytes.clone());
         let _ = decode_response(bytes.clone());
@@ -278,7 +278,7 @@ proptest! {
 
     /// A corrupted message that is accepted keeps its meaning when it is encoded again.
     #[test]
-    fn damaged_messages_mean_one_thing(
+    fn accepted_corrupt_messages_round_trip(
         frame in prop_oneof![v2_request(), v3_request()], damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let mut out = Output::default();
@@ -299,7 +299,7 @@ proptest! {
     }
 
     #[test]
-    fn lists_of_entries_survive(steps in vec(1..4i64, 0..60), start in 0..1000i64) {
+    fn lists_of_entries_round_trip(steps in vec(1..4i64, 0..60), start in 0..1000i64) {
         let entries: Vec<EntryId> =
             steps.iter().scan(start, |at, step| { *at += step; Some(EntryId(*at)) }).collect();
         let list = Availability::of(entries.iter().copied());
@@ -312,7 +312,7 @@ proptest! {
     }
 
     #[test]
-    fn explicit_lacs_survive(ledger in ledger(), lac in entry(), damaged in any::<prop::sample::Index>()) {
+    fn explicit_lacs_round_trip(ledger in ledger(), lac in entry(), damaged in any::<prop::sample::Index>()) {
         for digest in [DigestType::Crc32, DigestType::Hmac, DigestType::Crc32c, DigestType::Dummy] {
             let digester = Digester::new(digest, b"password");
             let blob = LacBlob { ledger, lac };

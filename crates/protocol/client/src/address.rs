@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_urls_are_rejected_with_the_right_error() {
         for bad in ["", "localhost:6650", "pulsar://", "pulsar://:6650", "pulsar://a:b", "pulsar://a,", "ftp://a"] {
             assert!(matches!(bad.parse::<ServiceUrl>(), Err(UrlError::Form { .. })), "{bad}");
         }

@@ -33,7 +33,7 @@ impl Backoff {
 
 /// Decides when a disconnected producer or consumer is reopened.
 #[derive(Debug)]
-pub(crate) struct Reopening {
+pub(crate) struct ReconnectSchedule {
     backoff: Backoff,
     /// The time of the last successful open. It is cleared once the disconnection has been noticed.
     up_since: Option<Instant>,
@@ -44,14 +44,14 @@ pub(crate) struct Reopening {
 /// cause a busy loop.
 const STABLE: Duration = Duration::from_secs(3);
 
-impl Reopening {
+impl ReconnectSchedule {
     pub(crate) fn new(backoff: Backoff, opened_at: Instant) -> Self {
-        Reopening { backoff, up_since: Some(opened_at), at: opened_at }
+        ReconnectSchedule { backoff, up_since: Some(opened_at), at: opened_at }
     }
 
     /// Returns the time of the next attempt; call it only while disconnected. The result stays the same until
     /// [`failed`](Self::failed) or [`opened`](Self::opened) is called.
-    pub(crate) fn at(&mut self, now: Instant, random: &mut impl Rng) -> Instant {
+    pub(crate) fn next_attempt_at(&mut self, now: Instant, random: &mut impl Rng) -> Instant {
         match self.up_since.take() {
             None => {}
             Some(since) if now.duration_since(since) >= STABLE => {
@@ -65,7 +65,7 @@ impl Reopening {
 
     /// Makes the next attempt immediate regardless of uptime. Use it when the broker closed the producer so that it
     /// reconnects.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn skip_backoff(&mut self) {
         self.up_since = None;
     }
 
@@ -86,7 +86,7 @@ mod tests {
 
     use tokio::time::Instant;
 
-    use super::{Backoff, Reopening};
+    use super::{Backoff, ReconnectSchedule};
 
     #[test]
     fn doubles_up_to_the_longest_and_starts_again() {
@@ -104,17 +104,17 @@ mod tests {
     }
 
     #[test]
-    fn what_was_up_for_long_is_opened_at_once_and_what_flaps_waits() {
+    fn reconnects_at_once_when_stable_and_backs_off_when_flapping() {
         let mut random = rand::rngs::SmallRng::seed_from_u64(1);
         let (ms, start) = (Duration::from_millis, Instant::now());
-        let mut reopening = Reopening::new(Backoff::new(ms(100), ms(800)), start);
+        let mut reopening = ReconnectSchedule::new(Backoff::new(ms(100), ms(800)), start);
         let lost = start + Duration::from_secs(60);
-        assert_eq!(reopening.at(lost, &mut random), lost);
+        assert_eq!(reopening.next_attempt_at(lost, &mut random), lost);
         reopening.failed(lost, &mut random);
-        let second = reopening.at(lost + ms(1), &mut random);
+        let second = reopening.next_attempt_at(lost + ms(1), &mut random);
         assert!(second > lost + ms(80) && second <= lost + ms(100));
         reopening.opened(second);
         // After a disconnection shortly after opening, the delay keeps growing.
-        assert!(reopening.at(second + ms(5), &mut random) > second + ms(180));
+        assert!(reopening.next_attempt_at(second + ms(5), &mut random) > second + ms(180));
     }
 }

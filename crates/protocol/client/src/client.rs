@@ -63,21 +63,21 @@ pub struct Client {
 struct Inner {
     url: ServiceUrl,
     options: ClientOptions,
-    slots: Mutex<Slots>,
+    slots: Mutex<ConnectionPool>,
     next_host: AtomicUsize,
     next_connection: AtomicUsize,
     next_id: AtomicU64,
 }
 
 #[derive(Default)]
-struct Slots {
+struct ConnectionPool {
     closed: bool,
-    by_target: FxHashMap<(Target, usize), Arc<Slot>>,
+    by_target: FxHashMap<(Target, usize), Arc<ConnectionSlot>>,
 }
 
 /// One pooled connection. The task that holds the lock connects, while the others wait and then share the connection.
 /// The lock guards nothing else.
-type Slot = tokio::sync::Mutex<Option<Connection>>;
+type ConnectionSlot = tokio::sync::Mutex<Option<Connection>>;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 

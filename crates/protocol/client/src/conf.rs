@@ -29,19 +29,19 @@ pub enum ConfError {
     #[error("context `{name}` does not exist (known: {known}): write its client.conf to {}", path.display())]
     Context { name: String, path: PathBuf, known: String },
     #[error("both a configuration file and a context are given: specify only one of them")]
-    Both,
+    FileAndContext,
     /// A security-relevant key is set that this client does not implement.
     #[error("{key} is not supported: {way_out}")]
-    Absent { key: &'static str, way_out: &'static str },
+    Unsupported { key: &'static str, way_out: &'static str },
     #[error("{key}={value} is not allowed: expected {expected}")]
     Value { key: &'static str, value: String, expected: &'static str },
     #[error(
         "{} is not set: a TLS client certificate and its private key must be set together",
         if *has_certificate { "tlsKeyFilePath" } else { "tlsCertificateFilePath" }
     )]
-    Half { has_certificate: bool },
+    IncompleteIdentity { has_certificate: bool },
     #[error("cannot use a TLS client certificate (mTLS) with {url}: use the pulsar+ssl:// address of the cluster")]
-    Clear { url: ServiceUrl },
+    CertificateWithoutTls { url: ServiceUrl },
     #[error(transparent)]
     Plugin(#[from] PluginError),
     #[error("cannot set up TLS")]
@@ -49,7 +49,7 @@ pub enum ConfError {
 }
 
 /// The path at which Pulsar's tools look for the file, relative to their installation directory.
-const PLACE: &str = "conf/client.conf";
+const DEFAULT_PATH: &str = "conf/client.conf";
 
 const PROXY: &str = "remove it, and set brokerServiceUrl to the address of the proxy";
 const KEY_STORES: &str = "remove it, and provide certificates as PEM files: tlsTrustCertsFilePath, tlsCertificateFilePath, tlsKeyFilePath. To convert a key store, run `keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`";
@@ -66,7 +66,7 @@ impl ClientConf {
         let named = named.map(Path::to_owned).or_else(|| of_variables().map(PathBuf::from));
         let path = match named {
             Some(path) => path,
-            None if Path::new(PLACE).is_file() => PLACE.into(),
+            None if Path::new(DEFAULT_PATH).is_file() => DEFAULT_PATH.into(),
             None => return Ok(ClientConf::default()),
         };
         match std::fs::read(&path) {
@@ -85,7 +85,7 @@ impl ClientConf {
     pub fn choose(file: Option<&Path>, context: Option<&str>, variables: &[&str]) -> Result<Self, ConfError> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let name = match (file, context, variable("HULSE_CONTEXT")) {
-            (Some(_), Some(_), _) => return Err(ConfError::Both),
+            (Some(_), Some(_), _) => return Err(ConfError::FileAndContext),
             (Some(_), None, _) | (None, None, None) => return Self::find(file, variables),
             (None, Some(name), _) => name.to_owned(),
             (None, None, Some(name)) => name,
@@ -145,10 +145,10 @@ impl ClientConf {
     /// [`ConfError`] if a setting is invalid. An unsupported security setting is rejected instead of ignored.
     pub fn tls(&self, credentials: &Credentials) -> Result<ClientTls, ConfError> {
         if self.flag("useKeyStoreTls")? == Some(true) {
-            return Err(ConfError::Absent { key: "useKeyStoreTls", way_out: KEY_STORES });
+            return Err(ConfError::Unsupported { key: "useKeyStoreTls", way_out: KEY_STORES });
         }
         if self.value("sslFactoryPlugin").is_some_and(|class| class != SSL_FACTORY) {
-            return Err(ConfError::Absent {
+            return Err(ConfError::Unsupported {
                 key: "sslFactoryPlugin",
                 way_out: "remove it, the built-in TLS implementation needs no plugin",
             });
@@ -157,13 +157,13 @@ impl ClientConf {
         let identity = match (path("tlsCertificateFilePath"), path("tlsKeyFilePath")) {
             (Some(certificates), Some(key)) => Some(Identity { certificates, key }),
             (None, None) => None,
-            (certificates, _) => return Err(ConfError::Half { has_certificate: certificates.is_some() }),
+            (certificates, _) => return Err(ConfError::IncompleteIdentity { has_certificate: certificates.is_some() }),
         };
         Ok(ClientTls::new(ClientSettings {
             trusted: path("tlsTrustCertsFilePath"),
             identity: credentials.certificate().cloned().or(identity),
             checks_host: self.flag("tlsEnableHostnameVerification")?.unwrap_or(true),
-            allows_anybody: self.flag("tlsAllowInsecureConnection")?.unwrap_or(false),
+            allow_insecure: self.flag("tlsAllowInsecureConnection")?.unwrap_or(false),
             ..ClientSettings::default()
         })?)
     }
@@ -174,12 +174,14 @@ impl ClientConf {
     /// [`ConfError`] if a proxy, TLS or authentication setting is invalid or unsupported.
     pub fn options(&self, url: &ServiceUrl) -> Result<ClientOptions, ConfError> {
         if self.value("proxyServiceUrl").is_some() {
-            return Err(ConfError::Absent { key: "proxyServiceUrl", way_out: PROXY });
+            return Err(ConfError::Unsupported { key: "proxyServiceUrl", way_out: PROXY });
         }
         let credentials = self.credentials()?;
         let tls = match url.is_tls() {
             true => Some(self.tls(&credentials)?),
-            false if credentials.certificate().is_some() => return Err(ConfError::Clear { url: url.clone() }),
+            false if credentials.certificate().is_some() => {
+                return Err(ConfError::CertificateWithoutTls { url: url.clone() });
+            }
             false => None,
         };
         Ok(ClientOptions { tls, credentials, ..ClientOptions::default() })
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_says_is_done_or_refused() {
+    fn settings_are_applied_or_rejected() {
         let trusted = "tlsTrustCertsFilePath=/no/ca.pem";
         for (url, more, expected) in [
             ("pulsar://a", "", Ok("Credentials(none) in clear")),
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_and_options_over_them() {
+    fn options_override_the_service_url() {
         let mut conf = conf("");
         assert_eq!(conf.service_url(), Some("pulsar://localhost:6650/"));
         conf.set("brokerServiceUrl", None);
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_named_must_be_there() {
+    fn an_explicit_file_must_exist() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("client.conf");
         assert!(ClientConf::find(Some(&path), &[]).unwrap_err().to_string().starts_with("cannot read "));

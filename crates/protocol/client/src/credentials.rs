@@ -25,11 +25,11 @@ pub use self::plugin::PluginError;
 /// The `Debug` output shows only the authentication method.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    proof: Arc<Proof>,
+    auth_method: Arc<AuthMethod>,
 }
 
 #[derive(Default)]
-enum Proof {
+enum AuthMethod {
     #[default]
     Nothing,
     Token(TokenSource),
@@ -72,18 +72,18 @@ pub enum CredentialsError {
 }
 
 /// The timeout for a program that prints a token.
-const PROGRAM_PATIENCE: Duration = Duration::from_secs(30);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Credentials {
     /// Creates credentials from a literal token.
     pub fn token(token: impl Into<String>) -> Self {
-        Proof::Token(TokenSource::Text(token.into())).into()
+        AuthMethod::Token(TokenSource::Text(token.into())).into()
     }
 
     /// Returns the client certificate for mTLS authentication, to be used in [`tls::ClientSettings`].
     pub fn certificate(&self) -> Option<&tls::Identity> {
-        match &*self.proof {
-            Proof::Certificate(identity) => Some(identity),
+        match &*self.auth_method {
+            AuthMethod::Certificate(identity) => Some(identity),
             _ => None,
         }
     }
@@ -93,21 +93,23 @@ impl Credentials {
     /// # Errors
     /// [`CredentialsError`] if the token cannot be obtained.
     pub async fn authorization(&self) -> Result<Option<String>, CredentialsError> {
-        let shown = self.shown(None).await?;
-        Ok(match &*self.proof {
-            Proof::Token(_) | Proof::OAuth2(_) => Some(format!("Bearer {}", String::from_utf8_lossy(&shown))),
-            Proof::Basic { .. } => Some(format!("Basic {}", BASE64_STANDARD.encode(shown))),
-            Proof::Nothing | Proof::Certificate(_) => None,
+        let auth_data = self.auth_data(None).await?;
+        Ok(match &*self.auth_method {
+            AuthMethod::Token(_) | AuthMethod::OAuth2(_) => {
+                Some(format!("Bearer {}", String::from_utf8_lossy(&auth_data)))
+            }
+            AuthMethod::Basic { .. } => Some(format!("Basic {}", BASE64_STANDARD.encode(auth_data))),
+            AuthMethod::Nothing | AuthMethod::Certificate(_) => None,
         })
     }
 
     /// Returns the authentication method name, by which the server selects its authentication provider.
     pub fn method(&self) -> &'static str {
-        match &*self.proof {
-            Proof::Nothing => "none",
-            Proof::Token(_) | Proof::OAuth2(_) => "token",
-            Proof::Basic { .. } => "basic",
-            Proof::Certificate(_) => "tls",
+        match &*self.auth_method {
+            AuthMethod::Nothing => "none",
+            AuthMethod::Token(_) | AuthMethod::OAuth2(_) => "token",
+            AuthMethod::Basic { .. } => "basic",
+            AuthMethod::Certificate(_) => "tls",
         }
     }
 
@@ -115,20 +117,20 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CredentialsError`] if the token cannot be obtained.
-    pub async fn shown(&self, spent: Option<&[u8]>) -> Result<Bytes, CredentialsError> {
-        let token = match &*self.proof {
-            Proof::Nothing | Proof::Certificate(_) => return Ok(Bytes::new()),
-            Proof::Basic { user, password } => format!("{user}:{password}"),
-            Proof::Token(source) => source.read().await?,
-            Proof::OAuth2(issuer) => issuer.token(spent).await?,
+    pub async fn auth_data(&self, rejected: Option<&[u8]>) -> Result<Bytes, CredentialsError> {
+        let token = match &*self.auth_method {
+            AuthMethod::Nothing | AuthMethod::Certificate(_) => return Ok(Bytes::new()),
+            AuthMethod::Basic { user, password } => format!("{user}:{password}"),
+            AuthMethod::Token(source) => source.read().await?,
+            AuthMethod::OAuth2(issuer) => issuer.token(rejected).await?,
         };
         Ok(token.into())
     }
 }
 
-impl From<Proof> for Credentials {
-    fn from(proof: Proof) -> Self {
-        Credentials { proof: Arc::new(proof) }
+impl From<AuthMethod> for Credentials {
+    fn from(proof: AuthMethod) -> Self {
+        Credentials { auth_method: Arc::new(proof) }
     }
 }
 
@@ -147,7 +149,7 @@ impl TokenSource {
                 (std::fs::read_to_string(path).map_err(failed)?, path.display().to_string())
             }
             TokenSource::Variable(name) => (std::env::var(name).unwrap_or_default(), format!("the variable {name}")),
-            TokenSource::Program(command) => (print_of(command).await?, format!("the output of `{}`", command[0])),
+            TokenSource::Program(command) => (output_of(command).await?, format!("the output of `{}`", command[0])),
         };
         // Editors and `echo` add a trailing newline.
         match token.trim() {
@@ -157,14 +159,14 @@ impl TokenSource {
     }
 }
 
-async fn print_of(command: &[String]) -> Result<String, CredentialsError> {
+async fn output_of(command: &[String]) -> Result<String, CredentialsError> {
     let [program, arguments @ ..] = command else { return Ok(String::new()) };
     let no_token = |reason: String| CredentialsError::NoToken { program: program.clone(), reason };
     let mut running = Command::new(program);
     // The program's error output goes to our stderr, where the user can see it.
     running.args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true);
-    let done = timeout(PROGRAM_PATIENCE, running.output()).await;
-    let done = done.map_err(|_| no_token(format!("timed out after {PROGRAM_PATIENCE:?}")))?;
+    let done = timeout(PROGRAM_TIMEOUT, running.output()).await;
+    let done = done.map_err(|_| no_token(format!("timed out after {PROGRAM_TIMEOUT:?}")))?;
     let done =
         done.map_err(|source| CredentialsError::Program { program: program.clone(), source: Arc::new(source) })?;
     match done.status.success() {

@@ -15,11 +15,11 @@ use crate::error::RequestError;
 
 /// The next action after a lookup response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum LookupStep {
     /// Connect to the topic's owner.
     Connect(Target),
     /// Repeat the lookup at another broker.
-    Ask {
+    Redirect {
         target: Target,
         authoritative: bool,
     },
@@ -28,7 +28,7 @@ enum Step {
 
 /// Interprets a lookup response from the broker `asked`. If `is_tls` is set, only TLS addresses are accepted, so a TLS
 /// client never falls back to plaintext.
-fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) -> Step {
+fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) -> LookupStep {
     let url = if is_tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
     let address = url.as_deref().and_then(|url| url.parse::<ServiceUrl>().ok()).filter(|url| url.is_tls() == is_tls);
     let address = address.and_then(|url| url.hosts().first().cloned());
@@ -36,15 +36,15 @@ fn next_step(answer: &CommandLookupTopicResponse, asked: &Target, is_tls: bool) 
         // Connect through the address that was asked: a proxy forwards to the broker, and a standalone server is the
         // broker itself.
         (LookupType::Connect, Some(broker)) if answer.proxy_through_service_url() && broker != asked.physical => {
-            Step::Connect(Target { physical: asked.physical.clone(), behind_proxy: Some(broker) })
+            LookupStep::Connect(Target { physical: asked.physical.clone(), behind_proxy: Some(broker) })
         }
-        (LookupType::Connect, _) if answer.proxy_through_service_url() => Step::Connect(asked.clone()),
-        (LookupType::Connect, Some(broker)) => Step::Connect(Target::direct(&broker)),
+        (LookupType::Connect, _) if answer.proxy_through_service_url() => LookupStep::Connect(asked.clone()),
+        (LookupType::Connect, Some(broker)) => LookupStep::Connect(Target::direct(&broker)),
         (LookupType::Redirect, Some(broker)) => {
-            Step::Ask { target: Target::direct(&broker), authoritative: answer.authoritative() }
+            LookupStep::Redirect { target: Target::direct(&broker), authoritative: answer.authoritative() }
         }
         // An unusable address is treated like a missing one.
-        (LookupType::Failed, _) | (LookupType::Connect | LookupType::Redirect, None) => Step::Refused,
+        (LookupType::Failed, _) | (LookupType::Connect | LookupType::Redirect, None) => LookupStep::Refused,
     }
 }
 
@@ -68,12 +68,12 @@ impl Client {
                 .await?;
             let Command::LookupTopicResponse(answer) = answer else { return Err(connection.unexpected()) };
             match next_step(&answer, &asked, self.is_tls()) {
-                Step::Connect(target) => return Ok(self.connection(&target).await?),
-                Step::Ask { target, authoritative: now } => {
+                LookupStep::Connect(target) => return Ok(self.connection(&target).await?),
+                LookupStep::Redirect { target, authoritative: now } => {
                     connection = self.lookup_connection(&target).await?;
                     (asked, authoritative) = (target, now);
                 }
-                Step::Refused => {
+                LookupStep::Refused => {
                     return Err(RequestError::Refused { code: answer.error(), message: answer.message().to_owned() });
                 }
             }
@@ -119,11 +119,11 @@ mod tests {
     use pulsar_proto::proto::CommandLookupTopicResponse;
     use pulsar_proto::proto::command_lookup_topic_response::LookupType::{self, Connect, Failed, Redirect};
 
-    use super::{Step, Target, next_step};
+    use super::{LookupStep, Target, next_step};
 
     #[test]
-    fn answers() {
-        let check = |response: LookupType, url: &str, authoritative, proxy, expected: Step| {
+    fn lookup_responses_map_to_steps() {
+        let check = |response: LookupType, url: &str, authoritative, proxy, expected: LookupStep| {
             let answer = CommandLookupTopicResponse {
                 broker_service_url: Some(url.to_owned()),
                 response: Some(response as i32),
@@ -135,21 +135,21 @@ mod tests {
         };
         let b = Target::direct("b:2");
         let behind = Target { physical: "p:1".to_owned(), behind_proxy: Some("b:2".to_owned()) };
-        check(Connect, "pulsar://b:2", true, false, Step::Connect(b.clone()));
-        check(Connect, "pulsar://b:2", true, true, Step::Connect(behind));
-        check(Connect, "pulsar://p:1", true, true, Step::Connect(Target::direct("p:1")));
-        check(Redirect, "pulsar://b:2", false, false, Step::Ask { target: b.clone(), authoritative: false });
-        check(Redirect, "pulsar://b:2", true, false, Step::Ask { target: b, authoritative: true });
-        check(Failed, "pulsar://b:2", false, false, Step::Refused);
-        check(Redirect, "pulsar+ssl://b:2", false, false, Step::Refused);
+        check(Connect, "pulsar://b:2", true, false, LookupStep::Connect(b.clone()));
+        check(Connect, "pulsar://b:2", true, true, LookupStep::Connect(behind));
+        check(Connect, "pulsar://p:1", true, true, LookupStep::Connect(Target::direct("p:1")));
+        check(Redirect, "pulsar://b:2", false, false, LookupStep::Redirect { target: b.clone(), authoritative: false });
+        check(Redirect, "pulsar://b:2", true, false, LookupStep::Redirect { target: b, authoritative: true });
+        check(Failed, "pulsar://b:2", false, false, LookupStep::Refused);
+        check(Redirect, "pulsar+ssl://b:2", false, false, LookupStep::Refused);
     }
 
     #[test]
-    fn who_speaks_tls_goes_on_with_tls() {
+    fn a_tls_client_never_falls_back_to_plaintext() {
         for (clear, tls, expected) in [
-            (Some("pulsar://b:2"), Some("pulsar+ssl://b:3"), Step::Connect(Target::direct("b:3"))),
-            (Some("pulsar://b:2"), None, Step::Refused),
-            (None, Some("pulsar://b:2"), Step::Refused),
+            (Some("pulsar://b:2"), Some("pulsar+ssl://b:3"), LookupStep::Connect(Target::direct("b:3"))),
+            (Some("pulsar://b:2"), None, LookupStep::Refused),
+            (None, Some("pulsar://b:2"), LookupStep::Refused),
         ] {
             let answer = CommandLookupTopicResponse {
                 broker_service_url: clear.map(str::to_owned),

@@ -33,7 +33,7 @@ pub struct OutgoingMessage {
 
 impl OutgoingMessage {
     /// Returns whether the message has metadata that needs an entry of its own, so that it cannot be batched.
-    pub fn stands_alone(&self) -> bool {
+    pub fn needs_own_entry(&self) -> bool {
         self.deliver_at_ms.is_some() || self.is_null || !self.replicate_to.is_empty() || self.schema_version.is_some()
     }
 }

@@ -17,7 +17,7 @@ use pulsar_proto::proto::{
     CommandPartitionedTopicMetadataResponse, CommandProducerSuccess, CommandSendReceipt, CommandSuccess, ServerError,
 };
 use pulsar_proto::{Command, FrameDecoder};
-use tls::{ClientSettings, ClientTls, Clients, Identity, ServerSettings, ServerTls, Speaking};
+use tls::{ClientAuth, ClientSettings, ClientTls, Identity, ProtocolSettings, ServerSettings, ServerTls};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -27,7 +27,7 @@ const MAX_MESSAGE: usize = 5 << 20;
 /// An observation of the broker: credentials as `method:data`, or the size of a payload.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
-    Shown(String),
+    Credentials(String),
     Sent(usize),
 }
 
@@ -46,7 +46,7 @@ async fn broker(mut socket: impl AsyncRead + AsyncWrite + Unpin, takes: fn(&str)
             let shown =
                 format!("{}:{}", method.unwrap(), String::from_utf8(data.unwrap_or_default().to_vec()).unwrap());
             let taken = takes(&shown);
-            seen.send(Seen::Shown(shown)).unwrap();
+            seen.send(Seen::Credentials(shown)).unwrap();
             taken
         };
         let answers: Vec<Command> = match frame.command {
@@ -149,8 +149,8 @@ fn server_tls(identity: Identity, trusted: Option<&Identity>) -> ServerTls {
     ServerTls::new(ServerSettings {
         identity,
         trusted: trusted.map(|identity| identity.certificates.clone()),
-        clients: if trusted.is_some() { Clients::Required } else { Clients::Wanted },
-        speaking: Speaking::default(),
+        clients: if trusted.is_some() { ClientAuth::Required } else { ClientAuth::Optional },
+        protocol_settings: ProtocolSettings::default(),
         refresh: None,
         protocols: Vec::new(),
     })
@@ -180,7 +180,7 @@ async fn send(url: &str, options: ClientOptions, sizes: &[usize]) -> Result<(), 
 }
 
 #[tokio::test]
-async fn messages_and_new_credentials_go_over_tls_and_in_clear() {
+async fn messages_and_refreshed_credentials_are_sent_over_tls_and_plaintext() {
     let folder = tempfile::tempdir().unwrap();
     let token = folder.path().join("token");
     let identity = certificate(folder.path(), "localhost");
@@ -192,7 +192,7 @@ async fn messages_and_new_credentials_go_over_tls_and_in_clear() {
         // Some payloads are larger than the TLS write buffer.
         let sending = send(&url, options(credentials, trusted), &[1, 1 << 20, 100_000]);
         let watching = async {
-            assert_eq!(sees.recv().await, Some(Seen::Shown("token:first".to_owned())));
+            assert_eq!(sees.recv().await, Some(Seen::Credentials("token:first".to_owned())));
             std::fs::write(&token, "second\n").unwrap();
             let mut seen = Vec::new();
             while seen.len() < 6 {
@@ -204,25 +204,25 @@ async fn messages_and_new_credentials_go_over_tls_and_in_clear() {
         sent.unwrap();
         let (sent, shown): (Vec<Seen>, Vec<Seen>) = seen.into_iter().partition(|seen| matches!(seen, Seen::Sent(_)));
         assert_eq!(sent, [1, 1 << 20, 100_000].map(Seen::Sent));
-        assert_eq!(shown, [(); 3].map(|()| Seen::Shown("token:second".to_owned())));
+        assert_eq!(shown, [(); 3].map(|()| Seen::Credentials("token:second".to_owned())));
     }
 }
 
 #[tokio::test]
-async fn a_certificate_is_shown_with_the_connection() {
+async fn mtls_authenticates_with_the_client_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let (server, own) = (certificate(folder.path(), "localhost"), certificate(folder.path(), "me"));
     let (url, mut sees) = start(Some(server_tls(server.clone(), Some(&own))), |shown| shown == "tls:").await;
     let params = format!("tlsCertFile:{},tlsKeyFile:{}", own.certificates.display(), own.key.display());
     send(&url, options(Credentials::from_plugin("tls", &params).unwrap(), Some(&server)), &[]).await.unwrap();
-    assert_eq!(sees.recv().await, Some(Seen::Shown("tls:".to_owned())));
+    assert_eq!(sees.recv().await, Some(Seen::Credentials("tls:".to_owned())));
     let without = send(&url, options(Credentials::default(), Some(&server)), &[]).await;
     assert!(matches!(without, Err(OpenError::Request { source: RequestError::Connect(_), .. })), "{without:?}");
     assert!(sees.try_recv().is_err(), "a client without a certificate must be rejected");
 }
 
 #[tokio::test]
-async fn whoever_is_not_believed_learns_nothing() {
+async fn an_untrusted_server_receives_no_credentials() {
     let folder = tempfile::tempdir().unwrap();
     let (right, other) = (certificate(folder.path(), "localhost"), certificate(folder.path(), "other"));
     let secret = || Credentials::token("secret");
@@ -237,7 +237,7 @@ async fn whoever_is_not_believed_learns_nothing() {
 }
 
 #[tokio::test]
-async fn who_is_refused_hears_it_at_once() {
+async fn an_authentication_failure_is_reported_immediately() {
     let (url, _sees) = start(None, |_| false).await;
     let error = send(&url, options(Credentials::token("secret"), None), &[]).await.unwrap_err();
     let OpenError::Request { source: RequestError::Connect(ConnectError::Refused { code, message, .. }), .. } = error

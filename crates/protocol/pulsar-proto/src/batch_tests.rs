@@ -34,7 +34,7 @@ proptest! {
 }
 
 #[test]
-fn damaged() {
+fn corrupt_batches_end_with_an_error() {
     let read = |bytes: &'static [u8], count| BatchReader::new(Bytes::from_static(bytes), count).collect::<Vec<_>>();
     assert_eq!(read(b"", 0), []);
     assert_eq!(read(b"\0\0\0\x02\x18\x02cd", 0), []);

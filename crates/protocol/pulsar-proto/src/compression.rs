@@ -15,7 +15,7 @@ pub enum DecompressError {
     #[error("payload does not decompress to the {expected_bytes} bytes its metadata claims")]
     WrongSize { expected_bytes: usize },
     #[error("cannot decompress {codec:?}: {reason}")]
-    Damaged { codec: CompressionType, reason: String },
+    Corrupt { codec: CompressionType, reason: String },
 }
 
 /// Decompresses a payload.
@@ -34,26 +34,26 @@ pub fn decompress(
     if uncompressed_bytes > limit_bytes {
         return Err(DecompressError::TooLarge { uncompressed_bytes, limit_bytes });
     }
-    let damaged = |reason: String| DecompressError::Damaged { codec, reason };
+    let corrupt = |reason: String| DecompressError::Corrupt { codec, reason };
     let wrong_size = DecompressError::WrongSize { expected_bytes: uncompressed_bytes };
     let mut out = vec![0; uncompressed_bytes];
     let len = match codec {
         CompressionType::None => unreachable!("returned above"),
         CompressionType::Lz4 => {
-            lz4_flex::block::decompress_into(payload, &mut out).map_err(|error| damaged(error.to_string()))?
+            lz4_flex::block::decompress_into(payload, &mut out).map_err(|error| corrupt(error.to_string()))?
         }
         CompressionType::Zlib => {
             // Clients end the stream with a zlib sync flush instead of the trailer, so success means only that the
             // output is full.
             let mut zlib = flate2::Decompress::new(true);
             zlib.decompress(payload, &mut out, flate2::FlushDecompress::Sync)
-                .map_err(|error| damaged(error.to_string()))?;
+                .map_err(|error| corrupt(error.to_string()))?;
             zlib.total_out() as usize
         }
-        CompressionType::Zstd => decompress_zstd(payload, &mut out).map_err(damaged)?,
+        CompressionType::Zstd => decompress_zstd(payload, &mut out).map_err(corrupt)?,
         CompressionType::Snappy => {
             // The decoder returns an error if the output buffer is too small.
-            snap::raw::Decoder::new().decompress(payload, &mut out).map_err(|error| damaged(error.to_string()))?
+            snap::raw::Decoder::new().decompress(payload, &mut out).map_err(|error| corrupt(error.to_string()))?
         }
     };
     if len == uncompressed_bytes { Ok(out.into()) } else { Err(wrong_size) }

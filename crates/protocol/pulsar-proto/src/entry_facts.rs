@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_are_those_of_the_metadata() {
+    fn facts_match_the_message_metadata() {
         let unknown = EntryFacts::of(b"whatever");
         let one = EntryFacts { publish_time_ms: Some(1_700_000_000_000), ..unknown };
         assert_eq!((unknown.messages, unknown.publish_time_ms, unknown.is_marker), (1, None, false));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_hashed_as_the_original_does() {
+    fn key_hash_matches_pulsar() {
         for (metadata, key) in [
             (MessageMetadata { partition_key: Some("key-1".into()), ..plain() }, &b"key-1"[..]),
             (

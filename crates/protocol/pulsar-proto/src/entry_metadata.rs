@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_without_prefix_and_damaged_ones() {
+    fn handles_missing_and_corrupt_prefixes() {
         assert_eq!(peek(b"\x0e\x01abcd"), Ok(None));
         assert_eq!(peek(b""), Ok(None));
         assert_eq!(peek(b"\x0e\x02\0\0"), Err(EntryMetadataError::Truncated { bytes: 4 }));

@@ -91,7 +91,7 @@ fn payload_blocks() {
 proptest! {
     /// The same frames are decoded however the stream is split, and `missing` never asks for more than the next frame.
     #[test]
-    fn arrival_does_not_matter(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 1..5), step in 1usize..40) {
+    fn decoding_is_independent_of_read_boundaries(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..50), 1..5), step in 1usize..40) {
         let blocks: Vec<PayloadBlock> =
             payloads.iter().map(|payload| PayloadBlock::build(&MessageMetadata::default(), payload)).collect();
         let stream: Vec<u8> = blocks.iter().flat_map(|block| send_frame(block.bytes())).collect();

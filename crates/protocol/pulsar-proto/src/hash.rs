@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_those_of_the_original_4_0_1() {
+    fn hashes_match_pulsar_4_0_1() {
         for (key, murmur, java) in [
             ("", 0, 0),
             ("a", 1_009_084_850, 97),

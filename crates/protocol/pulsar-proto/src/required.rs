@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_fits_its_use() {
+    fn generated_table_meets_the_checkers_assumptions() {
         assert_eq!(SHAPES.last().map(|shape| shape.name), Some("BaseCommand"));
         for shape in SHAPES {
             assert!(shape.required.iter().all(|number| *number < u64::BITS), "{}", shape.name);

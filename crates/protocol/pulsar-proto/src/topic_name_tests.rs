@@ -110,7 +110,7 @@ fn derived_names() {
 }
 
 #[test]
-fn bundle_hashes_of_the_original_4_0_1() {
+fn bundle_hashes_match_pulsar_4_0_1() {
     assert_eq!(TopicName::parse("persistent://public/default/t").unwrap().bundle_hash(), 0x823c_d929);
     assert_eq!(TopicName::parse("persistent://public/default/my-topic").unwrap().bundle_hash(), 0x2bad_45f7);
 }
@@ -145,7 +145,7 @@ proptest! {
 }
 
 #[test]
-fn form_encoding_is_that_of_java() {
+fn form_encoding_matches_java() {
     for (name, encoded) in [
         ("sub", "sub"),
         ("a b", "a+b"),

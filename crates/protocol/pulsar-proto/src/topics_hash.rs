@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_of_the_original_4_0_1() {
+    fn hashes_match_pulsar_4_0_1() {
         assert_eq!(topics_hash(&["persistent://t1/n1/b", "persistent://t1/n1/a"]), "d830645f");
         assert_eq!(topics_hash::<&str>(&[]), "00000000");
     }

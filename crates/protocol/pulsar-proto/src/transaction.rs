@@ -117,7 +117,7 @@ mod tests {
     use crate::entry_metadata::EntryPrefix;
 
     #[test]
-    fn markers_are_those_of_the_original() {
+    fn markers_match_pulsar() {
         let id = TxnId::new(3, 300);
         for (outcome, now_ms, hex) in [
             (
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_says_what_it_has_to_do_with_a_transaction() {
+    fn role_is_read_from_the_entry_metadata() {
         let plain = MessageMetadata { producer_name: "p".to_owned(), ..MessageMetadata::default() };
         let of = |most: Option<u64>, least: Option<u64>, marker_type: Option<i32>| {
             let metadata =

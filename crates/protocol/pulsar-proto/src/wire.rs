@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
                 Value::Bytes(self.take(usize::try_from(len).map_err(|_| WireError::Truncated)?)?)
             }
             3 => {
-                *self = self.clone().behind_group(number)?;
+                *self = self.clone().skip_group(number)?;
                 Value::Other
             }
             5 => self.take(4).map(|_| Value::Other)?,
@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
     /// Skips a group (an obsolete protobuf feature), including nested groups. A stack of open field numbers replaces
     /// recursion.
     #[cold]
-    fn behind_group(mut self, number: u32) -> Result<Self, WireError> {
+    fn skip_group(mut self, number: u32) -> Result<Self, WireError> {
         let mut open = vec![number];
         while let Some(innermost) = open.last().copied() {
             let key = self.varint()?;
@@ -328,7 +328,7 @@ impl<'a> FrameWriter<'a> {
 /// Reads the sub-message of a SEND.
 pub fn decode_send(body: &[u8]) -> Result<CommandSend, DecodeError> {
     let mut send = CommandSend::default();
-    let mut seen = Seen::new("CommandSend");
+    let mut seen = SeenFields::new("CommandSend");
     let mut reader = Reader::new(body);
     while let Some(field) = reader.next_field()? {
         match field.number {
@@ -344,7 +344,7 @@ pub fn decode_send(body: &[u8]) -> Result<CommandSend, DecodeError> {
             _ => {}
         }
     }
-    seen.all(&[1, 2])?;
+    seen.require_all(&[1, 2])?;
     Ok(send)
 }
 
@@ -352,7 +352,7 @@ pub fn decode_send(body: &[u8]) -> Result<CommandSend, DecodeError> {
 pub fn decode_ack(body: &[u8]) -> Result<CommandAck, DecodeError> {
     use prost::Message as _;
     let mut ack = CommandAck::default();
-    let mut seen = Seen::new("CommandAck");
+    let mut seen = SeenFields::new("CommandAck");
     let mut reader = Reader::new(body);
     while let Some(field) = reader.next_field()? {
         match field.number {
@@ -371,14 +371,14 @@ pub fn decode_ack(body: &[u8]) -> Result<CommandAck, DecodeError> {
             _ => {}
         }
     }
-    seen.all(&[1, 2])?;
+    seen.require_all(&[1, 2])?;
     Ok(ack)
 }
 
 /// Reads the sub-message of a FLOW.
 pub fn decode_flow(body: &[u8]) -> Result<CommandFlow, DecodeError> {
     let mut flow = CommandFlow::default();
-    let mut seen = Seen::new("CommandFlow");
+    let mut seen = SeenFields::new("CommandFlow");
     let mut reader = Reader::new(body);
     while let Some(field) = reader.next_field()? {
         match field.number {
@@ -387,13 +387,13 @@ pub fn decode_flow(body: &[u8]) -> Result<CommandFlow, DecodeError> {
             _ => {}
         }
     }
-    seen.all(&[1, 2])?;
+    seen.require_all(&[1, 2])?;
     Ok(flow)
 }
 
 fn decode_message_id(bytes: &[u8], depth: u32) -> Result<MessageIdData, DecodeError> {
     let mut id = MessageIdData::default();
-    let mut seen = Seen::new("MessageIdData");
+    let mut seen = SeenFields::new("MessageIdData");
     let mut reader = Reader::new(bytes);
     while let Some(field) = reader.next_field()? {
         match field.number {
@@ -411,19 +411,19 @@ fn decode_message_id(bytes: &[u8], depth: u32) -> Result<MessageIdData, DecodeEr
             _ => {}
         }
     }
-    seen.all(&[1, 2])?;
+    seen.require_all(&[1, 2])?;
     Ok(id)
 }
 
 /// Tracks which required fields of a message are present.
-struct Seen {
+struct SeenFields {
     message: &'static str,
     fields: u32,
 }
 
-impl Seen {
+impl SeenFields {
     fn new(message: &'static str) -> Self {
-        Seen { message, fields: 0 }
+        SeenFields { message, fields: 0 }
     }
 
     fn required<T>(&mut self, value: T, field: u32) -> T {
@@ -431,7 +431,7 @@ impl Seen {
         value
     }
 
-    fn all(&self, required: &[u32]) -> Result<(), DecodeError> {
+    fn require_all(&self, required: &[u32]) -> Result<(), DecodeError> {
         match required.iter().find(|field| self.fields & (1 << **field) == 0) {
             Some(field) => Err(DecodeError::NoField { message: self.message, field: *field }),
             None => Ok(()),

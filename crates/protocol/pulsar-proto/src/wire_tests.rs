@@ -100,7 +100,7 @@ proptest! {
     /// If both decoders accept corrupt bytes, they agree on the result. (Only the hand-written one checks required
     /// fields.)
     #[test]
-    fn damaged_commands(command in prop_oneof![send().prop_map(Command::from), ack().prop_map(Command::from)], at: prop::sample::Index, byte: u8) {
+    fn decoders_agree_on_corrupt_commands(command in prop_oneof![send().prop_map(Command::from), ack().prop_map(Command::from)], at: prop::sample::Index, byte: u8) {
         let mut encoded = BytesMut::new();
         encode_command(command, &mut encoded);
         let mut encoded = encoded.split_off(8);
@@ -120,7 +120,7 @@ proptest! {
     }
 
     #[test]
-    fn an_unknown_ack_type_leaves_the_one_before(ack in ack(), unknown in (2u64..).prop_map(|value| value as i32)) {
+    fn an_unknown_ack_type_does_not_overwrite_a_known_one(ack in ack(), unknown in (2u64..).prop_map(|value| value as i32)) {
         prop_assume!(AckType::try_from(unknown).is_err());
         let mut body = ack.encode_to_vec();
         prost::encoding::int32::encode(2, &unknown, &mut body);

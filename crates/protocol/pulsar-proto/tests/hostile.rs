@@ -11,7 +11,7 @@ use proptest::prelude::*;
 #[path = "../fuzz/fuzz_targets/read_everything.rs"]
 mod read_everything;
 
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
     static LIVE_BYTES: Cell<usize> = const { Cell::new(0) };
@@ -20,7 +20,7 @@ thread_local! {
 
 // SAFETY: every call is forwarded unchanged to the system allocator; this wrapper only updates thread-local counters.
 #[expect(unsafe_code, reason = "an allocator is unsafe to write; this one only counts")]
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         LIVE_BYTES.with(|live| {
             live.set(live.get().wrapping_add(layout.size()));
@@ -38,7 +38,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Returns the peak number of bytes allocated while `body` runs.
 fn peak_bytes(body: impl FnOnce()) -> usize {
@@ -75,7 +75,7 @@ proptest! {
 
     /// A valid frame cut short, or with one byte changed.
     #[test]
-    fn damaged_frames(command: bool, cut: prop::sample::Index, at: prop::sample::Index, byte: u8) {
+    fn corrupt_frames(command: bool, cut: prop::sample::Index, at: prop::sample::Index, byte: u8) {
         let mut frame = read_everything::valid_frame(command);
         let at = at.index(frame.len());
         frame[at] = byte;
@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_compression(codec in 0usize..4, plain in prop::collection::vec(0u8..3, 1..2000), at: prop::sample::Index, byte: u8) {
+    fn corrupt_compressed_payloads(codec in 0usize..4, plain in prop::collection::vec(0u8..3, 1..2000), at: prop::sample::Index, byte: u8) {
         let mut input = read_everything::compressed(codec, plain);
         let at = at.index(input.len());
         input[at] = byte;

@@ -10,9 +10,9 @@ use tracing::info;
 
 use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
-use crate::proxies::{OwnName, ProxySettings};
-use crate::token::{TokenSettings, Tokens};
-use crate::{BadSettings, Identity, MAX_CREDENTIALS, Presented, Refused, certificate};
+use crate::proxies::{ProxySettings, SelfAsPrincipal};
+use crate::token::{TokenProvider, TokenSettings};
+use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, Presented, certificate};
 
 /// The enabled providers and their settings.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Authenticator {
 
 /// The number of authentication attempts that one provider has decided since startup.
 #[derive(Clone, Copy, Debug)]
-pub struct Verdicts {
+pub struct ProviderStats {
     /// Pulsar's class name of the provider, without its package.
     pub provider: &'static str,
     pub method: &'static str,
@@ -60,7 +60,7 @@ struct Inner {
 
 /// An authentication provider.
 enum Provider {
-    Token(Tokens),
+    Token(TokenProvider),
     Basic(Passwords),
     Tls,
     OpenId(OpenId),
@@ -73,7 +73,7 @@ impl Provider {
     fn new(class: &str, settings: &Settings) -> Result<Self, BadSettings> {
         let unsupported = |why| BadSettings::Provider(class.to_owned(), why);
         match class.strip_prefix(PACKAGE) {
-            Some("AuthenticationProviderToken") => Tokens::new(&settings.token).map(Self::Token),
+            Some("AuthenticationProviderToken") => TokenProvider::new(&settings.token).map(Self::Token),
             Some("AuthenticationProviderBasic") => Passwords::new(&settings.basic).map(Self::Basic),
             Some("AuthenticationProviderTls") => Ok(Self::Tls),
             Some("oidc.AuthenticationProviderOpenID") => OpenId::new(&settings.open_id).map(Self::OpenId),
@@ -102,7 +102,7 @@ impl Provider {
         }
     }
 
-    async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+    async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
         match self {
             Self::Token(tokens) => tokens.check(presented.data, now()),
             Self::Basic(passwords) => passwords.check(presented.data).await,
@@ -110,8 +110,8 @@ impl Provider {
             Self::Tls => presented
                 .certificate
                 .and_then(certificate::common_name)
-                .map(|name| Identity::lasting(&name))
-                .ok_or_else(|| Refused::new("there is no client certificate with a common name")),
+                .map(|name| Identity::without_expiry(&name))
+                .ok_or_else(|| AuthenticationError::new("there is no client certificate with a common name")),
         }
     }
 }
@@ -135,7 +135,7 @@ impl Authenticator {
             inner: Arc::new(Inner {
                 counts: providers.iter().map(|one| ((one.class(), one.method()), Counts::default())).collect(),
                 providers,
-                anonymous: anonymous.map(Identity::lasting),
+                anonymous: anonymous.map(Identity::without_expiry),
                 proxies: settings.proxies.clone(),
             }),
         })
@@ -150,17 +150,22 @@ impl Authenticator {
     ///
     /// # Errors
     /// Only proxies may name another principal, and they must name one.
-    pub fn check_original(&self, role: &str, original: Option<&str>, own_name: OwnName) -> Result<(), Refused> {
+    pub fn check_original_principal(
+        &self,
+        role: &str,
+        original: Option<&str>,
+        own_name: SelfAsPrincipal,
+    ) -> Result<(), AuthenticationError> {
         self.inner.proxies.check(role, original, own_name)
     }
 
     /// Returns `authenticateOriginalAuthData`: whether the clients behind a proxy must be authenticated too.
-    pub fn original_proves_itself(&self) -> bool {
-        self.inner.proxies.original_proves_itself
+    pub fn authenticates_original_principal(&self) -> bool {
+        self.inner.proxies.authenticate_original_principal
     }
 
     /// Returns whether proxy roles are enforced and `role` is not one of them.
-    pub fn is_no_proxy(&self, role: &str) -> bool {
+    pub fn lacks_proxy_role(&self, role: &str) -> bool {
         self.inner.proxies.are_checked && !self.inner.proxies.is_proxy(role)
     }
 
@@ -169,10 +174,10 @@ impl Authenticator {
     ///
     /// # Errors
     /// The credentials are invalid, or their method is not enabled.
-    pub async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+    pub async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
         match &self.inner.anonymous {
-            Some(anonymous) if !self.knows(presented.method) => Ok(anonymous.clone()),
-            _ => self.prove(presented).await,
+            Some(anonymous) if !self.supports_method(presented.method) => Ok(anonymous.clone()),
+            _ => self.authenticate_credentials(presented).await,
         }
     }
 
@@ -180,9 +185,12 @@ impl Authenticator {
     ///
     /// # Errors
     /// The credentials are invalid, or their method is not enabled.
-    pub async fn prove(&self, presented: Presented<'_>) -> Result<Identity, Refused> {
+    pub async fn authenticate_credentials(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
         if presented.data.len() > MAX_CREDENTIALS {
-            return Err(Refused::new(format!("credentials of {} bytes are too long", presented.data.len())));
+            return Err(AuthenticationError::new(format!(
+                "credentials of {} bytes are too long",
+                presented.data.len()
+            )));
         }
         let mut refused = None;
         for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
@@ -197,15 +205,15 @@ impl Authenticator {
         }
         let Some((reason, counts)) = refused else {
             let method: String = presented.method.chars().take(32).collect();
-            return Err(Refused::new(format!("no provider for the method `{}`", method.escape_debug())));
+            return Err(AuthenticationError::new(format!("no provider for the method `{}`", method.escape_debug())));
         };
         counts.refused.fetch_add(1, Relaxed);
         Err(reason)
     }
 
     /// Returns the counters of each provider. If several providers reject an attempt, only the last one counts it.
-    pub fn verdicts(&self) -> impl Iterator<Item = Verdicts> {
-        self.inner.counts.iter().map(|(&(provider, method), counts)| Verdicts {
+    pub fn provider_stats(&self) -> impl Iterator<Item = ProviderStats> {
+        self.inner.counts.iter().map(|(&(provider, method), counts)| ProviderStats {
             provider,
             method,
             accepted: counts.accepted.load(Relaxed),
@@ -213,7 +221,7 @@ impl Authenticator {
         })
     }
 
-    fn knows(&self, method: &str) -> bool {
+    fn supports_method(&self, method: &str) -> bool {
         self.inner.providers.iter().any(|provider| provider.method() == method)
     }
 }
@@ -246,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_method_decides_who_is_asked() {
+    async fn the_method_selects_the_provider() {
         let (all, some) = (["Token", "Basic", "Tls"], ["Basic"]);
         let unknown = "no provider for the method `token`";
         let long = "x".repeat(MAX_CREDENTIALS + 1);
@@ -272,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn providers_that_are_not_here_are_refused_by_name() {
+    fn unsupported_providers_are_rejected_by_name() {
         for (class, expected) in [
             ("org.apache.pulsar.broker.authentication.AuthenticationProviderSasl", "Kerberos (SASL) is not supported"),
             ("org.apache.pulsar.broker.authentication.AuthenticationProviderAthenz", "Athenz is not supported"),

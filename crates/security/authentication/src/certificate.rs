@@ -83,15 +83,15 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_certificate_is_no_reason_to_panic() {
+    fn a_corrupt_certificate_does_not_panic() {
         let whole = certificate(vec![(DnType::CommonName, DnValue::Utf8String("reader".to_owned()))]);
         for len in 0..whole.len() {
             assert_eq!(common_name(&whole[..len]), None);
         }
         proptest!(|(at in 0..whole.len(), byte: u8, any: Vec<u8>)| {
-            let mut damaged = whole.clone();
-            damaged[at] = byte;
-            let _ = common_name(&damaged);
+            let mut corrupt = whole.clone();
+            corrupt[at] = byte;
+            let _ = common_name(&corrupt);
             let _ = common_name(&any);
         });
     }

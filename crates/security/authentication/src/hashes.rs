@@ -43,7 +43,7 @@ impl Hash {
 
     /// Returns whether `password` matches this hash. It is slow by design. The comparison need not be constant-time,
     /// because its timing reveals only something about the hash, which cannot be reversed.
-    pub(crate) fn is_of(&self, password: &[u8]) -> bool {
+    pub(crate) fn matches(&self, password: &[u8]) -> bool {
         match self {
             Self::Apr1(kept) => *kept == apr1::hash(password, kept.split('$').nth(2).unwrap_or_default()),
             Self::Des(kept) => *kept == des::hash(password, kept),
@@ -63,7 +63,7 @@ mod tests {
 
     /// The hashes were produced by commons-codec, the library that Pulsar uses.
     #[test]
-    fn hashes_of_the_original() {
+    fn hashes_of_pulsar() {
         for (password, hash) in [
             ("secret", "abNANd1rDfiNc"),
             ("", "abmF1QH4PEr.E"),
@@ -84,8 +84,8 @@ mod tests {
             ),
         ] {
             let kept = Hash::parse(hash).unwrap();
-            assert!(kept.is_of(password.as_bytes()), "{password} {hash}");
-            assert!(!kept.is_of(format!("!{password}").as_bytes()), "{password} {hash}");
+            assert!(kept.matches(password.as_bytes()), "{password} {hash}");
+            assert!(!kept.matches(format!("!{password}").as_bytes()), "{password} {hash}");
         }
     }
 
@@ -100,12 +100,12 @@ mod tests {
             "{SHA}9Rfd8dMqES/xrVXGbRsSyzjn6Pc=",
         ] {
             let kept = Hash::parse(hash).unwrap();
-            assert!(kept.is_of("pässwörd".as_bytes()) && !kept.is_of(b"password"), "{hash}");
+            assert!(kept.matches("pässwörd".as_bytes()) && !kept.matches(b"password"), "{hash}");
         }
     }
 
     #[test]
-    fn other_hashes_are_told_apart() {
+    fn unsupported_hashes_are_not_parsed() {
         for text in
             ["", "secret", "{SHA}5en6", "$2y$05$abc", "$5$salt$x", "$apr1$x", "$apr1$123456789$x", "$1$saltsalt$x"]
         {

@@ -100,7 +100,7 @@ impl Key {
     /// Verifies `signature` over `message`. `algorithm` is the name from the token's header.
     pub(crate) fn verify(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> Result<(), Mismatch> {
         let algorithm = algorithm.to_ascii_uppercase();
-        let holds = match self {
+        let verified = match self {
             Self::Secret(secret) => {
                 let (algorithm, min_bytes) = match algorithm.as_str() {
                     "HS256" => (hmac::HMAC_SHA256, 32),
@@ -136,7 +136,7 @@ impl Key {
                 .map_err(|_| ring::error::Unspecified),
             Self::P256(_) | Self::P384(_) | Self::P521(_) => return Err(Mismatch::Algorithm),
         };
-        holds.map_err(|_| Mismatch::Signature)
+        verified.map_err(|_| Mismatch::Signature)
     }
 }
 

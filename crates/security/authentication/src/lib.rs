@@ -30,9 +30,9 @@ mod token;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-pub use authenticator::{Authenticator, Settings, Verdicts};
-pub use open_id::{OpenIdSettings, Upkeep};
-pub use proxies::{OwnName, ProxySettings};
+pub use authenticator::{Authenticator, ProviderStats, Settings};
+pub use open_id::{KeyCacheSettings, OpenIdSettings};
+pub use proxies::{ProxySettings, SelfAsPrincipal};
 pub use source::BadSource;
 pub use token::TokenSettings;
 
@@ -61,7 +61,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    fn lasting(role: &str) -> Self {
+    fn without_expiry(role: &str) -> Self {
         Self { role: role.into(), expires: None }
     }
 }
@@ -70,9 +70,9 @@ impl Identity {
 /// no part of the credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(String);
+pub struct AuthenticationError(String);
 
-impl Refused {
+impl AuthenticationError {
     fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
     }

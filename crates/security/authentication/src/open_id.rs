@@ -16,8 +16,8 @@ use tracing::{info, warn};
 
 use crate::authenticator::now;
 use crate::keys::Key;
-use crate::token::{Claims, Token, decode};
-use crate::{BadSettings, Identity, Refused};
+use crate::token::{ClaimRules, Token, decode};
+use crate::{AuthenticationError, BadSettings, Identity};
 
 /// The OpenID Connect settings. Each field's documentation names its configuration key.
 #[derive(Clone, Debug)]
@@ -34,15 +34,15 @@ pub struct OpenIdSettings {
     /// selects the system's.
     pub trusted: Option<PathBuf>,
     /// `openIDRequireIssuersUseHttps`
-    pub must_be_encrypted: bool,
+    pub require_https: bool,
     /// The request timeout: the sum of `openIDHttpConnectionTimeoutMillis` and `openIDHttpReadTimeoutMillis`.
-    pub patience: Duration,
-    pub upkeep: Upkeep,
+    pub timeout: Duration,
+    pub key_cache: KeyCacheSettings,
 }
 
 /// The intervals at which an issuer's cached keys are refreshed and expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Upkeep {
+pub struct KeyCacheSettings {
     /// `openIDCacheRefreshAfterWriteSeconds`
     pub refresh: Duration,
     /// `openIDCacheExpirationSeconds`: older keys are not used, even if no new ones can be fetched.
@@ -60,9 +60,9 @@ impl Default for OpenIdSettings {
             role_claim: "sub".to_owned(),
             clock_skew: Duration::ZERO,
             trusted: None,
-            must_be_encrypted: true,
-            patience: Duration::from_secs(20),
-            upkeep: Upkeep {
+            require_https: true,
+            timeout: Duration::from_secs(20),
+            key_cache: KeyCacheSettings {
                 refresh: Duration::from_secs(18 * 3600),
                 expiry: Duration::from_secs(24 * 3600),
                 unknown_key: Duration::from_secs(300),
@@ -75,25 +75,25 @@ impl Default for OpenIdSettings {
 const RETRY: Duration = Duration::from_secs(10);
 
 /// The maximum size of an issuer's response. Real key sets have a few kilobytes.
-const ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 pub(crate) struct OpenId {
     issuers: Vec<Issuer>,
-    claims: Claims,
-    upkeep: Upkeep,
+    claims: ClaimRules,
+    key_cache: KeyCacheSettings,
     limits: Limits,
     tls: Option<ClientTls>,
 }
 
 struct Issuer {
     url: String,
-    kept: RwLock<Kept>,
+    cached: RwLock<CachedKeys>,
     /// Only the task that holds this lock may fetch the keys.
-    turn: Mutex<()>,
+    fetch_lock: Mutex<()>,
 }
 
 #[derive(Clone, Default)]
-struct Kept {
+struct CachedKeys {
     keys: Arc<[IssuedKey]>,
     fetched: Option<SystemTime>,
     tried: Option<SystemTime>,
@@ -108,7 +108,7 @@ struct IssuedKey {
 
 /// The relevant fields of an issuer's discovery document, `/.well-known/openid-configuration`.
 #[derive(Deserialize)]
-struct About {
+struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
 }
@@ -141,7 +141,7 @@ impl OpenId {
             return Err(BadSettings::Missing { key: "openIDAllowedAudiences", provider });
         }
         let is_encrypted = |url: &String| url.get(..8).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https://"));
-        if let Some(clear) = settings.issuers.iter().find(|url| settings.must_be_encrypted && !is_encrypted(url)) {
+        if let Some(clear) = settings.issuers.iter().find(|url| settings.require_https && !is_encrypted(url)) {
             let why = format!("the issuer {clear} does not use https");
             return Err(BadSettings::Value { key: "openIDAllowedTokenIssuers", why });
         }
@@ -154,38 +154,39 @@ impl OpenId {
                 return Err(BadSettings::Value { key: "openIDTokenIssuerTrustCertsFilePath", why: error.to_string() });
             }
         };
-        let issuer = |url: &String| Issuer { url: url.clone(), kept: RwLock::default(), turn: Mutex::default() };
+        let issuer =
+            |url: &String| Issuer { url: url.clone(), cached: RwLock::default(), fetch_lock: Mutex::default() };
         Ok(Self {
             issuers: settings.issuers.iter().map(issuer).collect(),
-            claims: Claims {
+            claims: ClaimRules {
                 role: settings.role_claim.clone(),
                 audience: Some(("aud".to_owned(), settings.audiences.clone())),
                 clock_skew: settings.clock_skew,
             },
-            upkeep: settings.upkeep,
-            limits: Limits { time: settings.patience, answer_bytes: ANSWER_BYTES },
+            key_cache: settings.key_cache,
+            limits: Limits { time: settings.timeout, response_bytes: MAX_RESPONSE_BYTES },
             tls,
         })
     }
 
-    pub(crate) async fn check(&self, token: &[u8]) -> Result<Identity, Refused> {
+    pub(crate) async fn check(&self, token: &[u8]) -> Result<Identity, AuthenticationError> {
         let token = Token::parse(token)?;
         let claims = token.claims()?;
         let named = claims.get("iss").and_then(Value::as_str);
         let issuer = self.issuers.iter().find(|issuer| Some(issuer.url.as_str()) == named);
-        let issuer =
-            issuer.ok_or_else(|| Refused::new("the token's issuer is not one of openIDAllowedTokenIssuers"))?;
-        let id = token.key_id().ok_or_else(|| Refused::new("the token has no key id (`kid` header)"))?;
+        let issuer = issuer
+            .ok_or_else(|| AuthenticationError::new("the token's issuer is not one of openIDAllowedTokenIssuers"))?;
+        let id = token.key_id().ok_or_else(|| AuthenticationError::new("the token has no key id (`kid` header)"))?;
         // Check the claims first, so that a token that would be rejected anyway cannot trigger a request to the issuer.
         let identity = self.claims.check(&claims, now())?;
         if identity.expires.is_none() {
-            return Err(Refused::new("the token has no expiration time (`exp` claim)"));
+            return Err(AuthenticationError::new("the token has no expiration time (`exp` claim)"));
         }
         let keys = self.keys(issuer, id).await;
         let key = keys.iter().find(|key| key.id == id);
-        let key = key.ok_or_else(|| Refused::new("the token's issuer has no such key"))?;
-        if key.algorithm.as_deref().is_some_and(|algorithm| !token.is_signed_by(algorithm)) {
-            return Err(Refused::new("the token's algorithm does not match the key"));
+        let key = key.ok_or_else(|| AuthenticationError::new("the token's issuer has no such key"))?;
+        if key.algorithm.as_deref().is_some_and(|algorithm| !token.names_algorithm(algorithm)) {
+            return Err(AuthenticationError::new("the token's algorithm does not match the key"));
         }
         token.verify(&key.key)?;
         Ok(identity)
@@ -193,15 +194,15 @@ impl OpenId {
 
     /// Returns the usable keys of an issuer, fetching them first if they are stale or a fetch might bring the key `id`.
     async fn keys(&self, issuer: &Issuer, id: &str) -> Arc<[IssuedKey]> {
-        let kept = issuer.kept();
-        let has_key = kept.usable(&self.upkeep, now()).iter().any(|key| key.id == id);
-        let turn = match has_key {
-            true if !kept.is_to_be_fetched(&self.upkeep, id, now()) => None,
+        let cached = issuer.cached();
+        let has_key = cached.usable(&self.key_cache, now()).iter().any(|key| key.id == id);
+        let fetch_guard = match has_key {
+            true if !cached.needs_fetch(&self.key_cache, id, now()) => None,
             // If another task is already refreshing, continue with the cached keys.
-            true => issuer.turn.try_lock().ok(),
-            false => Some(issuer.turn.lock().await),
+            true => issuer.fetch_lock.try_lock().ok(),
+            false => Some(issuer.fetch_lock.lock().await),
         };
-        if turn.is_some() && issuer.kept().is_to_be_fetched(&self.upkeep, id, now()) {
+        if fetch_guard.is_some() && issuer.cached().needs_fetch(&self.key_cache, id, now()) {
             issuer.change(|kept| kept.tried = Some(now()));
             match self.fetch(&issuer.url).await {
                 Ok(keys) => {
@@ -219,13 +220,13 @@ impl OpenId {
             // Restart the retry delay, or the tasks that waited for the lock would each try again in turn.
             issuer.change(|kept| kept.tried = Some(now()));
         }
-        issuer.kept().usable(&self.upkeep, now())
+        issuer.cached().usable(&self.key_cache, now())
     }
 
     async fn fetch(&self, issuer: &str) -> Result<Vec<IssuedKey>, String> {
         let about = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-        let about: About = self.get(&about).await?;
-        let set: KeySet = self.get(about.place_of_keys(issuer)?).await?;
+        let about: DiscoveryDocument = self.get(&about).await?;
+        let set: KeySet = self.get(about.jwks_url(issuer)?).await?;
         Ok(set.keys.into_iter().filter_map(|key| IssuedKey::read(serde_json::from_value(key).ok()?)).collect())
     }
 
@@ -240,8 +241,8 @@ impl OpenId {
     }
 }
 
-impl About {
-    fn place_of_keys(&self, issuer: &str) -> Result<&str, &'static str> {
+impl DiscoveryDocument {
+    fn jwks_url(&self, issuer: &str) -> Result<&str, &'static str> {
         if self.issuer != issuer {
             return Err("the discovery document names a different issuer");
         }
@@ -252,32 +253,32 @@ impl About {
     }
 }
 
-impl Kept {
-    fn is_to_be_fetched(&self, upkeep: &Upkeep, id: &str, now: SystemTime) -> bool {
+impl CachedKeys {
+    fn needs_fetch(&self, settings: &KeyCacheSettings, id: &str, now: SystemTime) -> bool {
         // If the clock was set back, everything counts as stale.
         let age = |then: Option<SystemTime>| {
             then.map_or(Duration::MAX, |then| now.duration_since(then).unwrap_or(Duration::MAX))
         };
         let (keys, tried) = (age(self.fetched), age(self.tried));
         let is_known = self.keys.iter().any(|key| key.id == id);
-        let is_old = keys >= upkeep.refresh.min(upkeep.expiry);
-        (is_old && tried >= RETRY) || (!is_known && tried >= upkeep.unknown_key)
+        let is_old = keys >= settings.refresh.min(settings.expiry);
+        (is_old && tried >= RETRY) || (!is_known && tried >= settings.unknown_key)
     }
 
     /// Returns the keys, or none if they have expired.
-    fn usable(&self, upkeep: &Upkeep, now: SystemTime) -> Arc<[IssuedKey]> {
+    fn usable(&self, settings: &KeyCacheSettings, now: SystemTime) -> Arc<[IssuedKey]> {
         let age = self.fetched.map(|fetched| now.duration_since(fetched).unwrap_or_default());
-        if age.is_some_and(|age| age < upkeep.expiry) { Arc::clone(&self.keys) } else { Arc::default() }
+        if age.is_some_and(|age| age < settings.expiry) { Arc::clone(&self.keys) } else { Arc::default() }
     }
 }
 
 impl Issuer {
-    fn kept(&self) -> Kept {
-        self.kept.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn cached(&self) -> CachedKeys {
+        self.cached.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Kept)) {
-        change(&mut self.kept.write().unwrap_or_else(PoisonError::into_inner));
+    fn change(&self, change: impl FnOnce(&mut CachedKeys)) {
+        change(&mut self.cached.write().unwrap_or_else(PoisonError::into_inner));
     }
 }
 

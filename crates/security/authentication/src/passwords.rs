@@ -8,7 +8,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tracing::warn;
 
 use crate::hashes::Hash;
-use crate::{BadSettings, Identity, Refused, source};
+use crate::{AuthenticationError, BadSettings, Identity, source};
 
 /// The maximum password length in bytes, because the time to hash a password grows with its length.
 const MAX_PASSWORD: usize = 1024;
@@ -25,7 +25,7 @@ pub(crate) struct Passwords {
     decoy: Option<Hash>,
     /// Allows one hash at a time, so that password guessing uses at most one core and never a thread that serves
     /// clients.
-    turn: Arc<Mutex<()>>,
+    hash_lock: Arc<Mutex<()>>,
     waiting: Semaphore,
 }
 
@@ -33,7 +33,7 @@ struct User {
     hash: Hash,
     /// A fast HMAC of the password that was verified before. A client that presents it again does not queue behind
     /// password guessers.
-    proven: OnceLock<hmac::Tag>,
+    verified: OnceLock<hmac::Tag>,
     /// The key of that HMAC: the text of the slow hash, including its salt.
     key: hmac::Key,
 }
@@ -65,48 +65,49 @@ impl Passwords {
                 continue;
             };
             decoy.get_or_insert_with(|| hash.clone());
-            users.insert(user.to_owned(), User { hash, proven: OnceLock::new(), key });
+            users.insert(user.to_owned(), User { hash, verified: OnceLock::new(), key });
         }
         if users.is_empty() {
             warn!("no user can log in with basic authentication: {KEY} has no `USER:HASH` line in htpasswd format");
         }
-        Ok(Self { users, decoy, turn: Arc::default(), waiting: Semaphore::new(MAX_WAITING) })
+        Ok(Self { users, decoy, hash_lock: Arc::default(), waiting: Semaphore::new(MAX_WAITING) })
     }
 
     /// Checks `credentials` of the form `user:password`.
-    pub(crate) async fn check(&self, credentials: &[u8]) -> Result<Identity, Refused> {
+    pub(crate) async fn check(&self, credentials: &[u8]) -> Result<Identity, AuthenticationError> {
         let at = credentials.iter().position(|byte| *byte == b':');
         let (user, password) = at.map(|at| (&credentials[..at], &credentials[at + 1..])).unwrap_or_default();
         let user = std::str::from_utf8(user).unwrap_or_default();
         if user.is_empty() || password.is_empty() || password.len() > MAX_PASSWORD {
-            return Err(Refused::new("the credentials are not `user:password`"));
+            return Err(AuthenticationError::new("the credentials are not `user:password`"));
         }
         let known = self.users.get(user);
-        let is_proven = || known.is_some_and(|known| known.has_proven(password));
-        if is_proven() {
-            return Ok(Identity::lasting(user));
+        let is_cached = || known.is_some_and(|known| known.was_verified(password));
+        if is_cached() {
+            return Ok(Identity::without_expiry(user));
         }
-        let _waiting = self.waiting.try_acquire().map_err(|_| Refused::new("too many password checks are pending"))?;
-        let turn = self.turn.clone().lock_owned().await;
-        if is_proven() {
-            return Ok(Identity::lasting(user));
+        let _waiting =
+            self.waiting.try_acquire().map_err(|_| AuthenticationError::new("too many password checks are pending"))?;
+        let hash_guard = self.hash_lock.clone().lock_owned().await;
+        if is_cached() {
+            return Ok(Identity::without_expiry(user));
         }
         let (hash, given) = (known.map(|known| &known.hash).or(self.decoy.as_ref()).cloned(), password.to_vec());
         let is_equal = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            hash.is_some_and(|hash| hash.is_of(&given))
+            let _hash_guard = hash_guard;
+            hash.is_some_and(|hash| hash.matches(&given))
         });
         let (Ok(true), Some(known)) = (is_equal.await, known) else {
-            return Err(Refused::new("unknown user or wrong password"));
+            return Err(AuthenticationError::new("unknown user or wrong password"));
         };
-        known.proven.get_or_init(|| hmac::sign(&known.key, password));
-        Ok(Identity::lasting(user))
+        known.verified.get_or_init(|| hmac::sign(&known.key, password));
+        Ok(Identity::without_expiry(user))
     }
 }
 
 impl User {
-    fn has_proven(&self, password: &[u8]) -> bool {
-        self.proven.get().is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
+    fn was_verified(&self, password: &[u8]) -> bool {
+        self.verified.get().is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
     }
 }
 
@@ -117,7 +118,7 @@ mod tests {
     const LIST: &str = "# from htpasswd\nold:abNANd1rDfiNc\r\nnew:$apr1$saltsalt$LrttParrLPdxvgutaSXWJ0\n\nsha:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\nplain:secret\n";
 
     #[tokio::test]
-    async fn who_knows_a_password() {
+    async fn only_correct_passwords_are_accepted() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("users");
         std::fs::write(&file, LIST).unwrap();
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_cannot_be_meant() {
+    fn invalid_password_files_are_rejected() {
         for (value, expected) in [
             ("", "basicAuthConf is needed by AuthenticationProviderBasic"),
             ("data:,user", "basicAuthConf: line 1 is not `USER:HASH`, as htpasswd writes it"),

@@ -1,6 +1,6 @@
 //! The rules for proxies, which act on behalf of another client, the original principal.
 
-use crate::Refused;
+use crate::AuthenticationError;
 
 /// The settings for clients that connect through a proxy.
 #[derive(Clone, Debug, Default)]
@@ -10,12 +10,12 @@ pub struct ProxySettings {
     /// `authorizationEnabled`. Without authorization the original principal makes no difference and is not checked.
     pub are_checked: bool,
     /// `authenticateOriginalAuthData`: a proxy must forward the original principal's credentials, not only its role.
-    pub original_proves_itself: bool,
+    pub authenticate_original_principal: bool,
 }
 
 /// Whether a client that is not a proxy may name its own role as the original principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OwnName {
+pub enum SelfAsPrincipal {
     Allowed,
     Refused,
 }
@@ -25,21 +25,26 @@ impl ProxySettings {
         self.roles.iter().any(|proxy| proxy == role)
     }
 
-    pub(crate) fn check(&self, role: &str, original: Option<&str>, own_name: OwnName) -> Result<(), Refused> {
+    pub(crate) fn check(
+        &self,
+        role: &str,
+        original: Option<&str>,
+        own_name: SelfAsPrincipal,
+    ) -> Result<(), AuthenticationError> {
         if !self.are_checked {
             return Ok(());
         }
         let original = original.filter(|original| !original.trim().is_empty());
         match (self.is_proxy(role), original) {
-            (true, None) => Err(Refused::new("a proxy must name the original principal")),
+            (true, None) => Err(AuthenticationError::new("a proxy must name the original principal")),
             (true, Some(original)) if self.is_proxy(original) => {
-                Err(Refused::new("the original principal must not be a proxy role"))
+                Err(AuthenticationError::new("the original principal must not be a proxy role"))
             }
             (true, Some(_)) | (false, None) => Ok(()),
-            (false, Some(original)) if original == role && own_name == OwnName::Allowed => Ok(()),
-            (false, Some(_)) => {
-                Err(Refused::new("the client names an original principal, but its role is not one of proxyRoles"))
-            }
+            (false, Some(original)) if original == role && own_name == SelfAsPrincipal::Allowed => Ok(()),
+            (false, Some(_)) => Err(AuthenticationError::new(
+                "the client names an original principal, but its role is not one of proxyRoles",
+            )),
         }
     }
 }
@@ -49,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_proxies_ask_for_others() {
+    fn only_proxies_act_on_behalf_of_others() {
         let settings = |are_checked| {
             let roles = vec!["proxy".to_owned(), "gateway".to_owned()];
             ProxySettings { roles, are_checked, ..Default::default() }
@@ -65,11 +70,11 @@ mod tests {
             ("proxy", Some("proxy"), false),
             ("proxy", Some("gateway"), false),
         ] {
-            let check = |are_checked| settings(are_checked).check(role, original, OwnName::Refused).is_ok();
+            let check = |are_checked| settings(are_checked).check(role, original, SelfAsPrincipal::Refused).is_ok();
             assert_eq!(check(true), is_fine, "{role} {original:?}");
             assert!(check(false));
         }
         let own = |own_name| settings(true).check("reader", Some("reader"), own_name).is_ok();
-        assert!(own(OwnName::Allowed) && !own(OwnName::Refused));
+        assert!(own(SelfAsPrincipal::Allowed) && !own(SelfAsPrincipal::Refused));
     }
 }

@@ -15,7 +15,7 @@ use rsa::rand_core::{TryCryptoRng, TryRng};
 use serde_json::Value;
 use tls::der::{Der, INTEGER, OBJECT_ID, OCTET_STRING, SEQUENCE};
 
-use crate::Refused;
+use crate::AuthenticationError;
 use crate::keys::{self, CURVE_P256, CURVE_P384, CURVE_P521, ELLIPTIC_CURVE, Key, Mismatch, RSA};
 use crate::source::{self, BadSource};
 use crate::token::{Token, check_times, decode, encode};
@@ -197,15 +197,15 @@ const NO_PRIVATE_KEY: &str =
     "not a private key in PKCS#8 form, DER or PEM (`BEGIN PRIVATE KEY`), or the path of a file that does not exist";
 
 /// A key that verifies tokens.
-pub struct CheckingKey(Key);
+pub struct VerifyingKey(Key);
 
-impl CheckingKey {
+impl VerifyingKey {
     /// Loads a secret key. `value` locates it as in [`SigningKey::secret`].
     ///
     /// # Errors
     /// The key cannot be read or is too short.
     pub fn secret(value: &str) -> Result<Self, BadKey> {
-        Ok(CheckingKey(Key::secret(source::read(value)?)?))
+        Ok(VerifyingKey(Key::secret(source::read(value)?)?))
     }
 
     /// Loads a public key in DER or PEM. `value` locates it as in [`SigningKey::secret`].
@@ -213,7 +213,7 @@ impl CheckingKey {
     /// # Errors
     /// The key cannot be read, is corrupt, or is of an unsupported type.
     pub fn public(value: &str) -> Result<Self, BadKey> {
-        Ok(CheckingKey(Key::public(&source::read(value)?)?))
+        Ok(VerifyingKey(Key::public(&source::read(value)?)?))
     }
 
     /// Returns whether this key can verify tokens that are signed with `algorithm`.
@@ -226,11 +226,11 @@ impl CheckingKey {
     ///
     /// # Errors
     /// The token is malformed, was not signed with this key, or is not valid at `now`.
-    pub fn claims(&self, token: &str, now: SystemTime) -> Result<Vec<u8>, Refused> {
+    pub fn claims(&self, token: &str, now: SystemTime) -> Result<Vec<u8>, AuthenticationError> {
         let token = Token::parse(token.as_bytes())?;
         token.verify(&self.0)?;
         check_times(&token.claims()?, Duration::ZERO, now)?;
-        token.claims_text().ok_or_else(|| Refused::new("the token's claims cannot be read"))
+        token.claims_text().ok_or_else(|| AuthenticationError::new("the token's claims cannot be read"))
     }
 }
 
@@ -291,16 +291,16 @@ pub fn new_key_pair(algorithm: &str) -> Result<KeyPair, BadKey> {
             .into());
         }
     };
-    let key = rsa::PrivateKey::new(&mut Random(SystemRandom::new()), bits).map_err(not_made)?;
+    let key = rsa::PrivateKey::new(&mut Random(SystemRandom::new()), bits).map_err(generation_error)?;
     encoded(&key, &key.to_public_key())
 }
 
 fn encoded(private: &impl EncodePrivateKey, public: &impl EncodePublicKey) -> Result<KeyPair, BadKey> {
-    let private = private.to_pkcs8_der().map_err(not_made)?.as_bytes().to_vec();
-    Ok(KeyPair { private, public: public.to_public_key_der().map_err(not_made)?.into_vec() })
+    let private = private.to_pkcs8_der().map_err(generation_error)?.as_bytes().to_vec();
+    Ok(KeyPair { private, public: public.to_public_key_der().map_err(generation_error)?.into_vec() })
 }
 
-fn not_made(error: impl std::fmt::Display) -> BadKey {
+fn generation_error(error: impl std::fmt::Display) -> BadKey {
     BadKey::Unusable(format!("cannot generate a key: {error}"))
 }
 

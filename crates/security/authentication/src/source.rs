@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_lead_where_the_original_finds_them() {
+    fn values_are_resolved_as_in_pulsar() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a key");
         std::fs::write(&path, [1, 2, 3]).unwrap();
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_do_not_tell_the_value() {
+    fn errors_do_not_reveal_the_value() {
         for value in ["s€cret", "data:s€cret", "data:;base64,s€cret"] {
             assert!(!read(value).unwrap_err().to_string().contains("s€cret"));
         }

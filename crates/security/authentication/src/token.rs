@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::keys::{Key, Mismatch};
-use crate::{BadSettings, Identity, Refused, source};
+use crate::{AuthenticationError, BadSettings, Identity, source};
 
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
     &alphabet::URL_SAFE,
@@ -37,20 +37,20 @@ pub struct TokenSettings {
 }
 
 /// The provider for tokens that are signed with one configured key.
-pub(crate) struct Tokens {
+pub(crate) struct TokenProvider {
     key: Key,
-    claims: Claims,
+    claims: ClaimRules,
 }
 
 /// The requirements on a token's claims.
-pub(crate) struct Claims {
+pub(crate) struct ClaimRules {
     pub(crate) role: String,
     /// The name of the audience claim, and the accepted audiences.
     pub(crate) audience: Option<(String, Vec<String>)>,
     pub(crate) clock_skew: Duration,
 }
 
-impl Tokens {
+impl TokenProvider {
     pub(crate) fn new(settings: &TokenSettings) -> Result<Self, BadSettings> {
         let key = if !settings.secret_key.trim().is_empty() {
             let key = "tokenSecretKey";
@@ -85,10 +85,10 @@ impl Tokens {
             "" => "sub".to_owned(),
             claim => claim.to_owned(),
         };
-        Ok(Self { key, claims: Claims { role, audience, clock_skew: settings.clock_skew } })
+        Ok(Self { key, claims: ClaimRules { role, audience, clock_skew: settings.clock_skew } })
     }
 
-    pub(crate) fn check(&self, token: &[u8], now: SystemTime) -> Result<Identity, Refused> {
+    pub(crate) fn check(&self, token: &[u8], now: SystemTime) -> Result<Identity, AuthenticationError> {
         let token = Token::parse(token)?;
         token.verify(&self.key)?;
         self.claims.check(&token.claims()?, now)
@@ -118,28 +118,30 @@ struct Header {
 }
 
 impl<'a> Token<'a> {
-    pub(crate) fn parse(token: &'a [u8]) -> Result<Self, Refused> {
+    pub(crate) fn parse(token: &'a [u8]) -> Result<Self, AuthenticationError> {
         // Tokens are often read from files and then end with a newline.
-        let token = std::str::from_utf8(token).map_err(|_| Refused::new("the token is not valid UTF-8"))?.trim();
+        let token =
+            std::str::from_utf8(token).map_err(|_| AuthenticationError::new("the token is not valid UTF-8"))?.trim();
         if token.is_empty() {
-            return Err(Refused::new("the token is empty"));
+            return Err(AuthenticationError::new("the token is empty"));
         }
-        let cut = || Refused::new("the token does not have three parts");
+        let cut = || AuthenticationError::new("the token does not have three parts");
         let (signed, signature) = token.rsplit_once('.').ok_or_else(cut)?;
         let (header, claims) = signed.split_once('.').ok_or_else(cut)?;
         if claims.contains('.') {
             return Err(cut());
         }
         if signature.is_empty() {
-            return Err(Refused::new("the token is not signed"));
+            return Err(AuthenticationError::new("the token is not signed"));
         }
         let header: Header = decode(header)
             .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .ok_or_else(|| Refused::new("the token's header cannot be read"))?;
+            .ok_or_else(|| AuthenticationError::new("the token's header cannot be read"))?;
         if header.crit.is_some() || header.zip.is_some() {
-            return Err(Refused::new("the token has extensions that are not supported"));
+            return Err(AuthenticationError::new("the token has extensions that are not supported"));
         }
-        let signature = decode(signature).ok_or_else(|| Refused::new("the token's signature cannot be read"))?;
+        let signature =
+            decode(signature).ok_or_else(|| AuthenticationError::new("the token's signature cannot be read"))?;
         Ok(Self { header, signed, claims, signature })
     }
 
@@ -148,13 +150,13 @@ impl<'a> Token<'a> {
     }
 
     /// Returns whether the header names `algorithm`. Only [`Self::verify`] checks the signature.
-    pub(crate) fn is_signed_by(&self, algorithm: &str) -> bool {
+    pub(crate) fn names_algorithm(&self, algorithm: &str) -> bool {
         self.header.alg.eq_ignore_ascii_case(algorithm)
     }
 
-    pub(crate) fn verify(&self, key: &Key) -> Result<(), Refused> {
+    pub(crate) fn verify(&self, key: &Key) -> Result<(), AuthenticationError> {
         key.verify(&self.header.alg, self.signed.as_bytes(), &self.signature).map_err(|mismatch| {
-            Refused::new(match mismatch {
+            AuthenticationError::new(match mismatch {
                 Mismatch::Algorithm => "the token's algorithm does not match the key",
                 Mismatch::Weak => "the key is too short for the token's algorithm",
                 Mismatch::Signature => "the token is signed with another key, or was changed",
@@ -167,10 +169,10 @@ impl<'a> Token<'a> {
         decode(self.claims)
     }
 
-    pub(crate) fn claims(&self) -> Result<Map<String, Value>, Refused> {
+    pub(crate) fn claims(&self) -> Result<Map<String, Value>, AuthenticationError> {
         decode(self.claims)
             .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .ok_or_else(|| Refused::new("the token's claims cannot be read"))
+            .ok_or_else(|| AuthenticationError::new("the token's claims cannot be read"))
     }
 }
 
@@ -183,9 +185,9 @@ pub(crate) fn encode(part: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(part)
 }
 
-impl Claims {
+impl ClaimRules {
     /// Checks validity period and audience, and extracts the role. The caller must also verify the token's signature.
-    pub(crate) fn check(&self, claims: &Map<String, Value>, now: SystemTime) -> Result<Identity, Refused> {
+    pub(crate) fn check(&self, claims: &Map<String, Value>, now: SystemTime) -> Result<Identity, AuthenticationError> {
         let expires = check_times(claims, self.clock_skew, now)?;
         if let Some((claim, allowed)) = &self.audience {
             let is_allowed = |value: &Value| value.as_str().is_some_and(|name| allowed.iter().any(|one| one == name));
@@ -195,7 +197,7 @@ impl Claims {
                 None => false,
             };
             if !is_for_us {
-                return Err(Refused::new("the token is for another audience"));
+                return Err(AuthenticationError::new("the token is for another audience"));
             }
         }
         let role = match claims.get(&self.role) {
@@ -204,7 +206,7 @@ impl Claims {
         };
         match role.and_then(Value::as_str) {
             Some(role) if !role.trim().is_empty() => Ok(Identity { role: role.into(), expires }),
-            _ => Err(Refused::new(format!("the token names no role in its claim `{}`", self.role))),
+            _ => Err(AuthenticationError::new(format!("the token names no role in its claim `{}`", self.role))),
         }
     }
 }
@@ -215,21 +217,21 @@ pub(crate) fn check_times(
     claims: &Map<String, Value>,
     clock_skew: Duration,
     now: SystemTime,
-) -> Result<Option<SystemTime>, Refused> {
+) -> Result<Option<SystemTime>, AuthenticationError> {
     let expires = time(claims, "exp")?.and_then(|end| end.checked_add(clock_skew));
     if expires.is_some_and(|end| end <= now) {
-        return Err(Refused::new("the token has expired"));
+        return Err(AuthenticationError::new("the token has expired"));
     }
     let begins = time(claims, "nbf")?.map(|begin| begin.checked_sub(clock_skew).unwrap_or(UNIX_EPOCH));
     if begins.is_some_and(|begin| begin > now) {
-        return Err(Refused::new("the token is not valid yet"));
+        return Err(AuthenticationError::new("the token is not valid yet"));
     }
     Ok(expires)
 }
 
 /// Reads a claim that holds a time in seconds. An unreadable time rejects the token, which would otherwise be valid
 /// forever.
-fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<SystemTime>, Refused> {
+fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<SystemTime>, AuthenticationError> {
     let seconds = match claims.get(name) {
         None | Some(Value::Null) => return Ok(None),
         Some(Value::String(text)) => text.parse().ok(),
@@ -239,7 +241,7 @@ fn time(claims: &Map<String, Value>, name: &str) -> Result<Option<SystemTime>, R
     let since = seconds.filter(|seconds| *seconds >= 0.0).map(|seconds| Duration::from_secs_f64(seconds.min(1e11)));
     match since.and_then(|since| UNIX_EPOCH.checked_add(since)) {
         Some(time) => Ok(Some(time)),
-        None => Err(Refused::new(format!("the token's claim `{name}` is not a valid timestamp"))),
+        None => Err(AuthenticationError::new(format!("the token's claim `{name}` is not a valid timestamp"))),
     }
 }
 

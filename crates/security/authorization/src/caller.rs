@@ -7,7 +7,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     role: Option<Arc<str>>,
-    original: Option<Arc<str>>,
+    original_principal: Option<Arc<str>>,
     address: Option<SocketAddr>,
 }
 
@@ -15,8 +15,8 @@ impl Caller {
     /// Creates a caller. `role` is the authenticated role, or `None` if authentication is disabled.
     /// `original_principal` is the client on whose behalf a proxy acts.
     #[must_use]
-    pub fn new(role: Option<Arc<str>>, original: Option<Arc<str>>, address: Option<SocketAddr>) -> Caller {
-        Caller { role, original, address }
+    pub fn new(role: Option<Arc<str>>, original_principal: Option<Arc<str>>, address: Option<SocketAddr>) -> Caller {
+        Caller { role, original_principal, address }
     }
 
     /// Returns the authenticated role, or `None` if authentication is disabled. Behind a proxy, this is the proxy's
@@ -28,8 +28,8 @@ impl Caller {
 
     /// Returns the role of the client behind a proxy. Both it and [`Caller::role`] must have a permission.
     #[must_use]
-    pub fn original(&self) -> Option<&str> {
-        self.original.as_deref()
+    pub fn original_principal(&self) -> Option<&str> {
+        self.original_principal.as_deref()
     }
 
     /// Returns the peer address of the caller's connection, if it is known.

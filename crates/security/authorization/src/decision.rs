@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use policies::{ByRole, Grants, TenantInfo};
 use pulsar_proto::TopicName;
 
-use crate::{Caller, NamespaceOperation, Right, TenantOperation, TopicOperation};
+use crate::{Caller, NamespaceOperation, Permission, TenantOperation, TopicOperation};
 
 /// The authorization settings. Each field's documentation names its configuration key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Authorization {
 
 /// The stored information about the resource that a permission applies to. Missing information grants nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Facts<'a> {
+pub struct ResourceContext<'a> {
     pub tenant: Option<&'a TenantInfo>,
     /// The grants of the namespace.
     pub grants: Option<&'a Grants>,
@@ -36,7 +36,7 @@ pub enum Denied {
     #[error("there is no such tenant")]
     NoTenant,
     #[error("role `{role}` does not have the required permission")]
-    NoRight { role: String },
+    NoPermission { role: String },
     #[error("the caller is not authenticated")]
     NoRole,
     /// The namespace requires subscription names to start with the consumer's role.
@@ -45,7 +45,7 @@ pub enum Denied {
 }
 
 /// The requirement that a role other than a superuser must meet to have a permission.
-enum Takes {
+enum Requirement {
     Nothing,
     SuperUser,
     /// The role must be a tenant admin; no grant is enough.
@@ -60,29 +60,34 @@ enum Takes {
 const PRODUCE: &str = "produce";
 const CONSUME: &str = "consume";
 
-fn takes(right: Right, is_system_topic: bool) -> Takes {
-    match right {
-        Right::Public | Right::Open => Takes::Nothing,
-        Right::SuperUser | Right::Broker(_) => Takes::SuperUser,
-        Right::Tenant(TenantOperation::ListTenants | TenantOperation::CreateTenant) => Takes::SuperUser,
-        Right::TenantAdmin | Right::Tenant(_) | Right::NamespacePolicy(..) | Right::TopicPolicy(..) => Takes::Admin,
-        Right::Namespace(operation) => match operation {
-            NamespaceOperation::GetTopics | NamespaceOperation::GetBundle => Takes::InNamespace(&[PRODUCE, CONSUME]),
-            NamespaceOperation::Unsubscribe | NamespaceOperation::ClearBacklog => Takes::InNamespace(&[CONSUME]),
-            NamespaceOperation::Packages => Takes::InNamespace(&["packages"]),
+fn requirement_for(permission: Permission, is_system_topic: bool) -> Requirement {
+    match permission {
+        Permission::Public | Permission::Open => Requirement::Nothing,
+        Permission::SuperUser | Permission::Broker(_) => Requirement::SuperUser,
+        Permission::Tenant(TenantOperation::ListTenants | TenantOperation::CreateTenant) => Requirement::SuperUser,
+        Permission::TenantAdmin
+        | Permission::Tenant(_)
+        | Permission::NamespacePolicy(..)
+        | Permission::TopicPolicy(..) => Requirement::Admin,
+        Permission::Namespace(operation) => match operation {
+            NamespaceOperation::GetTopics | NamespaceOperation::GetBundle => {
+                Requirement::InNamespace(&[PRODUCE, CONSUME])
+            }
+            NamespaceOperation::Unsubscribe | NamespaceOperation::ClearBacklog => Requirement::InNamespace(&[CONSUME]),
+            NamespaceOperation::Packages => Requirement::InNamespace(&["packages"]),
             NamespaceOperation::CreateTopic
             | NamespaceOperation::DeleteTopic
             | NamespaceOperation::DeleteBundle
             | NamespaceOperation::GrantPermission
             | NamespaceOperation::GetPermission
-            | NamespaceOperation::RevokePermission => Takes::Admin,
+            | NamespaceOperation::RevokePermission => Requirement::Admin,
         },
-        Right::Topic(operation) => match operation {
+        Permission::Topic(operation) => match operation {
             TopicOperation::Lookup | TopicOperation::GetStats | TopicOperation::GetMetadata => {
-                Takes::InTopic(&[PRODUCE, CONSUME])
+                Requirement::InTopic(&[PRODUCE, CONSUME])
             }
-            TopicOperation::Produce if is_system_topic => Takes::SuperUser,
-            TopicOperation::Produce => Takes::InTopic(&[PRODUCE]),
+            TopicOperation::Produce if is_system_topic => Requirement::SuperUser,
+            TopicOperation::Produce => Requirement::InTopic(&[PRODUCE]),
             TopicOperation::Consume
             | TopicOperation::Subscribe
             | TopicOperation::Unsubscribe
@@ -92,8 +97,8 @@ fn takes(right: Right, is_system_topic: bool) -> Takes {
             | TopicOperation::PeekMessages
             | TopicOperation::ResetCursor
             | TopicOperation::GetBacklogSize => match is_system_topic {
-                true => Takes::Admin,
-                false => Takes::InTopic(&[CONSUME]),
+                true => Requirement::Admin,
+                false => Requirement::InTopic(&[CONSUME]),
             },
             TopicOperation::UpdateMetadata
             | TopicOperation::DeleteMetadata
@@ -101,7 +106,7 @@ fn takes(right: Right, is_system_topic: bool) -> Takes {
             | TopicOperation::Compact
             | TopicOperation::Offload
             | TopicOperation::Unload
-            | TopicOperation::TrimTopic => Takes::Admin,
+            | TopicOperation::TrimTopic => Requirement::Admin,
         },
     }
 }
@@ -111,35 +116,35 @@ impl Authorization {
     ///
     /// # Errors
     /// The permission is denied. The reason is for the log and for choosing the error code of the response.
-    pub fn decide(&self, caller: &Caller, right: Right, facts: Facts<'_>) -> Result<(), Denied> {
-        if right == Right::Public {
+    pub fn decide(&self, caller: &Caller, permission: Permission, resource: ResourceContext<'_>) -> Result<(), Denied> {
+        if permission == Permission::Public {
             return Ok(());
         }
         let role = caller.role().ok_or(Denied::NoRole)?;
-        self.decide_role(role, right, facts)?;
-        caller.original().map_or(Ok(()), |original| self.decide_role(original, right, facts))
+        self.decide_role(role, permission, resource)?;
+        caller.original_principal().map_or(Ok(()), |original| self.decide_role(original, permission, resource))
     }
 
-    fn decide_role(&self, role: &str, right: Right, facts: Facts<'_>) -> Result<(), Denied> {
-        let takes = takes(right, facts.is_system_topic);
-        if matches!(takes, Takes::Nothing) || self.super_users.contains(role) {
+    fn decide_role(&self, role: &str, permission: Permission, resource: ResourceContext<'_>) -> Result<(), Denied> {
+        let requirement = requirement_for(permission, resource.is_system_topic);
+        if matches!(requirement, Requirement::Nothing) || self.super_users.contains(role) {
             return Ok(());
         }
-        let no_right = || Denied::NoRight { role: role.to_owned() };
-        if matches!(takes, Takes::SuperUser) {
-            return Err(no_right());
+        let denied = || Denied::NoPermission { role: role.to_owned() };
+        if matches!(requirement, Requirement::SuperUser) {
+            return Err(denied());
         }
-        let tenant = facts.tenant.ok_or(Denied::NoTenant)?;
+        let tenant = resource.tenant.ok_or(Denied::NoTenant)?;
         if tenant.admin_roles.iter().flatten().any(|admin| admin == role) {
             return Ok(());
         }
-        let grants = facts.grants.ok_or_else(no_right)?;
-        let is_granted = match takes {
-            Takes::Nothing | Takes::SuperUser | Takes::Admin => false,
-            Takes::InNamespace(actions) => self.is_granted(&grants.namespace_auth, role, actions),
-            Takes::InTopic(actions) => {
-                let topic = facts.topic.ok_or_else(no_right)?;
-                if let Some(subscription) = facts.subscription.filter(|name| !name.trim().is_empty()) {
+        let grants = resource.grants.ok_or_else(denied)?;
+        let is_granted = match requirement {
+            Requirement::Nothing | Requirement::SuperUser | Requirement::Admin => false,
+            Requirement::InNamespace(actions) => self.is_granted(&grants.namespace_auth, role, actions),
+            Requirement::InTopic(actions) => {
+                let topic = resource.topic.ok_or_else(denied)?;
+                if let Some(subscription) = resource.subscription.filter(|name| !name.trim().is_empty()) {
                     check_subscription(grants, role, subscription)?;
                 }
                 let of = |name: &str| {
@@ -150,7 +155,7 @@ impl Authorization {
                     || topic.is_partition() && of(topic.partitioned_topic().as_str())
             }
         };
-        if is_granted { Ok(()) } else { Err(no_right()) }
+        if is_granted { Ok(()) } else { Err(denied()) }
     }
 
     fn is_granted(&self, by_role: &ByRole, role: &str, actions: &[&str]) -> bool {
@@ -158,12 +163,12 @@ impl Authorization {
         if by_role.get(role).is_some_and(|granted| has(granted)) {
             return true;
         }
-        self.wildcards && by_role.iter().any(|(pattern, granted)| fits(pattern, role) && has(granted))
+        self.wildcards && by_role.iter().any(|(pattern, granted)| matches_wildcard(pattern, role) && has(granted))
     }
 }
 
 /// Matches a role against a pattern with one `*` at its start or end.
-fn fits(pattern: &str, role: &str) -> bool {
+fn matches_wildcard(pattern: &str, role: &str) -> bool {
     pattern.strip_suffix('*').is_some_and(|start| role.starts_with(start))
         || pattern.strip_prefix('*').is_some_and(|end| role.ends_with(end))
 }
@@ -173,7 +178,7 @@ fn fits(pattern: &str, role: &str) -> bool {
 fn check_subscription(grants: &Grants, role: &str, subscription: &str) -> Result<(), Denied> {
     let roles = grants.subscription_auth_roles.get(subscription).filter(|roles| !roles.is_empty());
     if roles.is_some_and(|roles| !roles.iter().any(|one| one == role)) {
-        return Err(Denied::NoRight { role: role.to_owned() });
+        return Err(Denied::NoPermission { role: role.to_owned() });
     }
     if grants.subscriptions_have_prefix && !subscription.starts_with(role) {
         return Err(Denied::Prefix { role: role.to_owned() });

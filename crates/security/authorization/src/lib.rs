@@ -17,10 +17,10 @@
 
 mod caller;
 mod decision;
-mod right;
+mod permission;
 
 pub use self::caller::Caller;
-pub use self::decision::{Authorization, Denied, Facts};
-pub use self::right::{
-    Access, BrokerOperation, NamespaceOperation, PolicyName, Right, TenantOperation, TopicOperation,
+pub use self::decision::{Authorization, Denied, ResourceContext};
+pub use self::permission::{
+    Access, BrokerOperation, NamespaceOperation, Permission, PolicyName, TenantOperation, TopicOperation,
 };

@@ -10,10 +10,10 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
+use crate::reload::Reloader;
 use crate::server::now;
-use crate::trust::{AnyHost, Anybody};
-use crate::upkeep::Upkeep;
-use crate::{Identity, Speaking, TlsError, files};
+use crate::trust::{AnyCertificate, NoHostnameCheck};
+use crate::{Identity, ProtocolSettings, TlsError, files};
 
 /// The TLS settings of a client: which servers it trusts, and its own certificate.
 #[derive(Clone, Debug)]
@@ -25,8 +25,8 @@ pub struct ClientSettings {
     /// Whether the server's certificate must match the host name that was connected to.
     pub checks_host: bool,
     /// Whether to accept any server certificate. This allows man-in-the-middle attacks and is meant for testing.
-    pub allows_anybody: bool,
-    pub speaking: Speaking,
+    pub allow_insecure: bool,
+    pub protocol_settings: ProtocolSettings,
     /// The minimum interval between checks for changed files, which run when a connection is made. `None` disables
     /// reloading.
     pub refresh: Option<Duration>,
@@ -41,8 +41,8 @@ impl Default for ClientSettings {
             trusted: None,
             identity: None,
             checks_host: true,
-            allows_anybody: false,
-            speaking: Speaking::default(),
+            allow_insecure: false,
+            protocol_settings: ProtocolSettings::default(),
             refresh: Some(Duration::from_secs(300)),
             protocols: Vec::new(),
         }
@@ -52,7 +52,7 @@ impl Default for ClientSettings {
 /// A source of TLS connectors for outgoing connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClientTls {
-    made: Arc<Upkeep<TlsConnector>>,
+    current: Arc<Reloader<TlsConnector>>,
 }
 
 impl ClientTls {
@@ -61,13 +61,13 @@ impl ClientTls {
     pub fn new(settings: ClientSettings) -> Result<ClientTls, TlsError> {
         let identity = settings.identity.iter().flat_map(|identity| [&identity.certificates, &identity.key]);
         let files = identity.chain(&settings.trusted).cloned().collect();
-        let made = Upkeep::start(files, settings.refresh, now(), move || connector(&settings))?;
-        Ok(ClientTls { made: Arc::new(made) })
+        let current = Reloader::start(files, settings.refresh, now(), move || connector(&settings))?;
+        Ok(ClientTls { current: Arc::new(current) })
     }
 
     /// Returns the connector for the next handshake. The caller must apply a timeout.
     pub fn connector(&self) -> TlsConnector {
-        self.made.get(now())
+        self.current.get(now())
     }
 }
 
@@ -78,19 +78,19 @@ impl std::fmt::Debug for ClientTls {
 }
 
 fn connector(settings: &ClientSettings) -> Result<TlsConnector, TlsError> {
-    let Speaking { provider, versions } = &settings.speaking;
-    let verifier: Arc<dyn ServerCertVerifier> = if settings.allows_anybody {
-        Arc::new(Anybody { provider: Arc::clone(provider), must_show: true })
+    let ProtocolSettings { provider, versions } = &settings.protocol_settings;
+    let verifier: Arc<dyn ServerCertVerifier> = if settings.allow_insecure {
+        Arc::new(AnyCertificate { provider: Arc::clone(provider), required: true })
     } else {
-        let roots = settings.trusted.as_deref().map_or_else(of_the_system, files::authorities)?;
+        let roots = settings.trusted.as_deref().map_or_else(system_roots, files::authorities)?;
         let known = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
             .build()
             .map_err(|source| TlsError::Verifier { source })?;
-        if settings.checks_host { known } else { Arc::new(AnyHost(known)) }
+        if settings.checks_host { known } else { Arc::new(NoHostnameCheck(known)) }
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(versions)
-        .map_err(|source| TlsError::Nothing { source })?
+        .map_err(|source| TlsError::Incompatible { source })?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let mut config = match &settings.identity {
@@ -101,7 +101,7 @@ fn connector(settings: &ClientSettings) -> Result<TlsConnector, TlsError> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-fn of_the_system() -> Result<RootCertStore, TlsError> {
+fn system_roots() -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     // Some of the system's certificates may be too old to parse; they are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -41,7 +41,7 @@ impl<'a> Der<'a> {
 
     /// Reads the next element if it has `tag`. Returns its complete encoding, including tag and length, and its
     /// content.
-    pub fn whole(&mut self, tag: u8) -> Option<(&'a [u8], Der<'a>)> {
+    pub fn expect_with_header(&mut self, tag: u8) -> Option<(&'a [u8], Der<'a>)> {
         let before = self.0;
         let content = self.expect(tag)?;
         Some((&before[..before.len() - self.0.len()], content))

@@ -33,7 +33,7 @@ pub enum TlsError {
     #[error("cannot trust a certificate in `{}`", .path.display())]
     UnusableAuthority { path: PathBuf, source: rustls::Error },
     #[error("client certificates are required, but no file with trusted CA certificates is configured")]
-    NobodyTrusted,
+    NoTrustedCertificates,
     #[error("the system has no trusted CA certificates: configure a PEM file with them")]
     NoSystemAuthorities,
     #[error("`{given}` is not a supported TLS version: expected {expected}")]
@@ -41,7 +41,7 @@ pub enum TlsError {
     #[error("`{given}` is not a supported TLS cipher suite: expected some of {expected}")]
     Cipher { given: String, expected: String },
     #[error("the configured TLS versions and cipher suites are incompatible")]
-    Nothing { source: rustls::Error },
+    Incompatible { source: rustls::Error },
     #[error("cannot set up certificate verification")]
     Verifier { source: rustls::client::VerifierBuilderError },
 }

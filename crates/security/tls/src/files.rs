@@ -12,7 +12,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{InconsistentKeys, RootCertStore};
 
 use crate::TlsError;
-use crate::old::is_old;
+use crate::x509_v1::is_version_1;
 
 /// The maximum size of a PEM file. For comparison, a system's whole CA bundle has about a quarter of a megabyte.
 const LARGEST_FILE: u64 = 16 * 1024 * 1024;
@@ -35,7 +35,7 @@ impl Identity {
             .key_provider
             .load_private_key(private_key(&self.key)?)
             .map_err(|source| TlsError::UnusableKey { path: path(), source })?;
-        let is_old = chain.first().is_some_and(is_old);
+        let is_v1 = chain.first().is_some_and(is_version_1);
         let identity = CertifiedKey::new(chain, key);
         match identity.keys_match() {
             Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(Arc::new(identity)),
@@ -43,7 +43,7 @@ impl Identity {
                 Err(TlsError::OtherKey { key: path(), certificate: self.certificates.clone() })
             }
             // rustls cannot parse a version 1 certificate, so it cannot compare it with the key.
-            Err(_) if is_old => Ok(Arc::new(identity)),
+            Err(_) if is_v1 => Ok(Arc::new(identity)),
             Err(source) => Err(TlsError::UnusableCertificate { path: self.certificates.clone(), source }),
         }
     }

@@ -98,7 +98,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         /// For any write and read sizes, all bytes arrive in order and the buffer is released at the end.
         #[test]
-        fn comes_as_it_was_sent(
+        fn bytes_arrive_as_they_were_sent(
             sent in prop::collection::vec(1usize..200_000, 1..6),
             asked in prop::collection::vec(1usize..20_000, 1..6),
         ) {

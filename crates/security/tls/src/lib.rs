@@ -19,21 +19,21 @@ pub mod der;
 mod error;
 mod files;
 mod large_reads;
-mod old;
+mod protocol_settings;
+mod reload;
 mod server;
-mod speaking;
 mod trust;
-mod upkeep;
+mod x509_v1;
 
 pub use self::client::{ClientSettings, ClientTls};
 pub use self::error::TlsError;
 pub use self::files::Identity;
 pub use self::large_reads::LargeReads;
-pub use self::server::{Clients, ServerSettings, ServerTls};
-pub use self::speaking::Speaking;
+pub use self::protocol_settings::ProtocolSettings;
+pub use self::server::{ClientAuth, ServerSettings, ServerTls};
 
 /// Returns whether a handshake failed because the peer sent plaintext instead of TLS.
-pub fn is_clear_text(failure: &std::io::Error) -> bool {
+pub fn is_plaintext(failure: &std::io::Error) -> bool {
     let inner = failure.get_ref().and_then(|inner| inner.downcast_ref());
     matches!(inner, Some(rustls::Error::InvalidMessage(_)))
 }

@@ -11,10 +11,10 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ServerConfig, ServerConnection};
 use tokio_rustls::TlsAcceptor;
 
-use crate::old::AlsoOld;
-use crate::trust::Anybody;
-use crate::upkeep::Upkeep;
-use crate::{Identity, Speaking, TlsError, files};
+use crate::reload::Reloader;
+use crate::trust::AnyCertificate;
+use crate::x509_v1::Version1Verifier;
+use crate::{Identity, ProtocolSettings, TlsError, files};
 
 /// The TLS settings of a port.
 #[derive(Clone, Debug)]
@@ -22,8 +22,8 @@ pub struct ServerSettings {
     pub identity: Identity,
     /// A PEM file with the CA certificates that verify clients. With `None`, no client is identified by a certificate.
     pub trusted: Option<PathBuf>,
-    pub clients: Clients,
-    pub speaking: Speaking,
+    pub clients: ClientAuth,
+    pub protocol_settings: ProtocolSettings,
     /// The minimum interval between checks for changed files, which run when a client connects. `None` disables
     /// reloading.
     pub refresh: Option<Duration>,
@@ -33,32 +33,32 @@ pub struct ServerSettings {
 
 /// The policy for client certificates (mTLS).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Clients {
+pub enum ClientAuth {
     /// A client may present no certificate, or one from a trusted CA.
     #[default]
-    Wanted,
+    Optional,
     /// A client must present a certificate from a trusted CA.
     Required,
     /// Any certificate is accepted. One that is not from a trusted CA does not identify the client.
     Any {
         /// Whether clients without a certificate are rejected.
-        must_show: bool,
+        required: bool,
     },
 }
 
 /// A source of TLS acceptors for incoming connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ServerTls {
-    made: Arc<Upkeep<Made>>,
+    current: Arc<Reloader<LoadedServer>>,
 }
 
 #[derive(Clone)]
-struct Made {
+struct LoadedServer {
     acceptor: TlsAcceptor,
     /// If the handshake accepts untrusted certificates, the verifier that identifies the trusted ones afterwards.
-    afterwards: Option<Arc<dyn ClientCertVerifier>>,
+    deferred_verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Whether the handshake itself verifies client certificates.
-    believes: bool,
+    verifies_in_handshake: bool,
 }
 
 impl ServerTls {
@@ -68,13 +68,13 @@ impl ServerTls {
         let identity = &settings.identity;
         let files = [Some(&identity.certificates), Some(&identity.key), settings.trusted.as_ref()];
         let files = files.into_iter().flatten().cloned().collect();
-        let made = Upkeep::start(files, settings.refresh, now(), move || Made::of(&settings))?;
-        Ok(ServerTls { made: Arc::new(made) })
+        let current = Reloader::start(files, settings.refresh, now(), move || LoadedServer::load(&settings))?;
+        Ok(ServerTls { current: Arc::new(current) })
     }
 
     /// Returns the acceptor for the next handshake. The caller must apply a timeout.
     pub fn acceptor(&self) -> TlsAcceptor {
-        self.made.get(now()).acceptor
+        self.current.get(now()).acceptor
     }
 
     /// Returns the client's certificate in DER if a trusted CA has issued it.
@@ -82,11 +82,11 @@ impl ServerTls {
     /// Call this once, after the handshake. With [`ClientAuth::Any`], a certificate on the connection is not
     /// necessarily trusted.
     pub fn peer_certificate(&self, connection: &ServerConnection) -> Option<Vec<u8>> {
-        let made = self.made.get(now());
+        let loaded = self.current.get(now());
         let (certificate, chain) = connection.peer_certificates()?.split_first()?;
-        let is_known = match &made.afterwards {
+        let is_known = match &loaded.deferred_verifier {
             Some(verifier) => verifier.verify_client_cert(certificate, chain, UnixTime::now()).is_ok(),
-            None => made.believes,
+            None => loaded.verifies_in_handshake,
         };
         is_known.then(|| certificate.to_vec())
     }
@@ -98,38 +98,42 @@ impl std::fmt::Debug for ServerTls {
     }
 }
 
-impl Made {
-    fn of(settings: &ServerSettings) -> Result<Made, TlsError> {
-        let Speaking { provider, versions } = &settings.speaking;
+impl LoadedServer {
+    fn load(settings: &ServerSettings) -> Result<LoadedServer, TlsError> {
+        let ProtocolSettings { provider, versions } = &settings.protocol_settings;
         let known = settings.trusted.as_deref().map(|path| {
             let roots = Arc::new(files::authorities(path)?);
             let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
             let builder = match settings.clients {
-                Clients::Required => builder,
-                Clients::Wanted | Clients::Any { .. } => builder.allow_unauthenticated(),
+                ClientAuth::Required => builder,
+                ClientAuth::Optional | ClientAuth::Any { .. } => builder.allow_unauthenticated(),
             };
             let inner = builder.build().map_err(|source| TlsError::Verifier { source })?;
             let algorithms = provider.signature_verification_algorithms;
-            Ok::<Arc<dyn ClientCertVerifier>, TlsError>(Arc::new(AlsoOld { inner, authorities: roots, algorithms }))
+            Ok::<Arc<dyn ClientCertVerifier>, TlsError>(Arc::new(Version1Verifier {
+                inner,
+                authorities: roots,
+                algorithms,
+            }))
         });
         let known = known.transpose()?;
-        let (verifier, afterwards): (Arc<dyn ClientCertVerifier>, _) = match (settings.clients, known) {
-            (Clients::Any { must_show }, known) => {
-                (Arc::new(Anybody { provider: Arc::clone(provider), must_show }), known)
+        let (verifier, deferred_verifier): (Arc<dyn ClientCertVerifier>, _) = match (settings.clients, known) {
+            (ClientAuth::Any { required }, known) => {
+                (Arc::new(AnyCertificate { provider: Arc::clone(provider), required }), known)
             }
-            (Clients::Required, None) => return Err(TlsError::NobodyTrusted),
-            (Clients::Wanted, None) => (Arc::new(NoClientAuth), None),
-            (Clients::Wanted | Clients::Required, Some(known)) => (known, None),
+            (ClientAuth::Required, None) => return Err(TlsError::NoTrustedCertificates),
+            (ClientAuth::Optional, None) => (Arc::new(NoClientAuth), None),
+            (ClientAuth::Optional | ClientAuth::Required, Some(known)) => (known, None),
         };
         let identity = settings.identity.load(provider)?;
         let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(versions)
-            .map_err(|source| TlsError::Nothing { source })?
+            .map_err(|source| TlsError::Incompatible { source })?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
         config.alpn_protocols.clone_from(&settings.protocols);
-        let believes = !matches!(settings.clients, Clients::Any { .. });
-        Ok(Made { acceptor: TlsAcceptor::from(Arc::new(config)), afterwards, believes })
+        let verifies_in_handshake = !matches!(settings.clients, ClientAuth::Any { .. });
+        Ok(LoadedServer { acceptor: TlsAcceptor::from(Arc::new(config)), deferred_verifier, verifies_in_handshake })
     }
 }
 

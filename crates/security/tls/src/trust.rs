@@ -10,13 +10,13 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 
-use crate::old;
+use crate::x509_v1;
 
 /// Accepts server certificates from trusted CAs, whatever host they name.
 #[derive(Debug)]
-pub(crate) struct AnyHost(pub(crate) Arc<dyn ServerCertVerifier>);
+pub(crate) struct NoHostnameCheck(pub(crate) Arc<dyn ServerCertVerifier>);
 
-impl ServerCertVerifier for AnyHost {
+impl ServerCertVerifier for NoHostnameCheck {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -59,37 +59,37 @@ impl ServerCertVerifier for AnyHost {
 
 /// Accepts any certificate, whoever issued it, as long as the peer proves that it has the private key.
 #[derive(Debug)]
-pub(crate) struct Anybody {
+pub(crate) struct AnyCertificate {
     pub(crate) provider: Arc<CryptoProvider>,
     /// Whether clients must present a certificate. It has no effect when servers are verified.
-    pub(crate) must_show: bool,
+    pub(crate) required: bool,
 }
 
-impl Anybody {
-    fn signed_12(
+impl AnyCertificate {
+    fn verify_tls12_handshake(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        let signed = old::signed_12(message, cert, dss, algorithms);
+        let signed = x509_v1::verify_tls12_handshake(message, cert, dss, algorithms);
         signed.unwrap_or_else(|| verify_tls12_signature(message, cert, dss, algorithms))
     }
 
-    fn signed_13(
+    fn verify_tls13_handshake(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        let signed = old::signed_13(message, cert, dss, algorithms);
+        let signed = x509_v1::verify_tls13_handshake(message, cert, dss, algorithms);
         signed.unwrap_or_else(|| verify_tls13_signature(message, cert, dss, algorithms))
     }
 }
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -107,7 +107,7 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed_12(message, cert, dss)
+        self.verify_tls12_handshake(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -116,7 +116,7 @@ impl ServerCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed_13(message, cert, dss)
+        self.verify_tls13_handshake(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -124,9 +124,9 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-impl ClientCertVerifier for Anybody {
+impl ClientCertVerifier for AnyCertificate {
     fn client_auth_mandatory(&self) -> bool {
-        self.must_show
+        self.required
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -148,7 +148,7 @@ impl ClientCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed_12(message, cert, dss)
+        self.verify_tls12_handshake(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -157,7 +157,7 @@ impl ClientCertVerifier for Anybody {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signed_13(message, cert, dss)
+        self.verify_tls13_handshake(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -10,7 +10,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use tempfile::TempDir;
 use tls::rustls::pki_types::pem::PemObject as _;
 use tls::rustls::pki_types::{CertificateDer, ServerName};
-use tls::{ClientSettings, ClientTls, Clients, Identity, ServerSettings, ServerTls, Speaking};
+use tls::{ClientAuth, ClientSettings, ClientTls, Identity, ProtocolSettings, ServerSettings, ServerTls};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The files of two CAs, `ca` and `others`, and of the certificates that they have signed.
@@ -59,12 +59,12 @@ impl Files {
         Identity { certificates: self.path(name), key: self.path(&format!("{name}.key")) }
     }
 
-    fn server(&self, name: &str, clients: Clients) -> ServerSettings {
+    fn server(&self, name: &str, clients: ClientAuth) -> ServerSettings {
         ServerSettings {
             identity: self.identity(name),
             trusted: Some(self.path("ca")),
             clients,
-            speaking: Speaking::default(),
+            protocol_settings: ProtocolSettings::default(),
             refresh: Some(Duration::ZERO),
             protocols: Vec::new(),
         }
@@ -101,28 +101,28 @@ async fn shake_hands(server: &ServerTls, client: &ClientTls) -> Result<Option<Ve
 }
 
 #[tokio::test]
-async fn who_gets_in() {
+async fn certificates_are_accepted_by_issuer_validity_and_policy() {
     let files = Files::new();
     let der = |name: &str| CertificateDer::from_pem_file(files.path(name)).unwrap().to_vec();
-    let (any, any_shown) = (Clients::Any { must_show: false }, Clients::Any { must_show: true });
+    let (any, any_shown) = (ClientAuth::Any { required: false }, ClientAuth::Any { required: true });
     // Columns: the server's certificate, its client policy, the client's certificate, and whether the server identifies
     // the client or else the error.
     for (server, clients, client, expected) in [
-        ("server", Clients::Wanted, None, Ok(false)),
-        ("server", Clients::Wanted, Some("app"), Ok(true)),
-        ("server", Clients::Wanted, Some("strange-app"), Err("UnknownIssuer")),
-        ("server", Clients::Wanted, Some("expired-app"), Err("Expired")),
-        ("server", Clients::Required, None, Err("NoCertificatesPresented")),
-        ("server", Clients::Required, Some("app"), Ok(true)),
+        ("server", ClientAuth::Optional, None, Ok(false)),
+        ("server", ClientAuth::Optional, Some("app"), Ok(true)),
+        ("server", ClientAuth::Optional, Some("strange-app"), Err("UnknownIssuer")),
+        ("server", ClientAuth::Optional, Some("expired-app"), Err("Expired")),
+        ("server", ClientAuth::Required, None, Err("NoCertificatesPresented")),
+        ("server", ClientAuth::Required, Some("app"), Ok(true)),
         ("server", any, None, Ok(false)),
         ("server", any, Some("app"), Ok(true)),
         ("server", any, Some("strange-app"), Ok(false)),
         ("server", any, Some("expired-app"), Ok(false)),
         ("server", any_shown, None, Err("NoCertificatesPresented")),
         ("server", any_shown, Some("strange-app"), Ok(false)),
-        ("expired", Clients::Wanted, None, Err("Expired")),
-        ("elsewhere", Clients::Wanted, None, Err("NotValidForName")),
-        ("strange", Clients::Wanted, None, Err("UnknownIssuer")),
+        ("expired", ClientAuth::Optional, None, Err("Expired")),
+        ("elsewhere", ClientAuth::Optional, None, Err("NotValidForName")),
+        ("strange", ClientAuth::Optional, None, Err("UnknownIssuer")),
     ] {
         let case = format!("{server}, {clients:?}, {client:?}");
         let (on_server, on_client) = (files.server(server, clients), files.client(client));
@@ -136,26 +136,26 @@ async fn who_gets_in() {
 }
 
 #[tokio::test]
-async fn what_a_client_may_be_told_to_overlook() {
+async fn client_verification_can_be_relaxed() {
     let files = Files::new();
-    for (server, checks_host, allows_anybody, gets_in) in [
+    for (server, checks_host, allow_insecure, succeeds) in [
         ("elsewhere", true, false, false),
         ("elsewhere", false, false, true),
         ("strange", false, false, false),
         ("expired", false, false, false),
         ("strange", true, true, true),
     ] {
-        let on_server = ServerTls::new(files.server(server, Clients::Wanted)).unwrap();
-        let on_client = ClientTls::new(ClientSettings { checks_host, allows_anybody, ..files.client(None) }).unwrap();
+        let on_server = ServerTls::new(files.server(server, ClientAuth::Optional)).unwrap();
+        let on_client = ClientTls::new(ClientSettings { checks_host, allow_insecure, ..files.client(None) }).unwrap();
         let met = shake_hands(&on_server, &on_client).await;
-        assert_eq!(met.is_ok(), gets_in, "{server}, {checks_host}, {allows_anybody}: {met:?}");
+        assert_eq!(met.is_ok(), succeeds, "{server}, {checks_host}, {allow_insecure}: {met:?}");
     }
 }
 
 #[tokio::test]
-async fn changed_files_are_taken_and_damaged_ones_are_not() {
+async fn changed_files_are_reloaded_unless_they_are_corrupt() {
     let files = Files::new();
-    let server = ServerTls::new(files.server("server", Clients::Wanted)).unwrap();
+    let server = ServerTls::new(files.server("server", ClientAuth::Optional)).unwrap();
     let client = ClientTls::new(files.client(None)).unwrap();
     let replace = |name: &str, by: &str| fs::copy(files.path(by), files.path(name)).unwrap();
     assert!(shake_hands(&server, &client).await.is_ok());
@@ -171,7 +171,7 @@ async fn changed_files_are_taken_and_damaged_ones_are_not() {
 }
 
 #[test]
-fn files_that_are_refused_by_name() {
+fn unusable_files_are_named_in_the_error() {
     let files = Files::new();
     let write = |name: &str, text: &str| fs::write(files.path(name), text).unwrap();
     write("empty", "");
@@ -189,34 +189,38 @@ fn files_that_are_refused_by_name() {
         ("server", "server.key", "empty", "empty", "no certificate in"),
     ] {
         let identity = Identity { certificates: files.path(certificates), key: files.path(key) };
-        let settings =
-            ServerSettings { identity, trusted: Some(files.path(trusted)), ..files.server("server", Clients::Wanted) };
+        let settings = ServerSettings {
+            identity,
+            trusted: Some(files.path(trusted)),
+            ..files.server("server", ClientAuth::Optional)
+        };
         let error = ServerTls::new(settings).unwrap_err().to_string();
         let blamed = files.path(blamed).display().to_string();
         assert!(error.contains(expected) && error.contains(&blamed), "{error}");
     }
-    let nobody = ServerSettings { trusted: None, ..files.server("server", Clients::Required) };
-    assert!(ServerTls::new(nobody).unwrap_err().to_string().contains("no file with trusted CA certificates"));
+    let without_ca = ServerSettings { trusted: None, ..files.server("server", ClientAuth::Required) };
+    assert!(ServerTls::new(without_ca).unwrap_err().to_string().contains("no file with trusted CA certificates"));
 }
 
 /// The commands in Pulsar's documentation create such certificates.
 #[tokio::test]
-async fn clients_with_certificates_of_the_first_version() {
+async fn clients_with_version_1_certificates() {
     let files = Files::new();
     let old = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/version-1");
     let identity = |name: &str| Identity { certificates: old.join(name), key: old.join("app.key") };
-    let any = Clients::Any { must_show: false };
+    let any = ClientAuth::Any { required: false };
     for version in ["TLSv1.2", "TLSv1.3"] {
         for (trusted, clients, client, expected) in [
-            (old.join("ca"), Clients::Required, "app", Ok(true)),
+            (old.join("ca"), ClientAuth::Required, "app", Ok(true)),
             (old.join("ca"), any, "app", Ok(true)),
-            (files.path("ca"), Clients::Wanted, "app", Err("UnknownIssuer")),
+            (files.path("ca"), ClientAuth::Optional, "app", Err("UnknownIssuer")),
             (files.path("ca"), any, "app", Ok(false)),
             // This certificate is from a CA that merely has the same name as the trusted one.
-            (old.join("ca"), Clients::Wanted, "forged", Err("BadSignature")),
+            (old.join("ca"), ClientAuth::Optional, "forged", Err("BadSignature")),
         ] {
-            let speaking = Speaking::parse(version, "").unwrap();
-            let server = ServerSettings { trusted: Some(trusted), speaking, ..files.server("server", clients) };
+            let protocol_settings = ProtocolSettings::parse(version, "").unwrap();
+            let server =
+                ServerSettings { trusted: Some(trusted), protocol_settings, ..files.server("server", clients) };
             let client = ClientSettings { identity: Some(identity(client)), ..files.client(None) };
             let known = shake_hands(&ServerTls::new(server).unwrap(), &ClientTls::new(client).unwrap()).await;
             match expected {

@@ -1,8 +1,8 @@
 //! The auditor: the one elected daemon of a cluster that finds under-replicated ledgers and marks them.
 
 mod checks;
-mod core;
 mod election;
+mod state_machine;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -12,28 +12,28 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bookkeeper_proto::{BookieId, LedgerId};
 use futures_util::{StreamExt, stream};
-use ledger::Chain;
+use ledger::ErrorChain;
 use ledger::placement::Policy;
 use metadata::MetadataStore;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-pub use self::core::{Auditor, AuditorConfig, AuditorEffect, AuditorEvent, Check, Now};
-pub use self::election::{Candidate, Standing, standing};
+pub use self::election::{Candidate, ElectionStatus, election_status};
+pub use self::state_machine::{Auditor, AuditorConfig, AuditorEffect, AuditorEvent, Check, Now};
 use crate::bookies::Bookies;
 use crate::catalog::{BookieIndex, Catalog, CatalogError};
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
 
 /// Number of under-replication markers that are written concurrently.
-const MARKS_AT_ONCE: usize = 16;
+const CONCURRENT_MARKS: usize = 16;
 
 /// Delay before retrying after a metadata store failure.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The driver of the [`Auditor`] state machine, with its dependencies and settings.
 #[derive(Clone)]
-pub struct Auditing {
+pub struct AuditorDriver {
     pub catalog: Catalog,
     pub nodes: UnderReplication,
     pub bookies: Arc<dyn Bookies>,
@@ -41,7 +41,7 @@ pub struct Auditing {
     /// `lostBookieRecoveryDelay` in seconds, used if the metadata store has no value yet.
     pub lost_bookie_recovery_delay: u32,
     /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`: whether markers record when they were written.
-    pub marks_have_times: bool,
+    pub stores_mark_time: bool,
     /// The placement policy that ledgers are checked against.
     pub policy: Policy,
     /// Whether to also mark ledgers that violate the placement policy, so that workers move their replicas.
@@ -58,17 +58,17 @@ pub enum AuditError {
     Catalog(#[from] CatalogError),
 }
 
-type Job = Pin<Box<dyn Future<Output = Done> + Send>>;
+type Job = Pin<Box<dyn Future<Output = JobResult> + Send>>;
 
 /// The result of an auditor job.
-enum Done {
+enum JobResult {
     Indexed { index: BookieIndex, available: BTreeSet<BookieId> },
     Marked,
     Checked,
     Failed,
 }
 
-impl Auditing {
+impl AuditorDriver {
     /// Audits for as long as this future is polled. The caller drops it when another daemon may have become the
     /// auditor. A cancelled job leaves only valid markers behind.
     ///
@@ -89,7 +89,7 @@ impl Auditing {
             }
         }
         let delay = Duration::from_secs(u64::from(seconds));
-        let mut core = Auditor::new(began.elapsed(), self.config.clone(), delay, enabled, &ago);
+        let mut auditor = Auditor::new(began.elapsed(), self.config.clone(), delay, enabled, &ago);
         let mut event = Some(AuditorEvent::Bookies(self.catalog.registered().await?.all()));
         let mut index = BookieIndex::new();
         let mut job: Option<Job> = None;
@@ -97,15 +97,17 @@ impl Auditing {
         loop {
             let mut out = Vec::new();
             if let Some(event) = event.take() {
-                core.on_event(began.elapsed(), event, &mut out);
+                auditor.on_event(began.elapsed(), event, &mut out);
             }
-            let delayed = core.delayed() as u64;
+            let delayed = auditor.delayed() as u64;
             let before = self.stats.auditor.delayed_now.swap(delayed, Ordering::Relaxed);
             self.stats.auditor.delayed.fetch_add(delayed.saturating_sub(before), Ordering::Relaxed);
             for effect in out {
                 match effect {
                     AuditorEffect::Index => job = Some(Box::pin(self.clone().index())),
-                    AuditorEffect::Mark(lost) => job = Some(Box::pin(self.clone().mark(of_lost(&index, &lost)))),
+                    AuditorEffect::Mark(lost) => {
+                        job = Some(Box::pin(self.clone().mark(affected_ledgers(&index, &lost))))
+                    }
                     AuditorEffect::Check(check) => job = Some(Box::pin(self.clone().check(check))),
                     AuditorEffect::WakeAt(at) => wake_at = Some(at),
                 }
@@ -128,13 +130,13 @@ impl Auditing {
                 done = finished => {
                     job = None;
                     Some(match done {
-                        Done::Indexed { index: new, available } => {
+                        JobResult::Indexed { index: new, available } => {
                             index = new;
                             AuditorEvent::Indexed { named: index.keys().cloned().collect(), available }
                         }
-                        Done::Marked => AuditorEvent::Marked,
-                        Done::Checked => AuditorEvent::Checked,
-                        Done::Failed => AuditorEvent::Failed,
+                        JobResult::Marked => AuditorEvent::Marked,
+                        JobResult::Checked => AuditorEvent::Checked,
+                        JobResult::Failed => AuditorEvent::Failed,
                     })
                 }
                 change = changes.next() => {
@@ -151,7 +153,7 @@ impl Auditing {
                     match self.nodes.lost_bookie_recovery_delay().await {
                         Ok(seconds) => seconds.map(|seconds| AuditorEvent::Delay(Duration::from_secs(seconds.into()))),
                         Err(error) => {
-                            warn!(error = %Chain(&error), "the auditor cannot read lostBookieRecoveryDelay; keeping the previous value");
+                            warn!(error = %ErrorChain(&error), "the auditor cannot read lostBookieRecoveryDelay; keeping the previous value");
                             None
                         }
                     }
@@ -190,30 +192,30 @@ impl Auditing {
         }
     }
 
-    async fn index(self) -> Done {
+    async fn index(self) -> JobResult {
         let began = Instant::now();
         let result = async {
             let index = self.catalog.index().await?;
             // The bookies are read after the index, so that one that has returned meanwhile does not count as missing.
             let available = self.catalog.registered().await?.all();
-            Ok::<_, CatalogError>(Done::Indexed { index, available })
+            Ok::<_, CatalogError>(JobResult::Indexed { index, available })
         };
         let result = result.await;
-        self.stats.auditor.indexing.note(began.elapsed(), result.is_ok());
+        self.stats.auditor.indexing.record(began.elapsed(), result.is_ok());
         result.unwrap_or_else(|error| {
-            warn!(error = %Chain(&error), "the auditor cannot index the ledgers by bookie; retrying");
-            Done::Failed
+            warn!(error = %ErrorChain(&error), "the auditor cannot index the ledgers by bookie; retrying");
+            JobResult::Failed
         })
     }
 
-    async fn mark(self, ledgers: Vec<(LedgerId, Vec<BookieId>)>) -> Done {
+    async fn mark(self, ledgers: Vec<(LedgerId, Vec<BookieId>)>) -> JobResult {
         let began = Instant::now();
         let total = ledgers.len();
         let mark = |(ledger, missing): (LedgerId, Vec<BookieId>)| {
             let this = &self;
             async move { this.nodes.mark(ledger, &missing, this.mark_time()).await }
         };
-        let mut marking = stream::iter(ledgers).map(mark).buffer_unordered(MARKS_AT_ONCE);
+        let mut marking = stream::iter(ledgers).map(mark).buffer_unordered(CONCURRENT_MARKS);
         let mut failed = None;
         while let Some(result) = marking.next().await {
             match result {
@@ -223,32 +225,32 @@ impl Auditing {
             }
         }
         drop(marking);
-        self.stats.auditor.publishing.note(began.elapsed(), failed.is_none());
+        self.stats.auditor.publishing.record(began.elapsed(), failed.is_none());
         match failed {
             None => {
                 info!(ledgers = total, "ledgers of lost bookies are marked as under-replicated");
-                Done::Marked
+                JobResult::Marked
             }
             Some(error) => {
-                warn!(error = %Chain(&error), "the auditor cannot mark a ledger as under-replicated; retrying");
-                Done::Failed
+                warn!(error = %ErrorChain(&error), "the auditor cannot mark a ledger as under-replicated; retrying");
+                JobResult::Failed
             }
         }
     }
 
     fn mark_time(&self) -> Option<i64> {
-        self.marks_have_times.then(|| i64::try_from(wall_clock_ms()).unwrap_or(i64::MAX))
+        self.stores_mark_time.then(|| i64::try_from(wall_clock_ms()).unwrap_or(i64::MAX))
     }
 }
 
 /// Logs the error and sleeps. Without the metadata store the auditor could only guess.
 async fn wait_for_store(error: &(dyn std::error::Error + Sync)) {
-    warn!(error = %Chain(error), "the auditor cannot read the metadata store; retrying");
-    tokio::time::sleep(PAUSE).await;
+    warn!(error = %ErrorChain(error), "the auditor cannot read the metadata store; retrying");
+    tokio::time::sleep(RETRY_DELAY).await;
 }
 
 /// Returns each ledger that uses a lost bookie, with the lost bookies that it uses.
-fn of_lost(index: &BookieIndex, lost: &BTreeSet<BookieId>) -> Vec<(LedgerId, Vec<BookieId>)> {
+fn affected_ledgers(index: &BookieIndex, lost: &BTreeSet<BookieId>) -> Vec<(LedgerId, Vec<BookieId>)> {
     let mut by_ledger = std::collections::BTreeMap::<LedgerId, Vec<BookieId>>::new();
     for bookie in lost {
         for ledger in index.get(bookie).into_iter().flatten() {

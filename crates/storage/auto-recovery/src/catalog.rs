@@ -6,7 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bookkeeper_proto::ledger_metadata::LedgerMetadataError;
-use bookkeeper_proto::{Accepted, BookieId, LedgerId, LedgerMetadata, LedgerTreeWalk, LedgersRoot, UnexpectedNode};
+use bookkeeper_proto::{
+    AcceptedPaths, BookieId, LedgerId, LedgerMetadata, LedgerTreeWalk, LedgersRoot, UnexpectedNode,
+};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ledger::placement::{RACKS_PATH, RackMap};
 use metadata::{Expected, MetadataError, MetadataStore};
@@ -14,7 +16,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use crate::fragments::Presence;
 
 /// Number of concurrent metadata reads during a scan of all ledgers.
-const READS_AT_ONCE: usize = 16;
+const CONCURRENT_READS: usize = 16;
 
 /// The ledgers and bookies of one cluster. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +40,7 @@ pub enum CatalogError {
 
 /// A ledger's metadata with the path and version that a compare-and-set needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct VersionedMetadata {
     pub path: String,
     pub metadata: LedgerMetadata,
     pub version: i64,
@@ -82,7 +84,7 @@ impl Catalog {
         if !self.store.exists(root).await.map_err(failed("list", root))? {
             return Err(CatalogError::NotInitialized { root: root.to_owned() });
         }
-        let mut walk = LedgerTreeWalk::new(root, Accepted::PossiblePaths);
+        let mut walk = LedgerTreeWalk::new(root, AcceptedPaths::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
             let children = self.store.children(directory).await.map_err(failed("list", directory))?;
             walk.listed(&children)?;
@@ -92,11 +94,11 @@ impl Catalog {
 
     /// Reads a ledger's metadata from whichever path the cluster's layout uses. Returns `None` if the ledger was
     /// deleted.
-    pub async fn find(&self, ledger: LedgerId) -> Result<Option<Found>, CatalogError> {
+    pub async fn find(&self, ledger: LedgerId) -> Result<Option<VersionedMetadata>, CatalogError> {
         for path in self.root.possible_paths(ledger) {
             let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { continue };
             return match LedgerMetadata::decode(&node.value) {
-                Ok(metadata) => Ok(Some(Found { path, metadata, version: node.stat.version })),
+                Ok(metadata) => Ok(Some(VersionedMetadata { path, metadata, version: node.stat.version })),
                 Err(source) => Err(CatalogError::BadMetadata { path, source }),
             };
         }
@@ -105,7 +107,7 @@ impl Catalog {
 
     /// Replaces the metadata by compare-and-set. Returns `false` if it has changed or the outcome is unknown; the
     /// caller must then read it again.
-    pub async fn replace(&self, found: &Found, metadata: &LedgerMetadata) -> Result<bool, CatalogError> {
+    pub async fn replace(&self, found: &VersionedMetadata, metadata: &LedgerMetadata) -> Result<bool, CatalogError> {
         match self.store.put(&found.path, metadata.encode(), Expected::Version(found.version)).await {
             Ok(_) => Ok(true),
             Err(error) if error.is_bad_version() || error.is_not_found() || error.is_outcome_unknown() => Ok(false),
@@ -159,7 +161,7 @@ impl Catalog {
                 Err(error) => Err(error),
             }
         };
-        let found = stream::iter(self.ledgers().await?).map(read).buffered(READS_AT_ONCE);
+        let found = stream::iter(self.ledgers().await?).map(read).buffered(CONCURRENT_READS);
         Ok(found.try_filter_map(|found| ready(Ok(found))))
     }
 

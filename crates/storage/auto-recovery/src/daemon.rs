@@ -7,7 +7,7 @@ use metadata::MetadataStore;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::auditor::{Auditing, AuditorConfig, Candidate};
+use crate::auditor::{AuditorConfig, AuditorDriver, Candidate};
 use crate::bookies::Bookies;
 use crate::catalog::Catalog;
 use crate::nodes::{NodeError, UnderReplication};
@@ -23,7 +23,7 @@ pub struct DaemonConfig {
     /// `lostBookieRecoveryDelay` in seconds, used if the metadata store has no value yet.
     pub lost_bookie_recovery_delay: u32,
     /// `storeSystemTimeAsLedgerUnderreplicatedMarkTime`: whether markers record when they were written.
-    pub marks_have_times: bool,
+    pub stores_mark_time: bool,
     pub worker: WorkerConfig,
 }
 
@@ -50,18 +50,18 @@ impl Daemon {
         let catalog = Catalog { store: store.clone(), root };
         let repairer = Repairer::new(catalog.clone(), bookies.clone(), &config.worker, stats.clone());
         let worker = Worker::new(store, nodes.clone(), repairer, &config.worker, stats.clone());
-        let auditing = Auditing {
+        let driver = AuditorDriver {
             catalog,
             nodes,
             bookies,
             config: config.auditor,
             lost_bookie_recovery_delay: config.lost_bookie_recovery_delay,
-            marks_have_times: config.marks_have_times,
+            stores_mark_time: config.stores_mark_time,
             policy: config.worker.policy,
-            marks_misplaced: config.worker.moves_apart,
+            marks_misplaced: config.worker.repairs_placement,
             stats,
         };
-        let candidate = Candidate::new(auditing, config.id.0);
+        let candidate = Candidate::new(driver, config.id.0);
         let (stop, stopped) = watch::channel(false);
         let tasks = vec![tokio::spawn(candidate.run(stopped.clone())), tokio::spawn(worker.run(stopped))];
         Ok(Daemon { stop, tasks })

@@ -14,14 +14,14 @@ pub struct Decommission {
     pub nodes: UnderReplication,
     pub bookie: BookieId,
     /// Interval between scans of the metadata of all ledgers.
-    pub look_again: Duration,
+    pub poll_interval: Duration,
 }
 
 /// Why a bookie cannot be decommissioned.
 #[derive(Debug, thiserror::Error)]
 pub enum DecommissionError {
     #[error("bookie {bookie} is still running: stop it first")]
-    Runs { bookie: BookieId },
+    StillRunning { bookie: BookieId },
     #[error("auto-recovery is disabled in this cluster, so the ledgers of bookie {bookie} would not be re-replicated")]
     Disabled { bookie: BookieId },
     #[error("no auditor is elected: start auto-recovery (`hulse autorecovery`) first")]
@@ -41,7 +41,7 @@ impl Decommission {
         self.nodes.trigger_audit().await?;
         loop {
             if self.catalog.registered().await?.presence(&self.bookie) != Presence::Gone {
-                return Err(DecommissionError::Runs { bookie: bookie() });
+                return Err(DecommissionError::StillRunning { bookie: bookie() });
             }
             let named = self.catalog.index().await?.remove(&self.bookie).unwrap_or_default().len();
             let marks = self.nodes.list().await?;
@@ -50,14 +50,14 @@ impl Decommission {
             if named == 0 && marked == 0 {
                 return Ok(());
             }
-            tokio::time::sleep(self.look_again).await;
+            tokio::time::sleep(self.poll_interval).await;
         }
     }
 
     /// Checks the preconditions: the bookie is stopped, auto-recovery is enabled, and an auditor is elected.
     pub async fn check(&self) -> Result<(), DecommissionError> {
         if self.catalog.registered().await?.presence(&self.bookie) != Presence::Gone {
-            return Err(DecommissionError::Runs { bookie: self.bookie.clone() });
+            return Err(DecommissionError::StillRunning { bookie: self.bookie.clone() });
         }
         if !self.nodes.is_enabled().await? {
             return Err(DecommissionError::Disabled { bookie: self.bookie.clone() });

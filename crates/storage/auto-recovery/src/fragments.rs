@@ -13,7 +13,7 @@ mod tests;
 /// The last segment of a ledger that is not closed has no fragments, because its writer or its recovery is responsible
 /// for its bookies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Place {
+pub struct Fragment {
     /// The index of the segment.
     pub segment: usize,
     /// The index in the segment's ensemble.
@@ -37,7 +37,7 @@ pub enum Probe {
     /// The bookie proved that it lacks one of the entries.
     Lacks,
     /// The bookie had one of the entries, but it is now corrupt or lost.
-    Damaged,
+    Corrupt,
     /// The bookie did not answer, or its answer proves nothing.
     Unknown,
 }
@@ -54,33 +54,33 @@ pub enum Repair {
 /// The repairs that a ledger needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Assessment {
-    pub repairs: BTreeMap<Place, Repair>,
+    pub repairs: BTreeMap<Fragment, Repair>,
     /// Fragments whose state is unknown and must be probed again.
-    pub uncertain: Vec<Place>,
+    pub uncertain: Vec<Fragment>,
     /// The ledger is not closed, and its last segment has lost bookies that the writer should have replaced.
-    pub is_open_without_bookies: bool,
+    pub is_open_with_lost_bookies: bool,
 }
 
 impl Assessment {
     /// Whether the ledger is known to be fully replicated.
     pub fn is_complete(&self) -> bool {
-        self.repairs.is_empty() && self.uncertain.is_empty() && !self.is_open_without_bookies
+        self.repairs.is_empty() && self.uncertain.is_empty() && !self.is_open_with_lost_bookies
     }
 }
 
 /// Returns all fragments of a ledger.
-pub fn places(metadata: &LedgerMetadata) -> impl Iterator<Item = Place> + '_ {
+pub fn all_fragments(metadata: &LedgerMetadata) -> impl Iterator<Item = Fragment> + '_ {
     let finished = match metadata.state {
         LedgerState::Closed { .. } => metadata.segments.len(),
         LedgerState::Open | LedgerState::InRecovery => metadata.segments.len() - 1,
     };
     let positions = metadata.ensemble_size as usize;
-    (0..finished).flat_map(move |segment| (0..positions).map(move |position| Place { segment, position }))
+    (0..finished).flat_map(move |segment| (0..positions).map(move |position| Fragment { segment, position }))
 }
 
 /// Returns the bookie that the metadata assigns to a fragment.
-pub fn bookie_at(metadata: &LedgerMetadata, place: Place) -> &BookieId {
-    &metadata.segments[place.segment].bookies[place.position]
+pub fn bookie_at(metadata: &LedgerMetadata, fragment: Fragment) -> &BookieId {
+    &metadata.segments[fragment.segment].bookies[fragment.position]
 }
 
 /// Returns the entry ids of a segment. The result is empty for the last segment of a ledger that is not closed, whose
@@ -99,17 +99,20 @@ pub fn entries_of(
 }
 
 /// Returns the entries of a fragment in ascending order.
-pub fn entries_at(metadata: &LedgerMetadata, place: Place) -> impl DoubleEndedIterator<Item = EntryId> + Clone + use<> {
+pub fn entries_at(
+    metadata: &LedgerMetadata,
+    fragment: Fragment,
+) -> impl DoubleEndedIterator<Item = EntryId> + Clone + use<> {
     let quorums = Quorums::of(metadata);
     let is_there = move |entry: &EntryId| {
-        quorums.is_some_and(|quorums| quorums.write_set(*entry).any(|position| position == place.position))
+        quorums.is_some_and(|quorums| quorums.write_set(*entry).any(|position| position == fragment.position))
     };
-    entries_of(metadata, place.segment).filter(is_there)
+    entries_of(metadata, fragment.segment).filter(is_there)
 }
 
 /// Returns the first and last entry of a fragment, or `None` if it is empty.
-pub fn edges_at(metadata: &LedgerMetadata, place: Place) -> Option<(EntryId, EntryId)> {
-    let mut entries = entries_at(metadata, place);
+pub fn edges_at(metadata: &LedgerMetadata, fragment: Fragment) -> Option<(EntryId, EntryId)> {
+    let mut entries = entries_at(metadata, fragment);
     let first = entries.next()?;
     Some((first, entries.next_back().unwrap_or(first)))
 }
@@ -119,28 +122,28 @@ pub fn edges_at(metadata: &LedgerMetadata, place: Place) -> Option<(EntryId, Ent
 pub fn assess(
     metadata: &LedgerMetadata,
     presence: impl Fn(&BookieId) -> Presence,
-    probes: &BTreeMap<Place, Probe>,
+    probes: &BTreeMap<Fragment, Probe>,
 ) -> Assessment {
     let mut found = Assessment::default();
-    for place in places(metadata) {
-        let probe = probes.get(&place).copied().unwrap_or(Probe::Holds);
-        let repair = match (presence(bookie_at(metadata, place)), probe) {
+    for fragment in all_fragments(metadata) {
+        let probe = probes.get(&fragment).copied().unwrap_or(Probe::Holds);
+        let repair = match (presence(bookie_at(metadata, fragment)), probe) {
             (Presence::Gone, _) => Repair::Replace,
             (Presence::Writable | Presence::ReadOnly, Probe::Holds) => continue,
             (Presence::Writable, Probe::Lacks) => Repair::Refill,
             (Presence::ReadOnly, Probe::Lacks) => Repair::Replace,
             // Corrupt data is not overwritten; a copy on another bookie is certain to be good.
-            (Presence::Writable | Presence::ReadOnly, Probe::Damaged) => Repair::Replace,
+            (Presence::Writable | Presence::ReadOnly, Probe::Corrupt) => Repair::Replace,
             (Presence::Writable | Presence::ReadOnly, Probe::Unknown) => {
-                found.uncertain.push(place);
+                found.uncertain.push(fragment);
                 continue;
             }
         };
-        found.repairs.insert(place, repair);
+        found.repairs.insert(fragment, repair);
     }
     if !matches!(metadata.state, LedgerState::Closed { .. }) {
         let is_gone = |bookie: &BookieId| presence(bookie) == Presence::Gone;
-        found.is_open_without_bookies = metadata.last_segment().bookies.iter().any(is_gone);
+        found.is_open_with_lost_bookies = metadata.last_segment().bookies.iter().any(is_gone);
     }
     found
 }

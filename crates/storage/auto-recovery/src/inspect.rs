@@ -9,10 +9,10 @@ use futures_util::{StreamExt, stream};
 
 use crate::bookies::Bookies;
 use crate::catalog::Registered;
-use crate::fragments::{Assessment, Place, Presence, Probe, assess, bookie_at, edges_at, places};
+use crate::fragments::{Assessment, Fragment, Presence, Probe, all_fragments, assess, bookie_at, edges_at};
 
 /// Number of fragments that are probed concurrently.
-const PLACES_AT_ONCE: usize = 16;
+const CONCURRENT_PROBES: usize = 16;
 
 /// The largest expected entry in bytes. It is used only to budget reads in flight; larger entries can still be read.
 pub(crate) const ENTRY_BYTES: usize = 5 << 20;
@@ -47,16 +47,17 @@ pub async fn inspect(
     registered: &Registered,
 ) -> Assessment {
     let verifier = &Verifier::new(ledger, metadata);
-    let to_ask = places(metadata).filter(|place| registered.presence(bookie_at(metadata, *place)) != Presence::Gone);
-    let probe = |place: Place| async move { (place, probe(bookies, verifier, metadata, place).await) };
-    let probes: BTreeMap<Place, Probe> =
-        stream::iter(to_ask).map(probe).buffer_unordered(PLACES_AT_ONCE).collect().await;
+    let to_ask = all_fragments(metadata)
+        .filter(|fragment| registered.presence(bookie_at(metadata, *fragment)) != Presence::Gone);
+    let probe = |fragment: Fragment| async move { (fragment, probe(bookies, verifier, metadata, fragment).await) };
+    let probes: BTreeMap<Fragment, Probe> =
+        stream::iter(to_ask).map(probe).buffer_unordered(CONCURRENT_PROBES).collect().await;
     assess(metadata, |bookie| registered.presence(bookie), &probes)
 }
 
-async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMetadata, place: Place) -> Probe {
-    let Some((first, last)) = edges_at(metadata, place) else { return Probe::Holds };
-    let Some(access) = bookies.reach(bookie_at(metadata, place)).await else { return Probe::Unknown };
+async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMetadata, fragment: Fragment) -> Probe {
+    let Some((first, last)) = edges_at(metadata, fragment) else { return Probe::Holds };
+    let Some(access) = bookies.reach(bookie_at(metadata, fragment)).await else { return Probe::Unknown };
     for entry in if first == last { vec![first] } else { vec![first, last] } {
         let answer = access.read(verifier.ledger, entry, entry, ENTRY_BYTES).await;
         let probe = judge(answer.map(|entries| {
@@ -74,12 +75,12 @@ async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMeta
 fn judge(answer: Result<Option<bool>, BookieError>) -> Probe {
     match answer {
         Ok(Some(true)) => Probe::Holds,
-        Ok(Some(false)) => Probe::Damaged,
+        Ok(Some(false)) => Probe::Corrupt,
         // An empty result breaks the contract of `read`, so it proves nothing.
         Ok(None) => Probe::Unknown,
         Err(error) if error.proves_absence() => Probe::Lacks,
-        Err(error) if error.is_loss() => Probe::Damaged,
-        Err(BookieError::UnknownLedgerState { .. }) => Probe::Damaged,
+        Err(error) if error.is_loss() => Probe::Corrupt,
+        Err(BookieError::UnknownLedgerState { .. }) => Probe::Corrupt,
         Err(_) => Probe::Unknown,
     }
 }
@@ -89,17 +90,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_proof_of_absence_is_one() {
+    fn only_a_proof_of_absence_counts_as_lacking() {
         let (ledger, entry) = (LedgerId(1), EntryId(2));
         let text = || "x".into();
         for (answer, expected) in [
             (Ok(Some(true)), Probe::Holds),
-            (Ok(Some(false)), Probe::Damaged),
+            (Ok(Some(false)), Probe::Corrupt),
             (Ok(None), Probe::Unknown),
             (Err(BookieError::NoLedger { ledger }), Probe::Lacks),
             (Err(BookieError::NoEntry { ledger, entry }), Probe::Lacks),
-            (Err(BookieError::InDoubt { ledger, entry, file: text(), offset: 0 }), Probe::Damaged),
-            (Err(BookieError::UnknownLedgerState { ledger, detail: text() }), Probe::Damaged),
+            (Err(BookieError::InDoubt { ledger, entry, file: text(), offset: 0 }), Probe::Corrupt),
+            (Err(BookieError::UnknownLedgerState { ledger, detail: text() }), Probe::Corrupt),
             (Err(BookieError::Gone { ledger }), Probe::Unknown),
             (Err(BookieError::TooManyRequests { ledger }), Probe::Unknown),
             (Err(BookieError::ReadFailed { ledger, file: text(), detail: text() }), Probe::Unknown),

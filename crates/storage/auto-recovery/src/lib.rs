@@ -40,7 +40,7 @@ pub mod sites;
 pub mod stats;
 pub mod worker;
 
-pub use auditor::{Auditing, Auditor, AuditorConfig, Candidate};
+pub use auditor::{Auditor, AuditorConfig, AuditorDriver, Candidate};
 pub use bookies::Bookies;
 pub use catalog::{Catalog, CatalogError};
 pub use daemon::{Daemon, DaemonConfig};

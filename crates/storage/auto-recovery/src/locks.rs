@@ -49,7 +49,7 @@ impl Locks {
 
     /// Locks a marked ledger. Returns `false` if it is already locked or no longer marked.
     pub async fn take(&mut self, ledger: LedgerId) -> Result<bool, NodeError> {
-        let Some((_, version)) = self.nodes.mark_of(ledger).await? else {
+        let Some((_, version)) = self.nodes.marker_of(ledger).await? else {
             if self.in_doubt.contains(&ledger) {
                 self.release(ledger).await?;
             }

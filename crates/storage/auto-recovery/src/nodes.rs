@@ -80,8 +80,8 @@ impl UnderReplication {
                 return Err(NodeError::BadName { path });
             };
             // If the marker is gone, the ledger was replicated after it was listed.
-            if let Some((mark, _)) = self.mark_of(ledger).await? {
-                found.push((ledger, mark));
+            if let Some((marker, _)) = self.marker_of(ledger).await? {
+                found.push((ledger, marker));
             }
         }
         found.sort_by_key(|(ledger, _)| *ledger);
@@ -94,18 +94,18 @@ impl UnderReplication {
     pub async fn mark(&self, ledger: LedgerId, missing: &[BookieId], now_ms: Option<i64>) -> Result<(), NodeError> {
         let path = self.paths.ledger(ledger);
         for _ in 0..MAX_TRIES {
-            let found = self.mark_of(ledger).await?;
-            let (mut mark, expected) = match found {
+            let found = self.marker_of(ledger).await?;
+            let (mut marker, expected) = match found {
                 Some((mark, version)) => (mark, Expected::Version(version)),
                 None => (UnderReplicated::default(), Expected::Absent),
             };
-            let new: Vec<&BookieId> = missing.iter().filter(|bookie| !mark.missing.contains(&bookie.0)).collect();
+            let new: Vec<&BookieId> = missing.iter().filter(|bookie| !marker.missing.contains(&bookie.0)).collect();
             if new.is_empty() && expected != Expected::Absent {
                 return Ok(());
             }
-            mark.missing.extend(new.into_iter().map(|bookie| bookie.0.clone()));
-            mark.noticed_ms = now_ms.or(mark.noticed_ms);
-            match self.store.put(&path, mark.encode(), expected).await {
+            marker.missing.extend(new.into_iter().map(|bookie| bookie.0.clone()));
+            marker.noticed_ms = now_ms.or(marker.noticed_ms);
+            match self.store.put(&path, marker.encode(), expected).await {
                 Ok(_) => return Ok(()),
                 // Another auditor or a worker changed the marker, or the response was lost. Read it again.
                 Err(error) if error.is_bad_version() || error.is_not_found() || error.is_outcome_unknown() => {}
@@ -221,11 +221,11 @@ impl UnderReplication {
     }
 
     /// Reads a ledger's marker and its version.
-    pub(crate) async fn mark_of(&self, ledger: LedgerId) -> Result<Option<(UnderReplicated, i64)>, NodeError> {
+    pub(crate) async fn marker_of(&self, ledger: LedgerId) -> Result<Option<(UnderReplicated, i64)>, NodeError> {
         let path = self.paths.ledger(ledger);
         let Some(node) = self.store.get(&path).await.map_err(failed("read", &path))? else { return Ok(None) };
-        let mark = UnderReplicated::decode(&node.value).map_err(|source| NodeError::Bad { path, source })?;
-        Ok(Some((mark, node.stat.version)))
+        let marker = UnderReplicated::decode(&node.value).map_err(|source| NodeError::Bad { path, source })?;
+        Ok(Some((marker, node.stat.version)))
     }
 
     /// Lists the ledgers that are marked, or were until just now. Each marker has its own directory, whose path
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_mark_from_its_making_to_its_end() {
+    async fn a_marker_is_created_extended_and_removed() {
         let (store, nodes) = nodes().await;
         let (ledger, other) = (LedgerId(12), LedgerId(21));
         nodes.mark(ledger, &["a:1".into()], Some(5)).await.unwrap();
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(value().await.unwrap(), "replica: \"a:1\"\nctime: 5\n");
 
         // A marker that is updated during a repair survives that repair.
-        let (_, version) = nodes.mark_of(ledger).await.unwrap().unwrap();
+        let (_, version) = nodes.marker_of(ledger).await.unwrap().unwrap();
         nodes.mark(ledger, &["b:1".into()], Some(7)).await.unwrap();
         nodes.unmark(ledger, version).await.unwrap();
         assert_eq!(value().await.unwrap(), "replica: \"a:1\"\nreplica: \"b:1\"\nctime: 7\n");
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_understood_is_left_alone() {
+    async fn unexpected_nodes_are_reported_and_left_alone() {
         let (store, nodes) = nodes().await;
         let stray = "/ledgers/underreplication/ledgers/0000/0000/0000/0007/stray";
         store.put(stray, Bytes::new(), Expected::Absent).await.unwrap();

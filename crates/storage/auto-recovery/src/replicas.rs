@@ -10,7 +10,7 @@ use crate::fragments::entries_of;
 
 /// A summary of the replicas that a ledger lacks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Gap {
+pub struct MissingReplicas {
     /// How many entries lack a replica.
     pub entries: u64,
     /// The first of the entries with the fewest replicas. `replicas` is how many it has.
@@ -24,8 +24,12 @@ pub struct Gap {
 ///
 /// `held` has the entry list of each bookie. A bookie without a list counts as holding everything, because a missing
 /// list proves nothing.
-pub fn gap(quorums: Quorums, metadata: &LedgerMetadata, held: &BTreeMap<BookieId, Availability>) -> Option<Gap> {
-    let mut found: Option<Gap> = None;
+pub fn missing_replicas(
+    quorums: Quorums,
+    metadata: &LedgerMetadata,
+    held: &BTreeMap<BookieId, Availability>,
+) -> Option<MissingReplicas> {
+    let mut found: Option<MissingReplicas> = None;
     for (at, segment) in metadata.segments.iter().enumerate() {
         let lists: Vec<Option<&Availability>> = segment.bookies.iter().map(|bookie| held.get(bookie)).collect();
         for entry in entries_of(metadata, at) {
@@ -35,7 +39,8 @@ pub fn gap(quorums: Quorums, metadata: &LedgerMetadata, held: &BTreeMap<BookieId
                 continue;
             }
             let replicas = quorums.write() - missing;
-            let gap = found.get_or_insert(Gap { entries: 0, worst: entry, replicas, bookies: BTreeSet::new() });
+            let gap =
+                found.get_or_insert(MissingReplicas { entries: 0, worst: entry, replicas, bookies: BTreeSet::new() });
             gap.entries += 1;
             if replicas < gap.replicas {
                 (gap.worst, gap.replicas) = (entry, replicas);
@@ -84,8 +89,8 @@ mod tests {
             });
             (BookieId::from(bookie), Availability::of_runs(runs))
         });
-        let found = gap(Quorums::of(&metadata).unwrap(), &metadata, &held.collect());
-        let expected = expected.map(|(entries, worst, replicas, bookies)| Gap {
+        let found = missing_replicas(Quorums::of(&metadata).unwrap(), &metadata, &held.collect());
+        let expected = expected.map(|(entries, worst, replicas, bookies)| MissingReplicas {
             entries,
             worst: EntryId(worst),
             replicas,
@@ -95,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lists_of_entries_tell() {
+    fn entry_lists_reveal_missing_replicas() {
         check((3, 2), "a:0-9 b:0-9 c:0-5 d:6-9", None);
         check((3, 2), "", None);
         check((3, 2), "a:0-9 b:0-3,5-9 c:0-5 d:6-9", Some((1, 4, 2, "b")));

@@ -7,7 +7,7 @@ use ledger::Quorums;
 use ledger::placement::{Adherence, Candidate, Groups, Location, Placement, Policy, RackMap};
 use rand::Rng;
 
-use crate::fragments::Place;
+use crate::fragments::Fragment;
 
 /// A cluster's rack configuration and placement policy.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl Sites<'_> {
 
     /// Chooses a replacement bookie from outside the ensemble for each of `positions`, in order. If there are too few
     /// bookies, the last positions get none.
-    pub fn successors(
+    pub fn replacements(
         &self,
         quorums: Quorums,
         ensemble: &[BookieId],
@@ -48,11 +48,12 @@ impl Sites<'_> {
         writable: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
     ) -> Vec<BookieId> {
-        let members = self.standing(ensemble);
+        let members = self.with_locations(ensemble);
         let free = self.free(ensemble, writable);
         let placement = self.placement(quorums, &free);
-        let placed =
-            (1..=positions.len()).rev().find_map(|count| placement.successors(&members, &positions[..count], rng).ok());
+        let placed = (1..=positions.len())
+            .rev()
+            .find_map(|count| placement.replacements(&members, &positions[..count], rng).ok());
         placed.map(|placed| placed.bookies).unwrap_or_default()
     }
 
@@ -64,23 +65,23 @@ impl Sites<'_> {
         metadata: &LedgerMetadata,
         writable: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
-    ) -> Vec<(Place, BookieId)> {
+    ) -> Vec<(Fragment, BookieId)> {
         let writable = &self.admitted(metadata, writable);
         let mut moves = Vec::new();
         for (segment, ensemble) in metadata.segments.iter().map(|segment| &segment.bookies).enumerate() {
             let free = self.free(ensemble, writable);
-            let improved = self.placement(quorums, &free).improve(&self.standing(ensemble), rng);
-            moves.extend(improved.into_iter().map(|(position, to)| (Place { segment, position }, to)));
+            let improved = self.placement(quorums, &free).improve(&self.with_locations(ensemble), rng);
+            moves.extend(improved.into_iter().map(|(position, to)| (Fragment { segment, position }, to)));
         }
         moves
     }
 
     fn placement<'b>(&'b self, quorums: Quorums, candidates: &'b [Candidate<'b>]) -> Placement<'b> {
-        static NOBODY: BTreeSet<BookieId> = BTreeSet::new();
-        Placement { policy: self.policy, quorums, candidates, excluded: &NOBODY, own: None }
+        static NONE_EXCLUDED: BTreeSet<BookieId> = BTreeSet::new();
+        Placement { policy: self.policy, quorums, candidates, excluded: &NONE_EXCLUDED, own: None }
     }
 
-    fn standing<'b>(&'b self, ensemble: &'b [BookieId]) -> Vec<(&'b BookieId, &'b Location)> {
+    fn with_locations<'b>(&'b self, ensemble: &'b [BookieId]) -> Vec<(&'b BookieId, &'b Location)> {
         ensemble.iter().map(|bookie| (bookie, self.at(bookie))).collect()
     }
 
@@ -114,7 +115,7 @@ mod tests {
             digest: None,
             password: None,
             created_ms: None,
-            custom: vec![Groups::parse("p", "s").unwrap().note()],
+            custom: vec![Groups::parse("p", "s").unwrap().to_custom_metadata()],
             creator_token: None,
         };
         let ids = |names: &str| names.split(' ').map(BookieId::from).collect::<BTreeSet<_>>();
@@ -137,7 +138,7 @@ mod tests {
         let found: BTreeSet<String> = (0..100)
             .map(|seed| {
                 let rng = &mut StdRng::seed_from_u64(seed);
-                let found = sites.successors(quorums, &ensemble, positions, &writable, rng);
+                let found = sites.replacements(quorums, &ensemble, positions, &writable, rng);
                 found.into_iter().map(|id| id.0).collect::<Vec<_>>().join(" ")
             })
             .collect();
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_over() {
+    fn replacements_follow_the_placement_policy() {
         // The same rack is preferred, then a rack that the other bookies are not in.
         check("a1 b1", &[1], "a1 a2 b2 c1", &["b2"]);
         check("a1 b1", &[1], "a1 a2 c1 d1", &["c1", "d1"]);

@@ -70,7 +70,7 @@ pub struct Timed {
 }
 
 impl Timed {
-    pub(crate) fn note(&self, took: Duration, is_success: bool) {
+    pub(crate) fn record(&self, took: Duration, is_success: bool) {
         let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let (count, sum) =
             if is_success { (&self.succeeded, &self.succeeded_ms) } else { (&self.failed, &self.failed_ms) };

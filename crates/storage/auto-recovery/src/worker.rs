@@ -3,14 +3,14 @@
 mod candidates;
 mod copy;
 mod deferrals;
-mod pace;
 mod repair;
+mod throttle;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
-use ledger::Chain;
+use ledger::ErrorChain;
 use ledger::placement::Policy;
 use metadata::MetadataStore;
 use rand::rngs::StdRng;
@@ -21,24 +21,24 @@ use tracing::{debug, info, warn};
 
 pub use self::candidates::Candidates;
 pub use self::copy::CopyError;
-pub use self::deferrals::{Deferrals, Due, Order, Outcome, Waits};
+pub use self::deferrals::{DeferralConfig, Deferrals, Due, LockAction, Outcome};
 pub use self::repair::{RepairError, Repairer};
 use crate::locks::Locks;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::stats::{Stats, count};
 
 /// Interval at which the markers are listed again, in case a watch event was missed.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delay before retrying after a metadata store failure.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Settings of the replication worker.
 #[derive(Clone, Debug)]
 pub struct WorkerConfig {
     /// The host name that is stored in this worker's locks.
     pub holder: String,
-    pub waits: Waits,
+    pub waits: DeferralConfig,
     /// `rereplicationEntryBatchSize`: the number of entries that are copied in one batch.
     pub batch: usize,
     /// `replicationRateByBytes`: the rate limit in bytes per second; `None` means unlimited.
@@ -47,7 +47,7 @@ pub struct WorkerConfig {
     pub policy: Policy,
     /// `repairedPlacementPolicyNotAdheringBookieEnabled`: also move the replicas of complete, closed ledgers that
     /// violate the placement policy. The auditor marks such ledgers.
-    pub moves_apart: bool,
+    pub repairs_placement: bool,
 }
 
 /// Replicates marked ledgers until it is stopped. The workers of a cluster divide the ledgers among themselves with
@@ -67,8 +67,8 @@ pub struct Worker {
 /// What a worker does next.
 enum Next {
     /// There may be more to do.
-    GoOn,
-    Rest(Duration),
+    Continue,
+    Sleep(Duration),
 }
 
 impl Worker {
@@ -91,31 +91,31 @@ impl Worker {
     /// Works until `stop` is set. A copy in progress is abandoned: the copied entries and the marker remain, and the
     /// locks are released.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let mut news = self.store.watch(self.nodes.paths().as_str());
-        let mut look_again = tokio::time::interval_at(Instant::now() + LOOK_AGAIN, LOOK_AGAIN);
-        look_again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut events = self.store.watch(self.nodes.paths().as_str());
+        let mut rescan = tokio::time::interval_at(Instant::now() + RESCAN_INTERVAL, RESCAN_INTERVAL);
+        rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while let Some(event) = news.try_next() {
-                self.candidates.hear(&event);
+            while let Some(event) = events.try_next() {
+                self.candidates.on_watch_event(&event);
             }
             // Cancelling a step is safe: its work is repeated later, and metadata changes only after a complete copy.
             let next = tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
                 next = self.step() => next.unwrap_or_else(|error| {
                     warn!(%error, "the replication worker cannot use the metadata store; retrying");
-                    Next::Rest(PAUSE)
+                    Next::Sleep(RETRY_DELAY)
                 }),
             };
-            let Next::Rest(time) = next else { continue };
+            let Next::Sleep(time) = next else { continue };
             // Any branch order is correct, because all branches are cancel-safe.
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
-                event = news.next() => match event {
-                    Some(event) => self.candidates.hear(&event),
+                event = events.next() => match event {
+                    Some(event) => self.candidates.on_watch_event(&event),
                     // The store is closed.
                     None => return,
                 },
-                _ = look_again.tick() => self.candidates.suspect(),
+                _ = rescan.tick() => self.candidates.request_listing(),
                 () = tokio::time::sleep(time) => {}
             }
         }
@@ -126,11 +126,11 @@ impl Worker {
 
     async fn step(&mut self) -> Result<Next, NodeError> {
         if let Some(due) = self.deferrals.due(self.began.elapsed()) {
-            self.take_up(due).await?;
-            return Ok(Next::GoOn);
+            self.handle_due(due).await?;
+            return Ok(Next::Continue);
         }
         if !self.nodes.is_enabled().await? {
-            return Ok(Next::Rest(LOOK_AGAIN));
+            return Ok(Next::Sleep(RESCAN_INTERVAL));
         }
         if self.candidates.wants_list() {
             self.candidates.listed(self.locks.waiting().await?);
@@ -139,7 +139,7 @@ impl Worker {
             match self.locks.take(ledger).await {
                 Ok(true) => {
                     self.work(ledger, false).await?;
-                    return Ok(Next::GoOn);
+                    return Ok(Next::Continue);
                 }
                 Ok(false) => {}
                 // One malformed marker must not block the other ledgers.
@@ -153,37 +153,37 @@ impl Worker {
             }
         }
         let due_in = self.deferrals.next_at().map(|at| at.saturating_sub(self.began.elapsed()));
-        Ok(Next::Rest(due_in.unwrap_or(LOOK_AGAIN).min(LOOK_AGAIN)))
+        Ok(Next::Sleep(due_in.unwrap_or(RESCAN_INTERVAL).min(RESCAN_INTERVAL)))
     }
 
-    async fn take_up(&mut self, due: Due) -> Result<(), NodeError> {
+    async fn handle_due(&mut self, due: Due) -> Result<(), NodeError> {
         let (Due::Release(ledger) | Due::Recover(ledger)) = due;
         let may_recover = match due {
             Due::Release(_) => Ok(false),
-            Due::Recover(_) => self.may_go_on(ledger).await,
+            Due::Recover(_) => self.may_continue(ledger).await,
         };
         match may_recover {
             Ok(true) => self.work(ledger, true).await,
             Ok(false) => {
                 let released = self.locks.release(ledger).await;
-                self.let_go(ledger, released)
+                self.retry_failed_release(ledger, released)
             }
-            Err(error) => self.let_go(ledger, Err(error)),
+            Err(error) => self.retry_failed_release(ledger, Err(error)),
         }
     }
 
     /// Whether a deferred repair may continue: auto-recovery may have been disabled, and the lock may have been lost
     /// with its session.
-    async fn may_go_on(&self, ledger: LedgerId) -> Result<bool, NodeError> {
+    async fn may_continue(&self, ledger: LedgerId) -> Result<bool, NodeError> {
         Ok(self.nodes.is_enabled().await? && self.locks.is_ours(ledger).await?)
     }
 
     /// Schedules another attempt if releasing a lock failed, because no other worker can take the lock meanwhile.
-    fn let_go(&mut self, ledger: LedgerId, given_back: Result<(), NodeError>) -> Result<(), NodeError> {
-        if given_back.is_err() {
+    fn retry_failed_release(&mut self, ledger: LedgerId, released: Result<(), NodeError>) -> Result<(), NodeError> {
+        if released.is_err() {
             self.deferrals.decide(self.began.elapsed(), ledger, Outcome::Incomplete);
         }
-        given_back
+        released
     }
 
     /// Repairs a ledger whose lock this worker holds.
@@ -199,17 +199,17 @@ impl Worker {
                 repaired.outcome
             }
             Err(error) => {
-                warn!(%ledger, error = %Chain(error), "cannot re-replicate a ledger; retrying later");
+                warn!(%ledger, error = %ErrorChain(error), "cannot re-replicate a ledger; retrying later");
                 Outcome::Incomplete
             }
         };
-        self.stats.worker.rereplications.note(began.elapsed(), outcome == Outcome::Complete);
+        self.stats.worker.rereplications.record(began.elapsed(), outcome == Outcome::Complete);
         match self.deferrals.decide(self.began.elapsed(), ledger, outcome) {
-            Order::Finish => {
+            LockAction::Finish => {
                 let finished = self.locks.finish(ledger).await;
-                self.let_go(ledger, finished)
+                self.retry_failed_release(ledger, finished)
             }
-            Order::Hold => {
+            LockAction::Hold => {
                 count(&self.stats.worker.deferred, 1);
                 Ok(())
             }
@@ -229,31 +229,31 @@ mod tests {
     use super::*;
     use crate::bookies::Bookies;
     use crate::catalog::Catalog;
-    use crate::locks::tests::Unanswering;
+    use crate::locks::tests::LossyStore;
 
-    struct Nobody;
+    struct NoBookies;
 
     #[async_trait]
-    impl Bookies for Nobody {
+    impl Bookies for NoBookies {
         async fn reach(&self, _bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
             None
         }
     }
 
     /// A store with marked ledgers, a running worker and its statistics.
-    struct World {
-        store: Arc<Unanswering>,
+    struct Fixture {
+        store: Arc<LossyStore>,
         nodes: UnderReplication,
         stats: Arc<Stats>,
         stop: watch::Sender<bool>,
         worker: tokio::task::JoinHandle<()>,
     }
 
-    impl World {
+    impl Fixture {
         /// `metadata` is stored for each ledger; with `None` the ledgers count as deleted, so there is nothing to copy.
         /// The first `unanswered` lock requests lose their responses.
-        async fn new(ledgers: i64, metadata: Option<&'static str>, unanswered: u32) -> World {
-            let (store, root) = (Unanswering::new(), LedgersRoot::default());
+        async fn new(ledgers: i64, metadata: Option<&'static str>, unanswered: u32) -> Fixture {
+            let (store, root) = (LossyStore::new(), LedgersRoot::default());
             let nodes = UnderReplication::new(store.clone(), &root);
             nodes.prepare().await.unwrap();
             for ledger in (0..ledgers).map(LedgerId) {
@@ -264,21 +264,22 @@ mod tests {
             }
             store.unanswered.store(unanswered, Ordering::Relaxed);
             store.requests.store(0, Ordering::Relaxed);
-            let waits = Waits { open_ledger: PAUSE, first_failure: PAUSE, longest_failure: PAUSE };
+            let waits =
+                DeferralConfig { open_ledger: RETRY_DELAY, first_failure: RETRY_DELAY, longest_failure: RETRY_DELAY };
             let config = WorkerConfig {
                 holder: "host".to_owned(),
                 waits,
                 batch: 1,
                 bytes_per_second: None,
                 policy: Policy::default(),
-                moves_apart: false,
+                repairs_placement: false,
             };
             let stats = Arc::new(Stats::default());
             let catalog = Catalog { store: store.clone(), root };
-            let repairer = Repairer::new(catalog, Arc::new(Nobody), &config, stats.clone());
+            let repairer = Repairer::new(catalog, Arc::new(NoBookies), &config, stats.clone());
             let (stop, stopped) = watch::channel(false);
             let worker = Worker::new(store.clone(), nodes.clone(), repairer, &config, stats.clone());
-            World { store, nodes, stats, stop, worker: tokio::spawn(worker.run(stopped)) }
+            Fixture { store, nodes, stats, stop, worker: tokio::spawn(worker.run(stopped)) }
         }
 
         /// Waits until `times` repair attempts have finished, successfully or not.
@@ -287,10 +288,10 @@ mod tests {
             let tried = || timed.succeeded.load(Ordering::Relaxed) + timed.failed.load(Ordering::Relaxed);
             let done = async {
                 while tried() < times {
-                    tokio::time::sleep(PAUSE / 10).await;
+                    tokio::time::sleep(RETRY_DELAY / 10).await;
                 }
             };
-            tokio::time::timeout(10 * PAUSE, done).await.expect("the worker does nothing");
+            tokio::time::timeout(10 * RETRY_DELAY, done).await.expect("the worker does nothing");
         }
 
         /// Stops the worker and checks that it left no lock behind.
@@ -304,30 +305,30 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_lock_of_unknown_outcome_does_not_keep_its_ledger_from_repair() {
         // The connection breaks while the lock is created, and is still down when the worker checks who owns it.
-        let world = World::new(1, None, 2).await;
-        world.until_tried(1).await;
-        assert_eq!(world.store.unanswered.load(Ordering::Relaxed), 0);
-        tokio::time::sleep(PAUSE).await;
-        assert_eq!(world.nodes.list().await.unwrap(), []);
-        world.stop().await;
+        let fixture = Fixture::new(1, None, 2).await;
+        fixture.until_tried(1).await;
+        assert_eq!(fixture.store.unanswered.load(Ordering::Relaxed), 0);
+        tokio::time::sleep(RETRY_DELAY).await;
+        assert_eq!(fixture.nodes.list().await.unwrap(), []);
+        fixture.stop().await;
     }
 
     /// With a hundred thousand markers, one request per marker before each ledger would take weeks.
     #[tokio::test(start_paused = true)]
     async fn what_a_ledger_costs_does_not_grow_with_their_number() {
-        const PER_LOOK: u64 = 20;
+        const PER_ATTEMPT: u64 = 20;
         for ledgers in [30, 300] {
-            let world = World::new(ledgers, None, 0).await;
-            world.until_tried(ledgers as u64).await;
-            let requests = world.store.requests.load(Ordering::Relaxed);
-            assert!(requests < PER_LOOK * ledgers as u64, "{requests} requests for {ledgers} ledgers");
-            world.stop().await;
+            let fixture = Fixture::new(ledgers, None, 0).await;
+            fixture.until_tried(ledgers as u64).await;
+            let requests = fixture.store.requests.load(Ordering::Relaxed);
+            assert!(requests < PER_ATTEMPT * ledgers as u64, "{requests} requests for {ledgers} ledgers");
+            fixture.stop().await;
             // Ledgers that cannot be replicated are retried again and again.
-            let (world, times) = (World::new(ledgers, Some("gibberish"), 0).await, 3 * ledgers as u64);
-            world.until_tried(times).await;
-            let requests = world.store.requests.load(Ordering::Relaxed);
-            assert!(requests < PER_LOOK * times, "{requests} requests for {times} attempts");
-            world.stop().await;
+            let (fixture, times) = (Fixture::new(ledgers, Some("gibberish"), 0).await, 3 * ledgers as u64);
+            fixture.until_tried(times).await;
+            let requests = fixture.store.requests.load(Ordering::Relaxed);
+            assert!(requests < PER_ATTEMPT * times, "{requests} requests for {times} attempts");
+            fixture.stop().await;
         }
     }
 }

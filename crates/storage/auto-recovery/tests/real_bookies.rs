@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use auto_recovery::fragments::places;
-use auto_recovery::worker::{Outcome, Waits};
+use auto_recovery::fragments::all_fragments;
+use auto_recovery::worker::{DeferralConfig, Outcome};
 use auto_recovery::{Decommission, DecommissionError, RepairError, Repairer, Stats, WorkerConfig};
 use bookkeeper_proto::{BookieId, LedgerId, LedgerState};
 
 use crate::cluster::{Bookie, Cluster, worker_config};
 
 /// Writes three ledgers on bookies 0 to 2, one of them striped. The fourth bookie stays empty.
-fn filled(cluster: &Cluster) -> Vec<LedgerId> {
+fn write_ledgers(cluster: &Cluster) -> Vec<LedgerId> {
     [(2, 2), (3, 2), (3, 3)].into_iter().map(|(ensemble, write)| cluster.write_ledger(ensemble, write, 50)).collect()
 }
 
 #[test]
 fn a_bookie_that_is_gone_for_good_is_replaced_in_all_its_ledgers() {
     let mut cluster = Cluster::start(4);
-    let ledgers = filled(&cluster);
+    let ledgers = write_ledgers(&cluster);
     let daemon = cluster.daemon("a", 0);
     cluster.kill(0);
     let gone = cluster.id(0);
@@ -70,7 +70,7 @@ fn replicas_in_one_rack_are_counted_and_moved_apart_on_demand() {
     cluster.stop(daemon);
 
     cluster.forget_checks();
-    let daemon = cluster.daemon_with("b", 0, WorkerConfig { moves_apart: true, ..worker_config() });
+    let daemon = cluster.daemon_with("b", 0, WorkerConfig { repairs_placement: true, ..worker_config() });
     cluster.wait("the ledger is moved", async |cluster| {
         daemon.stats.worker.moved_apart.load(Ordering::Relaxed) == 1 && cluster.marks().await.is_empty()
     });
@@ -98,9 +98,9 @@ fn entries_that_lack_replicas_are_reported() {
         cluster.kill(index);
         cluster.bookies[index] = Some(Bookie::start(100 + index as u64, Some(&cluster.addresses[index].clone())));
         cluster.register(index);
-        cluster.give(index, &all[0]);
-        cluster.give(index, &[&all[1][..gap], &all[1][gap + 1..]].concat());
-        cluster.give(index, &[&all[2][..2], &all[2][3..]].concat());
+        cluster.write_entries(index, &all[0]);
+        cluster.write_entries(index, &[&all[1][..gap], &all[1][gap + 1..]].concat());
+        cluster.write_entries(index, &[&all[2][..2], &all[2][3..]].concat());
     }
     let daemon = cluster.daemon("a", 3600);
     let (stats, auditor) = (daemon.stats.clone(), &daemon.stats.auditor);
@@ -114,7 +114,7 @@ fn entries_that_lack_replicas_are_reported() {
 #[test]
 fn a_bookie_that_comes_back_within_the_delay_changes_nothing() {
     let cluster = Cluster::start(4);
-    let ledgers = filled(&cluster);
+    let ledgers = write_ledgers(&cluster);
     let before: Vec<_> = ledgers.iter().map(|ledger| cluster.metadata(*ledger)).collect();
     let daemon = cluster.daemon("a", 3600);
     let stats = daemon.stats.clone();
@@ -193,7 +193,7 @@ fn bookies_that_have_lost_different_entries_help_each_other() {
         cluster.kill(index);
         cluster.bookies[index] = Some(Bookie::start(100 + index as u64, Some(&cluster.addresses[index].clone())));
         cluster.register(index);
-        cluster.give(index, rest);
+        cluster.write_entries(index, rest);
     }
     let mut repairer = Repairer::new(cluster.catalog(), cluster.bookies(), &worker_config(), Stats::default().into());
     cluster.lock(ledger);
@@ -204,17 +204,17 @@ fn bookies_that_have_lost_different_entries_help_each_other() {
 }
 
 #[test]
-fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace() {
+fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace_period() {
     let mut cluster = Cluster::start(4);
     let ledger = cluster.write_open_ledger(3, 3, 2, 10);
     cluster.kill(0);
     let mut worker = worker_config();
-    worker.waits = Waits { open_ledger: Duration::from_secs(3600), ..worker.waits };
+    worker.waits = DeferralConfig { open_ledger: Duration::from_secs(3600), ..worker.waits };
     let repairer =
         |cluster: &Cluster| Repairer::new(cluster.catalog(), cluster.bookies(), &worker, Stats::default().into());
     let mut first = repairer(&cluster);
     let found = cluster.block_on(first.repair(ledger, false)).unwrap();
-    assert_eq!(found.outcome, Outcome::OpenWithoutBookies);
+    assert_eq!(found.outcome, Outcome::OpenWithLostBookies);
     assert_eq!(cluster.metadata(ledger).state, LedgerState::Open);
     // Without the lock the metadata is not updated, because a bookie's garbage collection could be deleting the copy.
     let refused = cluster.block_on(first.repair(ledger, true));
@@ -224,13 +224,13 @@ fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace() {
     assert_eq!((found.outcome, found.fragments), (Outcome::Complete, 1));
     let metadata = cluster.metadata(ledger);
     assert!(matches!(metadata.state, LedgerState::Closed { .. }), "{metadata:?}");
-    assert_eq!(places(&metadata).count(), 3);
+    assert_eq!(all_fragments(&metadata).count(), 3);
     cluster.check_every_replica(ledger, 10);
     cluster.end();
 }
 
 #[test]
-fn a_ledger_that_nobody_can_repair_does_not_stop_the_others() {
+fn an_unrepairable_ledger_does_not_stop_the_others() {
     let mut cluster = Cluster::start(4);
     // Both bookies of this ledger are killed, so no replica of its entries remains.
     let lost = cluster.write_ledger(2, 2, 10);
@@ -280,16 +280,16 @@ fn a_worker_that_is_killed_while_it_copies_leaves_work_for_another() {
 #[test]
 fn a_stopped_bookie_is_decommissioned_and_a_running_one_is_not() {
     let mut cluster = Cluster::start(4);
-    let ledgers = filled(&cluster);
+    let ledgers = write_ledgers(&cluster);
     let leaving = cluster.id(0);
     let decommission = Decommission {
         catalog: cluster.catalog(),
         nodes: cluster.nodes(),
         bookie: leaving.clone(),
-        look_again: Duration::from_millis(20),
+        poll_interval: Duration::from_millis(20),
     };
     let refused = cluster.block_on(decommission.run(|_| {}));
-    assert!(matches!(refused, Err(DecommissionError::Runs { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(DecommissionError::StillRunning { .. })), "{refused:?}");
     let daemon = cluster.daemon("a", 3600);
     cluster.wait("there is an auditor", async |cluster| cluster.nodes().auditor().await.unwrap().is_some());
     cluster.kill(0);

@@ -15,12 +15,12 @@ pub struct Cluster {
 
 /// Whether the configured metadata driver maintains the LAYOUT node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Layout {
+pub enum LayoutMode {
     /// BookKeeper's own drivers: the first bookie writes the node, and every later one must agree with it. With `None`,
     /// the stored layout is accepted.
-    Kept(Option<LedgerManager>),
+    Maintained(Option<LedgerManager>),
     /// Pulsar's metadata store driver, which does not use the node.
-    NotKept,
+    NotMaintained,
 }
 
 /// Why the bookie cannot join the cluster. Nothing was written.
@@ -48,7 +48,7 @@ pub enum JoinError {
 
 /// Reads the cluster's identity and checks its layout. Creates the LAYOUT node if it is missing and the driver
 /// maintains it.
-pub async fn join(store: &dyn MetadataStore, root: &LedgersRoot, layout: Layout) -> Result<Cluster, JoinError> {
+pub async fn join(store: &dyn MetadataStore, root: &LedgersRoot, layout: LayoutMode) -> Result<Cluster, JoinError> {
     if !store.exists(root.as_str()).await.map_err(failed("read", root.as_str()))? {
         return Err(JoinError::NoCluster { root: root.clone() });
     }
@@ -64,7 +64,7 @@ pub async fn instance_id(store: &dyn MetadataStore, root: &LedgersRoot) -> Resul
 }
 
 /// Initializes a new cluster, like BookKeeper's `initnewcluster`. Idempotent.
-pub async fn found(store: &dyn MetadataStore, root: &LedgersRoot, new_instance_id: &str) -> Result<(), JoinError> {
+pub async fn initialize(store: &dyn MetadataStore, root: &LedgersRoot, new_instance_id: &str) -> Result<(), JoinError> {
     let layout = LedgerManager::Hierarchical.layout();
     for (path, value) in [
         (root.as_str(), ""),
@@ -81,11 +81,11 @@ pub async fn found(store: &dyn MetadataStore, root: &LedgersRoot, new_instance_i
     Ok(())
 }
 
-async fn check_layout(store: &dyn MetadataStore, root: &LedgersRoot, layout: Layout) -> Result<(), JoinError> {
+async fn check_layout(store: &dyn MetadataStore, root: &LedgersRoot, layout: LayoutMode) -> Result<(), JoinError> {
     let path = root.layout();
     let mut found = store.get(&path).await.map_err(failed("read", &path))?;
     if found.is_none()
-        && let Layout::Kept(configured) = layout
+        && let LayoutMode::Maintained(configured) = layout
     {
         let new = configured.unwrap_or(LedgerManager::Hierarchical);
         if new == LedgerManager::Flat {
@@ -105,10 +105,10 @@ async fn check_layout(store: &dyn MetadataStore, root: &LedgersRoot, layout: Lay
     let found = found.map_err(|source| JoinError::UnknownLayout { path: path.clone(), source })?;
     match layout {
         _ if found == LedgerManager::Flat => Err(JoinError::FlatLayout),
-        Layout::Kept(Some(configured)) if configured != found => {
+        LayoutMode::Maintained(Some(configured)) if configured != found => {
             Err(JoinError::OtherLayout { path, configured: configured.name(), found: found.name() })
         }
-        Layout::Kept(_) | Layout::NotKept => Ok(()),
+        LayoutMode::Maintained(_) | LayoutMode::NotMaintained => Ok(()),
     }
 }
 
@@ -136,27 +136,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn layouts_that_are_there_and_those_that_are_asked_for() {
+    async fn stored_and_configured_layouts_must_agree() {
         let of = |manager: Option<LedgerManager>| manager.unwrap().layout();
         let flat = LedgerManager::Flat.layout();
         for (there, asked, expected) in [
-            (None, Layout::Kept(None), Ok(Some(of(HIERARCHICAL)))),
-            (None, Layout::Kept(LONG), Ok(Some(of(LONG)))),
-            (None, Layout::Kept(Some(LedgerManager::Flat)), Err("flat layout")),
-            (None, Layout::NotKept, Ok(None)),
-            (Some(of(HIERARCHICAL)), Layout::Kept(None), Ok(Some(of(HIERARCHICAL)))),
-            (Some(of(HIERARCHICAL)), Layout::Kept(HIERARCHICAL), Ok(Some(of(HIERARCHICAL)))),
-            (Some(of(HIERARCHICAL)), Layout::Kept(LONG), Err("write `zk+hierarchical://")),
-            (Some(of(LONG)), Layout::Kept(HIERARCHICAL), Err("write `zk+longhierarchical://")),
-            (Some(of(LONG)), Layout::Kept(None), Ok(Some(of(LONG)))),
+            (None, LayoutMode::Maintained(None), Ok(Some(of(HIERARCHICAL)))),
+            (None, LayoutMode::Maintained(LONG), Ok(Some(of(LONG)))),
+            (None, LayoutMode::Maintained(Some(LedgerManager::Flat)), Err("flat layout")),
+            (None, LayoutMode::NotMaintained, Ok(None)),
+            (Some(of(HIERARCHICAL)), LayoutMode::Maintained(None), Ok(Some(of(HIERARCHICAL)))),
+            (Some(of(HIERARCHICAL)), LayoutMode::Maintained(HIERARCHICAL), Ok(Some(of(HIERARCHICAL)))),
+            (Some(of(HIERARCHICAL)), LayoutMode::Maintained(LONG), Err("write `zk+hierarchical://")),
+            (Some(of(LONG)), LayoutMode::Maintained(HIERARCHICAL), Err("write `zk+longhierarchical://")),
+            (Some(of(LONG)), LayoutMode::Maintained(None), Ok(Some(of(LONG)))),
             (
                 Some("1\nhierarchical:1".to_owned()),
-                Layout::Kept(HIERARCHICAL),
+                LayoutMode::Maintained(HIERARCHICAL),
                 Ok(Some("1\nhierarchical:1".to_owned())),
             ),
-            (Some(flat.clone()), Layout::Kept(None), Err("flat layout")),
-            (Some(flat), Layout::NotKept, Err("flat layout")),
-            (Some("3\nx:1".to_owned()), Layout::NotKept, Err("cannot parse the ledger layout")),
+            (Some(flat.clone()), LayoutMode::Maintained(None), Err("flat layout")),
+            (Some(flat), LayoutMode::NotMaintained, Err("flat layout")),
+            (Some("3\nx:1".to_owned()), LayoutMode::NotMaintained, Err("cannot parse the ledger layout")),
         ] {
             let store = with_layout(there.as_deref()).await;
             let joined = join(&store, &LedgersRoot::default(), asked).await;
@@ -173,17 +173,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_has_to_be_founded() {
+    async fn a_cluster_must_be_initialized_before_joining() {
         let (store, root) = (MemoryStore::new(), LedgersRoot::new("/a/b").unwrap());
-        let error = join(&store, &root, Layout::Kept(None)).await.unwrap_err();
+        let error = join(&store, &root, LayoutMode::Maintained(None)).await.unwrap_err();
         assert!(error.to_string().contains("`/a/b` does not exist"), "{error}");
-        found(&store, &root, "first").await.unwrap();
-        found(&store, &root, "second").await.unwrap();
-        let cluster = join(&store, &root, Layout::Kept(HIERARCHICAL)).await.unwrap();
+        initialize(&store, &root, "first").await.unwrap();
+        initialize(&store, &root, "second").await.unwrap();
+        let cluster = join(&store, &root, LayoutMode::Maintained(HIERARCHICAL)).await.unwrap();
         assert_eq!(cluster, Cluster { root, instance_id: Some("first".to_owned()) });
         assert!(store.exists("/a/b/available/readonly").await.unwrap());
         // Old clusters have no INSTANCEID node.
         store.delete("/a/b/INSTANCEID", Expected::Any).await.unwrap();
-        assert_eq!(join(&store, &cluster.root, Layout::Kept(None)).await.unwrap().instance_id, None);
+        assert_eq!(join(&store, &cluster.root, LayoutMode::Maintained(None)).await.unwrap().instance_id, None);
     }
 }

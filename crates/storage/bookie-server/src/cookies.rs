@@ -15,8 +15,8 @@ use bookkeeper_proto::{BookieId, Cookie, LedgersRoot};
 use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore};
 
-pub use self::decide::{CookieRefusal, Decision, Difference, Registered, decide};
-pub use self::folder::{Folder, FolderError, Found};
+pub use self::decide::{CookieRefusal, Decision, Difference, RegisteredCookie, decide};
+pub use self::folder::{Folder, FolderContents, FolderError};
 
 /// Why cookie validation refused the start, or could not be completed.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,8 @@ pub async fn check(
             registered = registered.or(read(store, root.cookie(id)).await?);
         }
     }
-    let found = folders.iter().map(|folder| Ok((folder, folder.look()?))).collect::<Result<Vec<_>, FolderError>>()?;
+    let found =
+        folders.iter().map(|folder| Ok((folder, folder.inspect()?))).collect::<Result<Vec<_>, FolderError>>()?;
     let decision = decide(wanted, registered.as_ref(), &found, allow_expansion)?;
     let expected = match decision {
         Decision::Known => return Ok(decision),
@@ -59,7 +60,7 @@ pub async fn check(
         Decision::Expanded { version } => Expected::Version(version),
     };
     for folder in folders {
-        folder.stamp(wanted)?;
+        folder.write_cookie(wanted)?;
     }
     let path = root.cookie(&wanted.bookie);
     let value = Bytes::from(wanted.encode());
@@ -76,11 +77,11 @@ pub async fn check(
     Ok(decision)
 }
 
-async fn read(store: &dyn MetadataStore, path: String) -> Result<Option<Registered>, CookieError> {
+async fn read(store: &dyn MetadataStore, path: String) -> Result<Option<RegisteredCookie>, CookieError> {
     match store.get(&path).await {
         Ok(None) => Ok(None),
         Ok(Some(node)) => match Cookie::decode(&node.value) {
-            Ok(cookie) => Ok(Some(Registered { cookie, version: node.stat.version, path })),
+            Ok(cookie) => Ok(Some(RegisteredCookie { cookie, version: node.stat.version, path })),
             Err(source) => Err(CookieError::Unreadable { path, source }),
         },
         Err(source) => Err(CookieError::Metadata { doing: "read", path, source }),

@@ -7,23 +7,23 @@
 //! [`overreplicated`] read the metadata and delete.
 
 mod candidates;
-mod keeper;
 mod overreplicated;
-mod pace;
+mod rate_limit;
 mod storage;
+mod task;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bookkeeper_proto::{Accepted, BookieError, BookieId, LedgerId, LedgerTreeWalk, UnexpectedNode};
+use bookkeeper_proto::{AcceptedPaths, BookieError, BookieId, LedgerId, LedgerTreeWalk, UnexpectedNode};
 use metadata::{MetadataError, MetadataStore};
 use tracing::info;
 
 pub use self::candidates::{Candidates, Verdict};
-pub use self::keeper::{GarbageKeeper, GarbageStats, Intervals};
-use self::pace::Pace;
+use self::rate_limit::ReadRateLimit;
+pub use self::task::{GarbageStats, GarbageTask, Intervals};
 use crate::cluster::Cluster;
 
 /// The ledgers that a bookie holds.
@@ -81,7 +81,7 @@ pub struct Collector {
     ledgers: Arc<dyn LocalLedgers>,
     config: GarbageConfig,
     candidates: Candidates,
-    pace: Pace,
+    rate_limit: ReadRateLimit,
 }
 
 impl Collector {
@@ -93,8 +93,8 @@ impl Collector {
         ledgers: Arc<dyn LocalLedgers>,
         config: GarbageConfig,
     ) -> Self {
-        let (candidates, pace) = (Candidates::new(config.passes), Pace::new(config.reads_per_second));
-        Self { store, cluster, bookie, ledgers, config, candidates, pace }
+        let (candidates, rate_limit) = (Candidates::new(config.passes), ReadRateLimit::new(config.reads_per_second));
+        Self { store, cluster, bookie, ledgers, config, candidates, rate_limit }
     }
 
     /// Runs one pass and returns the number of deleted ledgers.
@@ -141,9 +141,9 @@ impl Collector {
 
     /// Lists all ledgers of the cluster, in any path format. Fails rather than return an incomplete list.
     async fn list(&mut self) -> Result<Vec<LedgerId>, GarbageError> {
-        let mut walk = LedgerTreeWalk::new(self.cluster.root.as_str(), Accepted::PossiblePaths);
+        let mut walk = LedgerTreeWalk::new(self.cluster.root.as_str(), AcceptedPaths::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
-            self.pace.step().await;
+            self.rate_limit.step().await;
             let children = self.store.children(directory).await.map_err(cannot_read(directory))?;
             walk.listed(&children)?;
         }
@@ -152,7 +152,7 @@ impl Collector {
 
     async fn confirm_missing(&mut self, ledger: LedgerId) -> Result<(), GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
-            self.pace.step().await;
+            self.rate_limit.step().await;
             if self.store.get(&path).await.map_err(cannot_read(&path))?.is_some() {
                 return Err(GarbageError::Contradiction { ledger, path });
             }
@@ -163,7 +163,7 @@ impl Collector {
     /// Verifies the instance id, because the metadata store may have been replaced or wiped since the bookie started.
     async fn check_cluster(&mut self) -> Result<(), GarbageError> {
         let path = self.cluster.root.instance_id();
-        self.pace.step().await;
+        self.rate_limit.step().await;
         let node = self.store.get(&path).await.map_err(cannot_read(&path))?;
         let found = node.map(|node| String::from_utf8_lossy(&node.value).into_owned());
         if found == self.cluster.instance_id {

@@ -25,7 +25,7 @@ pub struct HealthConfig {
 pub enum State {
     Serving(Mode),
     /// The bookie cannot accept writes, and read-only mode is disabled.
-    MustEnd {
+    MustShutDown {
         reason: Arc<str>,
     },
 }
@@ -35,14 +35,14 @@ impl State {
     pub fn mode(&self) -> Mode {
         match self {
             State::Serving(mode) => *mode,
-            State::MustEnd { .. } => Mode::ReadOnly,
+            State::MustShutDown { .. } => Mode::ReadOnly,
         }
     }
 }
 
 /// Why a request to change read-only mode is refused. The messages are BookKeeper's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum OrderRefused {
+pub enum ModeChangeRefused {
     #[error("Bookie is in forceReadOnly mode, cannot transit to writable mode")]
     Forced,
     #[error("Bookie is disabled ReadOnly mode, cannot transit to readOnly mode")]
@@ -55,7 +55,7 @@ pub struct Health {
     storage: Arc<Storage>,
     config: HealthConfig,
     /// Whether an operator requested read-only mode. The lock serializes such requests.
-    order: Mutex<bool>,
+    requested_read_only: Mutex<bool>,
     state: watch::Receiver<State>,
 }
 
@@ -70,14 +70,14 @@ impl Health {
             let new = match &storage.read_only {
                 None => State::Serving(Mode::Writable),
                 Some(reason) if !config.read_only_mode_enabled && !config.force_read_only => {
-                    State::MustEnd { reason: Arc::clone(reason) }
+                    State::MustShutDown { reason: Arc::clone(reason) }
                 }
                 Some(_) => State::Serving(Mode::ReadOnly),
             };
             // The storage has already logged the change.
             sender.send_if_modified(|state| std::mem::replace(state, new.clone()) != new);
         });
-        Health { storage, config, order: Mutex::new(false), state }
+        Health { storage, config, requested_read_only: Mutex::new(false), state }
     }
 
     pub fn state(&self) -> State {
@@ -101,16 +101,16 @@ impl Health {
 
     /// Switches read-only mode on an operator's request. The storage has applied it on return, but a full disk may keep
     /// the bookie read-only.
-    pub fn order_read_only(&self, read_only: bool) -> Result<(), OrderRefused> {
-        let mut order = self.order.lock();
+    pub fn request_read_only(&self, read_only: bool) -> Result<(), ModeChangeRefused> {
+        let mut requested = self.requested_read_only.lock();
         if !read_only && self.config.force_read_only {
-            return Err(OrderRefused::Forced);
+            return Err(ModeChangeRefused::Forced);
         }
         if read_only && !self.config.read_only_mode_enabled {
-            return Err(OrderRefused::Disabled);
+            return Err(ModeChangeRefused::Disabled);
         }
-        if *order != read_only {
-            *order = read_only;
+        if *requested != read_only {
+            *requested = read_only;
             self.storage.set_read_only(read_only || self.config.force_read_only);
         }
         Ok(())
@@ -137,32 +137,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn orders_are_followed_and_taken_back() {
+    async fn read_only_mode_can_be_requested_and_reverted() {
         let folder = tempfile::tempdir().unwrap();
         let health = health(&folder, false, true);
         let mut states = health.watch();
         assert_eq!(health.state(), State::Serving(Mode::Writable));
         for _ in 0..2 {
-            health.order_read_only(true).unwrap();
+            health.request_read_only(true).unwrap();
             assert!(health.is_read_only() && states.has_changed().unwrap());
             assert_eq!(*states.borrow_and_update(), State::Serving(Mode::ReadOnly));
             assert!(health.takes_high_priority());
-            health.order_read_only(true).unwrap();
+            health.request_read_only(true).unwrap();
             assert!(!states.has_changed().unwrap());
-            health.order_read_only(false).unwrap();
+            health.request_read_only(false).unwrap();
             assert_eq!(*states.borrow_and_update(), State::Serving(Mode::Writable));
         }
     }
 
     #[tokio::test]
-    async fn orders_against_the_configuration_are_refused() {
+    async fn mode_changes_against_the_configuration_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         let forced = health(&folder, true, true);
         assert!(forced.is_read_only());
-        assert_eq!(forced.order_read_only(false), Err(OrderRefused::Forced));
+        assert_eq!(forced.request_read_only(false), Err(ModeChangeRefused::Forced));
         assert!(forced.is_read_only());
         drop(forced);
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(health(&folder, false, false).order_read_only(true), Err(OrderRefused::Disabled));
+        assert_eq!(health(&folder, false, false).request_read_only(true), Err(ModeChangeRefused::Disabled));
     }
 }

@@ -28,16 +28,16 @@ use axum::response::Response;
 use axum::routing::any;
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgersRoot};
 use bytes::Bytes;
-use http_server::{Change, Limits, Listener, Remote};
+use http_server::{AuditEvent, Limits, Listener, PeerInfo};
 use metadata::MetadataStore;
 use tls::ServerTls;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub use self::autorecovery::Leaving;
-use self::autorecovery::Nodes;
+use self::autorecovery::AutoRecoveryState;
+pub use self::autorecovery::BookieRemoval;
 pub use self::metrics::{Family, Kind, Metric, Summary};
-use crate::garbage::GarbageKeeper;
+use crate::garbage::GarbageTask;
 use crate::health::Health;
 use crate::registration::Status;
 use crate::wire::WireStats;
@@ -50,11 +50,11 @@ pub struct Pages {
     pub root: LedgersRoot,
     pub storage: Arc<Storage>,
     pub health: Arc<Health>,
-    pub garbage: Arc<GarbageKeeper>,
+    pub garbage: Arc<GarbageTask>,
     pub status: watch::Receiver<Status>,
     pub peers: Arc<dyn Peers>,
-    pub leaving: Arc<dyn Leaving>,
-    pub life: Arc<Life>,
+    pub removal: Arc<dyn BookieRemoval>,
+    pub lifecycle: Arc<Lifecycle>,
     /// Every documented configuration key with its effective value.
     pub settings: Arc<[(&'static str, String)]>,
     /// The bookie's data directories: its subdirectory of each directory in its cookie.
@@ -66,7 +66,7 @@ pub struct Pages {
 
 /// The startup and shutdown state of the process.
 #[derive(Debug, Default)]
-pub struct Life {
+pub struct Lifecycle {
     /// The bookie serves its port and is registered in the cluster.
     pub is_ready: AtomicBool,
     /// Shutdown has been requested.
@@ -100,7 +100,7 @@ pub struct Space {
 pub struct AutoRecoveryPages {
     pub store: Arc<dyn MetadataStore>,
     pub root: LedgersRoot,
-    pub leaving: Arc<dyn Leaving>,
+    pub removal: Arc<dyn BookieRemoval>,
     /// Every documented configuration key with its effective value.
     pub settings: Arc<[(&'static str, String)]>,
     /// Supplies all metrics of the process.
@@ -114,47 +114,47 @@ pub async fn serve(
     pages: Router,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let pages = pages.layer(middleware::from_fn(note));
+    let pages = pages.layer(middleware::from_fn(audit));
     http_server::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
 }
 
 /// Middleware that writes an audit log line for every request that is not a read.
-async fn note(request: Request, next: Next) -> Response {
-    if Change::is_reading(request.method()) {
+async fn audit(request: Request, next: Next) -> Response {
+    if AuditEvent::is_read_only(request.method()) {
         return next.run(request).await;
     }
-    let from = request.extensions().get::<Remote>().map(|remote| remote.address);
+    let from = request.extensions().get::<PeerInfo>().map(|remote| remote.address);
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let answer = next.run(request).await;
     let path = uri.path_and_query().map_or("", |path| path.as_str());
-    Change { role: None, original: None, from, method: &method, path, status: answer.status() }.note();
+    AuditEvent { role: None, original: None, from, method: &method, path, status: answer.status() }.log();
     answer
 }
 
 /// The router state: the bookie's state, and the time window for the quantiles in `/metrics`.
 #[derive(Clone)]
-struct Served {
+struct RouterState {
     pages: Pages,
     window: Arc<summaries::Window>,
 }
 
-impl FromRef<Served> for Pages {
-    fn from_ref(served: &Served) -> Pages {
+impl FromRef<RouterState> for Pages {
+    fn from_ref(served: &RouterState) -> Pages {
         served.pages.clone()
     }
 }
 
-impl FromRef<Served> for Nodes {
-    fn from_ref(served: &Served) -> Nodes {
-        let Pages { store, root, leaving, .. } = &served.pages;
-        Nodes { store: store.clone(), root: root.clone(), leaving: leaving.clone() }
+impl FromRef<RouterState> for AutoRecoveryState {
+    fn from_ref(served: &RouterState) -> AutoRecoveryState {
+        let Pages { store, root, removal, .. } = &served.pages;
+        AutoRecoveryState { store: store.clone(), root: root.clone(), removal: removal.clone() }
     }
 }
 
-impl FromRef<AutoRecoveryPages> for Nodes {
-    fn from_ref(pages: &AutoRecoveryPages) -> Nodes {
-        let AutoRecoveryPages { store, root, leaving, .. } = pages;
-        Nodes { store: store.clone(), root: root.clone(), leaving: leaving.clone() }
+impl FromRef<AutoRecoveryPages> for AutoRecoveryState {
+    fn from_ref(pages: &AutoRecoveryPages) -> AutoRecoveryState {
+        let AutoRecoveryPages { store, root, removal, .. } = pages;
+        AutoRecoveryState { store: store.clone(), root: root.clone(), removal: removal.clone() }
     }
 }
 
@@ -184,13 +184,13 @@ pub fn bookie_pages(pages: Pages) -> Router {
         .route("/api/v1/bookie/info", any(bookie::info))
         .route("/api/v1/bookie/sanity", any(sanity::page))
         .route("/api/v1/bookie/entry_location_compact", any(bookie::entry_location_compact))
-        .merge(about_auto_recovery())
-        .with_state(Served { pages, window: Arc::default() })
+        .merge(auto_recovery_routes())
+        .with_state(RouterState { pages, window: Arc::default() })
 }
 
 /// Builds a router with only `/metrics`, like BookKeeper's separate metrics port.
 pub fn bookie_metrics(pages: Pages) -> Router {
-    Router::new().route("/metrics", any(metrics::page)).with_state(Served { pages, window: Arc::default() })
+    Router::new().route("/metrics", any(metrics::page)).with_state(RouterState { pages, window: Arc::default() })
 }
 
 /// Builds the router with all endpoints of a process that runs only auto-recovery.
@@ -199,7 +199,7 @@ pub fn auto_recovery_pages(pages: AutoRecoveryPages) -> Router {
         .route("/heartbeat", any(async || "OK\n"))
         .route("/metrics", any(metrics::auto_recovery_page))
         .route("/api/v1/config/server_config", any(autorecovery::config))
-        .merge(about_auto_recovery())
+        .merge(auto_recovery_routes())
         .with_state(pages)
 }
 
@@ -208,9 +208,9 @@ pub fn auto_recovery_metrics(pages: AutoRecoveryPages) -> Router {
     Router::new().route("/metrics", any(metrics::auto_recovery_page)).with_state(pages)
 }
 
-fn about_auto_recovery<S: Clone + Send + Sync + 'static>() -> Router<S>
+fn auto_recovery_routes<S: Clone + Send + Sync + 'static>() -> Router<S>
 where
-    Nodes: FromRef<S>,
+    AutoRecoveryState: FromRef<S>,
 {
     Router::new()
         .route("/api/v1/autorecovery/status", any(autorecovery::status))

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_and_the_ids_that_come_of_them() {
+    fn ids_are_derived_from_the_settings() {
         for (text, expected) in [
             ("", Ok("10.0.0.5:3181 at 10.0.0.5")),
             ("host", Ok("bookie-0.ns.example:3181 at bookie-0.ns.example")),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_knows_itself() {
+    fn this_machine_has_a_loopback_interface() {
         assert!(ThisMachine.interfaces().unwrap().iter().any(|(_, address)| address.is_loopback()));
         assert!(ThisMachine.resolve("[::1]").unwrap()[0].is_loopback());
     }

@@ -4,7 +4,7 @@
 //! watches the session and the nodes. Losing the session does not stop the bookie: clients keep their connections, and
 //! the bookie registers again.
 
-mod core;
+mod state_machine;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-pub use self::core::{Creation, Effect, Mode, Operation, Registration, RegistrationEvent, Status};
+pub use self::state_machine::{Creation, Effect, Mode, Operation, Registration, RegistrationEvent, Status};
 
 /// Why a bookie could not be registered at startup.
 #[derive(Debug, thiserror::Error)]
@@ -34,40 +34,44 @@ pub enum RegisterError {
 
 /// What to register, and how long to wait for an older registration to expire.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct RegistrationConfig {
     pub root: LedgersRoot,
     pub bookie: BookieId,
     pub info: ServiceInfo,
     /// `zkTimeout`: how long to wait for the node of this bookie's previous process, which disappears when its session
     /// expires.
-    pub patience: Duration,
+    pub session_timeout: Duration,
 }
 
 /// The handle of a registered bookie. If it is dropped, the nodes remain until the session ends.
 #[derive(Debug)]
 pub struct Registrar {
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<DesiredState>,
     status: watch::Receiver<Status>,
     task: JoinHandle<()>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wanted {
+enum DesiredState {
     Listed(Mode),
     Gone,
 }
 
 impl Registrar {
     /// Registers the bookie and spawns a task that maintains the registration. Returns once the bookie is registered.
-    pub async fn register(store: Arc<dyn MetadataStore>, entry: Entry, mode: Mode) -> Result<Registrar, RegisterError> {
-        let (wanted, wanted_rx) = watch::channel(Wanted::Listed(mode));
+    pub async fn register(
+        store: Arc<dyn MetadataStore>,
+        entry: RegistrationConfig,
+        mode: Mode,
+    ) -> Result<Registrar, RegisterError> {
+        let (wanted, wanted_rx) = watch::channel(DesiredState::Listed(mode));
         let (status_tx, mut status) = watch::channel(Status::Unregistered);
-        let (bookie, root, waited) = (entry.bookie.clone(), entry.root.clone(), entry.patience);
-        let keeper = Keeper { store, entry, wanted: wanted_rx, status: status_tx };
-        let task = tokio::spawn(keeper.run());
+        let (bookie, root, waited) = (entry.bookie.clone(), entry.root.clone(), entry.session_timeout);
+        let driver = RegistrationDriver { store, entry, wanted: wanted_rx, status: status_tx };
+        let task = tokio::spawn(driver.run());
         let mut reached =
             async || status.wait_for(|status| *status != Status::Unregistered).await.map(|status| *status);
-        let reached = match tokio::time::timeout(TELL_AFTER, reached()).await {
+        let reached = match tokio::time::timeout(LOG_WAIT_AFTER, reached()).await {
             Ok(reached) => reached,
             Err(_) => {
                 info!(%bookie, "a previous process of this bookie is still registered: waiting for its session to end, up to {waited:?}");
@@ -85,9 +89,9 @@ impl Registrar {
     }
 
     /// Asks the task to register the bookie in this mode from now on.
-    pub fn want(&self, mode: Mode) {
+    pub fn set_mode(&self, mode: Mode) {
         // The send fails only if the task has ended, and the task reports that itself.
-        let _ = self.wanted.send(Wanted::Listed(mode));
+        let _ = self.wanted.send(DesiredState::Listed(mode));
     }
 
     pub fn status(&self) -> Status {
@@ -101,7 +105,7 @@ impl Registrar {
 
     /// Removes the registration, so that clients learn of the shutdown immediately.
     pub async fn unregister(self) {
-        let _ = self.wanted.send(Wanted::Gone);
+        let _ = self.wanted.send(DesiredState::Gone);
         if let Err(error) = self.task.await {
             warn!(%error, "the registration task ended unexpectedly");
         }
@@ -116,33 +120,33 @@ fn path(root: &LedgersRoot, bookie: &BookieId, mode: Mode) -> String {
 }
 
 /// If the first registration takes longer than this, the reason for the wait is logged.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const LOG_WAIT_AFTER: Duration = Duration::from_secs(1);
 
-struct Keeper {
+struct RegistrationDriver {
     store: Arc<dyn MetadataStore>,
-    entry: Entry,
-    wanted: watch::Receiver<Wanted>,
+    entry: RegistrationConfig,
+    wanted: watch::Receiver<DesiredState>,
     status: watch::Sender<Status>,
 }
 
 type Running = Pin<Box<dyn Future<Output = RegistrationEvent> + Send>>;
 
-impl Keeper {
+impl RegistrationDriver {
     async fn run(mut self) {
-        let Wanted::Listed(mode) = *self.wanted.borrow_and_update() else { return };
+        let DesiredState::Listed(mode) = *self.wanted.borrow_and_update() else { return };
         let mut session = self.store.session();
         let mut nodes = self.store.watch(&self.entry.root.available());
         let began = Instant::now();
         let now = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let patience_ms = u64::try_from(self.entry.patience.as_millis()).unwrap_or(u64::MAX);
-        let mut core = Registration::new(mode, session.current(), patience_ms);
+        let session_timeout_ms = u64::try_from(self.entry.session_timeout.as_millis()).unwrap_or(u64::MAX);
+        let mut machine = Registration::new(mode, session.current(), session_timeout_ms);
         let mut event = Some(RegistrationEvent::Tick);
         let mut running: Option<Running> = None;
         let mut wake_at: Option<u64> = None;
         loop {
             let mut effects = Vec::new();
             if let Some(event) = event.take() {
-                core.on_event(now(), event, &mut effects);
+                machine.on_event(now(), event, &mut effects);
             }
             for effect in effects {
                 match effect {
@@ -151,7 +155,7 @@ impl Keeper {
                     Effect::Status(status) => self.announce(status),
                 }
             }
-            if self.status.borrow().is_end() {
+            if self.status.borrow().is_final() {
                 return;
             }
             let alarm = async {
@@ -176,15 +180,15 @@ impl Keeper {
                 changed = self.wanted.changed() => {
                     let wanted = *self.wanted.borrow_and_update();
                     match (changed, wanted) {
-                        (Ok(()), Wanted::Listed(mode)) => Some(RegistrationEvent::Wanted(mode)),
-                        (Ok(()), Wanted::Gone) => return self.leave(running).await,
+                        (Ok(()), DesiredState::Listed(mode)) => Some(RegistrationEvent::ModeRequested(mode)),
+                        (Ok(()), DesiredState::Gone) => return self.leave(running).await,
                         // The `Registrar` was dropped.
                         (Err(_), _) => return,
                     }
                 }
                 session = session.changed() => Some(RegistrationEvent::Session(session)),
                 node = nodes.next() => match node {
-                    Some(node) => self.understand(&node),
+                    Some(node) => self.translate(&node),
                     None => return,
                 },
                 () = alarm => {
@@ -210,13 +214,13 @@ impl Keeper {
     }
 
     /// Translates a watch event for one of this bookie's nodes into an event of the state machine.
-    fn understand(&self, event: &Event) -> Option<RegistrationEvent> {
+    fn translate(&self, event: &Event) -> Option<RegistrationEvent> {
         match event {
             Event::Deleted { path: deleted } => [Mode::Writable, Mode::ReadOnly]
                 .into_iter()
                 .find(|mode| path(&self.entry.root, &self.entry.bookie, *mode) == **deleted)
                 .map(RegistrationEvent::Vanished),
-            Event::Resync => Some(RegistrationEvent::Suspect),
+            Event::Resync => Some(RegistrationEvent::Resync),
             Event::Created { .. } | Event::Modified { .. } | Event::ChildrenChanged { .. } => None,
         }
     }
@@ -288,12 +292,12 @@ mod tests {
 
     use super::*;
 
-    fn entry() -> Entry {
-        Entry {
+    fn entry() -> RegistrationConfig {
+        RegistrationConfig {
             root: LedgersRoot::default(),
             bookie: "b:1".into(),
             info: ServiceInfo { properties: [("a".to_owned(), "b".to_owned())].into(), ..ServiceInfo::default() },
-            patience: Duration::from_secs(10),
+            session_timeout: Duration::from_secs(10),
         }
     }
 
@@ -316,10 +320,10 @@ mod tests {
         assert!(node.stat.ephemeral && node.value == entry().info.encode());
 
         let mut status = registrar.watch();
-        registrar.want(Mode::ReadOnly);
+        registrar.set_mode(Mode::ReadOnly);
         status.wait_for(|status| *status == Status::Registered(Mode::ReadOnly)).await.unwrap();
         assert_eq!(lists(&*store).await, (other.clone(), one()));
-        registrar.want(Mode::Writable);
+        registrar.set_mode(Mode::Writable);
         status.wait_for(|status| *status == Status::Registered(Mode::Writable)).await.unwrap();
         assert_eq!(lists(&*store).await, (one(), other.clone()));
         registrar.unregister().await;
@@ -327,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lost_session_is_made_up_for() {
+    async fn the_bookie_registers_again_after_a_lost_session() {
         let store = Arc::new(MemoryStore::new());
         let watcher = store.connect();
         let registrar = Registrar::register(store.clone(), entry(), Mode::Writable).await.unwrap();
@@ -358,8 +362,11 @@ mod tests {
 
         let late = Arc::new(former);
         let old =
-            Registrar::register(late.clone(), Entry { bookie: "b:2".into(), ..entry() }, Mode::Writable).await.unwrap();
-        let new = Registrar::register(store.clone(), Entry { bookie: "b:2".into(), ..entry() }, Mode::Writable);
+            Registrar::register(late.clone(), RegistrationConfig { bookie: "b:2".into(), ..entry() }, Mode::Writable)
+                .await
+                .unwrap();
+        let new =
+            Registrar::register(store.clone(), RegistrationConfig { bookie: "b:2".into(), ..entry() }, Mode::Writable);
         let ends = async {
             tokio::time::sleep(Duration::from_secs(9)).await;
             late.lose_session();

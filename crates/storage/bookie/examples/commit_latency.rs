@@ -15,7 +15,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use bookie::{Bookie, BookieConfig};
-use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey};
 use disk::RealDisk;
 
 const ENTRY_BYTES: usize = 1024;
@@ -138,7 +138,7 @@ fn add_op(ledger: LedgerId, entry: EntryId, len: usize) -> AddOp {
     let mut bytes = header.encode().to_vec();
     bytes.resize(bytes.len() + len, 7);
     let bytes = EntryBuf::verbatim(bytes.into()).unwrap();
-    AddOp { ledger, entry, key: MasterKey([1; 20]), recovery: false, bytes, owner: 0, seat: Seat(0) }
+    AddOp { ledger, entry, key: MasterKey([1; 20]), recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) }
 }
 
 /// Median and 99th percentile of a direct write with its fdatasync, in microseconds.

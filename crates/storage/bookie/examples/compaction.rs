@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use bookie::{Bookie, BookieConfig, CompactionConfig, CompactionKind, CompactionRate, Rewriting};
-use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bookie::{Bookie, BookieConfig, CompactionConfig, CompactionKind, CompactionRate, PeriodicCompaction};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey};
 use disk::RealDisk;
 
 const ENTRY_BYTES: usize = 1024;
@@ -32,7 +32,7 @@ fn main() {
     let folder = PathBuf::from(args.next().expect("usage: compaction FOLDER [MEGABYTES]"));
     let megabytes: i64 = args.next().map_or(640, |given| given.parse().expect("a number of megabytes"));
     trimmed(&folder, megabytes);
-    strewn(&folder, megabytes);
+    interleaved(&folder, megabytes);
     reclaim(&folder, megabytes);
     let _ = std::fs::remove_dir_all(folder.join("bookie"));
 }
@@ -66,7 +66,7 @@ fn op(ledger: i64, entry: i64) -> AddOp {
         recovery: false,
         bytes: EntryBuf::verbatim(bytes.into()).unwrap(),
         owner: 0,
-        seat: Seat(0),
+        slot: EnsembleSlotId(0),
     }
 }
 
@@ -110,7 +110,7 @@ fn trimmed(folder: &Path, megabytes: i64) {
 }
 
 /// Writes ledgers that are interleaved entry by entry.
-fn strewn(folder: &Path, megabytes: i64) {
+fn interleaved(folder: &Path, megabytes: i64) {
     let bookie = open(folder, off(), true);
     let entries = megabytes * 1024 / LEDGERS;
     add(&bookie, (0..entries).flat_map(|entry| (0..LEDGERS).map(move |ledger| op(ledger, entry))));
@@ -130,7 +130,7 @@ fn strewn(folder: &Path, megabytes: i64) {
     bookie.close();
     drop(bookie);
 
-    let bookie = open(folder, CompactionConfig { at_once: true, ..off() }, false);
+    let bookie = open(folder, CompactionConfig { sort_immediately: true, ..off() }, false);
     let took = wait(&bookie, "sorting", |bookie| bookie.stats().segments <= 3);
     let status = bookie.compaction_status();
     let rate = status.written_bytes as f64 / 1e6 / took.as_secs_f64();
@@ -180,7 +180,7 @@ fn reclaim(folder: &Path, megabytes: i64) {
         ("compaction at 50 MB/s", CompactionRate::BytesPerSecond(50_000_000), true),
         ("compaction without limit", CompactionRate::Unlimited, true),
     ] {
-        let major = Rewriting { threshold: 0.8, interval: Duration::from_secs(1 << 20), max_run_time: None };
+        let major = PeriodicCompaction { threshold: 0.8, interval: Duration::from_secs(1 << 20), max_run_time: None };
         let bookie = open(folder, CompactionConfig { major: Some(major), rate, ..off() }, true);
         let entries = megabytes * 1024 / 100;
         add(&bookie, (0..entries).flat_map(|entry| (0..100).map(move |ledger| op(ledger, entry))));

@@ -10,17 +10,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bookie::{BookieConfig, BookieCore, Priority, Request};
-use bookkeeper_proto::{AddDone, AddOp, AddSink, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bookie::{BookieConfig, BookieStateMachine, Priority, Request};
+use bookkeeper_proto::{AddDone, AddOp, AddSink, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey};
 use disk::{BLOCK, RealDisk};
 
 const ENTRY_BYTES: usize = 100;
 /// The size of an entry on disk, with its record head and its share of the index.
 const STORED_BYTES: u64 = 200;
 
-struct Taken;
+struct ExpectSuccess;
 
-impl AddSink for Taken {
+impl AddSink for ExpectSuccess {
     fn added(&self, done: Vec<AddDone>) {
         assert!(done.iter().all(|one| one.result.is_ok()), "the adds succeed");
     }
@@ -35,11 +35,11 @@ fn main() {
     let segment_bytes = (ledgers as u64 * STORED_BYTES).next_multiple_of(BLOCK as u64).max(64 << 10);
     let open = || {
         let config = BookieConfig { segment_bytes, ..BookieConfig::default() };
-        BookieCore::open(config, Arc::new(RealDisk::open(&folder).unwrap())).unwrap().0
+        BookieStateMachine::open(config, Arc::new(RealDisk::open(&folder).unwrap())).unwrap().0
     };
 
     let (mut core, empty_bytes) = (open(), resident_bytes());
-    let sink: Arc<dyn AddSink> = Arc::new(Taken);
+    let sink: Arc<dyn AddSink> = Arc::new(ExpectSuccess);
     for entry in 0..entries {
         core.commit((0..ledgers).map(|ledger| Request::Add {
             op: op(ledger, entry),
@@ -68,7 +68,7 @@ fn op(ledger: i64, entry: i64) -> AddOp {
     let mut bytes = EntryHeader { ledger, entry, last_add_confirmed, length: 0 }.encode().to_vec();
     bytes.resize(ENTRY_BYTES, 1);
     let bytes = EntryBuf::verbatim(bytes.into()).unwrap();
-    AddOp { ledger, entry, key: MasterKey([7; 20]), recovery: false, bytes, owner: 0, seat: Seat(0) }
+    AddOp { ledger, entry, key: MasterKey([7; 20]), recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) }
 }
 
 fn resident_bytes() -> u64 {

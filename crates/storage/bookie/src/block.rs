@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_goes_round_once_nobody_reads_it() {
+    fn memory_is_reused_after_the_last_slice_is_dropped() {
         let pool = Arc::new(BlockPool::default());
         let block = |len: usize| Bytes::from_owner(Block::to_fill(len, &pool));
         let first = block(300 << 10);

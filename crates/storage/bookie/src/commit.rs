@@ -6,14 +6,16 @@ use bookkeeper_proto::{EntryBuf, LedgerId};
 use bytes::Bytes;
 
 use crate::block::{Block, BlockPool};
-use crate::damage::Trail;
-use crate::format::{COMMIT_HEADER_LEN, CommitHeader, Kind, LedgerHash, RECORD_HEAD_LEN, RecordHead, Stamp, round_up};
+use crate::corruption::Trail;
+use crate::format::{
+    COMMIT_HEADER_LEN, CommitHeader, LedgerHash, RECORD_HEAD_LEN, RecordHead, RecordKind, Stamp, round_up,
+};
 
 /// Builds a commit that changes nothing. Its presence on disk proves that the previous commit was durable.
 pub(crate) fn empty(stamp: Stamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
     let trail = trail.encode(sequence, 0);
     let mut buffer = CommitBuffer::new(stamp, 0, RECORD_HEAD_LEN + trail.len(), pool);
-    buffer.push(Kind::Trail, None, &trail);
+    buffer.push(RecordKind::Trail, None, &trail);
     buffer.finish(sequence)
 }
 
@@ -57,7 +59,7 @@ impl CommitBuffer {
         let len = entry.len();
         assert!(self.len() + RECORD_HEAD_LEN + len <= self.capacity, "the capacity was computed from the records");
         self.push_head(RecordHead {
-            kind: Kind::Entry,
+            kind: RecordKind::Entry,
             recovery,
             mark: self.mark,
             ledger: Some(ledger.into()),
@@ -76,7 +78,7 @@ impl CommitBuffer {
             "the capacity was computed from the records"
         );
         let head = RecordHead {
-            kind: Kind::Entry,
+            kind: RecordKind::Entry,
             recovery,
             mark: self.mark,
             ledger: Some(ledger.into()),
@@ -87,7 +89,7 @@ impl CommitBuffer {
         self.buffer.put_slice(body);
     }
 
-    pub(crate) fn push(&mut self, kind: Kind, ledger: Option<LedgerId>, body: &[u8]) {
+    pub(crate) fn push(&mut self, kind: RecordKind, ledger: Option<LedgerId>, body: &[u8]) {
         assert!(
             self.len() + RECORD_HEAD_LEN + body.len() <= self.capacity,
             "the capacity was computed from the records"

@@ -22,9 +22,9 @@
 mod choice;
 mod config;
 mod merge;
-mod pace;
 mod status;
 mod switch;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,17 +32,17 @@ use std::time::Duration;
 
 use disk::SyncPoint;
 
-use self::choice::{Candidate, Limits, Want};
-pub use self::config::{CompactionConfig, CompactionRate, Rewriting, Strewn};
+use self::choice::{Candidate, Limits, Selection};
+pub use self::config::{CompactionConfig, CompactionRate, InterleavedSorting, PeriodicCompaction};
 use self::merge::{Merge, MergeError};
-use self::pace::Pace;
+pub(crate) use self::status::{CompactionControl, Garbage};
 pub use self::status::{CompactionKind, CompactionStatus, RunStatus};
-pub(crate) use self::status::{Control, Garbage};
 use self::switch::Switch;
+use self::throttle::CompactionThrottle;
 use crate::BookieConfig;
 use crate::format::SegmentId;
 use crate::reader::Shared;
-use crate::state::{Index, LogState, Role, Segment, Tier};
+use crate::state::{CompactionRole, Index, LogState, Segment, Tier};
 use crate::stats::Counters;
 
 /// Makes the sorted tier's directory durable in its parent before anything in it is relied on.
@@ -67,9 +67,9 @@ pub struct CompactionNow {
 /// unchanged.
 pub struct Compactor {
     shared: Arc<Shared>,
-    pace: Pace,
+    throttle: CompactionThrottle,
     phase: Phase,
-    run: Option<Run>,
+    run: Option<CompactionRun>,
     due: BTreeMap<CompactionKind, Duration>,
     /// After a failure, no merge outside a minor or major compaction starts before this time.
     retry_at: Duration,
@@ -78,7 +78,7 @@ pub struct Compactor {
     /// When each sealed log segment was first seen.
     seen: BTreeMap<SegmentId, Duration>,
     /// The sealed log segments that are old and interleaved enough to be sorted.
-    strewn: BTreeSet<SegmentId>,
+    interleaved: BTreeSet<SegmentId>,
 }
 
 enum Phase {
@@ -90,7 +90,7 @@ enum Phase {
 }
 
 /// One minor or major compaction.
-struct Run {
+struct CompactionRun {
     kind: CompactionKind,
     threshold: f64,
     began: Duration,
@@ -102,15 +102,15 @@ struct Run {
 /// The pause after a failure, and the interval between checks that superseded segments have been freed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between checks that a tombstone has become durable.
-const LOG_INTERVAL: Duration = Duration::from_millis(10);
+const TOMBSTONE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest interval between two checks for work.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A segment whose live fraction is below this is merged without waiting for minor compaction. Cursors leave a few live
 /// records in every segment long after its messages are deleted.
-const CRUMBS: f64 = 0.01;
+const NEARLY_EMPTY_THRESHOLD: f64 = 0.01;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Memory overhead of one entry while it is being merged, in addition to its content, in bytes.
-const PICK_BYTES: usize = 64;
+const WINDOW_ENTRY_BYTES: usize = 64;
 /// Memory used by an entry of which only the location is known, in bytes.
 const PLANNED_BYTES: usize = 32;
 /// How many times a merge may read its source segments.
@@ -119,17 +119,17 @@ const MAX_READS_PER_SOURCE: u64 = 8;
 impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Compactor {
         shared.compaction.attach();
-        let pace = Pace::new(shared.config.compaction.rate);
+        let throttle = CompactionThrottle::new(shared.config.compaction.rate);
         Compactor {
             shared,
-            pace,
+            throttle,
             phase: Phase::Idle,
             run: None,
             due: BTreeMap::new(),
             retry_at: Duration::ZERO,
             sweep_at: Duration::ZERO,
             seen: BTreeMap::new(),
-            strewn: BTreeSet::new(),
+            interleaved: BTreeSet::new(),
         }
     }
 
@@ -137,21 +137,21 @@ impl Compactor {
     /// step, unless compaction is requested meanwhile.
     pub fn step(&mut self, now: CompactionNow) -> Duration {
         self.shared.remove_garbage();
-        if let Some(wait) = self.pace.wait(now.monotonic) {
+        if let Some(wait) = self.throttle.wait(now.monotonic) {
             return wait;
         }
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Idle => return self.begin(now),
             Phase::Merging(merge) if merge.waits_for_log() => {
                 self.phase = Phase::Merging(merge);
-                self.shared.compaction.order_collection();
-                return LOG_INTERVAL;
+                self.shared.compaction.request_collection();
+                return TOMBSTONE_POLL_INTERVAL;
             }
             Phase::Merging(merge) => self.merge(merge, now),
             Phase::Switching(switch) => self.switch(switch),
             Phase::Stopped => {
                 self.phase = Phase::Stopped;
-                return LOOK_INTERVAL;
+                return MAX_CHECK_INTERVAL;
             }
         }
         Duration::ZERO
@@ -175,41 +175,44 @@ impl Compactor {
     fn begin(&mut self, now: CompactionNow) -> Duration {
         // Wait until superseded segments are freed, so that the sources of at most one merge exist beside their copy. A
         // corrupt segment is not waited for, because it may have to stay for its state records.
-        let is_on_its_way = |segment: &Segment| segment.role == Role::Superseded && segment.damaged.is_empty();
-        if self.shared.state.read().segments.values().any(is_on_its_way) {
-            self.shared.compaction.order_collection();
+        let awaits_freeing =
+            |segment: &Segment| segment.role == CompactionRole::Superseded && segment.corrupt.is_empty();
+        if self.shared.state.read().segments.values().any(awaits_freeing) {
+            self.shared.compaction.request_collection();
             return RETRY_INTERVAL;
         }
         self.start_run(now);
-        self.note_strewn(now.monotonic);
+        self.find_interleaved(now.monotonic);
         let may_retry = now.monotonic >= self.retry_at;
-        let (at_once, strewn) = (self.config().at_once, self.config().strewn.is_some());
-        if at_once && may_retry && self.start_merge(Want::Log, true) {
+        let (at_once, sorts_interleaved) = (self.config().sort_immediately, self.config().interleaved.is_some());
+        if at_once && may_retry && self.start_merge(Selection::Log, true) {
             return Duration::ZERO;
         }
         if let Some(run) = &self.run {
             let is_over = run.max_time.is_some_and(|max| now.monotonic.saturating_sub(run.began) >= max);
             let (threshold, kind) = (run.threshold, run.kind);
-            let goes_on = !is_over && !self.is_held_back(kind) && self.start_merge(Want::Below(threshold), false);
+            let goes_on = !is_over && !self.is_held_back(kind) && self.start_merge(Selection::Below(threshold), false);
             if !goes_on {
                 self.end_run(now);
             }
             return Duration::ZERO;
         }
-        if may_retry && self.sweep(now.monotonic) || strewn && may_retry && self.merge_strewn() {
+        if may_retry && self.merge_nearly_empty(now.monotonic)
+            || sorts_interleaved && may_retry && self.merge_interleaved()
+        {
             return Duration::ZERO;
         }
         let next = self.due.values().min().copied().into_iter().chain(at_once.then_some(self.retry_at));
         let wait = next.map(|due| due.saturating_sub(now.monotonic)).filter(|wait| !wait.is_zero()).min();
-        wait.unwrap_or(LOOK_INTERVAL).min(LOOK_INTERVAL)
+        wait.unwrap_or(MAX_CHECK_INTERVAL).min(MAX_CHECK_INTERVAL)
     }
 
     /// Starts a merge of nearly empty segments if one is due. Returns whether a merge started.
-    fn sweep(&mut self, now: Duration) -> bool {
+    fn merge_nearly_empty(&mut self, now: Duration) -> bool {
         let is_due = now >= self.sweep_at && !self.is_held_back(CompactionKind::Minor);
         let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
         self.sweep_at = now + SWEEP_INTERVAL;
-        self.start_merge(Want::Crumbs(minor.threshold.min(CRUMBS)), false)
+        self.start_merge(Selection::Crumbs(minor.threshold.min(NEARLY_EMPTY_THRESHOLD)), false)
     }
 
     /// Whether automatic compaction of this kind must not start now.
@@ -228,7 +231,7 @@ impl Compactor {
         }
         let settings = [(CompactionKind::Major, self.config().major), (CompactionKind::Minor, self.config().minor)];
         let status = self.shared.compaction.status();
-        let is_hurried = self.shared.compaction.take_hurry();
+        let is_requested_early = self.shared.compaction.take_early_minor_request();
         for (kind, rewriting) in settings {
             let is_forced = status.is_forced(kind);
             let Some(rewriting) = rewriting else {
@@ -239,11 +242,11 @@ impl Compactor {
                 continue;
             };
             let due = *self.due.entry(kind).or_insert(now.monotonic + rewriting.interval);
-            let is_due = now.monotonic >= due || is_hurried && kind == CompactionKind::Minor;
+            let is_due = now.monotonic >= due || is_requested_early && kind == CompactionKind::Minor;
             if is_forced || (is_due && !self.is_held_back(kind)) {
                 self.shared.compaction.began(kind);
                 let max_time = rewriting.max_run_time.filter(|_| !is_forced);
-                self.run = Some(Run {
+                self.run = Some(CompactionRun {
                     kind,
                     threshold: rewriting.threshold,
                     began: now.monotonic,
@@ -274,16 +277,16 @@ impl Compactor {
     }
 
     /// Chooses segments and starts to merge them. Returns whether any were chosen.
-    fn start_merge(&mut self, want: Want<'_>, is_lifted: bool) -> bool {
+    fn start_merge(&mut self, want: Selection<'_>, is_unthrottled: bool) -> bool {
         let mut candidates = self.candidates();
-        if let (Want::Below(_), Some(run)) = (want, &self.run) {
+        if let (Selection::Below(_), Some(run)) = (want, &self.run) {
             candidates.retain(|candidate| candidate.id < run.end);
         }
         let chosen = choice::choose(candidates, want, self.limits());
         if chosen.is_empty() {
             return false;
         }
-        self.pace.lift(is_lifted);
+        self.throttle.set_unthrottled(is_unthrottled);
         tracing::debug!(sources = chosen.len(), ?want, "segment merge started");
         self.phase = Phase::Merging(Box::new(Merge::begin(self.shared.clone(), &chosen)));
         true
@@ -316,51 +319,51 @@ impl Compactor {
         state.segments.values().filter(|segment| is_candidate(segment)).map(candidate).collect()
     }
 
-    fn note_strewn(&mut self, now: Duration) {
-        let Some(Strewn { min_age, max_run_bytes }) = self.config().strewn else { return };
+    fn find_interleaved(&mut self, now: Duration) {
+        let Some(InterleavedSorting { min_age, max_run_bytes }) = self.config().interleaved else { return };
         let state = self.shared.state.read();
         self.seen.retain(|id, _| state.segments.contains_key(id));
-        self.strewn.retain(|id| state.segments.contains_key(id));
+        self.interleaved.retain(|id| state.segments.contains_key(id));
         for (id, segment) in
             state.segments.iter().filter(|(_, segment)| segment.tier == Tier::Log && is_candidate(segment))
         {
             let seen = *self.seen.entry(*id).or_insert(now);
             if now.saturating_sub(seen) >= min_age && mean_run_bytes(&state, segment) < max_run_bytes {
-                self.strewn.insert(*id);
+                self.interleaved.insert(*id);
             }
         }
     }
 
     /// Sorts interleaved segments once there are enough of them to make each ledger's runs much longer.
-    fn merge_strewn(&mut self) -> bool {
+    fn merge_interleaved(&mut self) -> bool {
         let live_bytes =
             |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live_bytes);
-        let waiting: u64 = self.strewn.iter().map(live_bytes).sum();
+        let waiting: u64 = self.interleaved.iter().map(live_bytes).sum();
         if waiting < self.batch_bytes() / 2 {
             return false;
         }
-        let strewn: Vec<SegmentId> = self.strewn.iter().copied().collect();
-        self.start_merge(Want::These(&strewn), false)
+        let interleaved: Vec<SegmentId> = self.interleaved.iter().copied().collect();
+        self.start_merge(Selection::These(&interleaved), false)
     }
 
     fn merge(&mut self, mut merge: Box<Merge>, now: CompactionNow) {
-        match merge.step(&mut self.pace) {
+        match merge.step(&mut self.throttle) {
             Ok(None) => self.phase = Phase::Merging(merge),
             Ok(Some(merged)) => self.phase = Phase::Switching(Box::new(Switch::new(merged))),
             Err(error) => {
-                if matches!(error, MergeError::Unnamed { .. }) {
+                if matches!(error, MergeError::RenameUncertain { .. }) {
                     // Tombstones must be kept as long as that file may reappear after a restart.
-                    merge.mention_for_ever();
+                    merge.pin_tombstones();
                     self.phase = Phase::Stopped;
                 }
                 merge.abandon();
                 if let MergeError::Source { segment, .. } = &error
                     && let Some(source) = self.shared.state.write().segments.get_mut(segment)
                 {
-                    source.role = Role::Quarantined;
+                    source.role = CompactionRole::Quarantined;
                 }
                 self.failed(&error, now.monotonic);
-                self.shared.compaction.order_collection();
+                self.shared.compaction.request_collection();
             }
         }
     }
@@ -371,7 +374,7 @@ impl Compactor {
             MergeError::Source { .. } => {
                 tracing::error!("{error}{chain}: compaction skips this segment and continues with the others");
             }
-            MergeError::Unnamed { .. } => {
+            MergeError::RenameUncertain { .. } => {
                 tracing::error!("{error}{chain}: compaction is disabled until the next restart; no data is lost");
             }
             MergeError::Output { .. } => tracing::warn!("{error}{chain}: compaction will be retried later"),
@@ -392,7 +395,7 @@ impl Compactor {
     fn switch(&mut self, mut switch: Box<Switch>) {
         match switch.step(&self.shared) {
             false => self.phase = Phase::Switching(switch),
-            true => self.shared.compaction.order_collection(),
+            true => self.shared.compaction.request_collection(),
         }
     }
 }
@@ -418,7 +421,7 @@ fn is_candidate(segment: &Segment) -> bool {
         // An unsealed log segment may be the active one.
         Index::Open(_) => segment.tier == Tier::Sorted,
     };
-    is_sealed && segment.role == Role::Normal && segment.damaged.is_empty()
+    is_sealed && segment.role == CompactionRole::Normal && segment.corrupt.is_empty()
 }
 
 fn candidate(segment: &Segment) -> Candidate {
@@ -440,7 +443,7 @@ fn candidate(segment: &Segment) -> Candidate {
 
 /// Returns the size of the files that a minor compaction would free, minus what it would write, in bytes.
 pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> u64 {
-    let Some(Rewriting { threshold, .. }) = config.minor else { return 0 };
+    let Some(PeriodicCompaction { threshold, .. }) = config.minor else { return 0 };
     let candidates = state.segments.values().filter(|segment| is_candidate(segment)).map(candidate);
     candidates.map(|candidate| candidate.gain(threshold)).sum()
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::OpenError;
 use crate::compaction::CompactionConfig;
-use crate::damage::Trail;
+use crate::corruption::Trail;
 
 /// The settings of a bookie's log. [`BookieConfig::default`] suits production; tests use small values.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct BookieConfig {
     /// The maximum number of requests queued for the log thread. Further adds are refused.
     pub queue_requests: usize,
     /// Whether [`Bookie::add_all_maybe_inline`](crate::Bookie::add_all_maybe_inline) may commit on its caller's thread.
-    pub lends_log: bool,
+    pub allow_inline_commits: bool,
     /// Bytes of recent commits kept in memory for tailing reads, as long as such reads occur.
     pub recent_bytes: usize,
     /// Bytes of index tables of sealed segments kept in memory for reads of old entries.
@@ -40,7 +40,7 @@ pub struct BookieConfig {
     pub log_number: Option<u64>,
     /// Whether to give up the data in corrupt ranges of the log. Entries that are not found elsewhere are then reported
     /// as absent, and ledger recovery closes ledgers before them. Only an operator can make this decision.
-    pub accept_damage: bool,
+    pub accept_corruption: bool,
     /// See [`CompactionConfig`].
     pub compaction: CompactionConfig,
 }
@@ -54,14 +54,14 @@ impl Default for BookieConfig {
             commit_bytes: 1 << 20,
             queue_bytes: 64 << 20,
             queue_requests: 100_000,
-            lends_log: true,
+            allow_inline_commits: true,
             recent_bytes: 8 << 20,
             index_cache_bytes: 8 << 20,
             read_ahead_bytes: 16 << 20,
             reserve_bytes: 64 << 20,
             pool_segments: 4,
             log_number: None,
-            accept_damage: false,
+            accept_corruption: false,
             compaction: CompactionConfig::default(),
         }
     }

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::BookieReader;
 use crate::commit;
-use crate::damage::Trail;
+use crate::corruption::Trail;
 use crate::format::{SegmentId, Stamp};
 use crate::reader::Shared;
 use crate::state::{Index, Segment, Tier};
@@ -27,15 +27,15 @@ pub const SYNC_COPIED_NAMES: SyncPoint = SyncPoint("copied-names");
 ///
 /// Lock order: this lock is taken before the lock of the log's state.
 #[derive(Default)]
-pub(crate) struct KeptForCopies(Mutex<BTreeMap<SegmentId, u32>>);
+pub(crate) struct PinnedSegments(Mutex<BTreeMap<SegmentId, u32>>);
 
-impl KeptForCopies {
+impl PinnedSegments {
     /// While the guard is held, no segment is freed and none is pinned.
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<SegmentId, u32>> {
         self.0.lock()
     }
 
-    fn let_go(&self, id: SegmentId) {
+    fn unpin(&self, id: SegmentId) {
         let mut kept = self.lock();
         if let Some(copies) = kept.get_mut(&id) {
             *copies -= 1;
@@ -50,23 +50,23 @@ impl KeptForCopies {
 pub struct LogCopy {
     shared: Arc<Shared>,
     /// The segments still to copy, oldest first, because the oldest are also the first to become dead.
-    parts: VecDeque<Part>,
+    parts: VecDeque<SegmentToCopy>,
     /// The copy of the first of `parts`, while it is in progress.
     current: Option<FileCopy>,
 }
 
-struct Part {
+struct SegmentToCopy {
     id: SegmentId,
     tier: Tier,
     name: String,
     stamp: Stamp,
     /// Where to stop copying; `None` means at the end of the file.
-    end: Option<End>,
+    end: Option<CopyEnd>,
 }
 
 /// The end of the last commit that is copied.
 #[derive(Clone, Copy)]
-struct End {
+struct CopyEnd {
     offset: u64,
     last_sequence: u64,
 }
@@ -75,22 +75,22 @@ impl BookieReader {
     /// Pins a snapshot of the log for copying. The snapshot contains every commit that was acknowledged and none that
     /// is still in flight.
     pub fn copy(&self) -> LogCopy {
-        let mut kept = self.shared.kept_for_copies.lock();
+        let mut kept = self.shared.pinned_segments.lock();
         let state = self.shared.state.read();
         let newest = state.segments.values().rfind(|segment| segment.tier == Tier::Log);
         let newest = newest.map(|segment| segment.stamp.generation);
         let part = |(id, segment): (&SegmentId, &Segment)| {
             // After its last commit, the active segment may hold an unacknowledged or partly written commit.
             let takes_commits = newest == Some(*id) && matches!(segment.index, Index::Open(_));
-            Part {
+            SegmentToCopy {
                 id: *id,
                 tier: segment.tier,
                 name: segment.file_name(),
                 stamp: segment.stamp,
-                end: takes_commits.then_some(End { offset: segment.end, last_sequence: segment.last_sequence }),
+                end: takes_commits.then_some(CopyEnd { offset: segment.end, last_sequence: segment.last_sequence }),
             }
         };
-        let parts: VecDeque<Part> = state.segments.iter().map(part).collect();
+        let parts: VecDeque<SegmentToCopy> = state.segments.iter().map(part).collect();
         for part in &parts {
             *kept.entry(part.id).or_default() += 1;
         }
@@ -108,13 +108,14 @@ impl LogCopy {
     }
 
     /// Whether the log is about to run out of disk space while this copy pins segments that could otherwise be freed.
-    pub fn is_in_the_way(&self) -> bool {
+    pub fn blocks_needed_space(&self) -> bool {
         let wanted = 2 * self.shared.config.reserve_bytes;
         if self.shared.disk.available_bytes().is_ok_and(|available| available >= wanted) {
             return false;
         }
         let state = self.shared.state.read();
-        let is_dead = |part: &Part| state.segments.get(&part.id).is_some_and(|segment| segment.live_bytes == 0);
+        let is_dead =
+            |part: &SegmentToCopy| state.segments.get(&part.id).is_some_and(|segment| segment.live_bytes == 0);
         self.parts.iter().any(is_dead)
     }
 
@@ -134,7 +135,7 @@ impl LogCopy {
                 return Ok(Some(bytes));
             }
             self.current = None;
-            self.let_go_of_first();
+            self.unpin_first();
         }
         let [log, sorted] = [Tier::Log, Tier::Sorted].map(|tier| self.shared.tier(tier).1);
         // A log's directory exists from the first start on, even if it is empty.
@@ -149,10 +150,10 @@ impl LogCopy {
         Ok(None)
     }
 
-    fn let_go_of_first(&mut self) {
+    fn unpin_first(&mut self) {
         if let Some(part) = self.parts.pop_front() {
-            self.shared.kept_for_copies.let_go(part.id);
-            self.shared.compaction.order_collection();
+            self.shared.pinned_segments.unpin(part.id);
+            self.shared.compaction.request_collection();
         }
     }
 }
@@ -160,14 +161,14 @@ impl LogCopy {
 impl Drop for LogCopy {
     fn drop(&mut self) {
         while !self.parts.is_empty() {
-            self.let_go_of_first();
+            self.unpin_first();
         }
     }
 }
 
-impl Part {
+impl SegmentToCopy {
     fn bytes(&self, shared: &Shared) -> io::Result<u64> {
-        if let Some(End { offset, .. }) = self.end {
+        if let Some(CopyEnd { offset, .. }) = self.end {
             return Ok(offset);
         }
         let (disk, folder) = shared.tier(self.tier);
@@ -181,7 +182,7 @@ impl Part {
         let from = disk.open(path, OpenMode::Direct)?;
         let file_bytes = from.len()?;
         let to = target.create(path, OpenMode::Direct)?;
-        let Some(End { offset, last_sequence }) = self.end else {
+        let Some(CopyEnd { offset, last_sequence }) = self.end else {
             return Ok(FileCopy::new(from, to, file_bytes, file_bytes));
         };
         // Write an end marker. Without it, corruption of the copy's last commit would look like a write torn by a

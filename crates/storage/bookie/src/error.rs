@@ -26,7 +26,7 @@ pub enum OpenError {
     Thread { source: io::Error },
     /// The caller cancelled the open; see [`Bookie::open_if`](crate::Bookie::open_if).
     #[error("opening the log was cancelled")]
-    NotWanted,
+    Cancelled,
 }
 
 impl OpenError {
@@ -37,7 +37,7 @@ impl OpenError {
             | OpenError::OtherVersion { path, .. }
             | OpenError::Foreign { path }
             | OpenError::Missing { path } => *path = full(path),
-            OpenError::SegmentBytes { .. } | OpenError::Thread { .. } | OpenError::NotWanted => {}
+            OpenError::SegmentBytes { .. } | OpenError::Thread { .. } | OpenError::Cancelled => {}
         }
         self
     }
@@ -45,7 +45,7 @@ impl OpenError {
 
 /// A corrupt range of a file. Reads of entries in it fail; entries after it are served.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damage {
+pub struct Corruption {
     pub path: PathBuf,
     /// The start of the range in the file, in bytes.
     pub offset: u64,
@@ -63,8 +63,8 @@ pub struct Recovered {
     pub scanned_segments: usize,
     /// The number of ledgers that are not deleted.
     pub ledgers: usize,
-    pub damage: Vec<Damage>,
+    pub corruption: Vec<Corruption>,
     /// The last commit, if it is incomplete. Either a crash interrupted its write, in which case it was never
     /// acknowledged, or it has been corrupted since.
-    pub torn: Option<Damage>,
+    pub torn: Option<Corruption>,
 }

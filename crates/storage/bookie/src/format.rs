@@ -129,12 +129,12 @@ pub(crate) struct Header {
     pub(crate) previous: Option<SegmentId>,
     pub(crate) segment_bytes: u64,
     /// The segments that existed when this one was created; `None` if their ranges do not fit into the header.
-    pub(crate) alive: Option<Alive>,
+    pub(crate) alive: Option<SegmentSet>,
 }
 
 /// The segments of a log at one time, by tier. Each list is sorted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Alive {
+pub(crate) struct SegmentSet {
     pub(crate) log: Vec<SegmentId>,
     pub(crate) sorted: Vec<SegmentId>,
 }
@@ -144,7 +144,7 @@ pub(crate) struct Alive {
 pub(crate) enum HeaderError {
     NotALog,
     OtherVersion { version: u32 },
-    Damaged,
+    Corrupt,
 }
 
 impl Header {
@@ -170,7 +170,7 @@ impl Header {
     }
 
     /// Whether [`Header::encode`] has space to list these segments.
-    pub(crate) fn lists(alive: &Alive) -> bool {
+    pub(crate) fn can_list(alive: &SegmentSet) -> bool {
         ranges_of(&alive.log).len() + ranges_of(&alive.sorted).len() <= MAX_RANGES
     }
 
@@ -178,7 +178,7 @@ impl Header {
         let version = check_block(block, &HEADER_MAGIC)?;
         let (log, sorted) = (u32_at(block, 56) as usize, u32_at(block, 60) as usize);
         let fits = log.checked_add(sorted).is_some_and(|count| count <= MAX_RANGES);
-        let alive = fits.then(|| Alive { log: ids_in(block, 0..log), sorted: ids_in(block, log..log + sorted) });
+        let alive = fits.then(|| SegmentSet { log: ids_in(block, 0..log), sorted: ids_in(block, log..log + sorted) });
         Ok(Header {
             version,
             log: u64_at(block, 16),
@@ -207,7 +207,7 @@ pub(crate) fn check_block(block: &[u8], magic: &[u8; 8]) -> Result<u32, HeaderEr
     let checksum = crc32c::crc32c_append(checksum, &[0; 4]);
     let checksum = crc32c::crc32c_append(checksum, &block[16..BLOCK]);
     if checksum != u32_at(block, 12) {
-        return Err(HeaderError::Damaged);
+        return Err(HeaderError::Corrupt);
     }
     let version = u32_at(block, 8);
     if !(OLDEST_VERSION..=FORMAT_VERSION).contains(&version) {
@@ -294,7 +294,7 @@ impl From<LedgerId> for LedgerHash {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     Entry = 1,
     State = 2,
     Freed = 3,
@@ -304,7 +304,7 @@ pub(crate) enum Kind {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RecordHead {
-    pub(crate) kind: Kind,
+    pub(crate) kind: RecordKind,
     pub(crate) recovery: bool,
     pub(crate) mark: u8,
     /// `None` if the record does not belong to a ledger.
@@ -333,18 +333,18 @@ impl RecordHead {
             return None;
         }
         let kind = match bytes[0] & 15 {
-            1 => Kind::Entry,
-            2 => Kind::State,
-            3 => Kind::Freed,
-            4 => Kind::Trail,
-            5 => Kind::Sorted,
+            1 => RecordKind::Entry,
+            2 => RecordKind::State,
+            3 => RecordKind::Freed,
+            4 => RecordKind::Trail,
+            5 => RecordKind::Sorted,
             _ => return None,
         };
         Some(RecordHead {
             kind,
             recovery: bytes[0] & 16 != 0,
             mark: bytes[1],
-            ledger: matches!(kind, Kind::Entry | Kind::State)
+            ledger: matches!(kind, RecordKind::Entry | RecordKind::State)
                 .then(|| LedgerHash(u16::from_le_bytes([bytes[2], bytes[3]]))),
             len: u32_at(bytes, 4),
             body_crc: u32_at(bytes, 8),

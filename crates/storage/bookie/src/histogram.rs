@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_has_a_bucket_that_tells_it_to_an_eighth() {
+    fn buckets_are_accurate_to_an_eighth() {
         let mut last = None;
         for value in (0..5000).chain([1 << 20, (1 << 20) + 1, (1 << MAX_BITS) - 1]) {
             let bucket = bucket_of(value);

@@ -106,8 +106,9 @@ impl Table {
 
     /// Decodes one page of a table. Returns `None` if the bytes are corrupt.
     pub(crate) fn decode_page(bytes: &[u8], run: &SealedRun, page: &Page) -> Option<Table> {
-        let is_sound = bytes.len() == page.len && crc32c::crc32c_append(page.before, bytes) == page.behind;
-        is_sound.then(|| Table::of_slots(bytes, run, page.first))
+        let is_valid =
+            bytes.len() == page.len && crc32c::crc32c_append(page.checksum_before, bytes) == page.checksum_after;
+        is_valid.then(|| Table::of_slots(bytes, run, page.first))
     }
 
     fn of_slots(bytes: &[u8], run: &SealedRun, first: EntryId) -> Table {
@@ -136,8 +137,8 @@ pub(crate) struct Page {
     pub(crate) at: u64,
     pub(crate) len: usize,
     /// The table's running checksum at the start of the page; `checksum_after` is the one at its end.
-    before: u32,
-    behind: u32,
+    checksum_before: u32,
+    checksum_after: u32,
 }
 
 /// All pages of a table. The file stores only one checksum for the whole table, so the pages' checksums are computed in
@@ -156,18 +157,24 @@ impl Pages {
         read: impl Fn(&mut [u8], u64) -> io::Result<usize>,
     ) -> io::Result<Option<Pages>> {
         let mut pages = Vec::with_capacity(run.table_len().div_ceil(PAGE_BYTES));
-        let mut stretch = vec![0; run.table_len().min(8 * PAGE_BYTES)];
+        let mut chunk = vec![0; run.table_len().min(8 * PAGE_BYTES)];
         let (mut done, mut checksum) = (0, stamp.checksum(&[]));
         while done < run.table_len() {
-            let len = stretch.len().min(run.table_len() - done);
-            if read(&mut stretch[..len], run.table_at + done as u64)? < len {
+            let len = chunk.len().min(run.table_len() - done);
+            if read(&mut chunk[..len], run.table_at + done as u64)? < len {
                 return Ok(None);
             }
-            for bytes in stretch[..len].chunks(PAGE_BYTES) {
+            for bytes in chunk[..len].chunks(PAGE_BYTES) {
                 let first = if run.is_dense() { run.first.0 + done as i64 / 8 } else { read_u64(bytes, 0) as i64 };
-                let (at, before) = (run.table_at + done as u64, checksum);
+                let (at, checksum_before) = (run.table_at + done as u64, checksum);
                 checksum = crc32c::crc32c_append(checksum, bytes);
-                pages.push(Page { first: EntryId(first), at, len: bytes.len(), before, behind: checksum });
+                pages.push(Page {
+                    first: EntryId(first),
+                    at,
+                    len: bytes.len(),
+                    checksum_before,
+                    checksum_after: checksum,
+                });
                 done += bytes.len();
             }
         }
@@ -175,7 +182,7 @@ impl Pages {
     }
 
     /// Returns the page that holds the entry, if the table holds it at all.
-    pub(crate) fn of(&self, entry: EntryId) -> Page {
+    pub(crate) fn page_for(&self, entry: EntryId) -> Page {
         self.0[self.0.partition_point(|page| page.first <= entry).saturating_sub(1)]
     }
 
@@ -384,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_what_the_whole_table_has_and_is_verified_alone() {
+    fn pages_match_the_whole_table_and_are_verified_independently() {
         let stamp = Stamp::new(1, SegmentId(2));
         // Dense and sparse tables that end on a page boundary, within a page, and beyond the first read.
         for (step, count) in [(1, 2048), (1, 9001), (3, 1024), (3, 4500)] {
@@ -402,13 +409,17 @@ mod tests {
             let pages = find(&file).unwrap().unwrap();
             let tables = BTreeMap::from_iter(pages.0.iter().map(|page| (page.first, decode(&file, *page).unwrap())));
             for entry in (0..10 + count * step).map(EntryId) {
-                assert_eq!(tables[&pages.of(entry).first].get(entry), open.table.get(entry), "{step} {count} {entry}");
+                assert_eq!(
+                    tables[&pages.page_for(entry).first].get(entry),
+                    open.table.get(entry),
+                    "{step} {count} {entry}"
+                );
             }
             assert!(find(&file[..file.len() - 1]).unwrap().is_none());
             *file.last_mut().unwrap() ^= 1;
             assert!(find(&file).unwrap().is_none());
-            assert!(decode(&file, pages.of(run.last)).is_none());
-            assert!(decode(&file, pages.of(run.first)).is_some());
+            assert!(decode(&file, pages.page_for(run.last)).is_none());
+            assert!(decode(&file, pages.page_for(run.first)).is_some());
         }
     }
 

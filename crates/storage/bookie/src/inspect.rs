@@ -31,11 +31,11 @@ pub struct SegmentFile {
     pub file_bytes: u64,
     file: Arc<dyn DiskFile>,
     /// The header fields needed to decode the segment's records, or why the header cannot be used.
-    known: Result<Known, &'static str>,
+    header: Result<HeaderInfo, &'static str>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct HeaderInfo {
     stamp: Stamp,
     first_sequence: u64,
     file_bytes: u64,
@@ -53,7 +53,7 @@ pub struct SegmentContent {
     /// Whether an index follows the commits, so that no more commits will be added.
     pub is_sealed: bool,
     /// The corrupt ranges, as offset and length in bytes.
-    pub damaged: Vec<(u64, u64)>,
+    pub corrupt: Vec<(u64, u64)>,
     /// The offset and length of an incomplete last commit, as a crash leaves it. Such a commit was never acknowledged.
     pub torn: Option<(u64, u64)>,
 }
@@ -95,9 +95,9 @@ pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> 
         let Ok(id) = stem.parse() else { continue };
         let path = folder.join(&name);
         let file = disk.open(&path, OpenMode::Read)?;
-        let (age, known) = match is_sorted {
-            false => (id, known_of_log(&file, SegmentId(id))?),
-            true => known_of_sorted(&file, SegmentId(id))?,
+        let (age, header) = match is_sorted {
+            false => (id, read_log_header_info(&file, SegmentId(id))?),
+            true => read_sorted_header_info(&file, SegmentId(id))?,
         };
         found.push(SegmentFile {
             path: disk.full_path(&path),
@@ -106,7 +106,7 @@ pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> 
             age,
             file_bytes: file.len()?,
             file,
-            known,
+            header,
         });
     }
     found.sort_by_key(|segment| (segment.age, segment.is_sorted));
@@ -116,10 +116,10 @@ pub fn segments(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<SegmentFile>> 
 const OTHER_SEGMENT: &str = "its header belongs to another segment";
 const NO_HEADER: &str = "its header is corrupt or has an unsupported format version";
 
-fn known_of_log(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<Result<Known, &'static str>> {
+fn read_log_header_info(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<Result<HeaderInfo, &'static str>> {
     Ok(match read_header(file)? {
         Ok(header) if header.generation != id => Err(OTHER_SEGMENT),
-        Ok(header) => Ok(Known {
+        Ok(header) => Ok(HeaderInfo {
             stamp: Stamp::new(header.log, header.generation),
             first_sequence: header.first_sequence,
             file_bytes: header.segment_bytes,
@@ -129,12 +129,15 @@ fn known_of_log(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<Result<Kn
 }
 
 /// Returns a sorted segment's age and the header fields needed to decode it.
-fn known_of_sorted(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<(u64, Result<Known, &'static str>)> {
+fn read_sorted_header_info(
+    file: &Arc<dyn DiskFile>,
+    id: SegmentId,
+) -> io::Result<(u64, Result<HeaderInfo, &'static str>)> {
     Ok(match read_sorted_header(file)?.0 {
         Ok(header) if header.generation != id => (id.0, Err(OTHER_SEGMENT)),
         Ok(header) => {
             let stamp = Stamp::new(header.log, header.generation);
-            (header.age.0, Ok(Known { stamp, first_sequence: 1, file_bytes: header.file_bytes }))
+            (header.age.0, Ok(HeaderInfo { stamp, first_sequence: 1, file_bytes: header.file_bytes }))
         }
         Err(_) => (id.0, Err(NO_HEADER)),
     })
@@ -147,7 +150,7 @@ impl SegmentFile {
     /// `InvalidData` if the header is unusable, so that records cannot be distinguished from other bytes. Any other
     /// error means that the file cannot be read.
     pub fn read(&self) -> io::Result<SegmentContent> {
-        let Known { stamp, first_sequence, file_bytes } = self.known()?;
+        let HeaderInfo { stamp, first_sequence, file_bytes } = self.header_info()?;
         if file_bytes < 2 * BLOCK as u64 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "its header has an invalid segment length"));
         }
@@ -155,7 +158,7 @@ impl SegmentFile {
         let mut content = SegmentContent {
             end: scanned.end,
             is_sealed: self.footer(&stamp, file_bytes)?.is_some(),
-            damaged: scanned.damaged.iter().map(|range| (range.offset, range.len)).collect(),
+            corrupt: scanned.corrupt.iter().map(|range| (range.offset, range.len)).collect(),
             torn: scanned.torn,
             ..SegmentContent::default()
         };
@@ -182,7 +185,7 @@ impl SegmentFile {
     /// # Errors
     /// `InvalidData` if the record is corrupt.
     pub fn entry(&self, entry: &FoundEntry) -> io::Result<Bytes> {
-        let Known { stamp, .. } = self.known()?;
+        let HeaderInfo { stamp, .. } = self.header_info()?;
         let mut bytes = vec![0; RECORD_HEAD_LEN + entry.len as usize];
         let read = self.file.read_at(&mut bytes, entry.offset)?;
         let body = bytes.get(RECORD_HEAD_LEN..read).unwrap_or_default();
@@ -193,8 +196,8 @@ impl SegmentFile {
         }
     }
 
-    fn known(&self) -> io::Result<Known> {
-        self.known.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    fn header_info(&self) -> io::Result<HeaderInfo> {
+        self.header.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
     fn footer(&self, stamp: &Stamp, file_bytes: u64) -> io::Result<Option<Footer>> {

@@ -50,60 +50,61 @@
 //!   `storage/members.rs` (which has its own format version).
 //! - When a directory is full or the storage is read-only: `storage/disk_use.rs`.
 
-mod ahead;
-mod at_hand;
+mod admission;
 mod block;
+mod cached_reads;
 mod commit;
 mod commit_stats;
 mod compaction;
 mod config;
 mod copying;
-mod core;
-mod damage;
+mod corruption;
+mod driver;
+mod entry_list;
 mod error;
 mod format;
-mod gate;
-mod held;
 mod histogram;
 mod index;
+mod index_cache;
 pub mod inspect;
 mod open;
 mod overlap;
+mod read_ahead;
 mod reader;
 mod recent;
 mod scan;
 mod scrub;
 mod sealed_runs;
-mod shell;
 mod sorted;
+mod span_cache;
 mod state;
+mod state_machine;
 mod stats;
 mod storage;
-mod stretches;
-mod tables;
 
+pub use crate::admission::Admission;
 pub use crate::commit_stats::CommitStats;
 pub use crate::compaction::{
-    CompactionConfig, CompactionKind, CompactionNow, CompactionRate, CompactionStatus, Compactor, Rewriting, RunStatus,
-    SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_GONE, SYNC_SORTED_NAME, Strewn,
+    CompactionConfig, CompactionKind, CompactionNow, CompactionRate, CompactionStatus, Compactor, InterleavedSorting,
+    PeriodicCompaction, RunStatus, SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_GONE, SYNC_SORTED_NAME,
 };
 pub use crate::config::BookieConfig;
 pub use crate::copying::{LogCopy, SYNC_COPIED_CONTENT, SYNC_COPIED_NAMES};
-pub use crate::core::{
-    BookieCore, Chore, Done, Priority, Request, SYNC_COMMIT, SYNC_FREED_NAME, SYNC_SEGMENT_HEADER, SYNC_SEGMENT_NAME,
-};
-pub use crate::error::{Damage, OpenError, Recovered};
-pub use crate::gate::Admission;
-pub use crate::held::EntryRun;
+pub use crate::driver::Bookie;
+pub use crate::entry_list::EntryRun;
+pub use crate::error::{Corruption, OpenError, Recovered};
 pub use crate::histogram::Distribution;
 pub use crate::open::{SYNC_FOUND_COMMITS, SYNC_FOUND_NAMES, SYNC_FOUND_SORTED_NAMES, SYNC_LOG_FOLDER};
 pub use crate::reader::{BookieReader, LastAddConfirmed, LogEnd};
-pub use crate::scrub::{DamagedPart, ScrubConfig, ScrubFinding};
-pub use crate::shell::Bookie;
+pub use crate::scrub::{CorruptPart, ScrubConfig, ScrubFinding};
+pub use crate::state_machine::{
+    BookieStateMachine, NextTick, Priority, Request, RequestCallback, SYNC_COMMIT, SYNC_FREED_NAME,
+    SYNC_SEGMENT_HEADER, SYNC_SEGMENT_NAME,
+};
 pub use crate::stats::Stats;
 pub use crate::storage::{
     DiskLevel, DiskSpace, DiskUseConfig, DiskUseError, FolderState, FolderStats, FoundFolder, LogFolder, LostFolder,
-    OpenStorageError, Pass, STORAGE_SYNC_POINTS, SYNC_MEMBERS, ScrubStats, Storage, StorageConfig, StorageReader,
+    OpenStorageError, STORAGE_SYNC_POINTS, SYNC_MEMBERS, ScrubPass, ScrubStats, Storage, StorageConfig, StorageReader,
     StorageState,
 };
 

@@ -9,16 +9,16 @@ use bookkeeper_proto::LedgerId;
 use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode, SyncPoint};
 use rustc_hash::FxHashMap;
 
-use crate::core::{BookieCore, FreeFile, Writer};
-use crate::damage::{DamagedRange, Suspects, Trail};
+use crate::corruption::{CorruptRange, SuspectLedgers, Trail};
 use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, Stamp};
 use crate::index::{Summary, decode_summary};
 use crate::reader::Shared;
 use crate::scan::{Scanned, scan, suspects_before};
 use crate::sorted::sorted_name;
-use crate::state::{FoundRun, Index, Role, Segment, file_name};
+use crate::state::{CompactionRole, FoundRun, Index, Segment, file_name};
+use crate::state_machine::{BookieStateMachine, FreeFile, Writer};
 use crate::stats::Counters;
-use crate::{BookieConfig, Damage, OpenError, Recovered};
+use crate::{BookieConfig, Corruption, OpenError, Recovered};
 
 mod sorted;
 
@@ -40,9 +40,9 @@ pub const SYNC_FOUND_SORTED_NAMES: SyncPoint = SyncPoint("sorted-found-names");
 /// The result of checking a segment's header, before its content is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderFinding {
-    Sound,
+    Valid,
     /// A valid header, but of another log or with another id than the file name has.
-    Stranger,
+    Foreign,
     OtherVersion,
     /// Not a valid header, whether or not the magic number is present.
     Broken,
@@ -65,18 +65,18 @@ pub(crate) enum Action {
 /// Decides how to load a segment. `is_ours` means that a footer or a commit in it carries this log's stamp.
 pub(crate) fn action_for(header: HeaderFinding, has_footer: bool, is_newest: bool, is_ours: bool) -> Action {
     match (header, has_footer, is_newest, is_ours) {
-        (HeaderFinding::Sound, true, _, _) => Action::LoadIndex,
-        (HeaderFinding::Sound, false, true, _) => Action::ScanAndContinue,
-        (HeaderFinding::Sound, false, false, _) => Action::ScanAndSeal,
+        (HeaderFinding::Valid, true, _, _) => Action::LoadIndex,
+        (HeaderFinding::Valid, false, true, _) => Action::ScanAndContinue,
+        (HeaderFinding::Valid, false, false, _) => Action::ScanAndSeal,
         (HeaderFinding::OtherVersion, _, _, _) => Action::RefuseVersion,
-        (HeaderFinding::Stranger, _, _, _) => Action::RefuseForeign,
+        (HeaderFinding::Foreign, _, _, _) => Action::RefuseForeign,
         (HeaderFinding::Broken, true, _, _) => Action::LoadIndex,
         (HeaderFinding::Broken, false, _, true) => Action::ScanWithoutHeader,
         (HeaderFinding::Broken, false, _, false) => Action::RefuseForeign,
     }
 }
 
-struct Found {
+struct DiscoveredSegment {
     id: SegmentId,
     file: Arc<dyn DiskFile>,
     file_bytes: u64,
@@ -91,14 +91,14 @@ struct Tail {
 }
 
 /// Called before any file is changed. It may block, and its error cancels the open.
-pub(crate) type Consent<'a> = &'a dyn Fn() -> Result<(), OpenError>;
+pub(crate) type BeforeWrite<'a> = &'a dyn Fn() -> Result<(), OpenError>;
 
 pub(crate) fn open(
     config: BookieConfig,
     disk: Arc<dyn Disk>,
     sorted_disk: Arc<dyn Disk>,
-    consent: Consent<'_>,
-) -> Result<(BookieCore, Recovered), OpenError> {
+    before_write: BeforeWrite<'_>,
+) -> Result<(BookieStateMachine, Recovered), OpenError> {
     let folder = config.folder.clone();
     let failed = |tried: &'static str, path: &Path| {
         let path = path.to_owned();
@@ -122,7 +122,7 @@ pub(crate) fn open(
             }
             (Ok(id), "free") => {
                 max_id = max_id.max(id);
-                free.push(FreeFile { name, is_written: false, was: None });
+                free.push(FreeFile { name, is_allocated: false, former_ledgers: None });
             }
             _ => tracing::warn!(folder = %folder.display(), name, "ignoring an unexpected file in the log directory"),
         }
@@ -134,11 +134,11 @@ pub(crate) fn open(
         let file = disk.open(&path, OpenMode::Direct).map_err(failed("open", &path))?;
         let file_bytes = file.len().map_err(failed("get the size of", &path))?;
         let header = read_header(&file).map_err(failed("read", &path))?;
-        found.push(Found { id: *id, file, file_bytes, header });
+        found.push(DiscoveredSegment { id: *id, file, file_bytes, header });
     }
 
-    let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk, consent)?;
-    if found.is_empty() && !sorted.is_empty() && !config.accept_damage {
+    let (sorted, max_sorted_id) = find_sorted(&config, &sorted_disk, before_write)?;
+    if found.is_empty() && !sorted.is_empty() && !config.accept_corruption {
         // Sorted segments exist only if the log has filled a segment, and such a log always has at least one.
         return Err(OpenError::Missing { path: folder.join(file_name(SegmentId(max_id.max(1)))) });
     }
@@ -146,9 +146,9 @@ pub(crate) fn open(
     // Every segment stores the log's number, so one valid header is enough to read the commits of the others.
     let log = found.iter().find_map(|found| found.header.as_ref().ok()).map(|header| header.log);
     let log = log.or_else(|| sorted.iter().find_map(|found| found.header.as_ref().ok()).map(|header| header.log));
-    let log = log.or(config.log_number).unwrap_or_else(draw_log_number);
+    let log = log.or(config.log_number).unwrap_or_else(random_log_number);
     let shared = Arc::new(Shared::new(config, disk, sorted_disk, max_id.max(max_sorted_id) + 1));
-    let mut core = BookieCore::new(shared.clone(), log);
+    let mut core = BookieStateMachine::new(shared.clone(), log);
     core.free = free.into();
     Counters::set(&shared.counters.free_segments, core.free.len() as u64);
     core.previous = ids.last().copied();
@@ -162,17 +162,17 @@ pub(crate) fn open(
         while let Some(loaded) = sorted.pop_if(|loaded| loaded.segment.age < next.id) {
             loaded.apply(&core, &superseded);
         }
-        tail = load(&mut core, &found, i, superseded.contains(&next.id), consent, &mut recovered)?;
+        tail = load(&mut core, &found, i, superseded.contains(&next.id), before_write, &mut recovered)?;
     }
     while let Some(loaded) = sorted.pop() {
         loaded.apply(&core, &superseded);
     }
-    know_all(&core, tail.as_ref())?;
+    check_for_missing_segments(&core, tail.as_ref())?;
     shared.state.write().fence_suspects();
     recovered.segments = found.len();
-    recovered.sorted_segments = shared.state.read().alive().sorted.len();
+    recovered.sorted_segments = shared.state.read().segment_set().sorted.len();
     recovered.ledgers = shared.state.read().ledgers().count();
-    consent()?;
+    before_write()?;
     Ok((core, recovered))
 }
 
@@ -187,7 +187,7 @@ pub(crate) enum LogFinding {
 }
 
 /// Finds out which log a directory holds, without changing anything.
-pub(crate) fn look(disk: &dyn Disk, folder: &Path) -> io::Result<LogFinding> {
+pub(crate) fn identify_log(disk: &dyn Disk, folder: &Path) -> io::Result<LogFinding> {
     let names = match disk.list(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LogFinding::Empty),
         listed => listed?,
@@ -214,14 +214,14 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<Result<Header,
 /// Loads one log segment. If it is the newest and its commits were scanned, returns what it records about the other
 /// segments. Of a superseded segment only the state records are applied.
 fn load(
-    core: &mut BookieCore,
-    all: &[Found],
+    core: &mut BookieStateMachine,
+    all: &[DiscoveredSegment],
     at: usize,
     is_superseded: bool,
-    consent: Consent<'_>,
+    before_write: BeforeWrite<'_>,
     recovered: &mut Recovered,
 ) -> Result<Option<Tail>, OpenError> {
-    let Found { id, file, file_bytes, header } = &all[at];
+    let DiscoveredSegment { id, file, file_bytes, header } = &all[at];
     let path = core.shared.config.folder.join(file_name(*id));
     let failed = |tried: &'static str| {
         let path = path.clone();
@@ -229,19 +229,19 @@ fn load(
     };
     let stamp = Stamp::new(core.log, *id);
     let finding = match header {
-        Ok(header) if (header.log, header.generation) == (core.log, *id) => HeaderFinding::Sound,
-        Ok(_) => HeaderFinding::Stranger,
+        Ok(header) if (header.log, header.generation) == (core.log, *id) => HeaderFinding::Valid,
+        Ok(_) => HeaderFinding::Foreign,
         Err(HeaderError::OtherVersion { .. }) => HeaderFinding::OtherVersion,
-        Err(HeaderError::Damaged | HeaderError::NotALog) => HeaderFinding::Broken,
+        Err(HeaderError::Corrupt | HeaderError::NotALog) => HeaderFinding::Broken,
     };
     let file_bytes = header.as_ref().map_or(*file_bytes, |header| header.segment_bytes);
     let is_newest = at + 1 == all.len();
-    let is_tail = finding == HeaderFinding::Sound && is_newest;
+    let is_tail = finding == HeaderFinding::Valid && is_newest;
 
     let index = read_index(file, &stamp, file_bytes).map_err(failed("read"))?;
     let mut scanned = None;
     if index.is_none()
-        && matches!(finding, HeaderFinding::Sound | HeaderFinding::Broken)
+        && matches!(finding, HeaderFinding::Valid | HeaderFinding::Broken)
         && file_bytes >= 2 * BLOCK as u64
     {
         let start = header.as_ref().ok().map(|header| header.first_sequence);
@@ -270,32 +270,32 @@ fn load(
         (None, Some(scanned)) => (scanned.end, scanned.last_sequence),
         (None, None) => return Err(OpenError::Foreign { path }),
     };
-    let mut damaged = scanned.as_ref().map_or_else(Vec::new, |scanned| scanned.damaged.clone());
+    let mut corrupt = scanned.as_ref().map_or_else(Vec::new, |scanned| scanned.corrupt.clone());
     if header_is_broken {
-        recovered.damage.push(Damage { path: path.clone(), offset: 0, len: BLOCK as u64 });
+        recovered.corruption.push(Corruption { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
     // The next segment was started after this one was complete, so commits below its first sequence number that are
     // missing here have been lost.
     let next = all.get(at + 1).and_then(|next| next.header.as_ref().ok());
-    let promised = next.filter(|next| next.previous == Some(*id)).map(|next| next.first_sequence);
-    if index.is_none() && promised.is_some_and(|promised| promised > last_sequence.wrapping_add(1)) {
+    let next_first_sequence = next.filter(|next| next.previous == Some(*id)).map(|next| next.first_sequence);
+    if index.is_none() && next_first_sequence.is_some_and(|promised| promised > last_sequence.wrapping_add(1)) {
         let suspects = match all.get(at + 1) {
             Some(next) => {
                 suspects_before(&next.file, &Stamp::new(core.log, next.id), next.file_bytes, last_sequence + 1)
                     .map_err(failed("read"))?
             }
-            None => Suspects::Anybody,
+            None => SuspectLedgers::Any,
         };
-        damaged.push(DamagedRange::unknown(end, file_bytes - BLOCK as u64 - end, suspects));
+        corrupt.push(CorruptRange::unknown(end, file_bytes - BLOCK as u64 - end, suspects));
     }
-    for range in &mut damaged {
-        recovered.damage.push(Damage { path: path.clone(), offset: range.offset, len: range.len });
-        if core.shared.config.accept_damage {
-            range.suspects = Suspects::NOBODY;
+    for range in &mut corrupt {
+        recovered.corruption.push(Corruption { path: path.clone(), offset: range.offset, len: range.len });
+        if core.shared.config.accept_corruption {
+            range.suspects = SuspectLedgers::NONE;
         }
     }
     if let Some((offset, len)) = scanned.as_ref().and_then(|scanned| scanned.torn).filter(|_| is_newest) {
-        recovered.torn = Some(Damage { path: path.clone(), offset, len });
+        recovered.torn = Some(Corruption { path: path.clone(), offset, len });
     }
 
     let (entries, state_bytes) = scanned.as_ref().map_or((0, 0), |scanned| (scanned.entries, scanned.state_bytes));
@@ -311,14 +311,14 @@ fn load(
         _ => Trail::starting_at(last_sequence + 1),
     };
     let mut segment = Segment::new(stamp, file_bytes, end, last_sequence);
-    segment.damaged = damaged;
+    segment.corrupt = corrupt;
     if is_superseded {
-        segment.role = Role::Superseded;
+        segment.role = CompactionRole::Superseded;
     }
     let last_commit = scanned.as_ref().and_then(|scanned| scanned.last_commit);
     apply(core, segment, index.map(|(_, summary)| summary), scanned);
     if action != Action::LoadIndex {
-        consent()?;
+        before_write()?;
         // After a process kill without a machine crash, the last commit may be readable but not durable, and must not
         // be served until it is. An fsync that failed before the kill may have left its pages marked clean, so that
         // another fsync alone would do nothing. The commit is therefore rewritten in place first. All earlier commits
@@ -337,7 +337,7 @@ fn load(
     // segment.
     core.next_sequence = match action {
         Action::ScanAndContinue => last_sequence + 1,
-        _ => core.next_sequence.max(last_sequence + 1).max(promised.unwrap_or(0)),
+        _ => core.next_sequence.max(last_sequence + 1).max(next_first_sequence.unwrap_or(0)),
     };
     match action {
         // The blocks after the index stay unused; reclaiming them does not justify a second kind of file.
@@ -350,9 +350,9 @@ fn load(
                 end,
                 entries,
                 state_bytes,
-                is_written: false,
+                is_allocated: false,
                 written_to: end,
-                is_writing_ahead: true,
+                is_prefilling: true,
                 unchecked_bytes: u64::MAX / 2,
                 is_end_marked: true,
             });
@@ -364,17 +364,17 @@ fn load(
 
 /// Checks that no segment is missing. The newest segment records which segments existed when it was created, and which
 /// were added or freed since. Sorted segments that it does not list are scheduled to be recorded in the log.
-fn know_all(core: &BookieCore, tail: Option<&Tail>) -> Result<(), OpenError> {
+fn check_for_missing_segments(core: &BookieStateMachine, tail: Option<&Tail>) -> Result<(), OpenError> {
     let mut state = core.shared.state.write();
     let alive = tail.and_then(|tail| tail.header.alive.clone()).unwrap_or_default();
     let announced = tail.map_or(&[][..], |tail| &tail.announced);
     let freed = tail.map_or(&[][..], |tail| &tail.freed);
     let sorted: BTreeSet<SegmentId> = alive.sorted.iter().chain(announced).copied().collect();
-    state.unannounced = state.alive().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
+    state.unannounced = state.segment_set().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
     let named = alive.log.iter().chain(&sorted).chain(freed);
     core.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
     // The record that freed a missing segment may be among the data that the operator gave up.
-    if core.shared.config.accept_damage {
+    if core.shared.config.accept_corruption {
         return Ok(());
     }
     let is_missing = |id: &&SegmentId| !freed.contains(id) && !state.segments.contains_key(id);
@@ -412,9 +412,14 @@ pub(crate) fn read_index(
 }
 
 /// Applies a segment's content to the state. Segments must be applied oldest first.
-pub(crate) fn apply(core: &BookieCore, mut segment: Segment, summary: Option<Summary>, scanned: Option<Scanned>) {
+pub(crate) fn apply(
+    core: &BookieStateMachine,
+    mut segment: Segment,
+    summary: Option<Summary>,
+    scanned: Option<Scanned>,
+) {
     let id = segment.stamp.generation;
-    let is_superseded = segment.role == Role::Superseded;
+    let is_superseded = segment.role == CompactionRole::Superseded;
     let (index, states) = match (summary, scanned) {
         (Some(summary), _) => (Index::Sealed(summary.runs), summary.states),
         (None, Some(scanned)) => (Index::Open(scanned.runs), scanned.states.into_values().collect()),
@@ -438,7 +443,7 @@ pub(crate) fn apply(core: &BookieCore, mut segment: Segment, summary: Option<Sum
 }
 
 /// Returns a random log number, which differs from other logs' and which clients cannot guess.
-pub(crate) fn draw_log_number() -> u64 {
+pub(crate) fn random_log_number() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     RandomState::new().build_hasher().finish()
 }
@@ -448,25 +453,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_done_with_a_segment_at_start() {
+    fn chooses_how_to_load_a_segment() {
         use Action::*;
         use HeaderFinding::*;
         // header, footer, newest, ours
         let cases = [
-            ((Sound, true, false, true), LoadIndex),
-            ((Sound, true, true, true), LoadIndex),
-            ((Sound, false, true, true), ScanAndContinue),
+            ((Valid, true, false, true), LoadIndex),
+            ((Valid, true, true, true), LoadIndex),
+            ((Valid, false, true, true), ScanAndContinue),
             // A new segment without commits.
-            ((Sound, false, true, false), ScanAndContinue),
-            ((Sound, false, false, true), ScanAndSeal),
-            ((Sound, false, false, false), ScanAndSeal),
+            ((Valid, false, true, false), ScanAndContinue),
+            ((Valid, false, false, true), ScanAndSeal),
+            ((Valid, false, false, false), ScanAndSeal),
             ((Broken, true, false, false), LoadIndex),
             ((Broken, false, false, true), ScanWithoutHeader),
             ((Broken, false, true, true), ScanWithoutHeader),
             ((Broken, false, true, false), RefuseForeign),
             ((Broken, false, false, false), RefuseForeign),
-            ((Stranger, true, true, true), RefuseForeign),
-            ((Stranger, false, false, false), RefuseForeign),
+            ((Foreign, true, true, true), RefuseForeign),
+            ((Foreign, false, false, false), RefuseForeign),
             ((OtherVersion, true, true, true), RefuseVersion),
             ((OtherVersion, false, false, false), RefuseVersion),
         ];

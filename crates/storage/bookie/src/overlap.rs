@@ -15,17 +15,17 @@ pub(crate) struct Overlap(u64);
 impl Overlap {
     /// Records that `entry` is in the youngest segment. `highest` is the highest entry written before it.
     pub(crate) fn note(&mut self, entry: EntryId, highest: EntryId) {
-        self.reach(i128::from(highest.0), entry);
+        self.extend_to(i128::from(highest.0), entry);
     }
 
     /// Records that a merge has placed entries from `first` on directly after the segment that holds `before`. All of
     /// them came from that position or from older segments.
     pub(crate) fn note_merged(&mut self, first: EntryId, before: EntryRun) {
         let highest = i128::from(before.last.0).max(i128::from(before.first.0) + i128::from(self.0) - 1);
-        self.reach(highest, first);
+        self.extend_to(highest, first);
     }
 
-    fn reach(&mut self, highest: i128, entry: EntryId) {
+    fn extend_to(&mut self, highest: i128, entry: EntryId) {
         let back = (highest - i128::from(entry.0) + 1).max(0);
         self.0 = self.0.max(u64::try_from(back).unwrap_or(u64::MAX));
     }
@@ -48,11 +48,11 @@ impl Overlap {
 
 /// Returns an index at which `predicate` holds and directly before which it does not, where those elements exist.
 /// Unlike `partition_point`, this holds even if the slice is not partitioned.
-pub(crate) fn bisect<S>(all: &[S], is_so: impl Fn(&S) -> bool) -> usize {
+pub(crate) fn bisect<S>(all: &[S], predicate: impl Fn(&S) -> bool) -> usize {
     let (mut low, mut high) = (0, all.len());
     while low < high {
         let middle = low.midpoint(high);
-        if is_so(&all[middle]) { high = middle } else { low = middle + 1 }
+        if predicate(&all[middle]) { high = middle } else { low = middle + 1 }
     }
     low
 }
@@ -82,20 +82,20 @@ mod tests {
     #[test]
     fn no_segment_that_may_hold_the_entry_is_left_out() {
         for seed in 0..2000 {
-            let mut dice = StdRng::seed_from_u64(seed);
-            let (back, mut next) = (dice.random_range(0..8), 0);
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (back, mut next) = (rng.random_range(0..8), 0);
             let mut any_run = || {
-                let first = (next + dice.random_range(-back..3)).max(0);
-                next = first + dice.random_range(1..6);
+                let first = (next + rng.random_range(-back..3)).max(0);
+                next = first + rng.random_range(1..6);
                 run(first, next - 1)
             };
             let mut runs: Vec<EntryRun> = (0..seed % 20).map(|_| any_run()).collect();
             let mut overlap = overlap_of(&runs);
             // Merge the older of two segments into the younger.
-            while runs.len() > 1 && dice.random_bool(0.6) {
-                let older = dice.random_range(0..runs.len() - 1);
+            while runs.len() > 1 && rng.random_bool(0.6) {
+                let older = rng.random_range(0..runs.len() - 1);
                 let source = runs.remove(older);
-                let at = dice.random_range(older..runs.len());
+                let at = rng.random_range(older..runs.len());
                 runs[at] = EntryRun { first: runs[at].first.min(source.first), last: runs[at].last.max(source.last) };
                 if at > 0 {
                     overlap.note_merged(runs[at].first, runs[at - 1]);
@@ -104,14 +104,14 @@ mod tests {
             for entry in (-1..next + 10).map(EntryId) {
                 let holders =
                     |runs: &[EntryRun]| runs.iter().filter(|run| (run.first..=run.last).contains(&entry)).count();
-                let stretch = overlap.narrow(&runs, entry, |run| (run.first.0 % 11 > 0).then_some(*run));
-                assert_eq!(holders(stretch), holders(&runs), "seed {seed}, entry {entry} in {runs:?}");
+                let narrowed = overlap.narrow(&runs, entry, |run| (run.first.0 % 11 > 0).then_some(*run));
+                assert_eq!(holders(narrowed), holders(&runs), "seed {seed}, entry {entry} in {runs:?}");
             }
         }
     }
 
     #[test]
-    fn few_of_many_segments_are_asked() {
+    fn only_a_few_of_many_segments_are_checked() {
         // Ledger recovery has rewritten three entries.
         let runs: Vec<EntryRun> =
             (0..10_000).map(|at| run(10 * at - if at == 77 { 3 } else { 0 }, 10 * at + 9)).collect();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_entry_overflows_nothing() {
+    fn the_highest_entry_id_does_not_overflow() {
         let runs = [run(i64::MAX, i64::MAX), run(0, 0), run(1, 1)];
         assert_eq!(overlap_of(&runs).narrow(&runs, EntryId(i64::MAX), |run| Some(*run)), runs);
     }

@@ -12,19 +12,19 @@ use disk::{BLOCK, Disk, DiskFile, OpenMode};
 use parking_lot::{Mutex, RwLock};
 
 use crate::BookieConfig;
-use crate::ahead::{ReadAhead, RecordPlace};
+use crate::admission::AdmissionGate;
 use crate::block::{Block, BlockPool};
 use crate::commit_stats::{CommitCounters, CommitStats};
-use crate::compaction::{CompactionKind, CompactionStatus, Control, Garbage};
-use crate::copying::KeptForCopies;
-use crate::format::{Kind, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp};
-use crate::gate::Gate;
+use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Garbage};
+use crate::copying::PinnedSegments;
+use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp};
 use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
+use crate::index_cache::{CacheLookup, IndexCache};
+use crate::read_ahead::{ReadAhead, RecordPosition};
 use crate::scan::scan;
+use crate::span_cache::SpanCache;
 use crate::state::{Candidate, LogState, SharedTable, Tier, file_name};
 use crate::stats::{Counters, Stats};
-use crate::stretches::Stretches;
-use crate::tables::{Known, Tables};
 
 /// The state shared by the log thread, the compactor and readers.
 pub(crate) struct Shared {
@@ -37,21 +37,21 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     pub(crate) commits: CommitCounters,
     /// Which adds are currently admitted, as set from outside the log.
-    pub(crate) gate: Gate,
+    pub(crate) gate: AdmissionGate,
     /// The id of the next segment of either tier. Ids are never reused.
     next_id: AtomicU64,
-    pub(crate) compaction: Control,
+    pub(crate) compaction: CompactionControl,
     pub(crate) garbage: Garbage,
-    pub(crate) kept_for_copies: KeptForCopies,
+    pub(crate) pinned_segments: PinnedSegments,
     /// A callback waiting for the log to advance. It is called after the next commit has become visible.
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// Open segment files, the most recently used last.
     files: Mutex<VecDeque<OpenFile>>,
     /// Buffers for large reads.
     blocks: Arc<BlockPool>,
-    tables: Mutex<Tables>,
+    tables: Mutex<IndexCache>,
     pub(crate) ahead: ReadAhead,
-    stretches: Stretches,
+    span_cache: SpanCache,
 }
 
 struct OpenFile {
@@ -71,7 +71,7 @@ const DIRECT_BYTES: u64 = 128 << 10;
 pub(crate) const MAX_ATTEMPTS: usize = 4;
 
 /// Where an entry was found.
-enum Place {
+enum EntrySource {
     InMemory(Bytes),
     OnDisk(Stamp, Location),
 }
@@ -121,42 +121,42 @@ impl BookieReader {
     }
 
     /// Reads an entry and, for a sequential reader, reads ahead the following entries that are close to it on disk.
-    fn read_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, Miss> {
+    fn read_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, ReadAttemptError> {
         let counters = &self.shared.counters;
         let first = match self.locate(ledger, entry)? {
-            Place::InMemory(bytes) => {
+            EntrySource::InMemory(bytes) => {
                 Counters::add(&counters.reads, 1);
                 return Ok(bytes);
             }
-            first @ Place::OnDisk(..) => first,
+            first @ EntrySource::OnDisk(..) => first,
         };
         if let Some(bytes) = first.on_disk().and_then(|place| self.shared.ahead.take(ledger, entry, place)) {
             Counters::add(&counters.reads, 1);
             return Ok(bytes);
         }
-        let window = self.shared.ahead.follow(ledger, entry);
+        let window = self.shared.ahead.window_for_miss(ledger, entry);
         // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
-        let places = self.places_from(ledger, entry, first, EntryId(i64::MAX), window, goes_with);
+        let places = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
         let entries = self.fetch(ledger, entry, &places)?;
         Counters::add(&counters.reads, 1);
         let ahead = entries.iter().zip(&places).zip(entry.0..).skip(1);
         let ahead = ahead.filter_map(|((bytes, place), id)| Some((EntryId(id), place.on_disk()?, bytes.clone())));
-        self.shared.ahead.keep(ledger, ahead);
-        entries.into_iter().next().ok_or(Miss::Moved)
+        self.shared.ahead.insert(ledger, ahead);
+        entries.into_iter().next().ok_or(ReadAttemptError::Moved)
     }
 
     /// Retries a read whose segment was recycled between the lookup and the read.
-    fn retry<T>(&self, ledger: LedgerId, read: impl Fn() -> Result<T, Miss>) -> Result<T, BookieError> {
+    fn retry<T>(&self, ledger: LedgerId, read: impl Fn() -> Result<T, ReadAttemptError>) -> Result<T, BookieError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
             match read() {
-                Err(Miss::Moved) if attempt < MAX_ATTEMPTS => {}
-                Err(Miss::Moved) => {
+                Err(ReadAttemptError::Moved) if attempt < MAX_ATTEMPTS => {}
+                Err(ReadAttemptError::Moved) => {
                     let detail = "the entry's segment was recycled during every attempt to read it".into();
                     return Err(BookieError::ReadFailed { ledger, file: "log".into(), detail });
                 }
-                Err(Miss::Failed(error)) => return Err(error),
+                Err(ReadAttemptError::Failed(error)) => return Err(error),
                 Ok(read) => return Ok(read),
             }
         }
@@ -164,28 +164,28 @@ impl BookieReader {
 
     /// Locates the entries from `first` up to `last`, stopping before their total size exceeds `max_bytes` or at the
     /// first entry that `is_wanted` rejects.
-    fn places_from(
+    fn locate_range(
         &self,
         ledger: LedgerId,
         first: EntryId,
-        place: Place,
+        place: EntrySource,
         last: EntryId,
         max_bytes: usize,
-        is_wanted: impl Fn(&[Place], &Place) -> bool,
-    ) -> Vec<Place> {
+        is_wanted: impl Fn(&[EntrySource], &EntrySource) -> bool,
+    ) -> Vec<EntrySource> {
         let mut bytes = place.len();
         // Most entries are in the same index table as their predecessor, and a lookup there needs no lock. If an entry
         // has moved since, the read detects that.
-        let mut table = self.table_behind(ledger, first, &place);
+        let mut table = self.cached_table_for_source(ledger, first, &place);
         let mut places = vec![place];
         let mut next = first.next();
         while next <= last && bytes < max_bytes {
-            let beside = table.as_ref().and_then(|(stamp, table)| Some(Place::OnDisk(*stamp, table.get(next)?)));
+            let beside = table.as_ref().and_then(|(stamp, table)| Some(EntrySource::OnDisk(*stamp, table.get(next)?)));
             let place = match beside {
                 Some(place) => place,
                 None => {
                     let Ok(place) = self.locate(ledger, next) else { break };
-                    table = self.table_behind(ledger, next, &place);
+                    table = self.cached_table_for_source(ledger, next, &place);
                     place
                 }
             };
@@ -200,15 +200,20 @@ impl BookieReader {
     }
 
     /// Returns the cached index table that covers the entry in its sealed segment, if there is one.
-    fn table_behind(&self, ledger: LedgerId, entry: EntryId, place: &Place) -> Option<(Stamp, SharedTable)> {
-        let Place::OnDisk(stamp, _) = place else { return None };
-        Some((*stamp, self.table_at_hand(ledger, entry, stamp)?))
+    fn cached_table_for_source(
+        &self,
+        ledger: LedgerId,
+        entry: EntryId,
+        place: &EntrySource,
+    ) -> Option<(Stamp, SharedTable)> {
+        let EntrySource::OnDisk(stamp, _) = place else { return None };
+        Some((*stamp, self.cached_table(ledger, entry, stamp)?))
     }
 
-    fn table_at_hand(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp) -> Option<SharedTable> {
+    fn cached_table(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp) -> Option<SharedTable> {
         match self.shared.tables.lock().find((stamp.generation, ledger), entry) {
-            Known::Table(table) => Some(table),
-            Known::Page(_) | Known::Nothing => None,
+            CacheLookup::Table(table) => Some(table),
+            CacheLookup::Page(_) | CacheLookup::Miss => None,
         }
     }
 
@@ -227,7 +232,7 @@ impl BookieReader {
     ) -> Result<Vec<Bytes>, BookieError> {
         self.retry(ledger, || {
             let place = self.locate(ledger, first)?;
-            let places = self.places_from(ledger, first, place, last, max_bytes, |_, _| true);
+            let places = self.locate_range(ledger, first, place, last, max_bytes, |_, _| true);
             let entries = self.fetch(ledger, first, &places)?;
             Counters::add(&self.shared.counters.reads, entries.len() as u64);
             Ok(entries)
@@ -249,7 +254,7 @@ impl BookieReader {
     pub fn read_lac(&self, id: LedgerId) -> Result<LastAddConfirmed, BookieError> {
         let state = self.shared.state.read();
         let Some(ledger) = state.ledgers.get(&id).filter(|ledger| !ledger.deleted) else {
-            return Err(state.absence(id, EntryId::NONE));
+            return Err(state.missing_entry_error(id, EntryId::NONE));
         };
         Ok(LastAddConfirmed {
             explicit: ledger.explicit_lac.as_deref().cloned(),
@@ -298,7 +303,7 @@ impl BookieReader {
         *self.shared.at_next_commit.lock() = Some(Box::new(call));
         // A commit may have become visible before the callback was registered.
         if self.end() != end {
-            self.shared.tell_of_commit();
+            self.shared.notify_commit();
         }
     }
 
@@ -355,49 +360,53 @@ impl BookieReader {
     }
 
     /// Returns an entry from the read-ahead cache, if its location is known without reading from disk.
-    pub(crate) fn ahead_at_hand(&self, ledger: LedgerId, entry: EntryId, place: &Candidate) -> Option<Bytes> {
+    pub(crate) fn take_read_ahead(&self, ledger: LedgerId, entry: EntryId, place: &Candidate) -> Option<Bytes> {
         let (stamp, location) = match place {
             Candidate::InMemory(_) => return None,
             Candidate::At(stamp, location) => (stamp, *location),
-            Candidate::Ask(stamp, _) => (stamp, self.table_at_hand(ledger, entry, stamp)?.get(entry)?),
+            Candidate::InSealedRun(stamp, _) => (stamp, self.cached_table(ledger, entry, stamp)?.get(entry)?),
         };
         self.shared.ahead.take(ledger, entry, (stamp.generation, location.offset))
     }
 
-    fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<Place, Miss> {
-        let candidates = self.shared.state.read().candidates(ledger, entry).map_err(Miss::Failed)?;
+    fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, ReadAttemptError> {
+        let candidates = self.shared.state.read().candidates(ledger, entry).map_err(ReadAttemptError::Failed)?;
         for candidate in candidates {
             match candidate {
-                Candidate::InMemory(bytes) => return Ok(Place::InMemory(bytes)),
-                Candidate::At(stamp, location) => return Ok(Place::OnDisk(stamp, location)),
-                Candidate::Ask(stamp, run) => {
+                Candidate::InMemory(bytes) => return Ok(EntrySource::InMemory(bytes)),
+                Candidate::At(stamp, location) => return Ok(EntrySource::OnDisk(stamp, location)),
+                Candidate::InSealedRun(stamp, run) => {
                     let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
                         // The segment may have been freed meanwhile, in which case its ledgers were moved first.
-                        let is_there = self.shared.place_of(stamp.generation).is_some();
-                        if is_there { Miss::Failed(self.failed(ledger, stamp.generation, &error)) } else { Miss::Moved }
+                        let is_there = self.shared.segment_path(stamp.generation).is_some();
+                        if is_there {
+                            ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error))
+                        } else {
+                            ReadAttemptError::Moved
+                        }
                     })?;
                     if let Some(location) = table.get(entry) {
-                        return Ok(Place::OnDisk(stamp, location));
+                        return Ok(EntrySource::OnDisk(stamp, location));
                     }
                 }
             }
         }
-        Err(Miss::Failed(self.shared.state.read().absence(ledger, entry)))
+        Err(ReadAttemptError::Failed(self.shared.state.read().missing_entry_error(ledger, entry)))
     }
 
     /// Reads the entries from `first` on from the given sources.
-    fn fetch(&self, ledger: LedgerId, first: EntryId, places: &[Place]) -> Result<Vec<Bytes>, Miss> {
+    fn fetch(&self, ledger: LedgerId, first: EntryId, places: &[EntrySource]) -> Result<Vec<Bytes>, ReadAttemptError> {
         let mut entries = Vec::with_capacity(places.len());
         while entries.len() < places.len() {
             let next = EntryId(first.0 + entries.len() as i64);
             let rest = &places[entries.len()..];
             let got = match &rest[0] {
-                Place::InMemory(bytes) => {
+                EntrySource::InMemory(bytes) => {
                     entries.push(bytes.clone());
                     continue;
                 }
-                Place::OnDisk(stamp, location) => {
-                    let together = side_by_side(rest);
+                EntrySource::OnDisk(stamp, location) => {
+                    let together = coalesced_locations(rest);
                     self.read_from_disk(ledger, next, stamp, *location, &together)
                 }
             };
@@ -419,7 +428,7 @@ impl BookieReader {
         stamp: &Stamp,
         start: Location,
         locations: &[Location],
-    ) -> Result<Vec<Bytes>, Miss> {
+    ) -> Result<Vec<Bytes>, ReadAttemptError> {
         let end = locations.iter().map(|location| location.end()).max().unwrap_or(start.end());
         let failed = |error: io::Error| self.failed(ledger, stamp.generation, &error);
         let useful: u64 = locations.iter().map(|location| location.end() - u64::from(location.offset)).sum();
@@ -429,14 +438,14 @@ impl BookieReader {
             self.read_span(stamp.generation, u64::from(start.offset), end)
         };
         let read = if is_sparse {
-            self.shared.stretches.find_or_read(stamp.generation, u64::from(start.offset), start.end(), read)
+            self.shared.span_cache.find_or_read(stamp.generation, u64::from(start.offset), start.end(), read)
         } else {
             read()
         };
         let (offset, block) = match read {
             Ok(read) => read,
-            Err(_) if !self.is_still_there(ledger, first, stamp, start) => return Err(Miss::Moved),
-            Err(error) => return Err(Miss::Failed(failed(error))),
+            Err(_) if !self.is_still_there(ledger, first, stamp, start) => return Err(ReadAttemptError::Moved),
+            Err(error) => return Err(ReadAttemptError::Failed(failed(error))),
         };
         let mut entries = Vec::with_capacity(locations.len());
         for (i, location) in locations.iter().enumerate() {
@@ -454,11 +463,11 @@ impl BookieReader {
                 break;
             }
             if !self.is_still_there(ledger, entry, stamp, *location) {
-                return Err(Miss::Moved);
+                return Err(ReadAttemptError::Moved);
             }
             // The page cache may be older than a direct write, so confirm the corruption with a direct read.
             let again = self.read_directly(stamp.generation, u64::from(location.offset), location.end());
-            let (from, block) = again.map_err(|error| Miss::Failed(failed(error)))?;
+            let (from, block) = again.map_err(|error| ReadAttemptError::Failed(failed(error)))?;
             let at = (u64::from(location.offset) - from) as usize;
             if is_record_of(block.get(at..).unwrap_or_default(), stamp, *location, ledger, entry) {
                 let body = at + RECORD_HEAD_LEN;
@@ -466,9 +475,9 @@ impl BookieReader {
                 break;
             }
             if !self.is_still_there(ledger, entry, stamp, *location) {
-                return Err(Miss::Moved);
+                return Err(ReadAttemptError::Moved);
             }
-            return Err(Miss::Failed(self.damaged(ledger, entry, stamp, *location)));
+            return Err(ReadAttemptError::Failed(self.report_corrupt_entry(ledger, entry, stamp, *location)));
         }
         Ok(entries)
     }
@@ -494,11 +503,11 @@ impl BookieReader {
         Ok((from, Bytes::from_owner(block)))
     }
 
-    fn damaged(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> BookieError {
+    fn report_corrupt_entry(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> BookieError {
         Counters::add(&self.shared.counters.damaged_reads, 1);
         let path = self.path(stamp.generation);
         tracing::error!(%ledger, %entry, file = %path.display(), offset = location.offset, "entry is corrupt");
-        BookieError::Damaged {
+        BookieError::Corrupt {
             ledger,
             entry,
             file: path.display().to_string().into(),
@@ -513,11 +522,11 @@ impl BookieReader {
     }
 
     fn is_still_there(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> bool {
-        matches!(self.locate(ledger, entry), Ok(Place::OnDisk(now, at)) if now == *stamp && at == location)
+        matches!(self.locate(ledger, entry), Ok(EntrySource::OnDisk(now, at)) if now == *stamp && at == location)
     }
 
     fn path(&self, segment: SegmentId) -> PathBuf {
-        self.shared.place_of(segment).map_or_else(|| PathBuf::from(file_name(segment)), |(_, path)| path)
+        self.shared.segment_path(segment).map_or_else(|| PathBuf::from(file_name(segment)), |(_, path)| path)
     }
 
     fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
@@ -545,11 +554,11 @@ impl BookieReader {
         let read = |buf: &mut [u8], at| self.file(stamp.generation, OpenMode::Read)?.read_at(buf, at);
         let known = self.shared.tables.lock().find(key, entry);
         let page = match known {
-            Known::Table(table) => return Ok(table),
-            Known::Page(page) => Some(page),
-            Known::Nothing if run.table_len() <= PAGE_BYTES => None,
-            Known::Nothing => Pages::find(run, stamp, read)?.map(|pages| {
-                let page = pages.of(entry);
+            CacheLookup::Table(table) => return Ok(table),
+            CacheLookup::Page(page) => Some(page),
+            CacheLookup::Miss if run.table_len() <= PAGE_BYTES => None,
+            CacheLookup::Miss => Pages::find(run, stamp, read)?.map(|pages| {
+                let page = pages.page_for(entry);
                 self.shared.tables.lock().keep_pages(key, pages);
                 page
             }),
@@ -578,16 +587,16 @@ impl BookieReader {
             return Ok(table);
         }
         // The index can be rebuilt from the commits, unless the segment was freed and its file reused.
-        let (_, path) = self.shared.place_of(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
+        let (_, path) = self.shared.segment_path(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
         tracing::warn!(%ledger, file = %path.display(), offset = run.table_at, "segment index is corrupt; scanning the segment instead");
         let file_bytes = file.len()?;
         let file = self.shared.open_segment_file(stamp.generation, OpenMode::Direct)?;
-        let first_sequence = match self.shared.place_of(stamp.generation) {
+        let first_sequence = match self.shared.segment_path(stamp.generation) {
             Some((Tier::Sorted, _)) => Some(1),
             _ => crate::open::read_header(&file)?.ok().map(|header| header.first_sequence),
         };
         let mut scanned = scan(&file, stamp, first_sequence, file_bytes)?;
-        self.mark_damaged(stamp, &scanned.damaged);
+        self.mark_corrupt(stamp, &scanned.corrupt);
         Ok(scanned.runs.remove(&ledger).map(|run| run.table).unwrap_or_default())
     }
 }
@@ -597,27 +606,27 @@ impl Shared {
     pub(crate) fn new(config: BookieConfig, disk: Arc<dyn Disk>, sorted_disk: Arc<dyn Disk>, first_id: u64) -> Shared {
         Shared {
             ahead: ReadAhead::new(config.read_ahead_bytes / 2),
-            stretches: Stretches::new(config.read_ahead_bytes / 2),
-            tables: Mutex::new(Tables::new(config.index_cache_bytes)),
+            span_cache: SpanCache::new(config.read_ahead_bytes / 2),
+            tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
             config,
             disk,
             sorted_disk,
             next_id: AtomicU64::new(first_id),
-            compaction: Control::default(),
+            compaction: CompactionControl::default(),
             garbage: Garbage::default(),
-            kept_for_copies: KeptForCopies::default(),
+            pinned_segments: PinnedSegments::default(),
             at_next_commit: Mutex::default(),
             state: RwLock::new(LogState::new()),
             counters: Counters::default(),
             commits: CommitCounters::default(),
-            gate: Gate::default(),
+            gate: AdmissionGate::default(),
             files: Mutex::new(VecDeque::new()),
             blocks: Arc::default(),
         }
     }
 
     /// Calls the callback that waits for the log to advance, if any.
-    pub(crate) fn tell_of_commit(&self) {
+    pub(crate) fn notify_commit(&self) {
         let waiting = self.at_next_commit.lock().take();
         if let Some(call) = waiting {
             call();
@@ -625,7 +634,7 @@ impl Shared {
     }
 
     /// Allocates an unused segment id.
-    pub(crate) fn draw_id(&self) -> SegmentId {
+    pub(crate) fn allocate_id(&self) -> SegmentId {
         SegmentId(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -648,44 +657,44 @@ impl Shared {
     }
 
     /// Returns the tier and path of a segment, or `None` if the segment no longer exists.
-    pub(crate) fn place_of(&self, segment: SegmentId) -> Option<(Tier, PathBuf)> {
+    pub(crate) fn segment_path(&self, segment: SegmentId) -> Option<(Tier, PathBuf)> {
         let state = self.state.read();
         let segment = state.segments.get(&segment)?;
         Some((segment.tier, self.tier(segment.tier).1.join(segment.file_name())))
     }
 
     pub(crate) fn open_segment_file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        let (tier, path) = self.place_of(segment).ok_or(io::ErrorKind::NotFound)?;
+        let (tier, path) = self.segment_path(segment).ok_or(io::ErrorKind::NotFound)?;
         self.tier(tier).0.open(&path, mode)
     }
 
     /// Drops the segment's open files and cached data, because its file is about to be reused or removed.
     pub(crate) fn forget_segment(&self, segment: SegmentId) {
         self.files.lock().retain(|open| open.segment != segment);
-        self.stretches.forget(segment);
+        self.span_cache.forget(segment);
         self.tables.lock().forget(segment);
     }
 }
 
 /// Why one attempt to read an entry failed.
-enum Miss {
+enum ReadAttemptError {
     /// The segment was freed or recycled after the entry was looked up.
     Moved,
     Failed(BookieError),
 }
 
-impl Place {
-    fn on_disk(&self) -> Option<RecordPlace> {
+impl EntrySource {
+    fn on_disk(&self) -> Option<RecordPosition> {
         match self {
-            Place::InMemory(_) => None,
-            Place::OnDisk(stamp, location) => Some((stamp.generation, location.offset)),
+            EntrySource::InMemory(_) => None,
+            EntrySource::OnDisk(stamp, location) => Some((stamp.generation, location.offset)),
         }
     }
 
     fn len(&self) -> usize {
         match self {
-            Place::InMemory(bytes) => bytes.len(),
-            Place::OnDisk(_, location) => location.len as usize,
+            EntrySource::InMemory(bytes) => bytes.len(),
+            EntrySource::OnDisk(_, location) => location.len as usize,
         }
     }
 }
@@ -697,17 +706,17 @@ impl Location {
 }
 
 /// Returns the locations of the leading entries that one disk read can cover.
-fn side_by_side(places: &[Place]) -> Vec<Location> {
-    let location = |(at, place): (usize, &Place)| match place {
-        Place::OnDisk(_, location) if at == 0 || goes_with(&places[..at], place) => Some(*location),
-        Place::OnDisk(..) | Place::InMemory(_) => None,
+fn coalesced_locations(places: &[EntrySource]) -> Vec<Location> {
+    let location = |(at, place): (usize, &EntrySource)| match place {
+        EntrySource::OnDisk(_, location) if at == 0 || can_coalesce(&places[..at], place) => Some(*location),
+        EntrySource::OnDisk(..) | EntrySource::InMemory(_) => None,
     };
     places.iter().enumerate().map_while(location).collect()
 }
 
 /// Whether the disk read that covers `places` can also cover `next`.
-fn goes_with(places: &[Place], next: &Place) -> bool {
-    let (Some(Place::OnDisk(stamp, first)), Some(Place::OnDisk(_, last)), Place::OnDisk(other, next)) =
+fn can_coalesce(places: &[EntrySource], next: &EntrySource) -> bool {
+    let (Some(EntrySource::OnDisk(stamp, first)), Some(EntrySource::OnDisk(_, last)), EntrySource::OnDisk(other, next)) =
         (places.first(), places.last(), next)
     else {
         return false;
@@ -720,7 +729,7 @@ fn goes_with(places: &[Place], next: &Place) -> bool {
 pub(crate) fn is_record_of(bytes: &[u8], stamp: &Stamp, location: Location, ledger: LedgerId, entry: EntryId) -> bool {
     let Some(head) = RecordHead::decode(bytes, stamp) else { return false };
     let Some(body) = bytes.get(RECORD_HEAD_LEN..RECORD_HEAD_LEN + location.len as usize) else { return false };
-    head.kind == Kind::Entry
+    head.kind == RecordKind::Entry
         && head.len == location.len
         && crc32c::crc32c(body) == head.body_crc
         && EntryHeader::decode(body).is_ok_and(|header| (header.ledger, header.entry) == (ledger, entry))

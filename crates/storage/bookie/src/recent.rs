@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn much_is_kept_only_while_somebody_reads() {
+    fn the_full_limit_applies_only_while_there_are_readers() {
         const LIMIT: usize = 1 << 20;
         let (mut recent, block, mut offset) = (Recent::default(), Bytes::from(vec![0; 4096]), 0);
         let mut write = |recent: &mut Recent, bytes: usize| {

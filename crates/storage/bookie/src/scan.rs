@@ -8,10 +8,10 @@ use bookkeeper_proto::{ENTRY_HEADER_LEN, EntryHeader, LedgerId};
 use disk::{AlignedBuf, BLOCK, DiskFile};
 use rustc_hash::FxHashMap;
 
-use crate::damage::{Content, DamagedRange, Suspects, Trail};
+use crate::corruption::{CorruptContent, CorruptRange, SuspectLedgers, Trail};
 use crate::format::{
-    COMMIT_HEADER_LEN, CommitHeader, Kind, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp, StateRecord, decode_freed,
-    decode_ids, round_up,
+    COMMIT_HEADER_LEN, CommitHeader, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp, StateRecord,
+    decode_freed, decode_ids, round_up,
 };
 use crate::index::{Location, OpenRun};
 
@@ -32,7 +32,7 @@ pub(crate) struct Scanned {
     /// less than the first sequence number.
     pub(crate) last_sequence: u64,
     /// The corrupt ranges before `end`.
-    pub(crate) damaged: Vec<DamagedRange>,
+    pub(crate) corrupt: Vec<CorruptRange>,
     /// The offset and length of an incomplete commit at `end`.
     pub(crate) torn: Option<(u64, u64)>,
     /// The ledgers that the last commits wrote to.
@@ -75,7 +75,7 @@ struct Record {
     head: RecordHead,
     offset: u64,
     /// Whether the body is intact.
-    is_whole: bool,
+    is_intact: bool,
 }
 
 struct Commit {
@@ -86,8 +86,8 @@ struct Commit {
 }
 
 impl Commit {
-    fn is_whole(&self) -> bool {
-        self.gaps.is_empty() && self.records.iter().all(|record| record.is_whole)
+    fn is_intact(&self) -> bool {
+        self.gaps.is_empty() && self.records.iter().all(|record| record.is_intact)
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn scan(
         end: BLOCK as u64,
         last_commit: None,
         last_sequence: first_sequence.map_or(0, |first| first.wrapping_sub(1)),
-        damaged: Vec::new(),
+        corrupt: Vec::new(),
         torn: None,
         trail: Trail::starting_at(first_sequence.unwrap_or(u64::MAX)),
         entries: 0,
@@ -121,12 +121,12 @@ pub(crate) fn scan(
         let is_next = |commit: &Commit| commit.header.sequence == next || is_any_first;
         let here = read_commit(&mut window, stamp, at, limit)?.filter(is_next);
         match here {
-            Some(commit) if commit.is_whole() => take(&mut window, at, &commit, &mut scanned)?,
+            Some(commit) if commit.is_intact() => apply_commit(&mut window, at, &commit, &mut scanned)?,
             // Distinguish a torn tail from corruption. A commit is written only after the previous one was fsynced, so
             // if another commit follows, intact or not, everything before it had been written completely.
             broken => match find_commit(&mut window, stamp, at + BLOCK as u64, limit, next)? {
                 Some((found_at, found)) => {
-                    let trail = trail_behind(&mut window, stamp, found_at, limit)?;
+                    let trail = next_trail(&mut window, stamp, found_at, limit)?;
                     salvage(&mut window, at, found_at, broken.as_ref(), trail.as_ref(), &mut scanned)?;
                     scanned.trail = Trail::starting_at(found.sequence);
                     scanned.last_sequence = found.sequence.wrapping_sub(1);
@@ -164,7 +164,7 @@ fn find_commit(
 ) -> io::Result<Option<(u64, CommitHeader)>> {
     for at in (from..limit).step_by(BLOCK) {
         if let Some(commit) = read_commit(window, stamp, at, limit)?
-            && (commit.header.sequence > sequence || commit.header.sequence == sequence && commit.is_whole())
+            && (commit.header.sequence > sequence || commit.header.sequence == sequence && commit.is_intact())
         {
             return Ok(Some((at, commit.header)));
         }
@@ -195,9 +195,9 @@ fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> i
             pos = next;
             continue;
         };
-        let is_whole = crc32c::crc32c(body) == head.body_crc && is_well_formed(head.kind, body);
+        let is_intact = crc32c::crc32c(body) == head.body_crc && is_well_formed(head.kind, body);
         heads.extend_from_slice(&bytes[pos..pos + RECORD_HEAD_LEN]);
-        records.push(Record { head, offset: at + pos as u64, is_whole });
+        records.push(Record { head, offset: at + pos as u64, is_intact });
         pos += RECORD_HEAD_LEN + body.len();
     }
     let is_consistent = match gaps.as_slice() {
@@ -213,10 +213,12 @@ fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> i
 }
 
 /// Returns the first intact trail at or after `from`.
-fn trail_behind(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
+fn next_trail(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
     for at in (from..limit).step_by(BLOCK) {
         let Some(commit) = read_commit(window, stamp, at, limit)? else { continue };
-        if let Some(record) = commit.records.iter().find(|record| record.head.kind == Kind::Trail && record.is_whole) {
+        if let Some(record) =
+            commit.records.iter().find(|record| record.head.kind == RecordKind::Trail && record.is_intact)
+        {
             let body = window.bytes(record.offset + RECORD_HEAD_LEN as u64, record.head.len as usize)?;
             return Ok(Trail::decode(body));
         }
@@ -231,27 +233,27 @@ pub(crate) fn suspects_before(
     stamp: &Stamp,
     file_bytes: u64,
     sequence: u64,
-) -> io::Result<Suspects> {
+) -> io::Result<SuspectLedgers> {
     let mut window = Window { file, buf: AlignedBuf::zeroed(BLOCK), start: 0, len: 0 };
-    let trail = trail_behind(&mut window, stamp, BLOCK as u64, file_bytes.saturating_sub(BLOCK as u64))?;
-    Ok(trail.map_or(Suspects::Anybody, |trail| trail.suspects_since(sequence)))
+    let trail = next_trail(&mut window, stamp, BLOCK as u64, file_bytes.saturating_sub(BLOCK as u64))?;
+    Ok(trail.map_or(SuspectLedgers::Any, |trail| trail.suspects_since(sequence)))
 }
 
-fn is_well_formed(kind: Kind, body: &[u8]) -> bool {
+fn is_well_formed(kind: RecordKind, body: &[u8]) -> bool {
     match kind {
-        Kind::Entry => body.len() >= ENTRY_HEADER_LEN,
-        Kind::State => StateRecord::decode(body).is_some_and(|(_, len)| len == body.len()),
-        Kind::Freed => decode_freed(body).is_some(),
-        Kind::Trail => Trail::decode(body).is_some(),
-        Kind::Sorted => decode_ids(body).is_some(),
+        RecordKind::Entry => body.len() >= ENTRY_HEADER_LEN,
+        RecordKind::State => StateRecord::decode(body).is_some_and(|(_, len)| len == body.len()),
+        RecordKind::Freed => decode_freed(body).is_some(),
+        RecordKind::Trail => Trail::decode(body).is_some(),
+        RecordKind::Sorted => decode_ids(body).is_some(),
     }
 }
 
-fn take(window: &mut Window<'_>, at: u64, commit: &Commit, scanned: &mut Scanned) -> io::Result<()> {
-    for record in commit.records.iter().filter(|record| record.is_whole) {
+fn apply_commit(window: &mut Window<'_>, at: u64, commit: &Commit, scanned: &mut Scanned) -> io::Result<()> {
+    for record in commit.records.iter().filter(|record| record.is_intact) {
         let body = window.bytes(record.offset + RECORD_HEAD_LEN as u64, record.head.len as usize)?;
         match record.head.kind {
-            Kind::Entry => {
+            RecordKind::Entry => {
                 let Ok(header) = EntryHeader::decode(body) else { continue };
                 scanned.trail.note(header.ledger, commit.header.sequence);
                 let location = Location { offset: record.offset as u32, len: record.head.len };
@@ -260,16 +262,16 @@ fn take(window: &mut Window<'_>, at: u64, commit: &Commit, scanned: &mut Scanned
                 run.insert(header.entry, header.last_add_confirmed, location, record_bytes);
                 scanned.entries += 1;
             }
-            Kind::State => {
+            RecordKind::State => {
                 scanned.state_bytes += body.len() as u64;
                 if let Some((state, _)) = StateRecord::decode(body) {
                     scanned.trail.note(state.ledger, commit.header.sequence);
                     scanned.states.insert(state.ledger, state);
                 }
             }
-            Kind::Freed => scanned.freed.extend(decode_freed(body)),
-            Kind::Sorted => scanned.sorted.extend(decode_ids(body).into_iter().flatten()),
-            Kind::Trail => {}
+            RecordKind::Freed => scanned.freed.extend(decode_freed(body)),
+            RecordKind::Sorted => scanned.sorted.extend(decode_ids(body).into_iter().flatten()),
+            RecordKind::Trail => {}
         }
     }
     scanned.trail.forget_surplus();
@@ -289,30 +291,30 @@ fn salvage(
     trail: Option<&Trail>,
     scanned: &mut Scanned,
 ) -> io::Result<()> {
-    let since = |sequence: u64| trail.map_or(Suspects::Anybody, |trail| trail.suspects_since(sequence));
+    let since = |sequence: u64| trail.map_or(SuspectLedgers::Any, |trail| trail.suspects_since(sequence));
     let Some(commit) = broken.filter(|commit| round_up(at + u64::from(commit.header.len)) <= until) else {
         let suspects = since(scanned.last_sequence.wrapping_add(1));
-        scanned.damaged.push(DamagedRange::unknown(at, until - at, suspects));
+        scanned.corrupt.push(CorruptRange::unknown(at, until - at, suspects));
         return Ok(());
     };
-    take(window, at, commit, scanned)?;
-    for record in commit.records.iter().filter(|record| !record.is_whole) {
+    apply_commit(window, at, commit, scanned)?;
+    for record in commit.records.iter().filter(|record| !record.is_intact) {
         let suspects = match record.head.ledger {
-            None => Suspects::NOBODY,
-            Some(ledger) => since(commit.header.sequence).like(ledger),
+            None => SuspectLedgers::NONE,
+            Some(ledger) => since(commit.header.sequence).with_hash(ledger),
         };
         let len = (RECORD_HEAD_LEN as u64) + u64::from(record.head.len);
-        let content = if record.head.kind == Kind::Entry { Content::Entry } else { Content::State };
-        scanned.damaged.push(DamagedRange { offset: record.offset, len, suspects, content });
+        let content = if record.head.kind == RecordKind::Entry { CorruptContent::Entry } else { CorruptContent::State };
+        scanned.corrupt.push(CorruptRange { offset: record.offset, len, suspects, content });
     }
     for (from, to) in &commit.gaps {
         let suspects = since(commit.header.sequence);
-        scanned.damaged.push(DamagedRange::unknown(*from, to - from, suspects));
+        scanned.corrupt.push(CorruptRange::unknown(*from, to - from, suspects));
     }
     let end = round_up(at + u64::from(commit.header.len));
     if end < until {
         let suspects = since(commit.header.sequence + 1);
-        scanned.damaged.push(DamagedRange::unknown(end, until - end, suspects));
+        scanned.corrupt.push(CorruptRange::unknown(end, until - end, suspects));
     }
     Ok(())
 }

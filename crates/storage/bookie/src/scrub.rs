@@ -12,7 +12,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
 
 use crate::BookieReader;
-use crate::damage::DamagedRange;
+use crate::corruption::CorruptRange;
 use crate::format::{SegmentId, Stamp, round_up};
 use crate::index::{SealedRun, Table};
 use crate::open::{read_header, read_index, read_sorted_header};
@@ -42,7 +42,7 @@ impl Default for ScrubConfig {
 
 /// Which part of a segment is corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DamagedPart {
+pub enum CorruptPart {
     /// The header. Other segments hold the same information, so no data is lost.
     Header,
     /// The commits. The entries listed in the finding are lost on this bookie.
@@ -59,7 +59,7 @@ pub struct ScrubFinding {
     pub offset: u64,
     /// The length of the range, in bytes.
     pub len: u64,
-    pub part: DamagedPart,
+    pub part: CorruptPart,
     /// The entries of live ledgers whose only copy on this bookie is corrupt, sorted.
     pub entries: Vec<(LedgerId, EntryId)>,
 }
@@ -74,7 +74,7 @@ impl ScrubFinding {
 }
 
 /// A snapshot of the in-memory state of a sealed segment.
-struct Sealed {
+struct SealedSegment {
     stamp: Stamp,
     file_bytes: u64,
     /// Where its commits end.
@@ -98,10 +98,10 @@ impl BookieReader {
     pub(crate) fn scrub(
         &self,
         id: SegmentId,
-        paced: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
+        throttle: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
     ) -> io::Result<Vec<ScrubFinding>> {
         let Some(sealed) = self.sealed(id) else { return Ok(Vec::new()) };
-        let found = self.verify(id, &sealed, paced);
+        let found = self.verify(id, &sealed, throttle);
         // A file that has been reused can hold anything, so its findings mean nothing.
         let is_still_there = self.sealed(id).is_some_and(|now| now.stamp == sealed.stamp);
         if is_still_there { found } else { Ok(Vec::new()) }
@@ -110,14 +110,14 @@ impl BookieReader {
     fn verify(
         &self,
         id: SegmentId,
-        sealed: &Sealed,
-        paced: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
+        sealed: &SealedSegment,
+        throttle: impl FnOnce(Arc<dyn DiskFile>) -> Arc<dyn DiskFile>,
     ) -> io::Result<Vec<ScrubFinding>> {
-        let (tier, path) = self.shared.place_of(id).ok_or(io::ErrorKind::NotFound)?;
+        let (tier, path) = self.shared.segment_path(id).ok_or(io::ErrorKind::NotFound)?;
         let disk = self.shared.tier(tier).0;
-        let file = paced(disk.open(&path, OpenMode::Direct)?);
+        let file = throttle(disk.open(&path, OpenMode::Direct)?);
         let file_path = disk.full_path(&path).display().to_string();
-        let finding = |(offset, len): (u64, u64), part: DamagedPart, entries: Vec<(LedgerId, EntryId)>| ScrubFinding {
+        let finding = |(offset, len): (u64, u64), part: CorruptPart, entries: Vec<(LedgerId, EntryId)>| ScrubFinding {
             file: file_path.clone(),
             offset,
             len,
@@ -136,14 +136,14 @@ impl BookieReader {
             },
         };
         if header.is_none_or(|(log, generation, _)| (log, generation) != (sealed.stamp.log, id)) {
-            found.push(finding((0, BLOCK as u64), DamagedPart::Header, Vec::new()));
+            found.push(finding((0, BLOCK as u64), CorruptPart::Header, Vec::new()));
         }
         let first_sequence = match tier {
             Tier::Log => header.map(|(_, _, first_sequence)| first_sequence),
             Tier::Sorted => Some(1),
         };
         let scanned = scan(&file, &sealed.stamp, first_sequence, sealed.file_bytes)?;
-        let mut ranges: Vec<(u64, u64)> = scanned.damaged.iter().map(|range| (range.offset, range.len)).collect();
+        let mut ranges: Vec<(u64, u64)> = scanned.corrupt.iter().map(|range| (range.offset, range.len)).collect();
         if scanned.end < sealed.end {
             ranges.push((scanned.end, sealed.end - scanned.end));
         }
@@ -152,14 +152,14 @@ impl BookieReader {
         if !is_indexed {
             // The index summary, or the footer that locates it, is corrupt.
             let index = (sealed.end, sealed.file_bytes - sealed.end);
-            found.push(finding(index, DamagedPart::Index, Vec::new()));
+            found.push(finding(index, CorruptPart::Index, Vec::new()));
         }
         let mut hit: Vec<Vec<(LedgerId, EntryId)>> = vec![Vec::new(); ranges.len()];
         let mut bad_tables = 0;
         for (ledger, run) in sealed.runs.iter() {
             let Some(table) = read_table(&file, &run, &sealed.stamp)? else {
                 bad_tables += 1;
-                found.push(finding((run.table_at, run.table_len() as u64), DamagedPart::Index, Vec::new()));
+                found.push(finding((run.table_at, run.table_len() as u64), CorruptPart::Index, Vec::new()));
                 continue;
             };
             if ranges.is_empty() {
@@ -179,20 +179,25 @@ impl BookieReader {
         for (range, mut entries) in ranges.into_iter().zip(hit) {
             entries.sort_unstable();
             entries.retain(|(ledger, entry)| self.is_served_from(*ledger, *entry, id));
-            found.push(finding(range, DamagedPart::Commits, entries));
+            found.push(finding(range, CorruptPart::Commits, entries));
         }
-        if bad_tables > 0 && !scanned.damaged.is_empty() {
+        if bad_tables > 0 && !scanned.corrupt.is_empty() {
             // Neither the index nor the commits list everything that the segment held.
-            self.mark_damaged(&sealed.stamp, &scanned.damaged);
+            self.mark_corrupt(&sealed.stamp, &scanned.corrupt);
         }
         Ok(found)
     }
 
-    fn sealed(&self, id: SegmentId) -> Option<Sealed> {
+    fn sealed(&self, id: SegmentId) -> Option<SealedSegment> {
         let state = self.shared.state.read();
         let segment = state.segments.get(&id)?;
         let Index::Sealed(runs) = &segment.index else { return None };
-        Some(Sealed { stamp: segment.stamp, file_bytes: segment.file_bytes, end: segment.end, runs: runs.clone() })
+        Some(SealedSegment {
+            stamp: segment.stamp,
+            file_bytes: segment.file_bytes,
+            end: segment.end,
+            runs: runs.clone(),
+        })
     }
 
     /// Whether the entry is live and may be served from this segment.
@@ -211,14 +216,14 @@ impl BookieReader {
             })
     }
 
-    pub(crate) fn mark_damaged(&self, stamp: &Stamp, damaged: &[DamagedRange]) {
+    pub(crate) fn mark_corrupt(&self, stamp: &Stamp, damaged: &[CorruptRange]) {
         let mut state = self.shared.state.write();
         if let Some(segment) = state.segments.get_mut(&stamp.generation)
-            && segment.damaged.is_empty()
+            && segment.corrupt.is_empty()
             && matches!(segment.index, Index::Sealed(_))
         {
-            segment.damaged = damaged.to_vec();
-            state.damaged.insert(stamp.generation);
+            segment.corrupt = damaged.to_vec();
+            state.corrupt.insert(stamp.generation);
         }
     }
 }

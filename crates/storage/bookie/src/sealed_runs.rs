@@ -24,7 +24,7 @@ pub(crate) struct SealedRuns {
 
 /// The values that the next row of a group is delta-encoded against.
 #[derive(Clone, Copy)]
-struct Before {
+struct DeltaBase {
     ledger: LedgerId,
     table_at: u64,
 }
@@ -36,7 +36,7 @@ impl SealedRuns {
         let mut rows = Vec::with_capacity(16 * runs.len());
         let pack_group = |group: &[(LedgerId, SealedRun)]| {
             let (first, at) = (group[0].0, rows.len());
-            let mut before = Before { ledger: first, table_at: 0 };
+            let mut before = DeltaBase { ledger: first, table_at: 0 };
             group.iter().for_each(|(ledger, run)| pack(*ledger, run, &mut before, &mut rows));
             (first, at)
         };
@@ -62,13 +62,13 @@ impl SealedRuns {
 
     fn group(&self, index: usize) -> impl Iterator<Item = (LedgerId, SealedRun)> {
         let (first, at) = self.groups[index];
-        let (mut before, mut rows) = (Before { ledger: first, table_at: 0 }, &self.rows[at..]);
+        let (mut before, mut rows) = (DeltaBase { ledger: first, table_at: 0 }, &self.rows[at..]);
         std::iter::from_fn(move || (!rows.is_empty()).then(|| unpack(&mut before, &mut rows))).take(GROUP_ROWS)
     }
 }
 
 /// Differences use wrapping arithmetic, so that every value round-trips.
-fn pack(ledger: LedgerId, run: &SealedRun, before: &mut Before, rows: &mut Vec<u8>) {
+fn pack(ledger: LedgerId, run: &SealedRun, before: &mut DeltaBase, rows: &mut Vec<u8>) {
     let numbers = [
         ledger.0.wrapping_sub(before.ledger.0) as u64,
         run.first.0 as u64,
@@ -80,10 +80,10 @@ fn pack(ledger: LedgerId, run: &SealedRun, before: &mut Before, rows: &mut Vec<u
     ];
     numbers.into_iter().for_each(|number| encode_varint(number, rows));
     rows.put_u32_le(run.checksum);
-    *before = Before { ledger, table_at: run.table_at };
+    *before = DeltaBase { ledger, table_at: run.table_at };
 }
 
-fn unpack(before: &mut Before, rows: &mut &[u8]) -> (LedgerId, SealedRun) {
+fn unpack(before: &mut DeltaBase, rows: &mut &[u8]) -> (LedgerId, SealedRun) {
     let mut next = || decode_varint(rows).expect("the rows were encoded by `pack`");
     let ledger = LedgerId(before.ledger.0.wrapping_add(next() as i64));
     let first = EntryId(next() as i64);
@@ -91,7 +91,7 @@ fn unpack(before: &mut Before, rows: &mut &[u8]) -> (LedgerId, SealedRun) {
     let lac = EntryId(last.0.wrapping_sub(next() as i64));
     let (bytes, count) = (next(), next() as u32);
     let table_at = before.table_at.wrapping_add(next());
-    *before = Before { ledger, table_at };
+    *before = DeltaBase { ledger, table_at };
     (ledger, SealedRun { first, last, lac, bytes, count, checksum: rows.get_u32_le(), table_at })
 }
 
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_runs_come_back_as_they_were() {
+    fn arbitrary_runs_round_trip() {
         for seed in 0..200 {
-            let mut dice = StdRng::seed_from_u64(seed);
-            let mut any = || match dice.random_range(0..4) {
-                0 => dice.random(),
-                1 => [i64::MIN, -1, 0, i64::MAX][dice.random_range(0..4)],
-                _ => dice.random_range(0..60),
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut any = || match rng.random_range(0..4) {
+                0 => rng.random(),
+                1 => [i64::MIN, -1, 0, i64::MAX][rng.random_range(0..4)],
+                _ => rng.random_range(0..60),
             };
             let row = |_| {
                 let [first, last, lac] = [any(), any(), any()].map(EntryId);

@@ -66,7 +66,7 @@ impl SortedHeader {
         check_block(block, &MAGIC)?;
         let ranges = u32_at(block, 56) as usize;
         if ranges > MAX_RANGES {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         Ok(SortedHeader {
             log: u64_at(block, 16),
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_is_decoded_and_nothing_else() {
+    fn the_header_round_trips_and_corruption_is_detected() {
         let header = SortedHeader {
             log: 7,
             generation: SegmentId(90),

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use crate::EntryRun;
-use crate::damage::{Content, DamagedRange, Suspects};
-use crate::format::{Alive, RECORD_HEAD_LEN, SegmentId, Stamp, StateRecord};
+use crate::corruption::{CorruptContent, CorruptRange, SuspectLedgers};
+use crate::format::{RECORD_HEAD_LEN, SegmentId, SegmentSet, Stamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
 use crate::overlap::{Overlap, bisect};
 use crate::recent::Recent;
@@ -20,7 +20,7 @@ use crate::sorted::{SortedHeader, sorted_name};
 
 /// A reserved ledger whose explicit LAC holds the number of `Bookie::store_counter`. It is hidden from ledger listings
 /// and is not tracked in trails.
-pub(crate) const NUMBER_KEEPER: LedgerId = LedgerId(i64::MAX);
+pub(crate) const COUNTER_LEDGER: LedgerId = LedgerId(i64::MAX);
 
 /// The in-memory state of one ledger.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub(crate) enum Tier {
 
 /// A segment's role in compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum CompactionRole {
     Normal,
     /// A merge is using the segment, so it must not be freed even if it becomes dead meanwhile.
     Source,
@@ -136,7 +136,7 @@ impl Totals {
 pub(crate) struct Segment {
     pub(crate) stamp: Stamp,
     pub(crate) tier: Tier,
-    pub(crate) role: Role,
+    pub(crate) role: CompactionRole,
     /// If two segments hold the same entry, the one with the higher age has the newer version. The age of a log segment
     /// is its id.
     pub(crate) age: SegmentId,
@@ -154,7 +154,7 @@ pub(crate) struct Segment {
     /// Ledgers with a state record in it, current or not.
     pub(crate) states: BTreeSet<LedgerId>,
     /// The ranges of the file that are known to be corrupt.
-    pub(crate) damaged: Vec<DamagedRange>,
+    pub(crate) corrupt: Vec<CorruptRange>,
 }
 
 impl Segment {
@@ -162,7 +162,7 @@ impl Segment {
         Segment {
             stamp,
             tier: Tier::Log,
-            role: Role::Normal,
+            role: CompactionRole::Normal,
             age: stamp.generation,
             oldest: stamp.generation,
             file_bytes,
@@ -172,7 +172,7 @@ impl Segment {
             live_bytes: 0,
             totals: Totals::default(),
             states: BTreeSet::new(),
-            damaged: Vec::new(),
+            corrupt: Vec::new(),
         }
     }
 
@@ -260,7 +260,7 @@ pub(crate) enum Candidate {
     InMemory(Bytes),
     At(Stamp, Location),
     /// The entry may be in this run; the run's table in the file must be consulted.
-    Ask(Stamp, SealedRun),
+    InSealedRun(Stamp, SealedRun),
 }
 
 /// The in-memory state of the whole log.
@@ -269,11 +269,11 @@ pub(crate) struct LogState {
     pub(crate) ledgers: FxHashMap<LedgerId, Ledger>,
     pub(crate) segments: BTreeMap<SegmentId, Segment>,
     /// Deleted ledgers whose tombstone is not durable yet, because its commit is in flight or has failed.
-    pub(crate) unmarked: BTreeSet<LedgerId>,
+    pub(crate) pending_tombstones: BTreeSet<LedgerId>,
     /// Sorted segments that are not recorded in the log yet.
     pub(crate) unannounced: BTreeSet<SegmentId>,
     /// Contains at least every segment that has corrupt ranges.
-    pub(crate) damaged: BTreeSet<SegmentId>,
+    pub(crate) corrupt: BTreeSet<SegmentId>,
     pub(crate) recent: Recent,
 }
 
@@ -282,16 +282,16 @@ impl LogState {
         LogState {
             ledgers: FxHashMap::default(),
             segments: BTreeMap::new(),
-            unmarked: BTreeSet::new(),
+            pending_tombstones: BTreeSet::new(),
             unannounced: BTreeSet::new(),
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
             recent: Recent::default(),
         }
     }
 
     /// The ledgers that are not deleted.
     pub(crate) fn ledgers(&self) -> impl Iterator<Item = LedgerId> {
-        let alive = self.ledgers.iter().filter(|(id, ledger)| !ledger.deleted && **id != NUMBER_KEEPER);
+        let alive = self.ledgers.iter().filter(|(id, ledger)| !ledger.deleted && **id != COUNTER_LEDGER);
         alive.map(|(id, _)| *id)
     }
 
@@ -332,7 +332,7 @@ impl LogState {
         location: Location,
     ) {
         let record_bytes = RECORD_HEAD_LEN as u64 + u64::from(location.len);
-        self.mention(segment, id);
+        self.add_holder(segment, id);
         let Some(ledger) = self.ledgers.get_mut(&id) else { return };
         let Some(found) = self.segments.get_mut(&segment) else { return };
         let Index::Open(runs) = &mut found.index else { return };
@@ -406,9 +406,9 @@ impl LogState {
     }
 
     /// Returns the ids of all current segments.
-    pub(crate) fn alive(&self) -> Alive {
+    pub(crate) fn segment_set(&self) -> SegmentSet {
         let of = |tier| self.segments.iter().filter(move |(_, segment)| segment.tier == tier).map(|(id, _)| *id);
-        Alive { log: of(Tier::Log).collect(), sorted: of(Tier::Sorted).collect() }
+        SegmentSet { log: of(Tier::Log).collect(), sorted: of(Tier::Sorted).collect() }
     }
 
     /// Adds a segment found at start; its runs and states are still to be applied.
@@ -419,13 +419,13 @@ impl LogState {
         for ledger in mentioned {
             self.ledgers.entry(ledger).or_insert_with(|| Ledger::new(None)).holders += 1;
         }
-        self.damaged.extend((!segment.damaged.is_empty()).then_some(id));
+        self.corrupt.extend((!segment.corrupt.is_empty()).then_some(id));
         self.segments.insert(id, segment);
     }
 
     /// Counts the segment as a holder of the ledger's records. Must be called before the record is added to the
     /// segment's index.
-    pub(crate) fn mention(&mut self, segment: SegmentId, id: LedgerId) {
+    pub(crate) fn add_holder(&mut self, segment: SegmentId, id: LedgerId) {
         let ledger = self.ledgers.entry(id).or_insert_with(|| Ledger::new(None));
         if self.segments.get(&segment).is_some_and(|segment| !segment.mentions(id)) {
             ledger.holders += 1;
@@ -440,7 +440,7 @@ impl LogState {
             ledger.holders = ledger.holders.saturating_sub(1);
             if ledger.deleted && ledger.holders == 0 {
                 self.ledgers.remove(id);
-                self.unmarked.remove(id);
+                self.pending_tombstones.remove(id);
             }
         }
     }
@@ -451,7 +451,7 @@ impl LogState {
     /// [`BookieError::NoLedger`], and the errors of [`LogState::missing_entry_error`].
     pub(crate) fn candidates(&self, id: LedgerId, entry: EntryId) -> Result<Vec<Candidate>, BookieError> {
         let Some(ledger) = self.ledgers.get(&id).filter(|ledger| !ledger.deleted) else {
-            return Err(self.absence(id, entry));
+            return Err(self.missing_entry_error(id, entry));
         };
         let bounds = |segment: &SegmentId| self.segments.get(segment)?.bounds(id);
         let suspects = ledger.overlap.narrow(&ledger.segments, entry, bounds);
@@ -474,21 +474,21 @@ impl LogState {
                     let Some(run) = runs.get(id).filter(|run| (run.first..=run.last).contains(&entry)) else {
                         continue;
                     };
-                    found.push(Candidate::Ask(segment.stamp, run));
+                    found.push(Candidate::InSealedRun(segment.stamp, run));
                 }
             }
         }
-        if found.is_empty() { Err(self.absence(id, entry)) } else { Ok(found) }
+        if found.is_empty() { Err(self.missing_entry_error(id, entry)) } else { Ok(found) }
     }
 
     /// Returns the error for an entry that is in no index. Ledger recovery treats "no such entry" as proof of absence,
     /// so that error is never returned if a corrupt range of the log may have held the entry.
-    pub(crate) fn absence(&self, id: LedgerId, entry: EntryId) -> BookieError {
+    pub(crate) fn missing_entry_error(&self, id: LedgerId, entry: EntryId) -> BookieError {
         let ledger = match self.ledgers.get(&id) {
             Some(Ledger { deleted: true, .. }) => return BookieError::NoLedger { ledger: id },
             Some(ledger) => ledger,
             None => {
-                return match self.damage_suspecting(id).next() {
+                return match self.corruption_affecting(id).next() {
                     Some((segment, range)) => {
                         let detail = format!("segment {} is corrupt at offset {}", segment.file_name(), range.offset);
                         BookieError::UnknownLedgerState { ledger: id, detail: detail.into() }
@@ -500,25 +500,25 @@ impl LogState {
         // A ledger's entries are written in order. Corrupt entry records after its last known entry were therefore its
         // next entries, and corrupt log ranges before that entry held none of them. A sorted segment may hold entries
         // from any position. An index in the file lists everything that its segment holds, corrupt or not.
-        let is_behind_last = |segment: &Segment, range: &DamagedRange| {
+        let is_after_last = |segment: &Segment, range: &CorruptRange| {
             (segment.stamp.generation, range.offset) >= (ledger.last_at.0, u64::from(ledger.last_at.1))
         };
-        let is_next = |(segment, range): &(&Segment, &DamagedRange)| {
-            segment.tier == Tier::Log && range.was_entry_of(id) && is_behind_last(segment, range)
+        let is_next = |(segment, range): &(&Segment, &CorruptRange)| {
+            segment.tier == Tier::Log && range.was_entry_of(id) && is_after_last(segment, range)
         };
-        let may_be_next = |(segment, range): &(&Segment, &DamagedRange)| {
-            range.content != Content::State && (segment.tier == Tier::Sorted || is_behind_last(segment, range))
+        let may_be_next = |(segment, range): &(&Segment, &CorruptRange)| {
+            range.content != CorruptContent::State && (segment.tier == Tier::Sorted || is_after_last(segment, range))
         };
-        let unindexed = || self.damage_suspecting(id).filter(|(segment, _)| matches!(segment.index, Index::Open(_)));
+        let unindexed = || self.corruption_affecting(id).filter(|(segment, _)| matches!(segment.index, Index::Open(_)));
         // For the highest entry id and an empty ledger the first subtraction overflows; the final result always fits.
         let lost = match usize::try_from(entry.0.wrapping_sub(ledger.last.0).wrapping_sub(1)) {
             Ok(number) => unindexed().filter(is_next).nth(number),
-            Err(_) => self.damage_suspecting(id).next(),
+            Err(_) => self.corruption_affecting(id).next(),
         };
         if let Some((segment, range)) = lost {
             let (file, detail) =
                 (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
-            return BookieError::Damaged { ledger: id, entry, file, offset: range.offset, detail };
+            return BookieError::Corrupt { ledger: id, entry, file, offset: range.offset, detail };
         }
         match unindexed().find(|damage| may_be_next(damage) && !is_next(damage)) {
             Some((segment, range)) => {
@@ -529,31 +529,31 @@ impl LogState {
     }
 
     /// The corrupt ranges that may have held records of the ledger.
-    pub(crate) fn damage_suspecting(&self, id: LedgerId) -> impl Iterator<Item = (&Segment, &DamagedRange)> {
-        debug_assert!(self.segments.iter().all(|(id, one)| one.damaged.is_empty() || self.damaged.contains(id)));
-        let damaged = self.damaged.iter().filter_map(|id| self.segments.get(id));
-        let ranges = damaged.flat_map(|segment| segment.damaged.iter().map(move |range| (segment, range)));
+    pub(crate) fn corruption_affecting(&self, id: LedgerId) -> impl Iterator<Item = (&Segment, &CorruptRange)> {
+        debug_assert!(self.segments.iter().all(|(id, one)| one.corrupt.is_empty() || self.corrupt.contains(id)));
+        let damaged = self.corrupt.iter().filter_map(|id| self.segments.get(id));
+        let ranges = damaged.flat_map(|segment| segment.corrupt.iter().map(move |range| (segment, range)));
         ranges.filter(move |(_, range)| range.suspects.include(id))
     }
 
     /// Whether corrupt ranges of the segment may have held records of a ledger that is not deleted.
-    pub(crate) fn is_missed(&self, segment: &Segment) -> bool {
+    pub(crate) fn has_unresolved_corruption(&self, segment: &Segment) -> bool {
         let is_deleted = |id: &LedgerId| self.ledgers.get(id).is_some_and(|ledger| ledger.deleted);
-        segment.damaged.iter().any(|range| match &range.suspects {
-            Suspects::Anybody | Suspects::Like(_) => true,
-            Suspects::Only(ledgers) => !ledgers.iter().all(is_deleted),
+        segment.corrupt.iter().any(|range| match &range.suspects {
+            SuspectLedgers::Any | SuspectLedgers::WithHash(_) => true,
+            SuspectLedgers::Only(ledgers) => !ledgers.iter().all(is_deleted),
         })
     }
 
     /// Removes a deleted ledger, known or not, from the suspects of all corrupt ranges. Returns whether it was listed.
-    pub(crate) fn strike_from_damage(&mut self, id: LedgerId) -> bool {
-        let mut was_missed = false;
-        for damaged in &self.damaged {
-            for range in self.segments.get_mut(damaged).into_iter().flat_map(|segment| &mut segment.damaged) {
-                was_missed |= range.suspects.strike(id);
+    pub(crate) fn clear_suspect(&mut self, id: LedgerId) -> bool {
+        let mut was_listed = false;
+        for damaged in &self.corrupt {
+            for range in self.segments.get_mut(damaged).into_iter().flat_map(|segment| &mut segment.corrupt) {
+                was_listed |= range.suspects.remove(id);
             }
         }
-        was_missed
+        was_listed
     }
 
     /// Fences every ledger whose fence may have been lost in a corrupt range. A needless fence only makes the writer
@@ -561,7 +561,7 @@ impl LogState {
     pub(crate) fn fence_suspects(&mut self) {
         // The sorted tier holds no fences.
         let log = self.segments.values().filter(|segment| segment.tier == Tier::Log);
-        let ranges: Vec<&DamagedRange> = log.flat_map(|segment| &segment.damaged).collect();
+        let ranges: Vec<&CorruptRange> = log.flat_map(|segment| &segment.corrupt).collect();
         if ranges.is_empty() {
             return;
         }

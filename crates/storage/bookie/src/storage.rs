@@ -7,12 +7,12 @@
 mod config;
 mod disk_use;
 mod health;
-mod keeper;
+mod maintenance;
 mod members;
 mod opening;
+mod reconcile;
 mod routes;
 mod scrubbing;
-mod settle;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,17 +27,17 @@ use parking_lot::Mutex;
 pub use self::config::{FoundFolder, LogFolder, OpenStorageError, StorageConfig};
 pub use self::disk_use::{DiskLevel, DiskSpace, DiskUseConfig, DiskUseError, FolderState, StorageState};
 use self::health::Health;
-use self::keeper::{NewLedgers, Waits};
+use self::maintenance::{NewLedgers, WaitResult};
 pub use self::members::SYNC_MEMBERS;
 use self::opening::{LostMember, Opened, OpenedFolder};
+pub use self::reconcile::LostFolder;
 use self::routes::{FolderIndex, Routes};
 use self::scrubbing::Scrubbing;
-pub use self::scrubbing::{Pass, ScrubStats};
-pub use self::settle::LostFolder;
-use crate::shell::Refused;
+pub use self::scrubbing::{ScrubPass, ScrubStats};
+use crate::driver::Refused;
 use crate::{
-    Bookie, BookieReader, CommitStats, CompactionKind, CompactionStatus, Done, EntryRun, LastAddConfirmed, LogEnd,
-    OpenError, Priority, Request, ScrubFinding, Stats,
+    Bookie, BookieReader, CommitStats, CompactionKind, CompactionStatus, EntryRun, LastAddConfirmed, LogEnd, OpenError,
+    Priority, Request, RequestCallback, ScrubFinding, Stats,
 };
 
 /// Every fsync that a storage issues in addition to those of its logs. Skipping any of them can hide what a lost
@@ -89,7 +89,7 @@ struct Folder {
     bookie: Bookie,
     reader: BookieReader,
     /// Whether the directory's members file cannot be written, so that no new ledger may be placed there.
-    is_shut: AtomicBool,
+    refuses_new_ledgers: AtomicBool,
     scrubbing: Arc<Scrubbing>,
 }
 
@@ -123,14 +123,14 @@ impl Storage {
     ) -> Result<(Storage, Vec<FoundFolder>), OpenStorageError> {
         let Opened { members, folders, lost, found } = opening::open(config, folders, sorted)?;
         let health = Health::new(&config.disk_use, folders.iter().map(|folder| folder.path.clone()));
-        let folder = |OpenedFolder { number, path, disk, bookie, is_shut }| Folder {
+        let folder = |OpenedFolder { number, path, disk, bookie, refuses_new_ledgers }| Folder {
             scrubbing: Scrubbing::new(&path),
             path,
             number,
             disk,
             reader: bookie.reader(),
             bookie,
-            is_shut: AtomicBool::new(is_shut),
+            refuses_new_ledgers: AtomicBool::new(refuses_new_ledgers),
         };
         let shared = Arc::new(Shared {
             new_ledgers: NewLedgers::new(members.ids_below, config.log.queue_bytes),
@@ -143,18 +143,18 @@ impl Storage {
             let weak = Arc::downgrade(&shared);
             folder.reader.shared.gate.watch_log(move || {
                 if let Some(shared) = weak.upgrade() {
-                    shared.new_ledgers.look();
+                    shared.new_ledgers.request_refresh();
                 }
             });
         }
         shared.measure();
         let for_thread = shared.clone();
         let interval = config.disk_use.check_interval;
-        let keeper = std::thread::Builder::new()
+        let maintenance_thread = std::thread::Builder::new()
             .name("bookie-storage".to_owned())
-            .spawn(move || keeper::run(&for_thread, members, interval))
+            .spawn(move || maintenance::run(&for_thread, members, interval))
             .map_err(|source| OpenStorageError::Log(OpenError::Thread { source }))?;
-        let storage = Storage { shared, threads: Mutex::new(vec![keeper]) };
+        let storage = Storage { shared, threads: Mutex::new(vec![maintenance_thread]) };
         if let Some(scrub) = &config.scrub {
             for folder in &storage.shared.folders {
                 let thread = scrubbing::spawn(folder.scrubbing.clone(), folder.reader.clone(), scrub.clone());
@@ -185,7 +185,7 @@ impl Storage {
 
     /// Posts several requests, with at most one wake-up per directory.
     pub fn post_all(&self, requests: impl IntoIterator<Item = Request>) {
-        let mut posting = Posting::new(&self.shared);
+        let mut posting = PostBatch::new(&self.shared);
         for request in requests {
             posting.post(request);
         }
@@ -225,7 +225,7 @@ impl Storage {
         self.wait(ledger, |done| Request::Force { ledger, done })
     }
 
-    fn wait(&self, ledger: LedgerId, request: impl FnOnce(Done) -> Request) -> Result<(), BookieError> {
+    fn wait(&self, ledger: LedgerId, request: impl FnOnce(RequestCallback) -> Request) -> Result<(), BookieError> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.post(request(Box::new(move |result| {
             // It does not matter if the caller has stopped waiting.
@@ -243,9 +243,9 @@ impl Storage {
     }
 
     /// See [`BookieReader::read_cached`].
-    pub fn read_at_hand(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
+    pub fn read_cached(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
         match self.shared.reader(ledger) {
-            Ok(reader) => reader.read_at_hand(ledger, entry),
+            Ok(reader) => reader.read_cached(ledger, entry),
             Err(error) => Some(Err(error)),
         }
     }
@@ -295,7 +295,7 @@ impl Storage {
 
     /// Switches operator-requested read-only mode on or off. In this mode only [`Priority::High`] entries are accepted.
     pub fn set_read_only(&self, read_only: bool) {
-        self.shared.order(read_only);
+        self.shared.set_read_only(read_only);
     }
 
     /// Returns which adds the storage and each directory currently accept, and the reason for any restriction.
@@ -318,7 +318,7 @@ impl Storage {
     }
 
     /// Calls `on_finding` for every corrupt range that scrubbing finds, from the scrubbing thread.
-    pub fn watch_damage(&self, on_finding: impl Fn(&ScrubFinding) + Send + Sync + 'static) {
+    pub fn watch_corruption(&self, on_finding: impl Fn(&ScrubFinding) + Send + Sync + 'static) {
         let on_finding: Arc<scrubbing::OnFinding> = Arc::new(Box::new(on_finding));
         for folder in &self.shared.folders {
             folder.scrubbing.watch(on_finding.clone());
@@ -481,39 +481,39 @@ impl Folder {
     /// Whether the directory accepts entries of this priority.
     fn admits(&self, priority: Priority) -> bool {
         !self.bookie.is_read_only()
-            && !self.is_shut.load(Ordering::Relaxed)
+            && !self.refuses_new_ledgers.load(Ordering::Relaxed)
             && self.reader.shared.gate.admission().admits(priority)
     }
 }
 
 /// Why a request is not routed to a directory.
-enum Detour {
+enum NotRouted {
     /// The request requires no work.
-    Nothing,
+    NoOp,
     Refuse(BookieError),
     /// The ledger's id must first be announced to all directories.
     Announce,
 }
 
 /// The result of routing one request.
-enum Posted {
-    To(FolderIndex),
-    NotTo(Detour, Request),
+enum RoutingResult {
+    Queued(FolderIndex),
+    NotQueued(NotRouted, Request),
     Refused(Refused),
 }
 
 /// A batch of requests being posted. Log threads are woken and refused requests are failed at the end, with no lock
 /// held.
-struct Posting<'a> {
+struct PostBatch<'a> {
     shared: &'a Shared,
     touched: Vec<bool>,
     refused: Vec<Refused>,
-    others: Vec<(Detour, Request)>,
+    others: Vec<(NotRouted, Request)>,
 }
 
-impl Posting<'_> {
-    fn new(shared: &Shared) -> Posting<'_> {
-        Posting { shared, touched: vec![false; shared.folders.len()], refused: Vec::new(), others: Vec::new() }
+impl PostBatch<'_> {
+    fn new(shared: &Shared) -> PostBatch<'_> {
+        PostBatch { shared, touched: vec![false; shared.folders.len()], refused: Vec::new(), others: Vec::new() }
     }
 
     fn post(&mut self, mut request: Request) {
@@ -521,12 +521,12 @@ impl Posting<'_> {
         loop {
             let below = self.shared.new_ledgers.below();
             match self.shared.put(request, below) {
-                Posted::NotTo(Detour::Announce, back) => match self.shared.new_ledgers.wait(back) {
-                    Waits::Yes => return,
+                RoutingResult::NotQueued(NotRouted::Announce, back) => match self.shared.new_ledgers.wait(back) {
+                    WaitResult::Queued => return,
                     // The ledger's id was announced meanwhile.
-                    Waits::NoLonger(back) => request = back,
-                    Waits::Nothing(back) => return self.others.push((Detour::Nothing, back)),
-                    Waits::Refused(error, back) => return self.others.push((Detour::Refuse(error), back)),
+                    WaitResult::AlreadyAnnounced(back) => request = back,
+                    WaitResult::NoOp(back) => return self.others.push((NotRouted::NoOp, back)),
+                    WaitResult::Refused(error, back) => return self.others.push((NotRouted::Refuse(error), back)),
                 },
                 posted => {
                     self.note(posted);
@@ -534,16 +534,16 @@ impl Posting<'_> {
                 }
             }
         }
-        if !self.shared.is_alone() {
-            self.shared.new_ledgers.passed(ledger.0);
+        if !self.shared.is_single_folder() {
+            self.shared.new_ledgers.note_routed(ledger.0);
         }
     }
 
-    fn note(&mut self, posted: Posted) {
+    fn note(&mut self, posted: RoutingResult) {
         match posted {
-            Posted::To(folder) => self.touched[folder] = true,
-            Posted::Refused(refused) => self.refused.push(refused),
-            Posted::NotTo(detour, request) => self.others.push((detour, request)),
+            RoutingResult::Queued(folder) => self.touched[folder] = true,
+            RoutingResult::Refused(refused) => self.refused.push(refused),
+            RoutingResult::NotQueued(detour, request) => self.others.push((detour, request)),
         }
     }
 
@@ -557,9 +557,9 @@ impl Posting<'_> {
         for (detour, request) in self.others {
             let ledger = request.ledger();
             match detour {
-                Detour::Nothing => request.complete(),
-                Detour::Refuse(error) => request.fail(error),
-                Detour::Announce => request.fail(BookieError::Gone { ledger }),
+                NotRouted::NoOp => request.complete(),
+                NotRouted::Refuse(error) => request.fail(error),
+                NotRouted::Announce => request.fail(BookieError::Gone { ledger }),
             }
         }
     }
@@ -567,45 +567,45 @@ impl Posting<'_> {
 
 impl Shared {
     /// Whether the storage has only one directory and none is lost, so that no routing is needed.
-    fn is_alone(&self) -> bool {
+    fn is_single_folder(&self) -> bool {
         self.folders.len() == 1 && self.lost.is_empty()
     }
 
     /// Puts a request into the queue of its ledger's directory. Ledgers with an id of `below` or higher must be
     /// announced before they are created.
-    fn put(&self, request: Request, below: i64) -> Posted {
+    fn put(&self, request: Request, below: i64) -> RoutingResult {
         let to = |folder: FolderIndex, request: Request| match self.folders[folder].bookie.push(request) {
-            None => Posted::To(folder),
-            Some(refused) => Posted::Refused(refused),
+            None => RoutingResult::Queued(folder),
+            Some(refused) => RoutingResult::Refused(refused),
         };
-        if self.is_alone() {
+        if self.is_single_folder() {
             return to(0, request);
         }
         let ledger = request.ledger();
         if ledger.0 < 0 {
             let error = BookieError::BadRequest { ledger, detail: "negative ledger id".into() };
-            return Posted::NotTo(Detour::Refuse(error), request);
+            return RoutingResult::NotQueued(NotRouted::Refuse(error), request);
         }
         // The guard keeps the route from changing until the request is in the queue.
-        match self.routes.way(ledger, || self.choose(&request, below)) {
-            Ok(way) => to(way.folder, self.forgetting(request, way.posted)),
-            Err(detour) => Posted::NotTo(detour, request),
+        match self.routes.lock_route(ledger, || self.choose(&request, below)) {
+            Ok(route) => to(route.folder, self.with_route_cleanup(request, route.posted)),
+            Err(detour) => RoutingResult::NotQueued(detour, request),
         }
     }
 
     /// Chooses the directory for a ledger that has no route yet.
-    fn choose(&self, request: &Request, below: i64) -> Result<FolderIndex, Detour> {
+    fn choose(&self, request: &Request, below: i64) -> Result<FolderIndex, NotRouted> {
         let ledger = request.ledger();
         if let Some(folder) = self.holder(ledger) {
             return Ok(folder);
         }
-        if let Some(error) = self.lost_with(ledger) {
-            return Err(Detour::Refuse(error));
+        if let Some(error) = self.lost_folder_error(ledger) {
+            return Err(NotRouted::Refuse(error));
         }
         let priority = match request {
-            Request::Delete { .. } | Request::Force { .. } if ledger.0 < below => return Err(Detour::Nothing),
+            Request::Delete { .. } | Request::Force { .. } if ledger.0 < below => return Err(NotRouted::NoOp),
             // A request that creates this ledger may be waiting for the announcement.
-            Request::Delete { .. } | Request::Force { .. } => return Err(Detour::Announce),
+            Request::Delete { .. } | Request::Force { .. } => return Err(NotRouted::Announce),
             Request::Add { priority, .. } => *priority,
             // These requests create the ledger. Entries may follow, so choose a directory that would accept them.
             Request::Fence { .. } | Request::WriteLac { .. } => Priority::Normal,
@@ -618,15 +618,15 @@ impl Shared {
             // No route is stored, so the next add goes to whichever directory accepts entries again first.
             (true, Request::Add { .. }) => {
                 let reason = "no log directory currently accepts entries".into();
-                return Err(Detour::Refuse(BookieError::ReadOnly { ledger, reason }));
+                return Err(NotRouted::Refuse(BookieError::ReadOnly { ledger, reason }));
             }
             (true, _) => nth(self.folders.len()),
         };
-        if ledger.0 >= below { Err(Detour::Announce) } else { Ok(folder) }
+        if ledger.0 >= below { Err(NotRouted::Announce) } else { Ok(folder) }
     }
 
     /// Returns the error for a ledger that no directory knows, if it may have been in a lost directory.
-    fn lost_with(&self, ledger: LedgerId) -> Option<BookieError> {
+    fn lost_folder_error(&self, ledger: LedgerId) -> Option<BookieError> {
         let lost = self.lost.iter().find(|lost| ledger.0 < lost.below)?;
         let detail = format!("the ledger may have been in the lost log directory `{}`", lost.path);
         Some(BookieError::UnknownLedgerState { ledger, detail: detail.into() })
@@ -641,7 +641,7 @@ impl Shared {
     }
 
     /// Wraps a delete request so that the ledger's route is removed once the deletion succeeds.
-    fn forgetting(&self, request: Request, posted: u32) -> Request {
+    fn with_route_cleanup(&self, request: Request, posted: u32) -> Request {
         match request {
             Request::Delete { ledger, done } => {
                 let routes = self.routes.clone();
@@ -659,12 +659,12 @@ impl Shared {
 
     /// Returns the reader of the directory that holds the ledger.
     fn reader(&self, ledger: LedgerId) -> Result<&BookieReader, BookieError> {
-        if self.is_alone() {
+        if self.is_single_folder() {
             return Ok(&self.folders[0].reader);
         }
         match self.routes.get(ledger).or_else(|| self.holder(ledger)) {
             Some(folder) => Ok(&self.folders[folder].reader),
-            None => Err(self.lost_with(ledger).unwrap_or(BookieError::NoLedger { ledger })),
+            None => Err(self.lost_folder_error(ledger).unwrap_or(BookieError::NoLedger { ledger })),
         }
     }
 

@@ -14,7 +14,7 @@ use disk::simulated::SimDisk;
 use crate::common::{Collected, KEY, add_op, config, entry_bytes};
 
 /// The timeout that turns a hang into a test failure.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Sink<F>(F);
 
@@ -32,17 +32,17 @@ fn open(disk: &SimDisk) -> Bookie {
 /// Adds up to `most` entries to ledger 1, one at a time, until one is committed on this thread, which then runs
 /// `inside`. Returns the number of entries added.
 fn until_borrowed(bookie: &Bookie, len: usize, most: i64, inside: impl Fn() + Send + Sync + 'static) -> Option<i64> {
-    let (own, (tell, told)) = (thread::current().id(), channel::<ThreadId>());
+    let (own, (sender, receiver)) = (thread::current().id(), channel::<ThreadId>());
     let sink: Arc<dyn AddSink> = Arc::new(Sink(move |done: Vec<AddDone>| {
         assert!(done[0].result.is_ok());
         if thread::current().id() == own {
             inside();
         }
-        tell.send(thread::current().id()).unwrap();
+        sender.send(thread::current().id()).unwrap();
     }));
     let is_borrowed = |entry: &i64| {
-        bookie.add_all_at_leisure([add_op(1, *entry, len)], &sink);
-        let by = told.recv_timeout(PATIENCE).unwrap();
+        bookie.add_all_maybe_inline([add_op(1, *entry, len)], &sink);
+        let by = receiver.recv_timeout(TIMEOUT).unwrap();
         // Give the log thread time to fall asleep.
         thread::sleep(Duration::from_micros(200));
         by == own
@@ -51,8 +51,8 @@ fn until_borrowed(bookie: &Bookie, len: usize, most: i64, inside: impl Fn() + Se
 }
 
 fn answers() -> (Arc<dyn AddSink>, Receiver<AddDone>) {
-    let (tell, told): (Sender<AddDone>, _) = channel();
-    (Arc::new(Sink(move |done: Vec<AddDone>| done.into_iter().for_each(|done| tell.send(done).unwrap()))), told)
+    let (sender, receiver): (Sender<AddDone>, _) = channel();
+    (Arc::new(Sink(move |done: Vec<AddDone>| done.into_iter().for_each(|done| sender.send(done).unwrap()))), receiver)
 }
 
 #[test]
@@ -77,22 +77,22 @@ fn large_adds_are_left_to_the_log_thread() {
 }
 
 #[test]
-fn it_can_be_switched_off() {
-    let config = BookieConfig { lends_log: false, ..BookieConfig::default() };
+fn inline_commits_can_be_disabled() {
+    let config = BookieConfig { allow_inline_commits: false, ..BookieConfig::default() };
     assert_eq!(until_borrowed(&Bookie::open(config, Arc::new(SimDisk::new(1))).unwrap().0, 100, 100, || {}), None);
 }
 
 #[test]
-fn what_is_posted_meanwhile_is_committed_next_however_long_it_takes() {
+fn requests_posted_during_an_inline_commit_are_committed_next() {
     for away in [Duration::ZERO, Duration::from_millis(60)] {
-        let (bookie, (sink, told)) = (Arc::new(open(&SimDisk::new(1))), answers());
+        let (bookie, (sink, results)) = (Arc::new(open(&SimDisk::new(1))), answers());
         let other = bookie.clone();
         let post = move || {
-            other.add_all_at_leisure([add_op(2, 0, 100)], &sink);
+            other.add_all_maybe_inline([add_op(2, 0, 100)], &sink);
             thread::sleep(away);
         };
         until_borrowed(&bookie, 100, 100_000, post).unwrap();
-        assert!(told.recv_timeout(PATIENCE).unwrap().result.is_ok());
+        assert!(results.recv_timeout(TIMEOUT).unwrap().result.is_ok());
         bookie.close();
     }
 }
@@ -104,27 +104,27 @@ fn callers_and_the_log_thread_keep_each_ledgers_order() {
         for ledger in 1..=3 {
             let bookie = &bookie;
             threads.spawn(move || {
-                let (sink, told) = answers();
+                let (sink, results) = answers();
                 for first in (0..3000).step_by(3) {
-                    bookie.add_all_at_leisure([add_op(ledger, first, 500)], &sink);
+                    bookie.add_all_maybe_inline([add_op(ledger, first, 500)], &sink);
                     bookie.add(add_op(ledger, first + 1, 500), &sink);
-                    bookie.add_all_at_leisure([add_op(ledger, first + 2, 500)], &sink);
+                    bookie.add_all_maybe_inline([add_op(ledger, first + 2, 500)], &sink);
                     for entry in first..first + 3 {
-                        let done = told.recv_timeout(PATIENCE).unwrap();
+                        let done = results.recv_timeout(TIMEOUT).unwrap();
                         assert_eq!((done.entry.0, done.result.is_ok()), (entry, true));
                     }
                     thread::sleep(Duration::from_micros(300));
                 }
                 assert_eq!(bookie.fence(LedgerId(ledger), KEY).unwrap().last_add_confirmed, EntryId(2998));
-                bookie.add_all_at_leisure([add_op(ledger, 3000, 500)], &sink);
-                assert!(matches!(told.recv_timeout(PATIENCE).unwrap().result, Err(BookieError::Fenced { .. })));
+                bookie.add_all_maybe_inline([add_op(ledger, 3000, 500)], &sink);
+                assert!(matches!(results.recv_timeout(TIMEOUT).unwrap().result, Err(BookieError::Fenced { .. })));
             });
         }
     });
 }
 
 #[test]
-fn nobody_waits_for_a_caller_that_panicked() {
+fn a_panic_during_an_inline_commit_fails_other_requests() {
     let (bookie, collected) = (Arc::new(open(&SimDisk::new(1))), Arc::new(Collected::default()));
     let (own, other, sink) = (bookie.clone(), bookie.clone(), collected.clone());
     let panic = move || {
@@ -133,6 +133,6 @@ fn nobody_waits_for_a_caller_that_panicked() {
     };
     assert!(thread::spawn(move || until_borrowed(&own, 100, 100_000, panic)).join().is_err());
     assert!(matches!(collected.take()[0].result, Err(BookieError::Gone { .. })));
-    assert!(matches!(bookie.keep_number(7), Err(BookieError::Gone { .. })) && bookie.is_read_only());
+    assert!(matches!(bookie.store_counter(7), Err(BookieError::Gone { .. })) && bookie.is_read_only());
     bookie.close();
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bookie::{
-    Bookie, BookieConfig, BookieCore, CompactionConfig, CompactionKind, CompactionRate, Compactor, OpenError,
+    Bookie, BookieConfig, BookieStateMachine, CompactionConfig, CompactionKind, CompactionRate, Compactor, OpenError,
     Recovered, Stats,
 };
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId};
@@ -16,31 +16,31 @@ use disk::{BLOCK, Disk, OpenMode};
 use crate::common;
 use crate::common::{add, add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, read, write_lac};
 
-fn open_with(disk: &SimDisk, config: BookieConfig) -> (BookieCore, Compactor, Recovered) {
-    let (core, recovered) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();
+fn open_with(disk: &SimDisk, config: BookieConfig) -> (BookieStateMachine, Compactor, Recovered) {
+    let (core, recovered) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     let mut compactor = core.compactor();
     assert!(!compactor.step(at(0)).is_zero(), "nothing is due at the start");
     (core, compactor, recovered)
 }
 
-fn open(disk: &SimDisk) -> (BookieCore, Compactor) {
+fn open(disk: &SimDisk) -> (BookieStateMachine, Compactor) {
     let (core, compactor, recovered) = open_with(disk, eager(config()));
-    assert!(recovered.damage.is_empty(), "{recovered:?}");
+    assert!(recovered.corruption.is_empty(), "{recovered:?}");
     (core, compactor)
 }
 
-fn stats(core: &BookieCore) -> Stats {
+fn stats(core: &BookieStateMachine) -> Stats {
     core.reader().stats()
 }
 
 /// Adds entries to ledgers 1 to `ledgers`, interleaved.
-fn fill(core: &mut BookieCore, ledgers: i64, entries: std::ops::Range<i64>) {
+fn fill(core: &mut BookieStateMachine, ledgers: i64, entries: std::ops::Range<i64>) {
     for entry in entries {
         add_all(core, (1..=ledgers).map(|ledger| add_op(ledger, entry, 700)).collect());
     }
 }
 
-fn check(core: &BookieCore, ledgers: impl IntoIterator<Item = i64>, entries: std::ops::Range<i64>) {
+fn check(core: &BookieStateMachine, ledgers: impl IntoIterator<Item = i64>, entries: std::ops::Range<i64>) {
     for ledger in ledgers {
         for entry in entries.clone() {
             assert_eq!(read(core, ledger, entry).unwrap(), entry_bytes(ledger, entry, entry - 1, 700, 0));
@@ -110,7 +110,7 @@ fn readers_find_everything_after_every_step() {
 }
 
 /// Writes another version of entry 0 of ledger 1. `salt` identifies the version.
-fn add_version(core: &mut BookieCore, salt: u8) {
+fn add_version(core: &mut BookieStateMachine, salt: u8) {
     let bytes = EntryBuf::verbatim(entry_bytes(1, 0, -1, 700, salt)).unwrap();
     add_all(core, vec![AddOp { bytes, ..add_op(1, 0, 0) }]).remove(0).unwrap();
 }
@@ -203,7 +203,7 @@ fn a_source_that_dies_during_a_merge_is_not_reused_under_it() {
 }
 
 #[test]
-fn a_damaged_segment_is_left_alone_and_the_others_are_compacted() {
+fn a_corrupt_segment_is_skipped_and_the_others_are_compacted() {
     let disk = SimDisk::new(1);
     let (mut core, mut compactor) = open(&disk);
     fill(&mut core, 6, 0..60);
@@ -219,7 +219,7 @@ fn a_damaged_segment_is_left_alone_and_the_others_are_compacted() {
     assert!(stats(&core).segments <= 3 && stats(&core).segments < before, "{:?}", stats(&core));
     assert!(disk.files().contains_key(Path::new("log/1.seg")));
     for _ in 0..2 {
-        assert!(matches!(read(&core, 1, 0), Err(BookieError::Damaged { .. })));
+        assert!(matches!(read(&core, 1, 0), Err(BookieError::Corrupt { .. })));
         check(&core, [1], 60..60);
         for entry in 1..60 {
             assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 700, 0));
@@ -229,7 +229,7 @@ fn a_damaged_segment_is_left_alone_and_the_others_are_compacted() {
 }
 
 /// A log with one sorted segment that holds ledgers 1 and 2.
-fn sorted() -> (SimDisk, BookieCore, String) {
+fn sorted() -> (SimDisk, BookieStateMachine, String) {
     let disk = SimDisk::new(1);
     let (mut core, mut compactor) = open(&disk);
     fill(&mut core, 6, 0..40);
@@ -247,13 +247,13 @@ fn a_lost_sorted_segment_is_noticed_at_the_start() {
     let (disk, core, name) = sorted();
     drop(core);
     disk.remove(Path::new(&name)).unwrap();
-    let refused = BookieCore::open(eager(config()), Arc::new(disk.clone())).err().unwrap();
+    let refused = BookieStateMachine::open(eager(config()), Arc::new(disk.clone())).err().unwrap();
     assert_eq!(
         refused.to_string(),
         format!("`{name}` is missing although ledgers may have entries in it: put it back")
     );
-    let given_up = BookieConfig { accept_damage: true, ..eager(config()) };
-    let (core, _) = BookieCore::open(given_up, Arc::new(disk)).unwrap();
+    let given_up = BookieConfig { accept_corruption: true, ..eager(config()) };
+    let (core, _) = BookieStateMachine::open(given_up, Arc::new(disk)).unwrap();
     assert!(read(&core, 1, 0).is_err());
 }
 
@@ -264,12 +264,12 @@ fn a_lost_log_is_noticed_by_its_sorted_segments() {
     for name in disk.list(Path::new("log")).unwrap() {
         disk.remove(&Path::new("log").join(name)).unwrap();
     }
-    let refused = BookieCore::open(eager(config()), Arc::new(disk));
+    let refused = BookieStateMachine::open(eager(config()), Arc::new(disk));
     assert!(matches!(refused, Err(OpenError::Missing { .. })), "{refused:?}");
 }
 
 #[test]
-fn a_turned_bit_in_a_sorted_segment_is_noticed_and_hides_no_other_entry() {
+fn a_flipped_bit_in_a_sorted_segment_is_detected_and_hides_no_other_entry() {
     let (disk, core, name) = sorted();
     drop(core);
     let path = Path::new(&name);
@@ -283,7 +283,7 @@ fn a_turned_bit_in_a_sorted_segment_is_noticed_and_hides_no_other_entry() {
             for entry in 0..40 {
                 match read(&core, ledger, entry) {
                     Ok(bytes) => assert_eq!(bytes, entry_bytes(ledger, entry, entry - 1, 700, 0)),
-                    Err(BookieError::Damaged { .. }) => lost += 1,
+                    Err(BookieError::Corrupt { .. }) => lost += 1,
                     Err(error) => panic!("offset {offset}, entry {entry} of ledger {ledger}: {error:?}"),
                 }
             }
@@ -293,7 +293,7 @@ fn a_turned_bit_in_a_sorted_segment_is_noticed_and_hides_no_other_entry() {
 }
 
 #[test]
-fn a_sorted_segment_that_lost_its_end_casts_doubt_instead_of_denying() {
+fn a_truncated_sorted_segment_never_reports_its_entries_as_absent() {
     let (disk, core, name) = sorted();
     drop(core);
     let path = Path::new(&name);
@@ -307,10 +307,10 @@ fn a_sorted_segment_that_lost_its_end_casts_doubt_instead_of_denying() {
             for entry in 0..41 {
                 match read(&core, ledger, entry) {
                     Ok(bytes) => assert_eq!(bytes, entry_bytes(ledger, entry, entry - 1, 700, 0)),
-                    Err(BookieError::Damaged { .. } | BookieError::InDoubt { .. }) => {
-                        assert!(!recovered.damage.is_empty())
+                    Err(BookieError::Corrupt { .. } | BookieError::InDoubt { .. }) => {
+                        assert!(!recovered.corruption.is_empty())
                     }
-                    Err(BookieError::NoEntry { .. }) if entry == 40 && recovered.damage.is_empty() => {}
+                    Err(BookieError::NoEntry { .. }) if entry == 40 && recovered.corruption.is_empty() => {}
                     Err(error) => panic!("cut {cut}, entry {entry} of ledger {ledger}: {error:?}"),
                 }
             }
@@ -327,7 +327,7 @@ fn compaction_can_be_forced_suspended_and_switched_off() {
         delete(&mut core, ledger).unwrap();
     }
     let before = stats(&core).segments;
-    let control = |core: &BookieCore| core.reader();
+    let control = |core: &BookieStateMachine| core.reader();
     control(&core).suspend_compaction(CompactionKind::Minor, true);
     control(&core).suspend_compaction(CompactionKind::Major, true);
     compact(&mut core, &mut compactor, 10);
@@ -361,9 +361,10 @@ fn compaction_can_be_forced_suspended_and_switched_off() {
 fn sealed_segments_are_sorted_at_once_onto_another_disk() {
     let (log, sorted) = (SimDisk::new(1), SimDisk::new(2));
     let mut config = eager(config());
-    config.compaction.at_once = true;
+    config.compaction.sort_immediately = true;
     let open = || {
-        let (core, _) = BookieCore::open_on(config.clone(), Arc::new(log.clone()), Arc::new(sorted.clone())).unwrap();
+        let (core, _) =
+            BookieStateMachine::open_on(config.clone(), Arc::new(log.clone()), Arc::new(sorted.clone())).unwrap();
         let compactor = core.compactor();
         (core, compactor)
     };
@@ -381,11 +382,12 @@ fn sealed_segments_are_sorted_at_once_onto_another_disk() {
 }
 
 #[test]
-fn strewn_segments_are_sorted_once_when_they_are_old() {
+fn interleaved_segments_are_sorted_once_when_they_are_old() {
     let mut config = eager(config());
     (config.compaction.minor, config.compaction.major) = (None, None);
-    let strewn = bookie::Strewn { min_age: std::time::Duration::from_secs(100), max_run_bytes: 20 << 10 };
-    config.compaction.strewn = Some(strewn);
+    let interleaved =
+        bookie::InterleavedSorting { min_age: std::time::Duration::from_secs(100), max_run_bytes: 20 << 10 };
+    config.compaction.interleaved = Some(interleaved);
     config.compaction.batch_bytes = 256 << 10;
     let disk = SimDisk::new(1);
     let (mut core, mut compactor, _) = open_with(&disk, config);
@@ -433,7 +435,7 @@ fn a_nearly_full_disk_is_compacted_in_small_pieces() {
 fn data_that_dies_before_compaction_is_written_once() {
     let disk = SimDisk::new(1);
     let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, ..eager(config()) };
-    let (mut core, _) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     let mut compactor = core.compactor();
     for round in 0..20 {
         let ledger = 1 + round / 5;
@@ -452,11 +454,11 @@ fn data_that_dies_before_compaction_is_written_once() {
 }
 
 #[test]
-fn readers_and_writers_on_threads_notice_nothing() {
+fn concurrent_readers_and_writers_are_unaffected() {
     let folder = tempfile::tempdir().unwrap();
     let real: Arc<dyn Disk> = Arc::new(disk::RealDisk::open(folder.path()).unwrap());
     let mut config = BookieConfig { segment_bytes: 256 << 10, reserve_bytes: 0, ..eager(BookieConfig::default()) };
-    config.compaction.at_once = true;
+    config.compaction.sort_immediately = true;
     let (bookie, _) = Bookie::open(config, real).unwrap();
     let collected = Arc::new(common::Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
@@ -502,23 +504,23 @@ fn readers_and_writers_on_threads_notice_nothing() {
 /// When the log is idle, dead space is reclaimed without waiting for the segment to fill or for the next scheduled
 /// compaction.
 #[test]
-fn in_a_lull_the_disk_gets_back_what_is_dead() {
+fn an_idle_log_releases_dead_space() {
     let disk = SimDisk::new(1);
     let compaction = CompactionConfig { rate: CompactionRate::Unlimited, ..CompactionConfig::default() };
     let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, compaction, ..config() };
-    let (mut core, _) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     let mut compactor = core.compactor();
     compactor.step(at(0));
     add(&mut core, 2, 0, 1000).unwrap();
     for entry in 0..50 {
         add(&mut core, 1, entry, 100_000).unwrap();
     }
-    core.settle();
+    core.release_idle_resources();
     assert!(disk.files().contains_key(Path::new("log/1.seg")), "its entries are still live");
     delete(&mut core, 1).unwrap();
-    core.settle();
+    core.release_idle_resources();
     compact(&mut core, &mut compactor, 1);
-    core.settle();
+    core.release_idle_resources();
     compactor.step(at(2));
     let files: Vec<String> = disk.files().into_keys().map(|path| path.display().to_string()).collect();
     assert!(!files.iter().any(|name| name == "log/1.seg" || name.ends_with(".free")), "{files:?}");
@@ -528,10 +530,10 @@ fn in_a_lull_the_disk_gets_back_what_is_dead() {
 /// The newest segment lists the segments that must exist. When a mostly dead segment is sealed early, a new segment
 /// must take over that role.
 #[test]
-fn after_a_lull_a_missing_segment_is_noticed() {
+fn a_missing_segment_is_detected_after_idle_cleanup() {
     let disk = SimDisk::new(1);
     let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, ..config() };
-    let (mut core, _) = BookieCore::open(config.clone(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config.clone(), Arc::new(disk.clone())).unwrap();
     for entry in 0..90 {
         add(&mut core, 1, entry, 100_000).unwrap();
     }
@@ -540,46 +542,46 @@ fn after_a_lull_a_missing_segment_is_noticed() {
         add(&mut core, 3, entry, 100_000).unwrap();
     }
     delete(&mut core, 3).unwrap();
-    core.settle();
+    core.release_idle_resources();
     let disk = disk.after_kill(0);
-    assert!(BookieCore::open(config.clone(), Arc::new(disk.after_kill(0))).is_ok());
+    assert!(BookieStateMachine::open(config.clone(), Arc::new(disk.after_kill(0))).is_ok());
     disk.remove(Path::new("log/1.seg")).unwrap();
-    match BookieCore::open(config, Arc::new(disk)) {
+    match BookieStateMachine::open(config, Arc::new(disk)) {
         Err(OpenError::Missing { path }) => assert_eq!(path, Path::new("log/1.seg")),
         other => panic!("{:?}", other.map(|(_, recovered)| recovered)),
     }
 }
 
 #[test]
-fn dead_segments_are_kept_for_what_is_expected_while_the_disk_can_afford_them() {
+fn dead_segments_are_pooled_for_the_expected_load_while_space_allows() {
     const SEGMENT: u64 = 64 << 10;
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
     let kept = || disk.files().into_keys().filter(|path| path.extension().is_some_and(|end| end == "free")).count();
     (0..100).for_each(|entry| drop(add(&mut core, 1, entry, 10_000).unwrap()));
-    core.expect(10 * SEGMENT);
+    core.set_expected_bytes(10 * SEGMENT);
     delete(&mut core, 1).unwrap();
     assert_eq!(kept(), 10);
-    core.expect(8 * SEGMENT);
+    core.set_expected_bytes(8 * SEGMENT);
     assert_eq!(kept(), 8);
     disk.set_capacity_bytes(Some(disk.used_bytes() + 50 * SEGMENT));
-    core.expect(8 * SEGMENT);
+    core.set_expected_bytes(8 * SEGMENT);
     assert_eq!(kept(), 5, "a tenth of what is free");
-    core.expect(0);
+    core.set_expected_bytes(0);
     assert_eq!(kept(), config().pool_segments);
-    core.settle();
+    core.release_idle_resources();
     assert_eq!(kept(), 0);
 }
 
 #[test]
 fn a_full_disk_gets_back_the_segments_that_an_earlier_process_kept() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
     (0..100).for_each(|entry| drop(add(&mut core, 1, entry, 10_000).unwrap()));
-    core.expect(u64::MAX);
+    core.set_expected_bytes(u64::MAX);
     delete(&mut core, 1).unwrap();
     let disk = disk.after_kill(0);
-    let (mut core, _) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
     disk.set_capacity_bytes(Some(disk.used_bytes()));
     assert!(matches!(add(&mut core, 2, 0, 10_000), Err(BookieError::ReadOnly { .. })));
     core.tick();

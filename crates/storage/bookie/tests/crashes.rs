@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieCore, CompactionStatus, Compactor, Priority, Request, SYNC_POINTS};
+use bookie::{BookieConfig, BookieStateMachine, CompactionStatus, Compactor, Priority, Request, SYNC_POINTS};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
 use bytes::Bytes;
 use disk::SyncPoint;
@@ -23,7 +23,7 @@ const SEEDS: u64 = 150;
 
 /// Whether a client knows that an operation has taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Known {
+enum TookEffect {
     #[default]
     No,
     Maybe,
@@ -35,8 +35,8 @@ struct ModelLedger {
     next: i64,
     acked: BTreeMap<i64, Bytes>,
     unknown: BTreeMap<i64, Vec<Bytes>>,
-    fenced: Known,
-    deleted: Known,
+    fenced: TookEffect,
+    deleted: TookEffect,
     lac: i64,
     maybe_lac: i64,
 }
@@ -44,7 +44,7 @@ struct ModelLedger {
 struct History {
     disk: SimDisk,
     process: Process,
-    core: BookieCore,
+    core: BookieStateMachine,
     compactor: Compactor,
     /// See [`Process::syncing_too_late`].
     is_late: bool,
@@ -65,18 +65,18 @@ struct Compaction {
 
 type Outcome = Result<(), String>;
 
-fn open(disk: &SimDisk, is_late: bool) -> Result<(Process, BookieCore), String> {
+fn open(disk: &SimDisk, is_late: bool) -> Result<(Process, BookieStateMachine), String> {
     let process = Process::new(disk.clone());
     let process = if is_late { process.syncing_too_late() } else { process };
     let config = BookieConfig { segment_bytes: 32 << 10, commit_bytes: 8 << 10, ..eager(config()) };
-    let mut opened = BookieCore::open(config.clone(), Arc::new(process.clone()));
+    let mut opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     // An injected fault that hits the start makes it fail; a later attempt succeeds.
     while matches!(&opened, Err(error) if format!("{error:?}").contains("injected")) {
-        opened = BookieCore::open(config.clone(), Arc::new(process.clone()));
+        opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     }
     let (core, recovered) = opened.map_err(|error| format!("cannot open: {error:?}"))?;
-    if !recovered.damage.is_empty() {
-        return Err(format!("unexplained corruption: {:?}", recovered.damage));
+    if !recovered.corruption.is_empty() {
+        return Err(format!("unexplained corruption: {:?}", recovered.corruption));
     }
     Ok((process, core))
 }
@@ -159,7 +159,7 @@ impl History {
                 self.core.tick();
                 self.core.tick();
                 if self.rng.random_bool(0.2) {
-                    self.core.settle();
+                    self.core.release_idle_resources();
                 }
                 Ok(())
             }
@@ -195,7 +195,7 @@ impl History {
         let mut posted: Vec<(AddOp, Bytes, bool)> = Vec::new();
         let mut changes = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
-            let alive = self.ledgers.iter().filter(|(_, ledger)| ledger.deleted == Known::No);
+            let alive = self.ledgers.iter().filter(|(_, ledger)| ledger.deleted == TookEffect::No);
             let alive: Vec<i64> = alive.map(|(id, _)| *id).collect();
             let ledger = if alive.is_empty() || self.rng.random_bool(0.05) {
                 self.next_ledger += 1;
@@ -213,7 +213,7 @@ impl History {
                     let id = if is_again { self.rng.random_range(0..model.next) } else { model.next };
                     model.next = model.next.max(id + 1);
                     let bytes = entry_bytes(ledger, id, id - 1, len, salt);
-                    let recovery = model.fenced != Known::No;
+                    let recovery = model.fenced != TookEffect::No;
                     let bytes_buf = EntryBuf::verbatim(bytes.clone()).unwrap();
                     let op = AddOp { recovery, bytes: bytes_buf, ..add_op(ledger, id, 0) };
                     posted.push((op.clone(), bytes, recovery));
@@ -228,7 +228,7 @@ impl History {
                     changes.push((kind, ledger, lac));
                     requests.push(match kind {
                         90..93 => {
-                            model.fenced = model.fenced.max_maybe();
+                            model.fenced = model.fenced.at_least_maybe();
                             Request::Fence { ledger: id, key: KEY, done }
                         }
                         93..97 => {
@@ -236,7 +236,7 @@ impl History {
                             Request::WriteLac { ledger: id, key: KEY, blob: lac_blob(ledger, lac), done }
                         }
                         _ => {
-                            model.deleted = model.deleted.max_maybe();
+                            model.deleted = model.deleted.at_least_maybe();
                             Request::Delete { ledger: id, done }
                         }
                     });
@@ -256,8 +256,8 @@ impl History {
                     model.unknown.remove(&op.entry.0);
                 }
                 Ok(_) => return Err(format!("entry {op:?} was acknowledged with other bytes")),
-                Err(BookieError::Fenced { .. }) if model.fenced != Known::No && !recovery => {}
-                Err(BookieError::NoLedger { .. }) if model.deleted != Known::No => {}
+                Err(BookieError::Fenced { .. }) if model.fenced != TookEffect::No && !recovery => {}
+                Err(BookieError::NoLedger { .. }) if model.deleted != TookEffect::No => {}
                 Err(BookieError::ReadOnly { .. }) => {}
                 Err(error) if error.remedy() == Remedy::OutcomeUnknown => {
                     model.unknown.entry(op.entry.0).or_default().push(bytes);
@@ -269,9 +269,9 @@ impl History {
             let (kind, ledger, lac) = changes[number];
             let model = self.ledgers.get_mut(&ledger).unwrap();
             match (kind, result) {
-                (90..93, Ok(())) => model.fenced = Known::Yes,
+                (90..93, Ok(())) => model.fenced = TookEffect::Yes,
                 (93..97, Ok(())) => model.lac = model.lac.max(lac),
-                (97.., Ok(())) => model.deleted = Known::Yes,
+                (97.., Ok(())) => model.deleted = TookEffect::Yes,
                 _ => {}
             }
         }
@@ -283,14 +283,16 @@ impl History {
         let reader = self.core.reader();
         for (id, model) in &mut self.ledgers {
             let ledger = LedgerId(*id);
-            if model.deleted == Known::Yes || (model.deleted == Known::Maybe && !reader.ledgers().contains(&ledger)) {
-                model.deleted = Known::Yes;
+            if model.deleted == TookEffect::Yes
+                || (model.deleted == TookEffect::Maybe && !reader.ledgers().contains(&ledger))
+            {
+                model.deleted = TookEffect::Yes;
                 if reader.ledgers().contains(&ledger) {
                     return Err(format!("ledger {id} was deleted and is back"));
                 }
                 continue;
             }
-            model.deleted = Known::No;
+            model.deleted = TookEffect::No;
             for entry in 0..model.next {
                 let read = reader.read(ledger, EntryId(entry));
                 match (model.acked.get(&entry), model.unknown.get(&entry), read) {
@@ -330,7 +332,7 @@ impl History {
                 if lac.last_entry.0 != last {
                     return Err(format!("last entry of ledger {id} is {:?}, not {last}", lac.last_entry));
                 }
-            } else if model.lac > 0 || !model.acked.is_empty() || model.fenced == Known::Yes {
+            } else if model.lac > 0 || !model.acked.is_empty() || model.fenced == TookEffect::Yes {
                 return Err(format!("ledger {id} is unknown"));
             }
         }
@@ -340,11 +342,11 @@ impl History {
     fn check_fences(&mut self) -> Outcome {
         let known = self.core.reader().ledgers();
         for (id, model) in &mut self.ledgers {
-            if model.deleted == Known::Yes || !known.contains(&LedgerId(*id)) {
+            if model.deleted == TookEffect::Yes || !known.contains(&LedgerId(*id)) {
                 continue;
             }
-            let stranger = AddOp { key: OTHER_KEY, ..add_op(*id, model.next, 1) };
-            match common::add_all(&mut self.core, vec![stranger]).remove(0) {
+            let wrong_key = AddOp { key: OTHER_KEY, ..add_op(*id, model.next, 1) };
+            match common::add_all(&mut self.core, vec![wrong_key]).remove(0) {
                 Err(BookieError::Unauthorized { .. }) => {}
                 other => return Err(format!("ledger {id} has lost its key: {other:?}")),
             }
@@ -352,15 +354,17 @@ impl History {
             let op = add_op(*id, entry, 1);
             let bytes = op.bytes.to_bytes();
             match (model.fenced, common::add_all(&mut self.core, vec![op]).remove(0)) {
-                (Known::Yes | Known::Maybe, Err(BookieError::Fenced { .. })) => model.fenced = Known::Yes,
-                (Known::No | Known::Maybe, Ok(_)) => {
-                    model.fenced = Known::No;
+                (TookEffect::Yes | TookEffect::Maybe, Err(BookieError::Fenced { .. })) => {
+                    model.fenced = TookEffect::Yes
+                }
+                (TookEffect::No | TookEffect::Maybe, Ok(_)) => {
+                    model.fenced = TookEffect::No;
                     model.acked.insert(entry, bytes);
                     model.next += 1;
                 }
                 // An injected fault was still pending.
-                (Known::No | Known::Maybe, Err(BookieError::ReadOnly { .. })) => {}
-                (Known::No | Known::Maybe, Err(error)) if error.remedy() == Remedy::OutcomeUnknown => {
+                (TookEffect::No | TookEffect::Maybe, Err(BookieError::ReadOnly { .. })) => {}
+                (TookEffect::No | TookEffect::Maybe, Err(error)) if error.remedy() == Remedy::OutcomeUnknown => {
                     model.unknown.entry(entry).or_default().push(bytes);
                     model.next += 1;
                 }
@@ -371,9 +375,9 @@ impl History {
     }
 }
 
-impl Known {
-    fn max_maybe(self) -> Known {
-        if self == Known::Yes { Known::Yes } else { Known::Maybe }
+impl TookEffect {
+    fn at_least_maybe(self) -> TookEffect {
+        if self == TookEffect::Yes { TookEffect::Yes } else { TookEffect::Maybe }
     }
 }
 
@@ -417,7 +421,7 @@ fn no_sync_can_be_left_out() {
 }
 
 #[test]
-fn freeing_before_the_copy_is_durable_is_found_out() {
+fn freeing_before_the_copy_is_durable_is_detected() {
     let found =
         (0..300).find_map(|seed| History::begin(seed, None, true).and_then(|begun| play(seed, 150, begun)).err());
     println!("{found:?}");

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bookie::inspect::{SegmentFile, segments};
-use bookie::{BookieConfig, BookieCore};
+use bookie::{BookieConfig, BookieStateMachine};
 use bookkeeper_proto::LedgerId;
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
@@ -23,7 +23,7 @@ fn small() -> BookieConfig {
 /// Writes a log with sealed segments and an active one. Ledgers 1 and 2 have ten entries each.
 fn log() -> SimDisk {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(small(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
     for entry in 0..10 {
         add_all(&mut core, vec![add_op(1, entry, 2000), add_op(2, entry, 300)]).into_iter().for_each(|done| {
             done.unwrap();
@@ -47,7 +47,7 @@ fn everything_in_a_log_is_found() {
     let mut entries = Vec::new();
     for (at, segment) in all.iter().enumerate() {
         let content = segment.read().unwrap();
-        assert_eq!((content.is_sealed, &content.damaged[..], content.torn), (at + 1 < all.len(), &[][..], None));
+        assert_eq!((content.is_sealed, &content.corrupt[..], content.torn), (at + 1 < all.len(), &[][..], None));
         assert!(content.entries.is_sorted_by_key(|entry| entry.offset));
         assert!(content.entries.iter().all(|entry| entry.offset + u64::from(entry.len) <= content.end));
         for entry in &content.entries {
@@ -72,7 +72,7 @@ fn everything_in_a_log_is_found() {
 #[test]
 fn deleted_ledgers_are_marked_and_pooled_files_are_left_out() {
     let disk = log();
-    let (mut core, _) = BookieCore::open(small(), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
     delete(&mut core, 1).unwrap();
     let states: Vec<_> = found(&disk).iter().flat_map(|segment| segment.read().unwrap().states).collect();
     assert!(states.iter().any(|state| state.ledger == LedgerId(1) && state.is_deleted));
@@ -85,7 +85,7 @@ fn deleted_ledgers_are_marked_and_pooled_files_are_left_out() {
 #[test]
 fn sorted_segments_hold_what_they_were_made_from() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(eager(config()), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(eager(config()), Arc::new(disk.clone())).unwrap();
     let mut compactor = core.compactor();
     assert!(!compactor.step(at(0)).is_zero(), "nothing is due at the start");
     for entry in 0..40 {
@@ -96,7 +96,7 @@ fn sorted_segments_hold_what_they_were_made_from() {
     let sorted = segments(&disk, Path::new("sorted")).unwrap();
     let [segment] = &sorted[..] else { panic!("{sorted:?}") };
     let content = segment.read().unwrap();
-    assert!(segment.is_sorted && content.is_sealed && content.damaged.is_empty());
+    assert!(segment.is_sorted && content.is_sealed && content.corrupt.is_empty());
     assert!(content.entries.is_sorted_by_key(|entry| (entry.ledger, entry.entry)));
     for entry in &content.entries {
         let expected = entry_bytes(entry.ledger.0, entry.entry.0, entry.entry.0 - 1, 700, 0);
@@ -116,7 +116,7 @@ fn sorted_segments_hold_what_they_were_made_from() {
 }
 
 #[test]
-fn damage_is_said_and_what_is_whole_is_found() {
+fn corruption_is_reported_and_intact_records_are_found() {
     let disk = log();
     let first = found(&disk).remove(0);
     let victim = first.read().unwrap().entries[0];
@@ -126,8 +126,8 @@ fn damage_is_said_and_what_is_whole_is_found() {
     file.write_all_at(&[byte[0] ^ 1], victim.offset + 100).unwrap();
     assert_eq!(first.entry(&victim).unwrap_err().kind(), ErrorKind::InvalidData);
     let content = first.read().unwrap();
-    assert_eq!(content.damaged.len(), 1);
-    assert_eq!(content.damaged[0].0, victim.offset);
+    assert_eq!(content.corrupt.len(), 1);
+    assert_eq!(content.corrupt[0].0, victim.offset);
     assert!(!content.entries.contains(&victim));
     assert!(content.is_sealed && content.entries.len() > 1);
 

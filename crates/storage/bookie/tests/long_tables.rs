@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieCore, Chore};
+use bookie::{BookieConfig, BookieStateMachine, NextTick};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use disk::simulated::SimDisk;
 use disk::{Disk, OpenMode};
@@ -15,9 +15,9 @@ use crate::common::{add, add_all, add_op, config, delete, entry_bytes, read};
 /// Entries per ledger. Together they fill two segments and part of a third.
 const ENTRIES: i64 = 40_000;
 
-fn open(disk: &SimDisk) -> BookieCore {
+fn open(disk: &SimDisk) -> BookieStateMachine {
     let config = BookieConfig { segment_bytes: 2 << 20, index_cache_bytes: 32 << 10, read_ahead_bytes: 0, ..config() };
-    BookieCore::open(config, Arc::new(disk.clone())).unwrap().0
+    BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap().0
 }
 
 /// Ledger 1 has every entry, ledger 2 every third.
@@ -28,13 +28,13 @@ fn written() -> SimDisk {
     disk
 }
 
-fn check(core: &BookieCore, entry: i64) {
+fn check(core: &BookieStateMachine, entry: i64) {
     assert_eq!(read(core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0));
     assert_eq!(read(core, 2, 3 * entry).unwrap(), entry_bytes(2, 3 * entry, 3 * entry - 1, 1, 0));
     assert!(matches!(read(core, 2, 3 * entry + 1), Err(BookieError::NoEntry { .. })), "{entry}");
 }
 
-fn all_over() -> impl Iterator<Item = i64> {
+fn scattered_entries() -> impl Iterator<Item = i64> {
     (0..200).map(|step| step * 17_011 % ENTRIES)
 }
 
@@ -42,8 +42,8 @@ fn all_over() -> impl Iterator<Item = i64> {
 fn a_read_anywhere_takes_one_page_of_the_index() {
     let disk = written();
     let core = open(&disk);
-    all_over().for_each(|entry| check(&core, entry));
-    for entry in all_over() {
+    scattered_entries().for_each(|entry| check(&core, entry));
+    for entry in scattered_entries() {
         let before = disk.read_bytes();
         read(&core, 1, entry).unwrap();
         assert!(disk.read_bytes() - before < 9 << 10, "{} bytes for entry {entry}", disk.read_bytes() - before);
@@ -53,25 +53,25 @@ fn a_read_anywhere_takes_one_page_of_the_index() {
 }
 
 #[test]
-fn a_damaged_page_hides_nothing_whether_it_was_known_before_or_not() {
+fn a_corrupt_index_page_hides_no_entry_with_a_warm_or_cold_cache() {
     let (disk, first) = (written(), Path::new("log/1.seg"));
     let known = open(&disk);
-    all_over().for_each(|entry| check(&known, entry));
+    scattered_entries().for_each(|entry| check(&known, entry));
     // The index is the last data before the footer. It ends with at least 4000 slots of ledger 2.
     let mut bytes = vec![0; (2 << 20) - disk::BLOCK];
     disk.open(first, OpenMode::Read).unwrap().read_at(&mut bytes, 0).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;
     (1..4000).for_each(|slot| disk.flip_bit(first, end - 16 * slot, 0).unwrap());
-    all_over().for_each(|entry| check(&known, entry));
+    scattered_entries().for_each(|entry| check(&known, entry));
     let fresh = open(&disk.after_kill(0));
-    all_over().for_each(|entry| check(&fresh, entry));
+    scattered_entries().for_each(|entry| check(&fresh, entry));
 }
 
 #[test]
-fn a_ledger_that_is_strewn_over_many_segments_is_read_once() {
+fn a_ledger_spread_over_many_segments_is_read_once() {
     let disk = SimDisk::new(0);
     let config = BookieConfig { segment_bytes: 64 << 10, index_cache_bytes: 1 << 10, ..config() };
-    let mut core = BookieCore::open(config, Arc::new(disk.clone())).unwrap().0;
+    let mut core = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap().0;
     // Ledger 1's entries are too far apart to be read together.
     let ops = (0..200).flat_map(|entry| [add_op(1, entry, 1), add_op(2, entry, 10 << 10)]);
     assert!(add_all(&mut core, ops.collect()).iter().all(Result::is_ok));
@@ -84,13 +84,13 @@ fn a_ledger_that_is_strewn_over_many_segments_is_read_once() {
 #[test]
 fn segments_that_die_together_are_freed_in_rounds() {
     let config = BookieConfig { segment_bytes: 32 << 10, ..config() };
-    let mut core = BookieCore::open(config, Arc::new(SimDisk::new(0))).unwrap().0;
+    let mut core = BookieStateMachine::open(config, Arc::new(SimDisk::new(0))).unwrap().0;
     (0..700).for_each(|entry| drop(add(&mut core, 1, entry, 3 << 10).unwrap()));
-    let segments = |core: &BookieCore| core.reader().stats().segments;
+    let segments = |core: &BookieStateMachine| core.reader().stats().segments;
     let before = segments(&core);
     assert!(before > 110, "{before}");
     delete(&mut core, 1).unwrap();
     assert!((before - 100..before - 50).contains(&segments(&core)), "{} of {before} are left", segments(&core));
-    let ticks = (0..100).take_while(|_| core.tick() == Chore::Soon).count();
+    let ticks = (0..100).take_while(|_| core.tick() == NextTick::Soon).count();
     assert_eq!(segments(&core), 1, "after {ticks} ticks");
 }

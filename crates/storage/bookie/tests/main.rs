@@ -3,8 +3,8 @@
 mod borrowing;
 mod common;
 mod compaction;
+mod corruption;
 mod crashes;
-mod damage;
 mod inspect;
 mod long_tables;
 mod rules;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use bookie::{Bookie, BookieConfig, BookieCore, Priority, Request};
+use bookie::{Bookie, BookieConfig, BookieStateMachine, Priority, Request};
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryBuf, EntryId, LedgerId, Remedy};
 use disk::Disk;
 use disk::simulated::{Fault, Op, SimDisk};
@@ -15,9 +15,9 @@ use crate::common::{
     write_lac,
 };
 
-fn open(disk: &SimDisk) -> BookieCore {
-    let (core, recovered) = BookieCore::open(config(), Arc::new(disk.clone())).unwrap();
-    assert!(recovered.damage.is_empty(), "{recovered:?}");
+fn open(disk: &SimDisk) -> BookieStateMachine {
+    let (core, recovered) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
+    assert!(recovered.corruption.is_empty(), "{recovered:?}");
     core
 }
 
@@ -34,7 +34,7 @@ fn name<T>(result: &Result<T, BookieError>) -> &'static str {
         Err(BookieError::ReadOnly { .. }) => "read-only",
         Err(BookieError::TooManyRequests { .. }) => "too many",
         Err(BookieError::WriteFailed { .. }) => "unknown outcome",
-        Err(BookieError::Damaged { .. }) => "corrupt",
+        Err(BookieError::Corrupt { .. }) => "corrupt",
         Err(BookieError::InDoubt { .. }) => "in doubt",
         Err(BookieError::UnknownLedgerState { .. }) => "unknown state",
         Err(BookieError::ReadFailed { .. }) => "read failed",
@@ -97,7 +97,7 @@ fn check(requests: &str, expected: &str) {
 }
 
 #[test]
-fn answers() {
+fn responses_to_request_sequences() {
     check("? 0, last, lac, ledgers", "no ledger, no ledger, no ledger, 0");
     check("a 0, ? 0, ? 1, last, lac, ledgers", "ok, ok, no entry, 0, -1, 1");
     check("a 0, a 1, a 2, lac, restart, lac, last", "ok, ok, ok, 1, 1, 2");
@@ -161,7 +161,7 @@ fn the_order_between_a_fence_and_adds_of_one_commit_holds() {
 }
 
 /// Adds large entries to one ledger, to fill a few segments.
-fn fill(core: &mut BookieCore, ledger: i64, entries: std::ops::Range<i64>) {
+fn fill(core: &mut BookieStateMachine, ledger: i64, entries: std::ops::Range<i64>) {
     for entry in entries {
         add(core, ledger, entry, 3000).unwrap();
     }
@@ -208,7 +208,7 @@ fn many_entries_are_read_together() {
 }
 
 #[test]
-fn dead_segments_are_recycled_and_what_they_knew_lives_on() {
+fn dead_segments_are_recycled_and_their_ledger_states_survive() {
     let disk = SimDisk::new(1);
     let mut core = open(&disk);
     // Ledger 1 keeps its key and its fence in the first segment only, and holds no entries.
@@ -317,7 +317,7 @@ fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_
 fn a_disk_that_fails_for_good_makes_the_bookie_read_only() {
     let disk = SimDisk::new(1);
     let process = Process::new(disk.clone());
-    let (mut core, _) = BookieCore::open(config(), Arc::new(process.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config(), Arc::new(process.clone())).unwrap();
     add(&mut core, 1, 0, 100).unwrap();
     process.kill_after(0);
     assert_eq!(name(&add(&mut core, 1, 1, 100)), "unknown outcome");
@@ -335,7 +335,7 @@ fn a_disk_that_fails_for_good_makes_the_bookie_read_only() {
 fn at_full_load_few_bytes_are_written_beside_the_entries() {
     let disk = SimDisk::new(1);
     let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, ..config() };
-    let (mut core, _) = BookieCore::open(config, Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     for batch in 0..20 {
         add_all(&mut core, (0..1000).map(|i| add_op(1, batch * 1000 + i, 1024)).collect());
     }
@@ -378,7 +378,7 @@ fn the_thread_commits_what_is_posted_and_closes_cleanly() {
 }
 
 #[test]
-fn nobody_waits_for_a_log_that_panicked() {
+fn a_panic_on_the_log_thread_fails_all_requests() {
     let (bookie, _) = Bookie::open(config(), Arc::new(SimDisk::new(1))).unwrap();
     let (entered, enters) = std::sync::mpsc::channel();
     let (go_on, goes_on) = std::sync::mpsc::channel::<()>();
@@ -393,7 +393,7 @@ fn nobody_waits_for_a_log_that_panicked() {
     let sink: Arc<dyn AddSink> = collected.clone();
     bookie.add(add_op(1, 0, 10), &sink);
     go_on.send(()).unwrap();
-    assert_eq!(name(&bookie.keep_number(7)), "gone");
+    assert_eq!(name(&bookie.store_counter(7)), "gone");
     assert_eq!(name(&bookie.fence(LedgerId(1), KEY)), "gone");
     assert!(bookie.is_read_only());
     bookie.close();
@@ -401,30 +401,30 @@ fn nobody_waits_for_a_log_that_panicked() {
 }
 
 #[test]
-fn the_last_number_is_kept_and_counts_as_no_ledger() {
+fn the_stored_counter_survives_and_is_not_listed_as_a_ledger() {
     let folder = tempfile::tempdir().unwrap();
     let real: Arc<dyn Disk> = Arc::new(disk::RealDisk::open(folder.path()).unwrap());
     let config = BookieConfig { segment_bytes: 64 << 10, pool_segments: 0, ..BookieConfig::default() };
     let (bookie, _) = Bookie::open(config.clone(), real.clone()).unwrap();
-    assert_eq!(bookie.kept_number(), 0);
+    assert_eq!(bookie.stored_counter(), 0);
     // Write more values than one segment holds.
-    (1..=40).for_each(|number| bookie.keep_number(number).unwrap());
-    bookie.keep_number(7).unwrap();
+    (1..=40).for_each(|number| bookie.store_counter(number).unwrap());
+    bookie.store_counter(7).unwrap();
     assert!(bookie.ledgers().is_empty() && bookie.stats().ledgers == 0);
     assert!(bookie.stats().segments <= 2, "segments with old values are freed: {:?}", bookie.stats());
     bookie.close();
-    assert_eq!(name(&bookie.keep_number(8)), "gone");
+    assert_eq!(name(&bookie.store_counter(8)), "gone");
     drop(bookie);
 
     let (bookie, recovered) = Bookie::open(config, real).unwrap();
-    assert_eq!((bookie.kept_number(), recovered.ledgers), (7, 0));
+    assert_eq!((bookie.stored_counter(), recovered.ledgers), (7, 0));
 }
 
 #[test]
 fn a_backlog_is_read_in_large_pieces() {
     let config = BookieConfig { segment_bytes: 4 << 20, commit_bytes: 1 << 20, ..config() };
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(config, Arc::new(disk)).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk)).unwrap();
     for entry in 0..300 {
         add(&mut core, 1, entry, 5000 + entry as usize).unwrap();
     }
@@ -443,9 +443,9 @@ fn a_backlog_is_read_in_large_pieces() {
 }
 
 #[test]
-fn a_reader_of_one_entry_after_the_other_is_read_ahead_for() {
+fn sequential_reads_use_read_ahead() {
     let config = BookieConfig { segment_bytes: 4 << 20, commit_bytes: 1 << 20, ..config() };
-    let (mut core, _) = BookieCore::open(config, Arc::new(SimDisk::new(1))).unwrap();
+    let (mut core, _) = BookieStateMachine::open(config, Arc::new(SimDisk::new(1))).unwrap();
     for batch in 0..4 {
         add_all(&mut core, (0..500).map(|entry| add_op(1, batch * 500 + entry, 1000)).collect());
     }
@@ -469,5 +469,5 @@ fn a_reader_of_one_entry_after_the_other_is_read_ahead_for() {
     assert_eq!(read(&core, 1, 34).unwrap(), entry_bytes(1, 34, 33, 1000, 0));
     delete(&mut core, 1).unwrap();
     assert_eq!(name(&read(&core, 1, 35)), "no ledger");
-    assert!(reader.read_at_hand(LedgerId(1), EntryId(35)).is_some_and(|found| found.is_err()));
+    assert!(reader.read_cached(LedgerId(1), EntryId(35)).is_some_and(|found| found.is_err()));
 }

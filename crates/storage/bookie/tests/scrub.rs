@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use bookie::{BookieConfig, BookieCore, DamagedPart, LogFolder, ScrubFinding, Storage, StorageConfig};
+use bookie::{BookieConfig, BookieStateMachine, CorruptPart, LogFolder, ScrubFinding, Storage, StorageConfig};
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode, SyncPoint};
@@ -26,7 +26,7 @@ fn log() -> BookieConfig {
 /// the sealed one.
 fn written() -> (SimDisk, BTreeMap<(i64, i64), usize>) {
     let disk = SimDisk::new(1);
-    let mut core = BookieCore::open(log(), Arc::new(disk.clone())).unwrap().0;
+    let mut core = BookieStateMachine::open(log(), Arc::new(disk.clone())).unwrap().0;
     let mut entries = BTreeMap::new();
     for entry in 0..5 {
         let all = [(1, entry, 1500), (2, entry * 2, 400), (3, entry, 300)];
@@ -50,18 +50,18 @@ fn open(disk: &SimDisk) -> Storage {
 /// Scrubs the storage, checks that the findings agree with what can be read, and returns them.
 fn check(storage: &Storage, entries: &BTreeMap<(i64, i64), usize>) -> Vec<ScrubFinding> {
     let found = storage.scrub();
-    let told: Vec<(LedgerId, EntryId)> = found.iter().flat_map(|finding| finding.entries.clone()).collect();
+    let reported: Vec<(LedgerId, EntryId)> = found.iter().flat_map(|finding| finding.entries.clone()).collect();
     for ((ledger, entry), len) in entries {
         let name = (LedgerId(*ledger), EntryId(*entry));
         match storage.read(name.0, name.1) {
             Ok(bytes) => {
                 assert_eq!(bytes, entry_bytes(*ledger, *entry, entry - 1, *len, 0));
-                assert!(!told.contains(&name), "{found:?}");
+                assert!(!reported.contains(&name), "{found:?}");
             }
             Err(BookieError::NoLedger { .. }) if *ledger == 3 => {
-                assert!(!told.contains(&name), "entries of a deleted ledger are not reported")
+                assert!(!reported.contains(&name), "entries of a deleted ledger are not reported")
             }
-            Err(BookieError::Damaged { .. }) => assert!(told.contains(&name), "{name:?} is not among {found:?}"),
+            Err(BookieError::Corrupt { .. }) => assert!(reported.contains(&name), "{name:?} is not among {found:?}"),
             Err(error) => panic!("{name:?}: {error:?}"),
         }
     }
@@ -69,7 +69,7 @@ fn check(storage: &Storage, entries: &BTreeMap<(i64, i64), usize>) -> Vec<ScrubF
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_sealed_segment_is_told_exactly() {
+fn a_flipped_bit_anywhere_in_a_sealed_segment_is_reported_exactly() {
     let (disk, entries) = written();
     let mut found_in: BTreeMap<String, usize> = BTreeMap::new();
     let mut unnoticed = 0;
@@ -78,17 +78,17 @@ fn a_flipped_bit_anywhere_in_a_sealed_segment_is_told_exactly() {
         let storage = open(&disk);
         assert!(check(&storage, &entries).is_empty());
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let to = told.clone();
-        storage.watch_damage(move |finding| to.lock().push(finding.clone()));
+        let reported = Arc::new(Mutex::new(Vec::new()));
+        let to = reported.clone();
+        storage.watch_corruption(move |finding| to.lock().push(finding.clone()));
         let found = check(&storage, &entries);
-        assert_eq!(*told.lock(), found);
+        assert_eq!(*reported.lock(), found);
         unnoticed += usize::from(found.is_empty());
         for finding in found {
             assert!(finding.file.ends_with(SEGMENT), "{finding:?}");
             let is_inside = (finding.offset..finding.offset + finding.len).contains(&offset);
             // A corrupt commit header hides the records after it.
-            assert!(is_inside || finding.part == DamagedPart::Commits, "offset {offset}: {finding:?}");
+            assert!(is_inside || finding.part == CorruptPart::Commits, "offset {offset}: {finding:?}");
             *found_in.entry(format!("{:?}", finding.part)).or_default() += 1;
         }
         let stats = &storage.folders()[0].scrub;
@@ -111,7 +111,7 @@ fn a_lost_index_hides_nothing_and_is_written_again() {
         file.write_all_at(&vec![0; (SEGMENT_BYTES - from) as usize], from).unwrap();
         file.sync(SyncPoint("test")).unwrap();
         let found = check(&storage, &entries);
-        assert!(!found.is_empty() && found.iter().all(|finding| finding.part == DamagedPart::Index), "{found:?}");
+        assert!(!found.is_empty() && found.iter().all(|finding| finding.part == CorruptPart::Index), "{found:?}");
     }
     drop(storage);
     let storage = open(&disk);
@@ -146,7 +146,7 @@ fn the_pass_in_the_background_keeps_its_rate_and_stops_with_the_storage() {
 #[test]
 fn sorted_segments_are_verified_like_those_of_the_log() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieCore::open(eager(log()), Arc::new(disk.clone())).unwrap();
+    let (mut core, _) = BookieStateMachine::open(eager(log()), Arc::new(disk.clone())).unwrap();
     let mut compactor = core.compactor();
     compactor.step(at(0));
     let mut entries = BTreeMap::new();
@@ -174,7 +174,7 @@ fn sorted_segments_are_verified_like_those_of_the_log() {
         disk.flip_bit(&sorted[0], offset, (offset % 8) as u8).unwrap();
         for finding in check(&storage, &entries) {
             assert!(Path::new(&finding.file).ends_with(&sorted[0]), "{finding:?}");
-            header += usize::from(finding.part == DamagedPart::Header);
+            header += usize::from(finding.part == CorruptPart::Header);
             commits += usize::from(!finding.entries.is_empty());
         }
     }

@@ -20,19 +20,19 @@ use crate::common::{Collected, KEY, OTHER_KEY, add_op, config, entry_bytes, lac_
 
 /// Collects the results of adds and waits for them.
 #[derive(Default)]
-struct Ends {
+struct AddResults {
     done: Mutex<Vec<AddDone>>,
     arrived: Condvar,
 }
 
-impl AddSink for Ends {
+impl AddSink for AddResults {
     fn added(&self, done: Vec<AddDone>) {
         self.done.lock().extend(done);
         self.arrived.notify_all();
     }
 }
 
-impl Ends {
+impl AddResults {
     fn wait_for(&self, count: usize) -> Vec<AddDone> {
         let mut done = self.done.lock();
         while done.len() < count {
@@ -63,11 +63,11 @@ fn disks(count: u64) -> Vec<SimDisk> {
 }
 
 fn add_all(storage: &Storage, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
-    let ends = Arc::new(Ends::default());
-    let sink: Arc<dyn AddSink> = ends.clone();
+    let results = Arc::new(AddResults::default());
+    let sink: Arc<dyn AddSink> = results.clone();
     let names: Vec<_> = ops.iter().map(|op| (op.ledger, op.entry)).collect();
     storage.add_all(ops, &sink);
-    let mut done = ends.wait_for(names.len());
+    let mut done = results.wait_for(names.len());
     done.sort_by_key(|done| names.iter().position(|name| *name == (done.ledger, done.entry)));
     done.into_iter().map(|done| done.result).collect()
 }
@@ -77,7 +77,7 @@ fn add(storage: &Storage, ledger: i64, entry: i64) -> Result<Bytes, BookieError>
 }
 
 /// Returns the number of ledgers in each directory.
-fn homes(storage: &Storage) -> Vec<u64> {
+fn ledgers_per_folder(storage: &Storage) -> Vec<u64> {
     storage.folders().into_iter().map(|folder| folder.stats.ledgers).collect()
 }
 
@@ -88,7 +88,7 @@ fn ledgers_are_spread_over_the_folders_and_found_again() {
         let storage = open(&disks);
         let ops = (0..30).flat_map(|ledger| [add_op(ledger, 0, 50), add_op(ledger, 1, 60)]).collect();
         assert!(add_all(&storage, ops).iter().all(Result::is_ok));
-        assert_eq!(homes(&storage), [10, 10, 10]);
+        assert_eq!(ledgers_per_folder(&storage), [10, 10, 10]);
         storage.close();
         assert!(matches!(add(&storage, 1, 2), Err(BookieError::Gone { .. })));
         assert_eq!(storage.read(LedgerId(7), EntryId(1)).unwrap(), entry_bytes(7, 1, 0, 60, 0), "reads go on");
@@ -99,10 +99,10 @@ fn ledgers_are_spread_over_the_folders_and_found_again() {
         assert_eq!(storage.read(LedgerId(ledger), EntryId(1)).unwrap(), entry_bytes(ledger, 1, 0, 60, 0));
         assert!(matches!(storage.read(LedgerId(ledger), EntryId(2)), Err(BookieError::NoEntry { .. })));
         assert!(add(&storage, ledger, 2).is_ok());
-        let stranger = AddOp { key: OTHER_KEY, ..add_op(ledger, 3, 5) };
-        assert!(matches!(add_all(&storage, vec![stranger])[0], Err(BookieError::Unauthorized { .. })));
+        let wrong_key = AddOp { key: OTHER_KEY, ..add_op(ledger, 3, 5) };
+        assert!(matches!(add_all(&storage, vec![wrong_key])[0], Err(BookieError::Unauthorized { .. })));
     }
-    assert_eq!(homes(&storage), [10, 10, 10]);
+    assert_eq!(ledgers_per_folder(&storage), [10, 10, 10]);
     assert!(matches!(storage.read(LedgerId(30), EntryId(0)), Err(BookieError::NoLedger { .. })));
     assert_eq!(storage.stats().entries, 30);
     assert_eq!(storage.reader().ledgers().len(), 30);
@@ -129,25 +129,25 @@ fn a_new_folder_moves_no_ledger_and_takes_new_ones() {
         add(&storage, ledger, 1).unwrap();
         assert_eq!(storage.list_entries(LedgerId(ledger)).unwrap(), [EntryRun { first: EntryId(0), last: EntryId(1) }]);
     }
-    assert_eq!(homes(&storage), [4, 5, 0]);
+    assert_eq!(ledgers_per_folder(&storage), [4, 5, 0]);
     for ledger in 10..19 {
         add(&storage, ledger, 0).unwrap();
     }
-    assert_eq!(homes(&storage), [7, 8, 3]);
+    assert_eq!(ledgers_per_folder(&storage), [7, 8, 3]);
 }
 
 #[test]
 fn a_fence_and_the_adds_around_it_keep_their_order() {
     let disks = disks(2);
     let storage = open(&disks);
-    let ends = Arc::new(Ends::default());
-    let sink: Arc<dyn AddSink> = ends.clone();
+    let results = Arc::new(AddResults::default());
+    let sink: Arc<dyn AddSink> = results.clone();
     for ledger in 0..20 {
         storage.add(add_op(ledger, 0, 10), &sink);
         storage.post(Request::Fence { ledger: LedgerId(ledger), key: KEY, done: Box::new(|_| {}) });
         storage.add(add_op(ledger, 1, 10), &sink);
     }
-    for done in ends.wait_for(40) {
+    for done in results.wait_for(40) {
         match done.entry.0 {
             0 => assert!(done.result.is_ok(), "{done:?}"),
             _ => assert!(matches!(done.result, Err(BookieError::Fenced { .. })), "{done:?}"),
@@ -209,7 +209,7 @@ fn gaps_show_in_the_list_of_entries() {
 }
 
 #[test]
-fn a_read_only_storage_takes_what_is_urgent() {
+fn a_read_only_storage_accepts_high_priority_adds() {
     let storage = open(&disks(2));
     add(&storage, 1, 0).unwrap();
     storage.set_read_only(true);
@@ -218,10 +218,10 @@ fn a_read_only_storage_takes_what_is_urgent() {
         assert!(matches!(add(&storage, ledger, 1), Err(BookieError::ReadOnly { .. })));
         let recovery = AddOp { recovery: true, ..add_op(ledger, 1, 10) };
         assert!(add_all(&storage, vec![recovery])[0].is_ok());
-        let ends = Arc::new(Ends::default());
-        let sink: Arc<dyn AddSink> = ends.clone();
+        let results = Arc::new(AddResults::default());
+        let sink: Arc<dyn AddSink> = results.clone();
         storage.post(Request::Add { op: add_op(ledger, 2, 10), priority: Priority::High, sink });
-        assert!(ends.wait_for(1)[0].result.is_ok());
+        assert!(results.wait_for(1)[0].result.is_ok());
     }
     storage.fence(LedgerId(3), KEY).unwrap();
     storage.delete(LedgerId(2)).unwrap();
@@ -261,12 +261,12 @@ fn two_with_ledgers() -> Vec<SimDisk> {
 
 fn lost(found: &[FoundFolder]) -> Vec<(&str, &LostFolder)> {
     let why = |folder: &'_ FoundFolder| folder.found.as_ref().err().cloned();
-    assert!(found.iter().filter_map(why).all(|why| !why.way_out().is_empty()));
+    assert!(found.iter().filter_map(why).all(|why| !why.remedy().is_empty()));
     found.iter().filter_map(|folder| Some((folder.path.as_str(), folder.found.as_ref().err()?))).collect()
 }
 
 #[test]
-fn a_lost_folder_leaves_the_others_usable_and_nothing_of_it_is_called_absent() {
+fn a_lost_directory_leaves_the_others_usable_and_its_ledgers_are_not_reported_absent() {
     let io: Arc<str> = "input/output error".into();
     type Losing = fn(&mut Vec<LogFolder>);
     let cases: [(LostFolder, Losing); 3] = [
@@ -346,10 +346,10 @@ fn a_storage_without_any_usable_folder_does_not_start() {
 }
 
 #[test]
-fn a_log_from_before_there_were_several_is_taken_over() {
+fn a_log_without_a_members_file_is_adopted() {
     let disk = SimDisk::new(1);
     {
-        let mut core = bookie::BookieCore::open(config(), Arc::new(disk.clone())).unwrap().0;
+        let mut core = bookie::BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap().0;
         common::add(&mut core, 3, 0, 100).unwrap();
     }
     let disks = [disk, SimDisk::new(2)];
@@ -358,11 +358,11 @@ fn a_log_from_before_there_were_several_is_taken_over() {
     for ledger in 4..8 {
         add(&storage, ledger, 0).unwrap();
     }
-    assert_eq!(homes(&storage), [3, 2]);
+    assert_eq!(ledgers_per_folder(&storage), [3, 2]);
 }
 
 #[test]
-fn a_folder_whose_list_is_damaged_or_gone_is_known_by_its_log() {
+fn a_directory_with_a_corrupt_or_missing_members_file_is_identified_by_its_log() {
     for offset in [0, 13, 20, 30, 60] {
         let disks = two_with_ledgers();
         for disk in &disks {
@@ -407,7 +407,7 @@ fn a_folder_that_begins_to_fail_takes_no_other_down() {
     for ledger in 4..12 {
         add(&storage, ledger, 0).unwrap();
     }
-    assert_eq!(homes(&storage), [10, 2]);
+    assert_eq!(ledgers_per_folder(&storage), [10, 2]);
     for ledger in 0..12 {
         assert!(storage.read(LedgerId(ledger), EntryId(0)).is_ok(), "what is there is still read");
         let absent = storage.read(LedgerId(ledger), EntryId(7)).unwrap_err();
@@ -496,7 +496,7 @@ fn full_disks_make_the_storage_read_only_and_it_comes_back() {
     for ledger in 10..16 {
         add(&storage, ledger, 0).unwrap();
     }
-    assert_eq!(homes(&storage), [8, 2], "new ledgers go to the directory with free space");
+    assert_eq!(ledgers_per_folder(&storage), [8, 2], "new ledgers go to the directory with free space");
     fill(0, 97);
     assert!(storage.is_read_only());
     let state = storage.state();

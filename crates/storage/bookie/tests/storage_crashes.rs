@@ -20,19 +20,19 @@ use rand::{Rng, SeedableRng};
 use crate::common::{KEY, add_op, config, entry_bytes};
 
 #[derive(Default)]
-struct Ends {
+struct AddResults {
     done: Mutex<Vec<AddDone>>,
     arrived: Condvar,
 }
 
-impl AddSink for Ends {
+impl AddSink for AddResults {
     fn added(&self, done: Vec<AddDone>) {
         self.done.lock().extend(done);
         self.arrived.notify_all();
     }
 }
 
-impl Ends {
+impl AddResults {
     fn wait_for(&self, count: usize) -> Vec<AddDone> {
         let mut done = self.done.lock();
         while done.len() < count {
@@ -44,7 +44,7 @@ impl Ends {
 
 /// Whether a client knows that an operation has taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Known {
+enum TookEffect {
     #[default]
     No,
     Maybe,
@@ -56,8 +56,8 @@ struct Model {
     next: i64,
     acked: BTreeMap<i64, Bytes>,
     unknown: BTreeMap<i64, Bytes>,
-    fenced: Known,
-    deleted: Known,
+    fenced: TookEffect,
+    deleted: TookEffect,
 }
 
 type Outcome = Result<(), String>;
@@ -146,7 +146,7 @@ impl History {
     }
 
     fn restart(&mut self, without_second: bool) -> Outcome {
-        self.is_away = without_second && self.all_told();
+        self.is_away = without_second && self.all_announced();
         self.away += u64::from(self.is_away);
         drop(self.storage.take());
         self.storage = Some(open(&self.disks, self.is_away)?);
@@ -155,7 +155,7 @@ impl History {
 
     /// Whether every directory has recorded the announced ledger ids. A directory whose disk refused that write must
     /// not be the only one left.
-    fn all_told(&self) -> bool {
+    fn all_announced(&self) -> bool {
         self.storage().check_disks();
         let state = self.storage().state();
         !state.folders.iter().any(|folder| folder.reason.contains("list of log directories"))
@@ -164,7 +164,7 @@ impl History {
     /// Crashes the machine: both disks lose data that was not fsynced.
     fn crash(&mut self) -> Outcome {
         self.crashes += 1;
-        let all_told = self.all_told();
+        let all_announced = self.all_announced();
         for disk in &self.disks {
             disk.crash_now();
         }
@@ -172,7 +172,7 @@ impl History {
         for disk in &mut self.disks {
             *disk = disk.after_crash(self.rng.random());
         }
-        self.is_away = all_told && self.rng.random_bool(0.2);
+        self.is_away = all_announced && self.rng.random_bool(0.2);
         self.storage = Some(open(&self.disks, self.is_away)?);
         self.check()
     }
@@ -184,13 +184,13 @@ impl History {
             let ahead = self.rng.random_range(0..6);
             self.disks[hit].fail_op(self.disks[hit].op_count() + ahead, fault);
         }
-        let ends = Arc::new(Ends::default());
-        let sink: Arc<dyn AddSink> = ends.clone();
+        let results = Arc::new(AddResults::default());
+        let sink: Arc<dyn AddSink> = results.clone();
         let mut posted = Vec::new();
         let mut ops = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
             let alive: Vec<i64> =
-                self.ledgers.iter().filter(|(_, model)| model.deleted == Known::No).map(|(id, _)| *id).collect();
+                self.ledgers.iter().filter(|(_, model)| model.deleted == TookEffect::No).map(|(id, _)| *id).collect();
             let ledger = if alive.is_empty() || self.rng.random_bool(0.1) {
                 // Sometimes jump far beyond the announced ids.
                 self.next_ledger += if self.rng.random_bool(0.2) { 3000 } else { 1 };
@@ -201,7 +201,7 @@ impl History {
             let (salt, len) = (self.rng.random(), self.rng.random_range(0..2000));
             let model = self.ledgers.entry(ledger).or_default();
             let bytes = entry_bytes(ledger, model.next, model.next - 1, len, salt);
-            let recovery = model.fenced != Known::No;
+            let recovery = model.fenced != TookEffect::No;
             let buf = EntryBuf::verbatim(bytes.clone()).unwrap();
             let op = AddOp { recovery, bytes: buf, ..add_op(ledger, model.next, 0) };
             model.next += 1;
@@ -209,7 +209,7 @@ impl History {
             ops.push(op);
         }
         self.storage().add_all(ops, &sink);
-        for done in ends.wait_for(posted.len()) {
+        for done in results.wait_for(posted.len()) {
             let (_, bytes) = posted.iter().find(|(name, _)| *name == (done.ledger, done.entry)).unwrap();
             let model = self.ledgers.get_mut(&done.ledger.0).unwrap();
             match done.result {
@@ -229,15 +229,15 @@ impl History {
         let ledger = ids[self.rng.random_range(0..ids.len())];
         match self.rng.random_range(0..100) {
             // Fencing a deleted ledger would create a new one with the same id.
-            0..4 if self.ledgers[&ledger].deleted == Known::No => {
+            0..4 if self.ledgers[&ledger].deleted == TookEffect::No => {
                 let result = self.storage().fence(LedgerId(ledger), KEY);
                 let model = self.ledgers.get_mut(&ledger).unwrap();
-                model.fenced = if result.is_ok() { Known::Yes } else { model.fenced.at_least_maybe() };
+                model.fenced = if result.is_ok() { TookEffect::Yes } else { model.fenced.at_least_maybe() };
             }
             4..8 => {
                 let result = self.storage().delete(LedgerId(ledger));
                 let model = self.ledgers.get_mut(&ledger).unwrap();
-                model.deleted = if result.is_ok() { Known::Yes } else { model.deleted.at_least_maybe() };
+                model.deleted = if result.is_ok() { TookEffect::Yes } else { model.deleted.at_least_maybe() };
             }
             _ => {}
         }
@@ -249,8 +249,8 @@ impl History {
         let known = storage.ledgers();
         for (id, model) in &mut self.ledgers {
             let ledger = LedgerId(*id);
-            if model.deleted != Known::No {
-                if model.deleted == Known::Yes && known.contains(&ledger) {
+            if model.deleted != TookEffect::No {
+                if model.deleted == TookEffect::Yes && known.contains(&ledger) {
                     return Err(format!("ledger {id} was deleted and is back"));
                 }
                 // Whether or not the deletion took effect, the ledger is not used again.
@@ -272,11 +272,11 @@ impl History {
                     }
                 }
             }
-            if model.fenced == Known::Yes && !model.acked.is_empty() {
-                let ends = Arc::new(Ends::default());
-                let sink: Arc<dyn AddSink> = ends.clone();
+            if model.fenced == TookEffect::Yes && !model.acked.is_empty() {
+                let results = Arc::new(AddResults::default());
+                let sink: Arc<dyn AddSink> = results.clone();
                 storage.add(add_op(*id, model.next, 1), &sink);
-                match &ends.wait_for(1)[0].result {
+                match &results.wait_for(1)[0].result {
                     Err(BookieError::Fenced { .. }) => {}
                     Err(BookieError::UnknownLedgerState { .. }) if self.is_away => {}
                     other => return Err(format!("ledger {id} has lost its fence: {other:?}")),
@@ -287,9 +287,9 @@ impl History {
     }
 }
 
-impl Known {
-    fn at_least_maybe(self) -> Known {
-        if self == Known::Yes { Known::Yes } else { Known::Maybe }
+impl TookEffect {
+    fn at_least_maybe(self) -> TookEffect {
+        if self == TookEffect::Yes { TookEffect::Yes } else { TookEffect::Maybe }
     }
 }
 
@@ -347,7 +347,7 @@ fn join(cut: u64, seed: u64) -> Outcome {
 }
 
 #[test]
-fn a_folder_that_joins_can_be_cut_at_any_point() {
+fn a_crash_at_any_point_while_a_directory_joins_is_safe() {
     for cut in 0..24 {
         for seed in 0..20 {
             join(cut, seed).unwrap_or_else(|error| panic!("cut {cut}, seed {seed}: {error}"));

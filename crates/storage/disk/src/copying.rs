@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::{AlignedBuf, BLOCK, DiskFile, SyncPoint};
 
 /// Bytes read and written per step. Other users of the disk wait for at most one such chunk.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// A copy of one file to another disk, made one chunk at a time.
 ///
@@ -26,7 +26,7 @@ impl FileCopy {
     /// be `file_bytes` long. The content of `to` after `end` is left unchanged.
     pub fn new(from: Arc<dyn DiskFile>, to: Arc<dyn DiskFile>, end: u64, file_bytes: u64) -> FileCopy {
         assert!(end <= file_bytes, "the destination is at least as long as the copied range");
-        let buf = AlignedBuf::zeroed(PIECE_BYTES.min(end.next_multiple_of(BLOCK as u64) as usize));
+        let buf = AlignedBuf::zeroed(CHUNK_BYTES.min(end.next_multiple_of(BLOCK as u64) as usize));
         FileCopy { from, to, at: 0, end, file_bytes, buf }
     }
 
@@ -72,9 +72,9 @@ mod tests {
     fn check(from: &dyn Disk, to: &dyn Disk, end: u64, file_bytes: u64) {
         let path = Path::new("file");
         let file = from.create(path, OpenMode::Write).unwrap();
-        let piece = vec![7; PIECE_BYTES];
+        let piece = vec![7; CHUNK_BYTES];
         for at in [0, 2, 3] {
-            file.write_all_at(&piece[..if at == 3 { 700 } else { PIECE_BYTES }], at * PIECE_BYTES as u64).unwrap();
+            file.write_all_at(&piece[..if at == 3 { 700 } else { CHUNK_BYTES }], at * CHUNK_BYTES as u64).unwrap();
         }
         for mode in [OpenMode::Write, OpenMode::Direct] {
             let name = format!("{mode:?} {end} {file_bytes}");
@@ -95,11 +95,11 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_holds_what_the_file_does_up_to_its_end() {
+    fn a_copy_matches_the_source_up_to_the_end_offset() {
         let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [from, to] = folders.each_ref().map(|folder| RealDisk::open(folder.path()).unwrap());
-        let whole = 3 * PIECE_BYTES as u64 + 700;
-        let [piece, longer] = [1, 4].map(|pieces| pieces * PIECE_BYTES as u64);
+        let whole = 3 * CHUNK_BYTES as u64 + 700;
+        let [piece, longer] = [1, 4].map(|pieces| pieces * CHUNK_BYTES as u64);
         for (end, file_bytes) in [(0, 0), (0, 5000), (4096, 4096), (piece, longer), (whole, whole), (whole, 2 * longer)]
         {
             check(&from, &to, end, file_bytes);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_too_short_is_not_taken_for_whole() {
+    fn copying_a_file_that_is_too_short_fails() {
         let disk = SimDisk::new(1);
         let file = disk.create(Path::new("a"), OpenMode::Write).unwrap();
         file.write_all_at(&[1; 5000], 0).unwrap();

@@ -81,7 +81,7 @@ impl RealDisk {
         // The process id is used only in the error message above, so it needs no fsync.
         lock.set_len(0).map_err(failed("truncate"))?;
         writeln!(lock, "{}", std::process::id()).map_err(failed("write to"))?;
-        tighten(&root);
+        restrict_permissions(&root);
         Ok(RealDisk { root, _lock: lock, direct: OnceLock::new() })
     }
 
@@ -117,7 +117,7 @@ impl RealDisk {
             options.custom_flags(direct_flag());
         }
         let path = self.root.join(path);
-        let file = options.open(&path).map_err(|error| name_path(error, &path))?;
+        let file = options.open(&path).map_err(|error| with_path(error, &path))?;
         Ok(Arc::new(RealFile { file, direct }))
     }
 }
@@ -139,7 +139,7 @@ const PRIVATE_FOLDER: u32 = 0o700;
 
 /// Restricts a directory and its immediate subdirectories to their owner, if this process's user owns them. This is
 /// best effort: some file systems do not support permissions.
-fn tighten(root: &Path) {
+fn restrict_permissions(root: &Path) {
     // Ownership is checked explicitly, because root could change the permissions of any user's directories.
     let Ok(user) = std::fs::metadata("/proc/self").map(|process| process.uid()) else { return };
     let inner = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -167,7 +167,7 @@ fn direct_flag() -> i32 {
 }
 
 /// Adds the path to an error message, which the operating system's errors lack.
-fn name_path(error: io::Error, path: &Path) -> io::Error {
+fn with_path(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
 }
 
@@ -200,23 +200,23 @@ impl Disk for RealDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let from = self.root.join(from);
-        std::fs::rename(&from, self.root.join(to)).map_err(|error| name_path(error, &from))
+        std::fs::rename(&from, self.root.join(to)).map_err(|error| with_path(error, &from))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let path = self.root.join(path);
-        std::fs::remove_file(&path).map_err(|error| name_path(error, &path))
+        std::fs::remove_file(&path).map_err(|error| with_path(error, &path))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let path = self.root.join(path);
-        create_private_folder(&path).map_err(|error| name_path(error, &path))
+        create_private_folder(&path).map_err(|error| with_path(error, &path))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         let path = self.root.join(path);
-        for entry in std::fs::read_dir(&path).map_err(|error| name_path(error, &path))? {
+        for entry in std::fs::read_dir(&path).map_err(|error| with_path(error, &path))? {
             let name = entry?.file_name().into_string();
             names.push(name.map_err(|name| io::Error::other(format!("file name {name:?} is not UTF-8")))?);
         }
@@ -226,7 +226,7 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, path: &Path, _point: SyncPoint) -> io::Result<()> {
         let path = self.root.join(path);
-        File::open(&path).and_then(|folder| folder.sync_all()).map_err(|error| name_path(error, &path))
+        File::open(&path).and_then(|folder| folder.sync_all()).map_err(|error| with_path(error, &path))
     }
 
     fn available_bytes(&self) -> io::Result<u64> {
@@ -302,7 +302,7 @@ mod tests {
     const POINT: SyncPoint = SyncPoint("test");
 
     #[test]
-    fn a_hole_takes_no_room() {
+    fn a_hole_uses_no_disk_space() {
         let folder = tempfile::tempdir().unwrap();
         let file = RealDisk::open(folder.path()).unwrap().create(Path::new("a"), OpenMode::Write).unwrap();
         file.set_len(8 << 20).unwrap();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_closed_to_other_users() {
+    fn opening_restricts_a_directory_to_its_owner() {
         let folder = tempfile::tempdir().unwrap();
         let (root, log) = (folder.path().join("data"), folder.path().join("data/log"));
         std::fs::create_dir_all(&log).unwrap();
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_created_is_closed_to_other_users() {
+    fn new_files_and_directories_are_owner_only() {
         let folder = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(folder.path().join("a/b")).unwrap();
         disk.create_dir(Path::new("log/x")).unwrap();

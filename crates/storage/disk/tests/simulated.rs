@@ -57,7 +57,7 @@ proptest! {
     /// After a crash, each file length and each sector is one that the file had since its last fsync. Without a crash,
     /// each byte is the last one written.
     #[test]
-    fn a_crash_leaves_a_mixture_of_the_past_since_the_last_sync(
+    fn a_crash_leaves_a_mix_of_states_since_the_last_fsync(
         steps in prop::collection::vec(step(), 0..40), cut in 0..60_u64, seed: u64,
     ) {
         let disk = SimDisk::new(seed);

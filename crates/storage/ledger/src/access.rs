@@ -26,7 +26,7 @@ pub trait BookieAccess: Send + Sync {
 
     /// Like [`Self::add_all`], for a caller that is otherwise idle: a bookie in this process may run one quick commit
     /// on the caller's thread.
-    fn add_all_at_leisure(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+    fn add_all_when_idle(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         self.add_all(ops, sink);
     }
 

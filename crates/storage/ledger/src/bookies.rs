@@ -71,12 +71,12 @@ pub trait Bookies: Send + Sync {
     fn note_slow(&self, _bookie: &BookieId) {}
 
     /// Whether readers should ask this bookie before unhealthy ones.
-    fn is_sound(&self, _bookie: &BookieId) -> bool {
+    fn is_healthy(&self, _bookie: &BookieId) -> bool {
         true
     }
 
     /// The bookies that must be notified of deleted ledgers. Other bookies detect deletions through the metadata store.
-    fn listeners(&self) -> &[(BookieId, Arc<dyn BookieAccess>)] {
+    fn deletion_listeners(&self) -> &[(BookieId, Arc<dyn BookieAccess>)] {
         &[]
     }
 }
@@ -131,7 +131,7 @@ impl Bookies for FixedBookies {
         if available < wanted { Err(NotEnoughBookies { wanted, available }) } else { Ok(()) }
     }
 
-    fn listeners(&self) -> &[(BookieId, Arc<dyn BookieAccess>)] {
+    fn deletion_listeners(&self) -> &[(BookieId, Arc<dyn BookieAccess>)] {
         &self.0
     }
 }

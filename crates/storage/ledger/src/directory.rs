@@ -33,13 +33,13 @@ pub use self::connections::RemoteBookies;
 pub use self::known::{DirectoryConfig, Listing};
 pub use self::quarantine::QuarantineConfig;
 
-use self::known::{Known, Wanted};
+use self::known::{KnownBookies, PlacementRequest};
 use crate::placement::{Groups, Placed, RACKS_PATH, RackMap};
 use crate::remote::RemoteConfig;
 use crate::{BookieAccess, Bookies, NotEnoughBookies, Quorums};
 
 /// Delay before retrying a failed read of the metadata store. A watch event ends the delay early.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The metadata stores that hold the bookie registrations and the rack configuration.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ pub struct DirectoryStores {
 pub struct RegisteredBookies {
     remote: RemoteBookies,
     directory: Arc<Directory>,
-    follower: JoinHandle<()>,
+    watch_task: JoinHandle<()>,
 }
 
 struct Directory {
@@ -68,7 +68,7 @@ struct Directory {
 }
 
 struct State {
-    known: Known,
+    known: KnownBookies,
     rng: StdRng,
     /// The last value read from the rack node, kept so that an invalid value is logged only once.
     racks: Option<Bytes>,
@@ -92,11 +92,11 @@ impl RegisteredBookies {
         let registrations = stores.ledgers.watch(&stores.root.available());
         let racks = stores.racks.watch(RACKS_PATH);
         let remote = RemoteBookies::new(stores.ledgers.clone(), stores.root.clone(), remote, runtime.clone());
-        let state = State { known: Known::new(config), rng, racks: None, adheres: true };
+        let state = State { known: KnownBookies::new(config), rng, racks: None, adheres: true };
         let directory = Arc::new(Directory { stores, began: Instant::now(), state: Mutex::new(state) });
-        directory.look().await?;
+        directory.refresh().await?;
         let following = directory.clone().follow(registrations, racks).instrument(info_span!("bookie directory"));
-        Ok(RegisteredBookies { remote, directory, follower: runtime.spawn(following) })
+        Ok(RegisteredBookies { remote, directory, watch_task: runtime.spawn(following) })
     }
 
     /// Returns the last known list of registered bookies.
@@ -107,7 +107,7 @@ impl RegisteredBookies {
 
 impl Drop for RegisteredBookies {
     fn drop(&mut self) {
-        self.follower.abort();
+        self.watch_task.abort();
     }
 }
 
@@ -122,7 +122,8 @@ impl Bookies for RegisteredBookies {
     }
 
     fn choose_in(&self, groups: Option<&Groups>, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
-        self.directory.place(|State { known, rng, .. }, now| known.choose(now, Wanted { quorums, groups }, rng))
+        self.directory
+            .place(|State { known, rng, .. }, now| known.choose(now, PlacementRequest { quorums, groups }, rng))
     }
 
     fn replace(
@@ -143,7 +144,7 @@ impl Bookies for RegisteredBookies {
         position: usize,
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies> {
-        let wanted = Wanted { quorums, groups };
+        let wanted = PlacementRequest { quorums, groups };
         let successors = self
             .directory
             .place(|State { known, rng, .. }, now| known.replace(now, wanted, ensemble, position, avoided, rng))?;
@@ -171,8 +172,8 @@ impl Bookies for RegisteredBookies {
         self.directory.state.lock().known.note_slow(self.directory.began.elapsed(), bookie);
     }
 
-    fn is_sound(&self, bookie: &BookieId) -> bool {
-        self.directory.state.lock().known.is_sound(self.directory.began.elapsed(), bookie)
+    fn is_healthy(&self, bookie: &BookieId) -> bool {
+        self.directory.state.lock().known.is_healthy(self.directory.began.elapsed(), bookie)
     }
 }
 
@@ -196,7 +197,7 @@ impl Directory {
     async fn follow(self: Arc<Self>, mut registrations: Watch, mut racks: Watch) {
         let mut is_current = true;
         loop {
-            let retry = if is_current { Duration::MAX } else { PAUSE };
+            let retry = if is_current { Duration::MAX } else { RETRY_DELAY };
             // Any branch order is correct because everything is read again; events of the other branches stay in their
             // queues.
             let event = tokio::select! {
@@ -206,8 +207,8 @@ impl Directory {
             };
             let Some(event) = event else { return };
             let more = std::iter::from_fn(|| registrations.try_next().or_else(|| racks.try_next()));
-            std::iter::once(event).chain(more).for_each(|event| self.hear(&event));
-            is_current = match self.look().await {
+            std::iter::once(event).chain(more).for_each(|event| self.on_watch_event(&event));
+            is_current = match self.refresh().await {
                 Ok(()) => true,
                 Err(error) => {
                     debug!(%error, "cannot read the list of bookies from the metadata store; using the last known list");
@@ -218,15 +219,15 @@ impl Directory {
     }
 
     /// Clears the failure history of a bookie that registers as writable: it has just started, or accepts writes again.
-    fn hear(&self, event: &Event) {
+    fn on_watch_event(&self, event: &Event) {
         let Event::Created { path } = event else { return };
         let writable = path.strip_prefix(&*self.stores.root.available()).and_then(|name| name.strip_prefix('/'));
         if let Some(name) = writable {
-            self.state.lock().known.forgive(&name.into());
+            self.state.lock().known.clear_history(&name.into());
         }
     }
 
-    async fn look(&self) -> Result<(), MetadataError> {
+    async fn refresh(&self) -> Result<(), MetadataError> {
         let DirectoryStores { ledgers, root, racks } = &self.stores;
         // A bookie that switches between writable and read-only is briefly in both lists, and is not chosen during that
         // time.
@@ -235,28 +236,28 @@ impl Directory {
         let bookies =
             |names: Vec<String>| names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId);
         let listing = Listing { writable: bookies(writable).collect(), read_only: bookies(read_only).collect() };
-        self.listed(listing);
+        self.update_listing(listing);
         let value = racks.get(RACKS_PATH).await?.map(|node| node.value).unwrap_or_default();
-        self.racks_read(value);
+        self.update_racks(value);
         Ok(())
     }
 
-    fn listed(&self, listing: Listing) {
+    fn update_listing(&self, listing: Listing) {
         let (writable, read_only) = (listing.writable.len(), listing.read_only.len());
-        if self.state.lock().known.listed(listing) {
+        if self.state.lock().known.update_listing(listing) {
             info!(writable, read_only, "the bookies of the cluster have changed");
         }
     }
 
-    fn racks_read(&self, value: Bytes) {
+    fn update_racks(&self, value: Bytes) {
         let mut state = self.state.lock();
         if state.racks.as_ref() == Some(&value) {
             return;
         }
         match RackMap::parse(&value) {
             Ok(map) => {
-                if !map.not_understood.is_empty() {
-                    warn!(entries = ?map.not_understood, "ignoring malformed bookie entries in the rack configuration at `{RACKS_PATH}`");
+                if !map.malformed.is_empty() {
+                    warn!(entries = ?map.malformed, "ignoring malformed bookie entries in the rack configuration at `{RACKS_PATH}`");
                 }
                 state.known.racks_changed(map);
             }

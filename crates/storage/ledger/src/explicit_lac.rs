@@ -20,15 +20,15 @@ pub struct ExplicitLac {
 
 /// An explicit LAC and the bookies to send it to.
 #[derive(Clone, Debug)]
-pub struct LacNews {
+pub struct LacBroadcast {
     pub(crate) lac: ExplicitLac,
     pub(crate) bookies: Vec<Arc<dyn BookieAccess>>,
 }
 
-impl LacNews {
+impl LacBroadcast {
     /// Sends the LAC and waits until every bookie has answered or failed. After a failure, readers learn the LAC later:
     /// from the next entry, or when the ledger is closed.
-    pub async fn tell(&self) {
+    pub async fn send(&self) {
         let mut requests = Requests::new();
         self.bookies.iter().for_each(|bookie| requests.push(bookie.write_lac(self.lac.clone())));
         while !requests.is_empty() {

@@ -22,7 +22,7 @@ use rand::rngs::StdRng;
 pub use self::replicas::Speculation;
 use crate::bookies::{Bookies, FixedBookies, NotEnoughBookies};
 use crate::placement::Groups;
-use crate::{BookieAccess, LedgerError, LedgerWriter, OnFailure, Quorums, Seats, list, recover};
+use crate::{BookieAccess, EnsembleSlots, LedgerError, LedgerWriter, OnFailure, Quorums, list, recover};
 
 /// Maximum attempts of a contended compare-and-set. Every lost attempt means that another client made progress, so this
 /// is plenty.
@@ -86,7 +86,7 @@ pub struct Ledgers {
 /// A newly created ledger: its only writer, and access to its bookies.
 pub struct NewLedger {
     pub writer: LedgerWriter,
-    pub seats: Seats,
+    pub slots: EnsembleSlots,
 }
 
 /// The state of a ledger at the time it was opened.
@@ -145,12 +145,12 @@ impl Ledgers {
         config: LedgersConfig,
         rng: StdRng,
     ) -> Ledgers {
-        Ledgers::over(store, Arc::new(FixedBookies(bookies)), config, rng)
+        Ledgers::with_bookies(store, Arc::new(FixedBookies(bookies)), config, rng)
     }
 
     /// Creates a client for any implementation of [`Bookies`]. `rng` generates the tokens by which a creator recognizes
     /// its own ledger.
-    pub fn over(
+    pub fn with_bookies(
         store: Arc<dyn MetadataStore>,
         bookies: Arc<dyn Bookies>,
         config: LedgersConfig,
@@ -169,7 +169,7 @@ impl Ledgers {
     pub async fn create_on(&self, quorums: Quorums, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
         let draft = self.draft(quorums, self.config.digest, custom).await?;
         for _ in 0..MAX_TRIES {
-            let ledger = self.draw_id().await?;
+            let ledger = self.allocate_id().await?;
             // An id with an unknown outcome is abandoned. If that write takes effect later, it leaves an empty,
             // unreferenced ledger.
             if let Claim::Ours = self.claim(ledger, &draft.metadata).await? {
@@ -216,14 +216,14 @@ impl Ledgers {
         let mut failed = None;
         for _ in 0..MAX_TRIES {
             let found = self.metadata_of(ledger).await?;
-            let layout = self.remember(ledger, &found.metadata)?;
+            let layout = self.cache_layout(ledger, &found.metadata)?;
             let replaced = match found.metadata.state {
                 LedgerState::Closed { last_entry, .. } => {
                     return Ok(LedgerHandle { ledger, metadata: found.metadata, last_confirmed: last_entry });
                 }
                 // This comes first, so that the writer can no longer change the ensemble that recovery is about to
                 // query.
-                LedgerState::Open => self.move_on(ledger, &found, LedgerState::InRecovery).await?,
+                LedgerState::Open => self.set_state(ledger, &found, LedgerState::InRecovery).await?,
                 LedgerState::InRecovery => {
                     let end = recover::find_end(self, ledger, &layout, self.key()).await?;
                     let state = LedgerState::Closed { last_entry: end.last_entry, length: end.length };
@@ -235,13 +235,13 @@ impl Ledgers {
                 failed = Some(error);
             }
         }
-        Err(self.gave_up(ledger, failed))
+        Err(self.retries_exhausted(ledger, failed))
     }
 
     /// Opens a ledger for reading without disturbing its writer. Writes nothing.
     pub async fn open_read_only(&self, ledger: LedgerId) -> Result<LedgerHandle, LedgerError> {
         let Versioned { metadata, .. } = self.metadata_of(ledger).await?;
-        self.remember(ledger, &metadata)?;
+        self.cache_layout(ledger, &metadata)?;
         let last_confirmed = match metadata.state {
             LedgerState::Closed { last_entry, .. } => last_entry,
             LedgerState::Open | LedgerState::InRecovery => self.highest_lac(ledger, &metadata).await?,
@@ -274,13 +274,13 @@ impl Ledgers {
                         found_length: found.1,
                     });
                 }
-                LedgerState::Open | LedgerState::InRecovery => match self.move_on(ledger, &found, end).await? {
+                LedgerState::Open | LedgerState::InRecovery => match self.set_state(ledger, &found, end).await? {
                     Replaced::Yes => return Ok(()),
                     Replaced::ReadAgain(error) => failed = Some(error),
                 },
             }
         }
-        Err(self.gave_up(ledger, failed))
+        Err(self.retries_exhausted(ledger, failed))
     }
 
     /// Deletes a ledger, whether open or closed. Idempotent: a missing ledger is not an error.
@@ -294,7 +294,7 @@ impl Ledgers {
             Err(source) => return Err(LedgerError::Metadata { doing: "delete", path, source }),
         }
         self.layouts.lock().remove(&ledger);
-        for (id, bookie) in self.bookies.listeners() {
+        for (id, bookie) in self.bookies.deletion_listeners() {
             if let Err(error) = bookie.forget(ledger).await {
                 // The bookie's garbage collection will still find that the ledger is no longer listed.
                 tracing::warn!(%ledger, bookie = %id, %error, "cannot notify a bookie of a deleted ledger; its garbage collection will remove the entries");
@@ -373,14 +373,14 @@ impl Ledgers {
     }
 
     fn begin(&self, ledger: LedgerId, Draft { quorums, ensemble, metadata }: Draft) -> Result<NewLedger, LedgerError> {
-        let layout = self.remember(ledger, &metadata)?;
+        let layout = self.cache_layout(ledger, &metadata)?;
         let on_failure = match self.bookies.can_replace() {
             false => OnFailure::Seal,
             true if self.config.delays_ensemble_changes => OnFailure::ReplaceWhenNeeded,
             true => OnFailure::Replace,
         };
         let writer = LedgerWriter::new(ledger, quorums, on_failure, layout.digester.clone(), self.key());
-        Ok(NewLedger { writer, seats: Seats::new(ledger, &layout, ensemble) })
+        Ok(NewLedger { writer, slots: EnsembleSlots::new(ledger, &layout, ensemble) })
     }
 
     /// Chooses the bookies for a new ledger and resolves them.
@@ -417,7 +417,7 @@ impl Ledgers {
     ///
     /// # Errors
     /// [`LedgerError::Metadata`] and [`LedgerError::IdsExhausted`].
-    pub async fn draw_id(&self) -> Result<LedgerId, LedgerError> {
+    pub async fn allocate_id(&self) -> Result<LedgerId, LedgerError> {
         let failed = |source| LedgerError::Metadata { doing: "create", path: ID_GENERATOR_PREFIX.to_owned(), source };
         let mode = CreateMode::EphemeralSequential;
         let path = self.store.create(ID_GENERATOR_PREFIX, Bytes::new(), mode).await.map_err(failed)?.path;
@@ -463,7 +463,12 @@ impl Ledgers {
     }
 
     /// Sets the ledger's state to `state` if its metadata still has the version in `found`.
-    async fn move_on(&self, ledger: LedgerId, found: &Versioned, state: LedgerState) -> Result<Replaced, LedgerError> {
+    async fn set_state(
+        &self,
+        ledger: LedgerId,
+        found: &Versioned,
+        state: LedgerState,
+    ) -> Result<Replaced, LedgerError> {
         self.replace(ledger, found, &LedgerMetadata { state, ..found.metadata.clone() }).await
     }
 
@@ -481,7 +486,7 @@ impl Ledgers {
         }
     }
 
-    pub(crate) fn gave_up(&self, ledger: LedgerId, failed: Option<MetadataError>) -> LedgerError {
+    pub(crate) fn retries_exhausted(&self, ledger: LedgerId, failed: Option<MetadataError>) -> LedgerError {
         let path = ledger_path(ledger);
         match failed {
             Some(source) if source.is_outcome_unknown() => LedgerError::Metadata { doing: "write", path, source },
@@ -490,7 +495,7 @@ impl Ledgers {
     }
 
     /// Checks the ledger's password and quorums, then caches and returns its layout.
-    pub(crate) fn remember(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<Arc<Layout>, LedgerError> {
+    pub(crate) fn cache_layout(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<Arc<Layout>, LedgerError> {
         if metadata.password.as_ref().is_some_and(|password| *password != self.config.password) {
             return Err(LedgerError::WrongPassword { ledger });
         }
@@ -523,7 +528,7 @@ impl Ledgers {
         let known = self.layouts.lock().get(&ledger).cloned();
         match known {
             Some(layout) => Ok(layout),
-            None => self.remember(ledger, &self.metadata_of(ledger).await?.metadata),
+            None => self.cache_layout(ledger, &self.metadata_of(ledger).await?.metadata),
         }
     }
 

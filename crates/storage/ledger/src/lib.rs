@@ -35,6 +35,8 @@ mod access;
 mod bookies;
 mod chain;
 pub mod directory;
+mod ensemble_change;
+mod ensemble_slots;
 mod error;
 mod explicit_lac;
 mod initialize;
@@ -46,21 +48,19 @@ mod recover;
 mod recovery;
 pub mod remote;
 mod requests;
-mod seats;
-mod succession;
 mod writer;
 
 pub use access::BookieAccess;
 pub use bookies::{Bookies, FixedBookies, NotEnoughBookies};
-pub use bookkeeper_proto::{Fenced, Seat};
-pub use chain::Chain;
+pub use bookkeeper_proto::{EnsembleSlotId, Fenced};
+pub use chain::ErrorChain;
+pub use ensemble_slots::{EnsembleChangeOutcome, EnsembleSlots, FailedSlots, ReplacementBookie};
 pub use error::LedgerError;
-pub use explicit_lac::{ExplicitLac, LacNews};
+pub use explicit_lac::{ExplicitLac, LacBroadcast};
 pub use initialize::initialize;
 pub use ledgers::{LedgerHandle, Ledgers, LedgersConfig, NewLedger, Speculation, Verify};
 pub use open_ledger::{OpenLedger, WriteError};
 pub use recovery::{Recovery, RecoveryEffect, RecoveryError, RecoveryEvent};
-pub use seats::{Seats, Succession, Successor, Vacancies};
 pub use writer::{
     AddError, EnsembleChange, LedgerWriter, NewAdd, NotOpen, OnFailure, Quorums, WriterEffect, WriterEffects,
     WriterEvent,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::{
-    AddError, LacNews, LedgerError, LedgerWriter, Ledgers, NewAdd, NewLedger, NotOpen, Seats, Vacancies, WriterEffect,
-    WriterEvent,
+    AddError, EnsembleSlots, FailedSlots, LacBroadcast, LedgerError, LedgerWriter, Ledgers, NewAdd, NewLedger, NotOpen,
+    WriterEffect, WriterEvent,
 };
 
 /// A new ledger that one task writes. This is the driver of a [`LedgerWriter`] for callers that write a ledger only
@@ -18,15 +18,15 @@ use crate::{
 pub struct OpenLedger<'a> {
     ledgers: &'a Ledgers,
     writer: LedgerWriter,
-    seats: Seats,
+    slots: EnsembleSlots,
     sink: Arc<dyn AddSink>,
     /// Results of adds: at most one per bookie and pending entry, so the caller bounds this queue by limiting its adds.
-    ends: mpsc::UnboundedReceiver<AddDone>,
+    completions: mpsc::UnboundedReceiver<AddDone>,
     effects: Vec<WriterEffect>,
     /// The failed positions that need replacement bookies.
-    vacancies: Option<Vacancies>,
+    failed_slots: Option<FailedSlots>,
     /// An explicit LAC that has not been sent to the bookies yet.
-    lac_news: Option<LacNews>,
+    lac_broadcast: Option<LacBroadcast>,
     failed: Option<AddError>,
     end: Option<(EntryId, u64)>,
 }
@@ -69,17 +69,17 @@ impl Ledgers {
 }
 
 impl<'a> OpenLedger<'a> {
-    fn new(ledgers: &'a Ledgers, NewLedger { writer, seats }: NewLedger) -> OpenLedger<'a> {
-        let (sender, ends) = mpsc::unbounded_channel();
+    fn new(ledgers: &'a Ledgers, NewLedger { writer, slots }: NewLedger) -> OpenLedger<'a> {
+        let (sender, completions) = mpsc::unbounded_channel();
         OpenLedger {
             ledgers,
             writer,
-            seats,
-            sink: Arc::new(Ends(sender)),
-            ends,
+            slots,
+            sink: Arc::new(CompletionSink(sender)),
+            completions,
             effects: Vec::new(),
-            vacancies: None,
-            lac_news: None,
+            failed_slots: None,
+            lac_broadcast: None,
             failed: None,
             end: None,
         }
@@ -113,30 +113,30 @@ impl<'a> OpenLedger<'a> {
     /// Waits until a bookie has answered or an ensemble change has finished. Cancel-safe. Call this only while adds are
     /// pending.
     pub async fn progress(&mut self) {
-        let event = match &self.vacancies {
+        let event = match &self.failed_slots {
             Some(vacancies) => {
-                let succession = self.ledgers.replace_bookies(vacancies).await;
-                self.vacancies = None;
-                self.seats.take(succession)
+                let outcome = self.ledgers.replace_bookies(vacancies).await;
+                self.failed_slots = None;
+                self.slots.apply_change(outcome)
             }
-            None => self.ends.recv().await.expect("we hold a sender, too").into(),
+            None => self.completions.recv().await.expect("we hold a sender, too").into(),
         };
-        self.tell(event);
+        self.handle_event(event);
     }
 
     /// Sends an explicit LAC, so that readers in other processes see all confirmed entries. Otherwise they learn of an
     /// entry only when the next one is written.
-    pub async fn tell_lac(&mut self) {
-        self.tell(WriterEvent::TellLac);
-        if let Some(news) = self.lac_news.take() {
-            news.tell().await;
+    pub async fn send_explicit_lac(&mut self) {
+        self.handle_event(WriterEvent::SendLac);
+        if let Some(broadcast) = self.lac_broadcast.take() {
+            broadcast.send().await;
         }
     }
 
     /// Waits for the pending adds and closes the ledger after them. Returns the last entry, or [`EntryId::NONE`] if the
     /// ledger is empty.
     pub async fn close(mut self) -> Result<EntryId, WriteError> {
-        self.tell(WriterEvent::Close);
+        self.handle_event(WriterEvent::Close);
         while self.end.is_none() && !self.writer.is_fenced() {
             self.progress().await;
         }
@@ -148,7 +148,7 @@ impl<'a> OpenLedger<'a> {
         Err(self.failed.unwrap_or(fenced).into())
     }
 
-    fn tell(&mut self, event: WriterEvent) {
+    fn handle_event(&mut self, event: WriterEvent) {
         self.writer.on_event(event, &mut self.effects);
         self.perform();
     }
@@ -156,11 +156,11 @@ impl<'a> OpenLedger<'a> {
     fn perform(&mut self) {
         for effect in self.effects.drain(..) {
             match effect {
-                WriterEffect::Send(op) => self.seats.at(op.seat).add(op, &self.sink),
+                WriterEffect::Send(op) => self.slots.at(op.slot).add(op, &self.sink),
                 WriterEffect::Confirmed { .. } => {}
                 WriterEffect::Failed { error, .. } => drop(self.failed.get_or_insert(error)),
-                WriterEffect::ChangeEnsemble(change) => self.vacancies = Some(self.seats.vacancies(&change)),
-                WriterEffect::TellLac(lac) => self.lac_news = Some(self.seats.lac_news(lac)),
+                WriterEffect::ChangeEnsemble(change) => self.failed_slots = Some(self.slots.failed_slots(&change)),
+                WriterEffect::SendLac(lac) => self.lac_broadcast = Some(self.slots.lac_broadcast(lac)),
                 WriterEffect::Seal { last_entry, length } => self.end = Some((last_entry, length)),
             }
         }
@@ -168,9 +168,9 @@ impl<'a> OpenLedger<'a> {
 }
 
 /// Forwards the results of adds to the writing task.
-struct Ends(mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         for one in done {
             // The send fails only if the writing task no longer waits for results.

@@ -27,7 +27,7 @@ pub use self::location::Location;
 pub use self::policy::{Minimum, Policy};
 pub use self::racks::{RACKS_PATH, RackMap, RackMapError, Racks};
 
-use self::search::{Free, Opening, Ring, Search};
+use self::search::{FreeBookie, OpenPosition, Ring, Search};
 use crate::{NotEnoughBookies, Quorums};
 
 /// The inputs for choosing bookies.
@@ -79,8 +79,9 @@ impl Placement<'_> {
     pub fn new_ensemble(&self, rng: &mut impl Rng) -> Result<Placed, NotEnoughBookies> {
         let size = self.quorums.ensemble();
         let own = self.own.map(|at| self.policy.site(at));
-        let openings: Vec<_> =
-            (0..size).map(|position| Opening { position, best_at: own.filter(|_| position == 0) }).collect();
+        let openings: Vec<_> = (0..size)
+            .map(|position| OpenPosition { position, preferred_site: own.filter(|_| position == 0) })
+            .collect();
         self.fill(&Ring::new(vec![None; size], self.quorums.write()), &openings, self.candidates.to_vec(), rng)
     }
 
@@ -90,20 +91,20 @@ impl Placement<'_> {
     /// The former bookie is chosen again only if there is no alternative.
     /// # Errors
     /// As for [`Self::new_ensemble`], except that only write quorums that contain `position` are checked.
-    pub fn successor(
+    pub fn replacement(
         &self,
         ensemble: &[(&BookieId, &Location)],
         position: usize,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
-        self.successors(ensemble, &[position], rng)
+        self.replacements(ensemble, &[position], rng)
     }
 
     /// Like [`Self::replacement`], for several positions at once. The bookies are returned in the order of `positions`.
     ///
     /// # Errors
     /// As for [`Self::replacement`]. A call with fewer positions may succeed.
-    pub fn successors(
+    pub fn replacements(
         &self,
         ensemble: &[(&BookieId, &Location)],
         positions: &[usize],
@@ -111,7 +112,7 @@ impl Placement<'_> {
     ) -> Result<Placed, NotEnoughBookies> {
         let mut sites: Vec<_> = ensemble.iter().map(|(_, at)| Some(self.policy.site(at))).collect();
         let openings: Vec<_> =
-            positions.iter().map(|at| Opening { position: *at, best_at: sites[*at].take() }).collect();
+            positions.iter().map(|at| OpenPosition { position: *at, preferred_site: sites[*at].take() }).collect();
         let is_former = |free: &Candidate<'_>| positions.iter().any(|at| ensemble[*at].0 == free.bookie);
         let mut candidates = self.candidates.to_vec();
         candidates.retain(|free| is_former(free) || !ensemble.iter().any(|(member, _)| *member == free.bookie));
@@ -132,11 +133,11 @@ impl Placement<'_> {
         let placement = Placement { excluded, ..*self };
         let sites: Vec<_> = at.iter().map(|at| self.policy.admits(at).then(|| self.policy.site(at))).collect();
         let minimum = self.policy.goals(self.quorums.write()).minimum;
-        let mut ways: Vec<_> =
+        let mut options: Vec<_> =
             (0..at.len()).map(|start| Ring::to_change(&sites, self.quorums.write(), minimum, start)).collect();
-        ways.sort_by_key(Vec::len);
-        let improved = ways.into_iter().find_map(|positions| {
-            let placed = placement.successors(ensemble, &positions, rng).ok().filter(|placed| placed.adheres)?;
+        options.sort_by_key(Vec::len);
+        let improved = options.into_iter().find_map(|positions| {
+            let placed = placement.replacements(ensemble, &positions, rng).ok().filter(|placed| placed.adheres)?;
             Some(positions.into_iter().zip(placed.bookies).collect())
         });
         improved.unwrap_or_default()
@@ -145,7 +146,7 @@ impl Placement<'_> {
     fn fill(
         &self,
         ring: &Ring<'_>,
-        openings: &[Opening<'_>],
+        openings: &[OpenPosition<'_>],
         mut candidates: Vec<Candidate<'_>>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
@@ -153,11 +154,11 @@ impl Placement<'_> {
         candidates.shuffle(rng);
         candidates.sort_by_key(|candidate| candidate.is_quarantined);
         let healthy = candidates.partition_point(|candidate| !candidate.is_quarantined);
-        let free = candidates.into_iter().enumerate().map(|(turn, candidate)| Free {
+        let free = candidates.into_iter().enumerate().map(|(rank, candidate)| FreeBookie {
             site: self.policy.site(candidate.at),
             bookie: candidate.bookie,
             is_quarantined: candidate.is_quarantined,
-            turn,
+            rank,
         });
         let free: Vec<_> = free.collect();
         // As in BookKeeper, choosing a quarantined bookie is worse than leaving the entries in one rack.
@@ -167,9 +168,9 @@ impl Placement<'_> {
 
     fn fill_from<'b>(
         &self,
-        free: &[Free<'b>],
+        free: &[FreeBookie<'b>],
         ring: &Ring<'b>,
-        openings: &[Opening<'b>],
+        openings: &[OpenPosition<'b>],
     ) -> Result<Placed, NotEnoughBookies> {
         let wanted = openings.len();
         if free.len() < wanted {

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::ensemble_change::change_ensemble;
 use crate::ledgers::Layout;
 use crate::requests::Requests;
-use crate::succession::change_ensemble;
-use crate::{BookieAccess, Chain, LedgerError, Ledgers, Recovery, RecoveryEffect, RecoveryEvent};
+use crate::{BookieAccess, ErrorChain, LedgerError, Ledgers, Recovery, RecoveryEffect, RecoveryEvent};
 
 /// The end of a ledger, as found by recovery.
-pub(crate) struct End {
+pub(crate) struct RecoveredEnd {
     pub(crate) last_entry: EntryId,
     pub(crate) length: u64,
     /// The ledger's segments after recovery, which may have replaced failed bookies.
@@ -27,7 +27,7 @@ pub(crate) async fn find_end(
     ledger: LedgerId,
     layout: &Layout,
     key: MasterKey,
-) -> Result<End, LedgerError> {
+) -> Result<RecoveredEnd, LedgerError> {
     let last_segment = layout.segments.last().expect("decoded metadata has a segment");
     let mut out = Vec::new();
     let digester = layout.digester.clone();
@@ -64,19 +64,22 @@ pub(crate) async fn find_end(
                     let mut ensemble = segments.last().expect("decoded metadata has a segment").bookies.clone();
                     avoided.insert(ensemble[bookie].clone());
                     let wanted = (layout.quorums, layout.groups.as_deref());
-                    let successor = ledgers.successor(ledger, wanted, &ensemble, bookie, avoided.clone()).await;
-                    let is_found = successor.is_some();
-                    if let Some(successor) = successor {
-                        ensemble[bookie] = successor.bookie;
+                    let replacement =
+                        ledgers.find_replacement(ledger, wanted, &ensemble, bookie, avoided.clone()).await;
+                    let is_found = replacement.is_some();
+                    if let Some(replacement) = replacement {
+                        ensemble[bookie] = replacement.bookie;
                         change_ensemble(&mut segments, entry, &ensemble);
                     }
                     recovery.on_event(RecoveryEvent::Replaced { bookie, is_found }, &mut out);
                 }
                 RecoveryEffect::Lost { entry, source } => {
-                    let error = Chain(&source);
+                    let error = ErrorChain(&source);
                     tracing::error!(%ledger, %entry, %error, "recovery found a lost entry at the end of a ledger; the entry keeps its id but cannot be read");
                 }
-                RecoveryEffect::Close { last_entry, length } => return Ok(End { last_entry, length, segments }),
+                RecoveryEffect::Close { last_entry, length } => {
+                    return Ok(RecoveredEnd { last_entry, length, segments });
+                }
                 RecoveryEffect::Fail(source) => return Err(LedgerError::Recovery { ledger, source }),
             }
         }

@@ -1,7 +1,7 @@
 //! The state machine of ledger recovery. Its driver is in `recover`.
 
 use bookkeeper_proto::{
-    AddOp, BookieError, Digester, EntryBuf, EntryError, EntryId, EntryView, Fenced, LedgerId, MasterKey, Seat,
+    AddOp, BookieError, Digester, EnsembleSlotId, EntryBuf, EntryError, EntryId, EntryView, Fenced, LedgerId, MasterKey,
 };
 use bytes::Bytes;
 
@@ -71,7 +71,7 @@ enum Stage {
         entry: EntryId,
         answers: Vec<Answer>,
     },
-    Over,
+    Finished,
 }
 
 #[derive(Clone)]
@@ -85,7 +85,7 @@ enum Answer {
     Lacks(RecoveryError),
     Failed(RecoveryError),
     /// The bookie did not accept the entry, and no replacement was found.
-    Deserted(RecoveryError),
+    Unreplaced(RecoveryError),
 }
 
 /// The result of a [`RecoveryEffect`]. `bookie` is a position in the ensemble.
@@ -253,7 +253,7 @@ impl Recovery {
                 if answer.held().is_some() {
                     answers[bookie] = answer;
                     let (found, answers) = (found.clone(), std::mem::take(answers));
-                    self.rewritten(found, answers, out);
+                    self.check_rewrite(found, answers, out);
                 }
             }
             (Stage::Rewriting { found, answers }, RecoveryEvent::Added { bookie, entry, result })
@@ -265,7 +265,7 @@ impl Recovery {
                     Err(source) => answers[bookie] = Answer::Failed(RecoveryError::Rewrite { bookie, entry, source }),
                 }
                 let (found, answers) = (found.clone(), std::mem::take(answers));
-                self.rewritten(found, answers, out);
+                self.check_rewrite(found, answers, out);
             }
             (Stage::Replacing { found, answers, bookie: asked }, RecoveryEvent::Replaced { bookie, is_found })
                 if bookie == *asked =>
@@ -277,8 +277,8 @@ impl Recovery {
                     out.push(RecoveryEffect::Add { bookie, op: self.recovery_add(&found) });
                     self.stage = Stage::Rewriting { found, answers };
                 } else if let Answer::Failed(error) = before {
-                    answers[bookie] = Answer::Deserted(error);
-                    self.rewritten(found, answers, out);
+                    answers[bookie] = Answer::Unreplaced(error);
+                    self.check_rewrite(found, answers, out);
                 }
             }
             (Stage::Measuring { entry: asked, answers }, RecoveryEvent::Read { bookie, entry, result })
@@ -307,7 +307,7 @@ impl Recovery {
                 | Stage::Rewriting { .. }
                 | Stage::Replacing { .. }
                 | Stage::Measuring { .. }
-                | Stage::Over,
+                | Stage::Finished,
                 RecoveryEvent::Fenced { .. }
                 | RecoveryEvent::Read { .. }
                 | RecoveryEvent::Added { .. }
@@ -331,12 +331,12 @@ impl Recovery {
         for bookie in self.quorums.write_set(found.header.entry).filter(|member| answers[*member].held().is_none()) {
             out.push(RecoveryEffect::Add { bookie, op: self.recovery_add(&found) });
         }
-        self.rewritten(found, answers, out);
+        self.check_rewrite(found, answers, out);
     }
 
     /// Advances if an ack quorum holds the entry. Otherwise waits for all responses, then replaces a failed bookie or
     /// fails.
-    fn rewritten(&mut self, found: EntryView, answers: Vec<Answer>, out: &mut Vec<RecoveryEffect>) {
+    fn check_rewrite(&mut self, found: EntryView, answers: Vec<Answer>, out: &mut Vec<RecoveryEffect>) {
         let entry = found.header.entry;
         let mut write_set = self.quorums.write_set(entry);
         let holders = write_set.clone().filter(|member| answers[*member].held().is_some()).count();
@@ -390,14 +390,14 @@ impl Recovery {
     }
 
     fn finish(&mut self, effect: RecoveryEffect, out: &mut Vec<RecoveryEffect>) {
-        self.stage = Stage::Over;
+        self.stage = Stage::Finished;
         out.push(effect);
     }
 
     fn recovery_add(&self, found: &EntryView) -> AddOp {
         let bytes = EntryBuf::verbatim(found.bytes().clone()).expect("a parsed entry has a header");
         let (ledger, entry) = (self.ledger, found.header.entry);
-        AddOp { ledger, entry, key: self.key, recovery: true, bytes, owner: 0, seat: Seat(0) }
+        AddOp { ledger, entry, key: self.key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) }
     }
 }
 
@@ -409,7 +409,7 @@ impl Answer {
     fn held(&self) -> Option<&EntryView> {
         match self {
             Answer::Holds(view) => Some(view),
-            Answer::None | Answer::Fenced | Answer::Lacks(_) | Answer::Failed(_) | Answer::Deserted(_) => None,
+            Answer::None | Answer::Fenced | Answer::Lacks(_) | Answer::Failed(_) | Answer::Unreplaced(_) => None,
         }
     }
 }
@@ -476,12 +476,12 @@ fn loss_in(answers: &[Answer]) -> Loss {
     let mut loss = Loss::None;
     for answer in answers {
         match answer {
-            Answer::Failed(RecoveryError::Read { source: BookieError::Damaged { .. }, .. }) => loss = Loss::Certain,
+            Answer::Failed(RecoveryError::Read { source: BookieError::Corrupt { .. }, .. }) => loss = Loss::Certain,
             Answer::Failed(RecoveryError::Read { source: BookieError::InDoubt { .. }, .. }) if loss == Loss::None => {
                 loss = Loss::Possible;
             }
             Answer::Failed(RecoveryError::Read { source: BookieError::InDoubt { .. }, .. }) => {}
-            Answer::Failed(_) | Answer::Deserted(_) => return Loss::None,
+            Answer::Failed(_) | Answer::Unreplaced(_) => return Loss::None,
             Answer::None | Answer::Fenced | Answer::Holds(_) | Answer::Lacks(_) => {}
         }
     }
@@ -491,12 +491,12 @@ fn loss_in(answers: &[Answer]) -> Loss {
 /// Picks the error to report when the responses were not sufficient. A failure is preferred to an absence.
 fn first_failure(answers: &[Answer]) -> RecoveryError {
     let failed = answers.iter().find_map(|answer| match answer {
-        Answer::Failed(error) | Answer::Deserted(error) => Some(error),
+        Answer::Failed(error) | Answer::Unreplaced(error) => Some(error),
         Answer::None | Answer::Fenced | Answer::Holds(_) | Answer::Lacks(_) => None,
     });
     let lacks = answers.iter().find_map(|answer| match answer {
         Answer::Lacks(error) => Some(error),
-        Answer::None | Answer::Fenced | Answer::Holds(_) | Answer::Failed(_) | Answer::Deserted(_) => None,
+        Answer::None | Answer::Fenced | Answer::Holds(_) | Answer::Failed(_) | Answer::Unreplaced(_) => None,
     });
     failed.or(lacks).cloned().expect("insufficient responses include at least one failure or absence")
 }

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn those_that_hang_are_not_polled_for_ever_and_still_answered() {
+    async fn hanging_requests_are_not_polled_forever_and_still_complete() {
         let (polls, mut owed) = (&AtomicUsize::new(0), Vec::new());
         let mut requests = Requests::new();
         for number in 0..1000 {

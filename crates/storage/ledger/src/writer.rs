@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use bookkeeper_proto::wire::LacBlob;
 use bookkeeper_proto::{
-    AddDone, AddOp, BookieError, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, LedgerMetadata, MasterKey, Remedy,
-    Seat,
+    AddDone, AddOp, BookieError, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, LedgerMetadata,
+    MasterKey, Remedy,
 };
 use bytes::Bytes;
 
@@ -89,7 +89,7 @@ pub struct LedgerWriter {
     sent_length: u64,
     last_confirmed: EntryId,
     /// The latest LAC sent to the bookies, in an entry or as an explicit LAC.
-    told_lac: EntryId,
+    sent_lac: EntryId,
     /// Payload bytes up to the last entry confirmed.
     confirmed_length: u64,
 }
@@ -124,7 +124,7 @@ struct PendingAdd {
     /// One bit per position whose bookie failed this add but stayed in the ensemble.
     failed_by: u64,
     /// A copy to send to replacement bookies; `None` if this writer never replaces bookies.
-    again: Option<EntryBuf>,
+    resend_copy: Option<EntryBuf>,
     length_after: u64,
     owner: u64,
     /// The entry as the first bookie committed it.
@@ -145,16 +145,16 @@ pub struct NewAdd<'a> {
 #[derive(Clone, Debug)]
 pub enum WriterEvent {
     /// A bookie answered an add.
-    Added { seat: Seat, entry: EntryId, result: Result<Bytes, BookieError> },
+    Added { slot: EnsembleSlotId, entry: EntryId, result: Result<Bytes, BookieError> },
     /// The result of [`WriterEffect::ChangeEnsemble`]: the new slot of each replaced position, already durable in the
     /// ledger's metadata. Positions that are not listed stay vacant.
-    EnsembleChanged { successors: Vec<(usize, Seat)> },
+    EnsembleChanged { replacements: Vec<(usize, EnsembleSlotId)> },
     /// [`WriterEffect::ChangeEnsemble`] failed because another client is recovering the ledger or has closed it.
     Superseded,
     /// Some time has passed, so replacements for vacant positions may be available now.
     Retry,
     /// Send an explicit LAC, so that readers see all confirmed entries even though no entry follows.
-    TellLac,
+    SendLac,
     /// Close the ledger after the pending adds.
     Close,
 }
@@ -178,7 +178,7 @@ pub enum WriterEffect {
     /// Find replacement bookies and record them in the metadata. Only one ensemble change is outstanding at a time.
     ChangeEnsemble(EnsembleChange),
     /// Send this explicit LAC to all bookies of the ensemble. The writer does not wait for their responses.
-    TellLac(ExplicitLac),
+    SendLac(ExplicitLac),
     /// Nothing more will be added or confirmed: close the ledger with these values. Emitted once, after all other
     /// effects.
     Seal {
@@ -200,7 +200,7 @@ impl WriterEffects for Vec<WriterEffect> {
 
 impl From<AddDone> for WriterEvent {
     fn from(done: AddDone) -> WriterEvent {
-        WriterEvent::Added { seat: done.seat, entry: done.entry, result: done.result }
+        WriterEvent::Added { slot: done.slot, entry: done.entry, result: done.result }
     }
 }
 
@@ -262,7 +262,7 @@ impl LedgerWriter {
             next_entry: EntryId(0),
             sent_length: 0,
             last_confirmed: EntryId::NONE,
-            told_lac: EntryId::NONE,
+            sent_lac: EntryId::NONE,
             confirmed_length: 0,
         }
     }
@@ -318,8 +318,8 @@ impl LedgerWriter {
 
     /// Whether a position is vacant, so that entries get fewer replicas than configured. The driver should then send
     /// [`WriterEvent::Retry`] periodically.
-    pub fn has_vacancies(&self) -> bool {
-        self.members.has_vacancies()
+    pub fn has_failed_slots(&self) -> bool {
+        self.members.has_failed_slots()
     }
 
     /// Gives an entry its id and sends it to its write set.
@@ -334,7 +334,7 @@ impl LedgerWriter {
         assert!(self.last_confirmed < entry, "entry {entry} of ledger {} is confirmed before it is sent", self.ledger);
         self.next_entry = entry.next();
         self.sent_length += (add.prefix.len() + add.payload.len()) as u64;
-        self.told_lac = self.last_confirmed;
+        self.sent_lac = self.last_confirmed;
         let header = EntryHeader {
             ledger: self.ledger,
             entry,
@@ -350,19 +350,19 @@ impl LedgerWriter {
             entry,
             acked_by: 0,
             failed_by: 0,
-            again: (self.on_failure != OnFailure::Seal).then(|| bytes.clone()),
+            resend_copy: (self.on_failure != OnFailure::Seal).then(|| bytes.clone()),
             length_after: self.sent_length,
             owner: add.owner,
             stored: Bytes::new(),
         });
 
         let (ledger, key, owner) = (self.ledger, self.key, add.owner);
-        let mut seats = self.quorums.write_set(entry).filter_map(|position| self.members.seat_at(position));
+        let mut slots = self.quorums.write_set(entry).filter_map(|position| self.members.slot_at(position));
         // If the whole write set is vacant, an ensemble change is in progress and the replacements get the entry from
         // `pending`.
-        if let Some(first) = seats.next() {
-            let op = AddOp { ledger, entry, key, recovery: false, bytes, owner, seat: first };
-            seats.for_each(|seat| out.push(WriterEffect::Send(AddOp { seat, ..op.clone() })));
+        if let Some(first) = slots.next() {
+            let op = AddOp { ledger, entry, key, recovery: false, bytes, owner, slot: first };
+            slots.for_each(|slot| out.push(WriterEffect::Send(AddOp { slot, ..op.clone() })));
             out.push(WriterEffect::Send(op));
         }
         Ok(entry)
@@ -372,8 +372,8 @@ impl LedgerWriter {
     /// fenced.
     pub fn on_event(&mut self, event: WriterEvent, out: &mut impl WriterEffects) {
         match (self.state, event) {
-            (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Ok(stored) }) => {
-                if let Some(position) = self.members.position_of(seat) {
+            (State::Open | State::Closing, WriterEvent::Added { slot, entry, result: Ok(stored) }) => {
+                if let Some(position) = self.members.position_of(slot) {
                     self.acked(position, entry, stored);
                     self.confirm(out);
                 }
@@ -387,9 +387,9 @@ impl LedgerWriter {
                 self.cause = Some(Box::new(BookieError::Fenced { ledger }));
                 self.fail_pending(|entry| AddError::Fenced { ledger, entry }, out);
             }
-            (State::Open | State::Closing, WriterEvent::Added { seat, entry, result: Err(error) }) => {
+            (State::Open | State::Closing, WriterEvent::Added { slot, entry, result: Err(error) }) => {
                 // Ignore a bookie whose position is already vacant or has a replacement.
-                let Some(position) = self.members.position_of(seat) else { return };
+                let Some(position) = self.members.position_of(slot) else { return };
                 if self.on_failure == OnFailure::Seal || error.remedy() == Remedy::GiveUp {
                     return self.end(error, out);
                 }
@@ -400,32 +400,33 @@ impl LedgerWriter {
                 self.cause = Some(Box::new(error));
                 if gone != 0 {
                     self.vacate(gone);
-                    self.find_successors(true, out);
+                    self.request_ensemble_change(true, out);
                 }
             }
-            (State::Open | State::Closing, WriterEvent::EnsembleChanged { successors }) => {
-                for (position, seat) in successors {
-                    self.members.take_over(position, seat);
-                    self.send_pending(position, seat, out);
+            (State::Open | State::Closing, WriterEvent::EnsembleChanged { replacements }) => {
+                for (position, slot) in replacements {
+                    self.members.take_over(position, slot);
+                    self.send_pending(position, slot, out);
                 }
                 // An entry that relied on the removed bookies may now need replacements for those that failed it
                 // earlier.
-                let needed = self.pending.iter().map(|add| self.needed(add)).fold(0, |all, some| all | some);
+                let needed =
+                    self.pending.iter().map(|add| self.positions_to_replace(add)).fold(0, |all, some| all | some);
                 self.vacate(needed);
                 let failed_meanwhile = self.members.end_change();
                 self.confirm(out);
                 if failed_meanwhile {
-                    self.find_successors(true, out);
+                    self.request_ensemble_change(true, out);
                 } else if !self.members.can_serve(self.quorums) {
                     let error = self.cause.take().map_or(BookieError::Gone { ledger: self.ledger }, |cause| *cause);
                     self.end(error, out);
                 }
             }
-            (State::Open | State::Closing, WriterEvent::Retry) => self.find_successors(false, out),
-            (State::Open | State::Closing, WriterEvent::TellLac) => {
-                if self.told_lac < self.last_confirmed {
-                    self.told_lac = self.last_confirmed;
-                    out.push(WriterEffect::TellLac(self.explicit_lac()));
+            (State::Open | State::Closing, WriterEvent::Retry) => self.request_ensemble_change(false, out),
+            (State::Open | State::Closing, WriterEvent::SendLac) => {
+                if self.sent_lac < self.last_confirmed {
+                    self.sent_lac = self.last_confirmed;
+                    out.push(WriterEffect::SendLac(self.explicit_lac()));
                 }
             }
             (State::Open, WriterEvent::Close) if self.pending.is_empty() => self.close(out),
@@ -440,17 +441,17 @@ impl LedgerWriter {
                 | WriterEvent::EnsembleChanged { .. }
                 | WriterEvent::Superseded
                 | WriterEvent::Retry
-                | WriterEvent::TellLac,
+                | WriterEvent::SendLac,
             ) => {}
         }
     }
 
     /// Records an ack. Acks for confirmed entries, and from bookies outside the write set, are ignored.
     fn acked(&mut self, position: usize, entry: EntryId, stored: Bytes) {
-        if let Some(place) = self.place_of(entry)
+        if let Some(index) = self.pending_index(entry)
             && self.quorums.write_set(entry).any(|member| member == position)
         {
-            let add = &mut self.pending[place];
+            let add = &mut self.pending[index];
             add.acked_by |= 1 << position;
             if add.stored.is_empty() {
                 add.stored = stored;
@@ -460,23 +461,23 @@ impl LedgerWriter {
 
     /// Records that a bookie failed to store an entry. Returns the positions that must be replaced as a result.
     fn failed(&mut self, position: usize, entry: EntryId, error: &BookieError) -> u64 {
-        let Some(place) = self.place_of(entry) else { return 0 };
-        self.pending[place].failed_by |= 1 << position;
-        let add = &self.pending[place];
-        if matches!(error, BookieError::ReadOnly { .. }) { add.failed_by } else { self.needed(add) }
+        let Some(index) = self.pending_index(entry) else { return 0 };
+        self.pending[index].failed_by |= 1 << position;
+        let add = &self.pending[index];
+        if matches!(error, BookieError::ReadOnly { .. }) { add.failed_by } else { self.positions_to_replace(add) }
     }
 
     /// Returns the index of an entry in `pending`. Pending entries have no gaps, so the index is the distance from the
     /// first one.
-    fn place_of(&self, entry: EntryId) -> Option<usize> {
-        let place = usize::try_from(entry.0 - self.last_confirmed.next().0).ok();
-        place.filter(|place| *place < self.pending.len())
+    fn pending_index(&self, entry: EntryId) -> Option<usize> {
+        let index = usize::try_from(entry.0 - self.last_confirmed.next().0).ok();
+        index.filter(|place| *place < self.pending.len())
     }
 
     /// Returns the positions that failed `add` if it cannot reach its ack quorum without them, and otherwise 0.
-    fn needed(&self, add: &PendingAdd) -> u64 {
+    fn positions_to_replace(&self, add: &PendingAdd) -> u64 {
         let may_ack =
-            |position: &usize| add.failed_by & 1 << position == 0 && self.members.seat_at(*position).is_some();
+            |position: &usize| add.failed_by & 1 << position == 0 && self.members.slot_at(*position).is_some();
         let finds_quorum = self.quorums.write_set(add.entry).filter(may_ack).count() >= self.quorums.ack();
         if finds_quorum { 0 } else { add.failed_by }
     }
@@ -510,20 +511,20 @@ impl LedgerWriter {
         }
     }
 
-    fn find_successors(&mut self, is_first_try: bool, out: &mut impl WriterEffects) {
+    fn request_ensemble_change(&mut self, is_first_try: bool, out: &mut impl WriterEffects) {
         if let Some(positions) = self.members.begin_change() {
             let first_entry = self.last_confirmed.next();
             out.push(WriterEffect::ChangeEnsemble(EnsembleChange { first_entry, positions, is_first_try }));
         }
     }
 
-    fn send_pending(&self, position: usize, seat: Seat, out: &mut impl WriterEffects) {
+    fn send_pending(&self, position: usize, slot: EnsembleSlotId, out: &mut impl WriterEffects) {
         for add in &self.pending {
             if self.quorums.write_set(add.entry).any(|member| member == position) {
                 let bytes =
-                    add.again.clone().expect("a writer that replaces bookies keeps a copy of each pending entry");
+                    add.resend_copy.clone().expect("a writer that replaces bookies keeps a copy of each pending entry");
                 let (ledger, key) = (self.ledger, self.key);
-                let op = AddOp { ledger, entry: add.entry, key, recovery: false, bytes, owner: add.owner, seat };
+                let op = AddOp { ledger, entry: add.entry, key, recovery: false, bytes, owner: add.owner, slot };
                 out.push(WriterEffect::Send(op));
             }
         }

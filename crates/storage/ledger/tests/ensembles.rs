@@ -19,7 +19,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use crate::common::{MemoryBookie, ScriptedStore, Writing, client, run};
+use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, run};
 
 struct Cluster {
     store: Arc<ScriptedStore>,
@@ -37,8 +37,8 @@ fn cluster(bookies: usize, (ensemble, write, ack): (u32, u32, u32)) -> Cluster {
 }
 
 impl Cluster {
-    fn begin(&self) -> Writing {
-        Writing::new(run(self.ledgers.create(vec![])).unwrap())
+    fn begin(&self) -> TestWriter {
+        TestWriter::new(run(self.ledgers.create(vec![])).unwrap())
     }
 
     fn kill(&self, bookie: usize) {
@@ -46,11 +46,11 @@ impl Cluster {
     }
 
     /// Adds an entry and performs every ensemble change that the writer requests.
-    fn add(&self, writing: &mut Writing, payload: &'static [u8]) {
+    fn add(&self, writing: &mut TestWriter, payload: &'static [u8]) {
         assert!(writing.add(payload), "the writer has ended: {:?}", writing.failed);
         writing.deliver_all();
-        while let Some(vacancies) = writing.vacancies.take() {
-            writing.succeed(run(self.ledgers.replace_bookies(&vacancies)));
+        while let Some(failed_slots) = writing.failed_slots.take() {
+            writing.apply_change(run(self.ledgers.replace_bookies(&failed_slots)));
             writing.deliver_all();
         }
     }
@@ -96,7 +96,7 @@ fn a_failed_bookie_is_replaced_and_misses_nothing() {
     cluster.add(&mut writing, b"d");
     assert_eq!(cluster.segments(ledger), "0:012 2:032");
     assert!((2..4).all(|entry| cluster.bookies[3].stored(ledger, entry).is_some()));
-    writing.tell(WriterEvent::Close);
+    writing.handle_event(WriterEvent::Close);
     let (last, length) = writing.sealed.unwrap();
     run(cluster.ledgers.close(ledger, last, length)).unwrap();
     assert_eq!((cluster.read_all(ledger).as_str(), writing.failed.len()), ("abcd", 0));
@@ -106,7 +106,7 @@ fn a_failed_bookie_is_replaced_and_misses_nothing() {
 fn a_ledger_keeps_the_quorums_it_was_made_with() {
     let cluster = cluster(4, (1, 1, 1));
     let created = run(cluster.ledgers.create_on(Quorums::new(3, 3, 2).unwrap(), vec![])).unwrap();
-    let mut writing = Writing::new(created);
+    let mut writing = TestWriter::new(created);
     let ledger = writing.writer.ledger();
     cluster.add(&mut writing, b"a");
     cluster.kill(1);
@@ -121,7 +121,7 @@ fn a_ledger_keeps_the_quorums_it_was_made_with() {
 }
 
 #[test]
-fn an_entry_that_needs_a_successor_waits_for_it() {
+fn an_entry_that_needs_a_replacement_waits_for_it() {
     let cluster = cluster(3, (2, 2, 2));
     let mut writing = cluster.begin();
     let ledger = writing.writer.ledger();
@@ -132,8 +132,8 @@ fn an_entry_that_needs_a_successor_waits_for_it() {
     assert_eq!(writing.confirmed, [EntryId(0)]);
     // The metadata write succeeds but its response is lost; the retry detects that.
     cluster.store.lose_answer_once("put", "/ledgers/00");
-    let vacancies = writing.vacancies.take().unwrap();
-    writing.succeed(run(cluster.ledgers.replace_bookies(&vacancies)));
+    let failed_slots = writing.failed_slots.take().unwrap();
+    writing.apply_change(run(cluster.ledgers.replace_bookies(&failed_slots)));
     writing.deliver_all();
     assert_eq!(writing.confirmed, [EntryId(0), EntryId(1)]);
     assert_eq!(cluster.segments(ledger), "0:01 1:21");
@@ -147,7 +147,7 @@ fn an_entry_that_needs_a_successor_waits_for_it() {
 }
 
 #[test]
-fn who_recovers_a_ledger_ends_its_changes() {
+fn recovery_prevents_further_ensemble_changes() {
     let cluster = cluster(3, (2, 2, 2));
     let mut writing = cluster.begin();
     let ledger = writing.writer.ledger();
@@ -156,15 +156,15 @@ fn who_recovers_a_ledger_ends_its_changes() {
     assert!(writing.add(b"b"));
     writing.deliver_all();
     let end = run(cluster.ledgers.open_recover(ledger)).unwrap().last_confirmed;
-    let vacancies = writing.vacancies.take().unwrap();
-    writing.succeed(run(cluster.ledgers.replace_bookies(&vacancies)));
+    let failed_slots = writing.failed_slots.take().unwrap();
+    writing.apply_change(run(cluster.ledgers.replace_bookies(&failed_slots)));
     assert!(writing.writer.is_fenced());
     assert_eq!((writing.confirmed.len(), end), (1, EntryId(1)));
     assert_eq!(cluster.read_all(ledger), "ab");
 }
 
 #[test]
-fn with_nobody_left_a_quorum_goes_on_and_the_lost_one_comes_back() {
+fn without_a_spare_the_quorum_continues_until_the_failed_bookie_returns() {
     let cluster = cluster(3, (3, 3, 2));
     let mut writing = cluster.begin();
     let ledger = writing.writer.ledger();
@@ -173,10 +173,10 @@ fn with_nobody_left_a_quorum_goes_on_and_the_lost_one_comes_back() {
     cluster.add(&mut writing, b"b");
     assert_eq!((writing.confirmed.len(), cluster.segments(ledger).as_str()), (2, "0:012"));
     cluster.bookies[2].heal();
-    writing.tell(WriterEvent::Retry);
+    writing.handle_event(WriterEvent::Retry);
     cluster.add(&mut writing, b"c");
     assert!(cluster.bookies[2].stored(ledger, 2).is_some());
-    assert_eq!((writing.writer.has_vacancies(), cluster.segments(ledger).as_str()), (false, "0:012"));
+    assert_eq!((writing.writer.has_failed_slots(), cluster.segments(ledger).as_str()), (false, "0:012"));
 }
 
 #[test]
@@ -185,12 +185,12 @@ fn readers_find_entries_that_have_moved() {
     let mut writing = cluster.begin();
     let ledger = writing.writer.ledger();
     cluster.add(&mut writing, b"a");
-    writing.tell(WriterEvent::Close);
+    writing.handle_event(WriterEvent::Close);
     run(cluster.ledgers.close(ledger, EntryId(0), 1)).unwrap();
     assert_eq!(cluster.read_all(ledger), "a");
     // Another client moves the entry to a different bookie, and both original bookies fail.
     let entry = cluster.bookies[0].stored(ledger, 0).unwrap();
-    cluster.bookies[2].take(ledger, 0, entry);
+    cluster.bookies[2].insert_copy(ledger, 0, entry);
     cluster.kill(0);
     cluster.kill(1);
     let mut metadata = cluster.metadata(ledger);
@@ -215,7 +215,7 @@ fn a_read_of_a_striped_ledger_brings_many_entries() {
     assert_eq!((read(5, 49, 3 * bytes + 1), read(5, 49, 0)), (vec![5, 6, 7], vec![5]));
     cluster.kill(1);
     assert_eq!(read(0, 4, usize::MAX), [0, 1, 2, 3, 4], "each has another copy");
-    cluster.bookies.iter().for_each(|bookie| bookie.damage(ledger, 3));
+    cluster.bookies.iter().for_each(|bookie| bookie.corrupt(ledger, 3));
     assert_eq!(read(0, 4, usize::MAX), [0, 1, 2]);
     assert!(run(cluster.ledgers.read(ledger, EntryId(3), EntryId(4), usize::MAX)).is_err());
 }
@@ -261,7 +261,7 @@ async fn a_bookie_that_hangs_delays_one_read() {
 }
 
 #[test]
-fn who_comes_back_is_named_again() {
+fn a_returning_bookie_is_written_back_to_the_metadata() {
     let cluster = cluster(4, (3, 3, 2));
     let mut writing = cluster.begin();
     let ledger = writing.writer.ledger();
@@ -270,29 +270,29 @@ fn who_comes_back_is_named_again() {
     assert!(writing.add(b"b"));
     writing.deliver_all();
     // The metadata will name bookie 3 without the writer knowing.
-    let vacancies = writing.vacancies.take().unwrap();
+    let failed_slots = writing.failed_slots.take().unwrap();
     for _ in 0..32 {
         cluster.store.lose_answer_once("put", "/ledgers/00");
     }
-    writing.succeed(run(cluster.ledgers.replace_bookies(&vacancies)));
+    writing.apply_change(run(cluster.ledgers.replace_bookies(&failed_slots)));
     writing.deliver_all();
-    assert_eq!((writing.writer.has_vacancies(), cluster.segments(ledger).as_str()), (true, "0:012 2:013"));
+    assert_eq!((writing.writer.has_failed_slots(), cluster.segments(ledger).as_str()), (true, "0:012 2:013"));
     // Now only bookie 2 is available as a replacement.
     cluster.bookies[2].heal();
     cluster.kill(3);
-    writing.tell(WriterEvent::Retry);
+    writing.handle_event(WriterEvent::Retry);
     cluster.add(&mut writing, b"c");
-    assert_eq!((writing.writer.has_vacancies(), cluster.segments(ledger).as_str()), (false, "0:012 2:012"));
+    assert_eq!((writing.writer.has_failed_slots(), cluster.segments(ledger).as_str()), (false, "0:012 2:012"));
 }
 
 /// Records the quorums for which replacements are requested.
-struct Noting {
+struct RecordingBookies {
     bookies: FixedBookies,
     replaced_for: Mutex<Vec<Quorums>>,
 }
 
 #[async_trait]
-impl Bookies for Noting {
+impl Bookies for RecordingBookies {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
         self.bookies.reach(bookie).await
     }
@@ -331,11 +331,11 @@ fn recovery_replaces_bookies_by_the_quorums_of_the_ledger() {
         (BookieId(format!("bookie-{i}:3181")), bookie.clone() as Arc<dyn BookieAccess>)
     };
     let bookies = FixedBookies(cluster.bookies.iter().enumerate().map(named).collect());
-    let noting = Arc::new(Noting { bookies, replaced_for: Mutex::default() });
+    let recording = Arc::new(RecordingBookies { bookies, replaced_for: Mutex::default() });
     // This client's default quorums differ from those of the ledger that it recovers.
     let config = LedgersConfig::default();
-    let other = Ledgers::over(cluster.store.clone(), noting.clone(), config, StdRng::seed_from_u64(2));
+    let other = Ledgers::with_bookies(cluster.store.clone(), recording.clone(), config, StdRng::seed_from_u64(2));
     let ledger = writing.writer.ledger();
     assert_eq!(run(other.open_recover(ledger)).unwrap().last_confirmed, EntryId(0));
-    assert_eq!(*noting.replaced_for.lock(), [Quorums::new(2, 2, 2).unwrap()]);
+    assert_eq!(*recording.replaced_for.lock(), [Quorums::new(2, 2, 2).unwrap()]);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ledger::{LedgerError, Ledgers, LedgersConfig, Verify, WriterEvent, initialize};
 use metadata::{Expected, MetadataError, MetadataStore};
 
-use crate::common::{MemoryBookie, ScriptedStore, Writing, client, run};
+use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, run};
 
 const INSTANCE: &str = "2a43d5ae-0000-4000-8000-000000000001";
 
@@ -33,8 +33,8 @@ fn cluster_with(config: LedgersConfig) -> Cluster {
 
 impl Cluster {
     /// Writes a ledger with these entries. The bookie does not know yet that the last one is confirmed.
-    fn write(&self, payloads: &[&'static [u8]]) -> Writing {
-        let mut writing = Writing::new(run(self.ledgers.create(vec![])).unwrap());
+    fn write(&self, payloads: &[&'static [u8]]) -> TestWriter {
+        let mut writing = TestWriter::new(run(self.ledgers.create(vec![])).unwrap());
         for payload in payloads {
             assert!(writing.add(payload));
             writing.deliver_all();
@@ -124,7 +124,7 @@ fn a_creator_recognises_its_own_ledger() {
 }
 
 #[test]
-fn an_id_whose_ledger_may_still_come_is_given_up() {
+fn an_id_with_an_unknown_outcome_is_abandoned() {
     let cluster = cluster();
     cluster.store.fail_once("put", "/ledgers/00", MetadataError::OutcomeUnknown { reason: "test".into() });
     // A retry with the same id would hit this fault.
@@ -179,7 +179,7 @@ fn an_id_in_use_is_passed_over() {
 fn what_was_written_is_read() {
     let cluster = cluster();
     let mut writing = cluster.write(&[b"one", b"two", b"three"]);
-    writing.tell(WriterEvent::Close);
+    writing.handle_event(WriterEvent::Close);
     let (ledger, (last, length)) = (writing.writer.ledger(), writing.sealed.unwrap());
     run(cluster.ledgers.close(ledger, last, length)).unwrap();
     assert_eq!(cluster.metadata(ledger).state, closed(2, 11));
@@ -225,7 +225,7 @@ fn recovery_finds_what_was_acknowledged() {
 }
 
 #[test]
-fn a_damaged_entry_is_no_end() {
+fn a_corrupt_entry_does_not_end_the_ledger() {
     let cluster = cluster();
     let ledger = cluster.write(&[b"0", b"1", b"2"]).writer.ledger();
     let unknown = BookieError::UnknownLedgerState { ledger, detail: "folder lost".into() };
@@ -240,7 +240,7 @@ fn a_damaged_entry_is_no_end() {
         cluster.bookie.heal();
     }
     // A permanently lost entry stays part of the ledger.
-    cluster.bookie.damage(ledger, 2);
+    cluster.bookie.corrupt(ledger, 2);
     let handle = run(cluster.ledgers.open_recover(ledger)).unwrap();
     assert_eq!(handle.metadata.state, closed(2, 3));
 }
@@ -277,7 +277,7 @@ fn an_end_is_decided_once() {
 }
 
 #[test]
-fn reading_along_disturbs_nobody() {
+fn opening_read_only_does_not_fence_the_writer() {
     let cluster = cluster();
     let mut writing = cluster.write(&[]);
     let ledger = writing.writer.ledger();
@@ -318,13 +318,13 @@ fn entries_are_verified() {
 }
 
 #[test]
-fn strangers_are_turned_away() {
+fn a_wrong_password_or_unknown_bookie_is_an_error() {
     let cluster = cluster();
     let ledger = cluster.write(&[b"0"]).writer.ledger();
     let config = LedgersConfig { password: Bytes::from_static(b"guess"), ..LedgersConfig::default() };
-    let stranger = client(&cluster.store, std::slice::from_ref(&cluster.bookie), config, 2);
+    let unauthorized = client(&cluster.store, std::slice::from_ref(&cluster.bookie), config, 2);
     let elsewhere = client(&cluster.store, &[], LedgersConfig::default(), 3);
-    for result in [run(stranger.open_recover(ledger)), run(stranger.open_read_only(ledger))] {
+    for result in [run(unauthorized.open_recover(ledger)), run(unauthorized.open_read_only(ledger))] {
         assert!(matches!(result, Err(LedgerError::WrongPassword { .. })), "{result:?}");
     }
     assert!(matches!(run(elsewhere.create(vec![])), Err(LedgerError::NotEnoughBookies(_))));
@@ -335,7 +335,7 @@ fn strangers_are_turned_away() {
 }
 
 #[test]
-fn deleting_is_idempotent_and_forgets_last() {
+fn deleting_is_idempotent_and_notifies_bookies_last() {
     let cluster = cluster();
     let ledger = cluster.write(&[b"0"]).writer.ledger();
     cluster.store.fail_once("delete", "/ledgers/00", MetadataError::SessionLost);
@@ -378,7 +378,7 @@ fn a_listing_is_complete() {
 }
 
 #[test]
-fn what_is_not_understood_fails_the_listing() {
+fn an_unexpected_node_fails_the_listing() {
     for path in [
         "/ledgers/L0000012345",              // the flat layout
         "/ledgers/000/0000/0000/0001/L2345", // the long layout, used for a short id

@@ -9,7 +9,7 @@ use ledger::{LedgerHandle, LedgersConfig, Quorums, WriterEvent, initialize};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::common::{MemoryBookie, ScriptedStore, Writing, client, poll_once, run};
+use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, poll_once, run};
 
 /// One step of one party.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ fn step(bookies: usize) -> impl Strategy<Value = Step> {
 
 /// Counts which races the histories exercised. A run that never raced proves nothing.
 #[derive(Default, Debug)]
-struct Seen {
+struct Coverage {
     fenced_writers: u32,
     confirmed_before_fence: u32,
     both_recovered: u32,
@@ -48,14 +48,14 @@ struct Seen {
     beyond_lac: u32,
 }
 
-fn play(quorums: Quorums, steps: &[Step], seen: &mut Seen) -> Result<(), TestCaseError> {
+fn play(quorums: Quorums, steps: &[Step], seen: &mut Coverage) -> Result<(), TestCaseError> {
     let store = ScriptedStore::pausing();
     let bookies: Vec<Arc<MemoryBookie>> = (0..quorums.ensemble()).map(|_| MemoryBookie::pausing()).collect();
     run(initialize(&*store, "id")).expect("a new store");
     let config = LedgersConfig { quorums, ..LedgersConfig::default() };
     let clients = [1, 2, 3].map(|seed| client(&store, &bookies, config.clone(), seed));
     let [owner, ..] = &clients;
-    let mut writing = Writing::new(run(owner.create(vec![])).expect("a new ledger"));
+    let mut writing = TestWriter::new(run(owner.create(vec![])).expect("a new ledger"));
     let ledger = writing.writer.ledger();
 
     type Task<'a, T> = Option<Pin<Box<dyn Future<Output = T> + 'a>>>;
@@ -84,7 +84,7 @@ fn play(quorums: Quorums, steps: &[Step], seen: &mut Seen) -> Result<(), TestCas
                     ends.push(handle);
                 }
             }
-            Step::Close => writing.tell(WriterEvent::Close),
+            Step::Close => writing.handle_event(WriterEvent::Close),
             Step::CloseMetadata => {
                 if let (Some((last, length)), false) = (writing.sealed, close_began) {
                     close_began = true;
@@ -128,7 +128,7 @@ fn check(quorums: (u32, u32, u32), cases: u32) {
     let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
     let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(config, rng);
-    let seen = std::cell::RefCell::new(Seen::default());
+    let seen = std::cell::RefCell::new(Coverage::default());
     let histories = vec(step(quorums.ensemble()), 0..120);
     let result = runner.run(&histories, |steps| play(quorums, &steps, &mut seen.borrow_mut()));
     result.unwrap_or_else(|error| panic!("{error}"));

@@ -11,7 +11,8 @@ use bookie::{BookieConfig, LogFolder, Storage, StorageConfig};
 use bookie_server::wire::{DiskSpace, Server, Space, TlsConfig, WireConfig, WireStats};
 use bookkeeper_proto::wire::LacBlob;
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat,
+    AddDone, AddOp, AddSink, BookieError, BookieId, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId,
+    MasterKey,
 };
 use bytes::Bytes;
 use disk::simulated::SimDisk;
@@ -26,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 const LEDGER: LedgerId = LedgerId(7);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct FixedSpace;
 
@@ -70,7 +71,7 @@ fn op(entry: i64, recovery: bool) -> AddOp {
     let header = EntryHeader { ledger: LEDGER, entry, last_add_confirmed: entry.previous(), length: 100 };
     let payload = Bytes::from(vec![entry.0 as u8; 600]);
     let bytes = EntryBuf::new(&header, &Digester::Crc32c, b"", payload.clone(), crc32c::crc32c(&payload));
-    AddOp { ledger: LEDGER, entry, key: key(), recovery, bytes, owner: 0, seat: Seat(0) }
+    AddOp { ledger: LEDGER, entry, key: key(), recovery, bytes, owner: 0, slot: EnsembleSlotId(0) }
 }
 
 fn entry(id: i64) -> Bytes {
@@ -78,9 +79,9 @@ fn entry(id: i64) -> Bytes {
 }
 
 /// Forwards the results of adds, each with the index of its bookie.
-struct Ends(usize, mpsc::UnboundedSender<(usize, AddDone)>);
+struct CompletionSink(usize, mpsc::UnboundedSender<(usize, AddDone)>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
             let _ = self.1.send((self.0, done));
@@ -89,12 +90,12 @@ impl AddSink for Ends {
 }
 
 async fn add(client: &RemoteBookie, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
-    let (sender, mut ends) = mpsc::unbounded_channel();
-    let sink: Arc<dyn AddSink> = Arc::new(Ends(0, sender));
+    let (sender, mut completions) = mpsc::unbounded_channel();
+    let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(0, sender));
     let mut results: Vec<_> = ops.iter().map(|op| (op.entry, None)).collect();
     ops.into_iter().for_each(|op| client.add(op, &sink));
     for _ in 0..results.len() {
-        let (_, done) = timeout(PATIENCE, ends.recv()).await.unwrap().unwrap();
+        let (_, done) = timeout(TIMEOUT, completions.recv()).await.unwrap().unwrap();
         results.iter_mut().find(|(entry, _)| *entry == done.entry).unwrap().1 = Some(done.result);
     }
     results.into_iter().map(|(_, result)| result.unwrap()).collect()
@@ -129,7 +130,7 @@ fn everything_a_client_asks_of_a_bookie() {
             let lac = ExplicitLac { ledger: LEDGER, key: key(), lac: EntryId(99), body: blob };
             client.write_lac(lac).await.unwrap();
             assert_eq!(client.read_lac(LEDGER).await, Ok(EntryId(99)));
-            let (lac, next) = client.next_confirmed(LEDGER, EntryId(97), PATIENCE).await.unwrap();
+            let (lac, next) = client.next_confirmed(LEDGER, EntryId(97), TIMEOUT).await.unwrap();
             assert_eq!((lac, next), (EntryId(99), Some(entry(98))));
             let (lac, next) = client.next_confirmed(LEDGER, EntryId(99), Duration::from_millis(1)).await.unwrap();
             assert_eq!((lac, next), (EntryId(99), None));
@@ -172,7 +173,7 @@ fn a_ledger_over_three_bookies_survives_its_writer_and_one_of_them() {
             written.add(Bytes::from_static(b"payload")).unwrap();
         }
         while written.last_confirmed() < EntryId(19) {
-            timeout(PATIENCE, written.progress()).await.unwrap();
+            timeout(TIMEOUT, written.progress()).await.unwrap();
         }
         (written.ledger(), written.last_confirmed())
     });
@@ -214,13 +215,13 @@ fn a_reader_follows_a_writer_to_the_end() {
             }
         };
         // The second entry carries the LAC of the first; the last entry needs an explicit LAC.
-        let (has_news, ()) = tokio::join!(reading.follow(&mut reader, PATIENCE), write);
+        let (has_news, ()) = tokio::join!(reading.follow(&mut reader, TIMEOUT), write);
         assert_eq!((has_news.unwrap(), reader.last_confirmed), (true, EntryId(0)));
-        let (has_news, ()) = tokio::join!(reading.follow(&mut reader, PATIENCE), writer.tell_lac());
+        let (has_news, ()) = tokio::join!(reading.follow(&mut reader, TIMEOUT), writer.send_explicit_lac());
         assert_eq!((has_news.unwrap(), reader.last_confirmed), (true, EntryId(1)));
-        let (has_news, last) = tokio::join!(reading.follow(&mut reader, PATIENCE), writer.close());
+        let (has_news, last) = tokio::join!(reading.follow(&mut reader, TIMEOUT), writer.close());
         assert_eq!((has_news.unwrap(), reader.last_confirmed), (true, last.unwrap()));
-        assert!(!reading.follow(&mut reader, PATIENCE).await.unwrap(), "it has ended");
+        assert!(!reading.follow(&mut reader, TIMEOUT).await.unwrap(), "it has ended");
     });
     bookies.into_iter().for_each(|bookie| bookie.server.shutdown());
 }
@@ -241,7 +242,7 @@ fn certificates(folder: &Path, authority: &str, names: &[&str]) {
 }
 
 #[test]
-fn encrypted_and_only_with_those_that_are_trusted() {
+fn tls_works_only_with_trusted_certificates() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     certificates(folder.path(), "authority", &["bookie", "client"]);

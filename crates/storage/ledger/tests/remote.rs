@@ -12,8 +12,8 @@ use bookkeeper_proto::wire::{
     Status, decode_request, encode_response,
 };
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, LedgersRoot,
-    MasterKey, Remedy, Seat, ServiceInfo,
+    AddDone, AddOp, AddSink, BookieError, BookieId, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId,
+    LedgersRoot, MasterKey, Remedy, ServiceInfo,
 };
 use bytes::{Bytes, BytesMut};
 use ledger::directory::RemoteBookies;
@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 const LEDGER: LedgerId = LedgerId(7);
 const KEY: MasterKey = MasterKey([5; 20]);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the fake bookie does with a request.
 enum Act {
@@ -119,14 +119,14 @@ fn op(id: i64) -> AddOp {
         recovery: false,
         bytes,
         owner: 100 + id as u64,
-        seat: Seat(id as u32),
+        slot: EnsembleSlotId(id as u32),
     }
 }
 
 /// Collects the results of adds.
-struct Ends(mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
             let _ = self.0.send(done);
@@ -136,15 +136,15 @@ impl AddSink for Ends {
 
 fn sink() -> (Arc<dyn AddSink>, mpsc::UnboundedReceiver<AddDone>) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    (Arc::new(Ends(sender)), receiver)
+    (Arc::new(CompletionSink(sender)), receiver)
 }
 
-async fn next(ends: &mut mpsc::UnboundedReceiver<AddDone>) -> AddDone {
-    timeout(PATIENCE, ends.recv()).await.expect("an add comes to an end").unwrap()
+async fn next(completions: &mut mpsc::UnboundedReceiver<AddDone>) -> AddDone {
+    timeout(TIMEOUT, completions.recv()).await.expect("an add comes to an end").unwrap()
 }
 
 /// Builds a successful response, with as much content as the tests need.
-fn yes(request: &Request) -> Response {
+fn success_response(request: &Request) -> Response {
     match request {
         Request::Read(read) => Response::Read {
             status: Status::Ok,
@@ -159,7 +159,7 @@ fn yes(request: &Request) -> Response {
 }
 
 fn answer(frame: &RequestFrame) -> Act {
-    Act::Answer(vec![(frame.envelope, yes(&frame.request))])
+    Act::Answer(vec![(frame.envelope, success_response(&frame.request))])
 }
 
 #[tokio::test]
@@ -243,19 +243,19 @@ async fn a_bookie_that_is_down_is_found_when_it_is_up_again() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, up).await.expect("it connects again");
+    timeout(TIMEOUT, up).await.expect("it connects again");
 }
 
 #[tokio::test]
-async fn what_is_not_answered_in_time_is_given_up_and_a_late_answer_harms_nobody() {
+async fn an_unanswered_add_times_out_and_its_late_response_is_ignored() {
     let mut late = Vec::new();
     let bookie = FakeBookie::start(move |_, frame| match &frame.request {
         Request::Add(add) if add.entry == EntryId(0) => {
-            late.push((frame.envelope, yes(&frame.request)));
+            late.push((frame.envelope, success_response(&frame.request)));
             Act::Answer(Vec::new())
         }
         _ => {
-            late.push((frame.envelope, yes(&frame.request)));
+            late.push((frame.envelope, success_response(&frame.request)));
             Act::Answer(std::mem::take(&mut late))
         }
     })
@@ -301,7 +301,7 @@ async fn several_entries_in_one_answer_or_one_by_one() {
                     Response::BatchRead { status, ledger, first, request_id, entries }
                 }
                 Request::Read(read) if read.entry >= EntryId(30) => frame.request.refusal(Status::NoEntry),
-                other => yes(other),
+                other => success_response(other),
             };
             Act::Answer(vec![(frame.envelope, response)])
         }
@@ -385,7 +385,7 @@ async fn connections_end_with_their_handle() {
     client.read_lac(LEDGER).await.unwrap();
     drop(client);
     for _ in 0..2 {
-        timeout(PATIENCE, bookie.ended.recv()).await.expect("the connection ends");
+        timeout(TIMEOUT, bookie.ended.recv()).await.expect("the connection ends");
     }
 }
 
@@ -399,7 +399,7 @@ async fn register(store: &MemoryStore, bookie: &BookieId, at: SocketAddr) {
 }
 
 #[tokio::test]
-async fn each_connection_leads_to_where_the_bookie_is_then() {
+async fn each_new_connection_uses_the_current_address() {
     // The connection ends at every tenth entry.
     let start = async || {
         let script = |_, frame: RequestFrame| match &frame.request {
@@ -424,7 +424,7 @@ async fn each_connection_leads_to_where_the_bookie_is_then() {
     assert!(!read(&kept, 10).await);
     assert!(read(&kept, 11).await);
     assert!(!read(&kept, 20).await);
-    let ended = async |bookie: &mut FakeBookie| timeout(PATIENCE, bookie.ended.recv()).await.unwrap();
+    let ended = async |bookie: &mut FakeBookie| timeout(TIMEOUT, bookie.ended.recv()).await.unwrap();
     assert_eq!((ended(&mut old).await, ended(&mut new).await), (Some(0), Some(0)), "one connection to each");
 
     // Once the bookie is unregistered, another one may have its address.

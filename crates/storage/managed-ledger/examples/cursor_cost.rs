@@ -8,18 +8,18 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
 #[path = "../tests/fixture/mod.rs"]
-mod world;
+mod fixture;
 
 use std::time::{Duration, Instant};
 
 use bookkeeper_proto::AddDone;
+use fixture::{Driver, Fixture};
 use managed_ledger::{
     Ack, Effect, Effects, Event, InitialPosition, ManagedLedger, ManagedLedgerConfig, NewCursor, Position,
 };
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use world::{Shell, World};
 
 const BACKLOG: u64 = 100_000;
 
@@ -57,8 +57,8 @@ fn main() {
 /// Returns the total bytes written and the time per acknowledgement in the median commit, which is robust against other
 /// load on the machine.
 fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
-    let mut world = World::new(1, ManagedLedgerConfig::default());
-    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let mut fixture = Fixture::new(1, ManagedLedgerConfig::default());
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
     let new = NewCursor {
         name: "s".to_owned(),
         initial: InitialPosition::Earliest,
@@ -67,11 +67,11 @@ fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
         cursor_properties: vec![],
     };
     let mut out = Effects::new();
-    ml.create_cursor(world.now, new, 1, &mut out);
-    shell.take(&mut out);
+    ml.create_cursor(fixture.now, new, 1, &mut out);
+    driver.take(&mut out);
     for batch in 0..BACKLOG / 1000 {
-        (0..1000).for_each(|token| shell.add(&world, &mut ml, batch * 1000 + token, 1));
-        shell.settle(&mut world, &mut ml);
+        (0..1000).for_each(|token| driver.add(&fixture, &mut ml, batch * 1000 + token, 1));
+        driver.settle(&mut fixture, &mut ml);
     }
     let id = ml.cursor_named("s").unwrap();
     let positions: Vec<Position> = order.iter().map(|&n| ml.nth(n).unwrap()).collect();
@@ -79,10 +79,10 @@ fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
     for group in positions.chunks(per_commit) {
         let (begun, mut took) = (Instant::now(), Duration::ZERO);
         for &position in group {
-            ml.ack(world.now, id, &Ack::Individual { position, remaining: vec![] }, Some(1), &mut out);
+            ml.ack(fixture.now, id, &Ack::Individual { position, remaining: vec![] }, Some(1), &mut out);
         }
         took += begun.elapsed();
-        bytes += until_durable(&world, &mut ml, &mut out, &mut took);
+        bytes += until_durable(&fixture, &mut ml, &mut out, &mut took);
         times.push(took);
     }
     times.sort_unstable();
@@ -91,7 +91,7 @@ fn cost(order: &[u64], per_commit: usize) -> (usize, Duration) {
 
 /// Runs effects until none is pending, and returns the bytes written. The time spent in the managed ledger is added to
 /// `took`.
-fn until_durable(world: &World, ml: &mut ManagedLedger, out: &mut Effects, took: &mut Duration) -> usize {
+fn until_durable(fixture: &Fixture, ml: &mut ManagedLedger, out: &mut Effects, took: &mut Duration) -> usize {
     let mut bytes = 0;
     while !out.is_empty() {
         let mut events = Vec::new();
@@ -100,15 +100,15 @@ fn until_durable(world: &World, ml: &mut ManagedLedger, out: &mut Effects, took:
                 Effect::Append { op, .. } => {
                     let written = op.bytes.to_bytes();
                     bytes += written.len();
-                    let (ledger, entry, owner, seat) = (op.ledger, op.entry, op.owner, op.seat);
-                    events.push(Event::Appended(AddDone { ledger, entry, owner, seat, result: Ok(written) }));
+                    let (ledger, entry, owner, slot) = (op.ledger, op.entry, op.owner, op.slot);
+                    events.push(Event::Appended(AddDone { ledger, entry, owner, slot, result: Ok(written) }));
                 }
-                Effect::Run(task) => events.push(Event::Finished(world::block_on(task.run(&world.context)))),
+                Effect::Run(task) => events.push(Event::Finished(fixture::block_on(task.run(&fixture.context)))),
                 _ => {}
             }
         }
         let begun = Instant::now();
-        events.into_iter().for_each(|event| ml.on_event(world.now, event, out));
+        events.into_iter().for_each(|event| ml.on_event(fixture.now, event, out));
         *took += begun.elapsed();
     }
     bytes

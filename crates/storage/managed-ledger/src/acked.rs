@@ -193,11 +193,11 @@ impl EntrySet {
 
     /// Returns the number of [`Self::ranges`] without enumerating them.
     pub(crate) fn range_count(&self) -> usize {
-        let (mut count, mut goes_on_at) = (0, None);
+        let (mut count, mut continues_at) = (0, None);
         for Words { index, count: words, bits } in self.words() {
-            let before = bits << 1 | u64::from(goes_on_at == Some(index));
+            let before = bits << 1 | u64::from(continues_at == Some(index));
             count += (bits & !before).count_ones() as usize;
-            goes_on_at = (bits >> 63 == 1).then_some(index + words);
+            continues_at = (bits >> 63 == 1).then_some(index + words);
         }
         count
     }

@@ -7,7 +7,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use crate::acked::{EntrySet, Words};
 use crate::find::Span;
 use crate::formats::{BatchedEntryDeletionIndexInfo, LongListMap, MessageRange, NestedPositionInfo};
-use crate::line::Line;
+use crate::ledger_list::LedgerList;
 use crate::position::Position;
 
 /// The acknowledged entries of a cursor: everything up to and including `mark_delete`, the entries in `acked`, and the
@@ -78,22 +78,22 @@ impl Acks {
     }
 
     /// The first entry at or after `from` that is not acknowledged.
-    pub(crate) fn next_unacked(&self, from: Position, line: &Line) -> Position {
-        let mut at = line.at_or_after(from.max(line.following(self.mark_delete())));
+    pub(crate) fn next_unacked(&self, from: Position, ledger_list: &LedgerList) -> Position {
+        let mut at = ledger_list.at_or_after(from.max(ledger_list.following(self.mark_delete())));
         while let Some(set) = self.acked.get(&at.ledger) {
             let absent = set.next_absent(at.entry.0);
             if absent == at.entry.0 {
                 return at;
             }
-            at = line.at_or_after(Position { entry: EntryId(absent), ..at });
+            at = ledger_list.at_or_after(Position { entry: EntryId(absent), ..at });
         }
         at
     }
 
     /// Returns the `n`th entry, counted from 1, that is not fully acknowledged.
-    pub(crate) fn nth_unacked(&self, n: u64, line: &Line) -> Option<Position> {
+    pub(crate) fn nth_unacked(&self, n: u64, ledger_list: &LedgerList) -> Option<Position> {
         let mut left = n.checked_sub(1)?;
-        for (ledger, part) in line.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
+        for (ledger, part) in ledger_list.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
             let mut at = if ledger == self.mark_delete.ledger { self.mark_delete.entry.0 + 1 } else { 0 };
             let end = part.entries as i64;
             let acked = self.acked.get(&ledger).into_iter().flat_map(EntrySet::ranges);
@@ -111,9 +111,9 @@ impl Acks {
     }
 
     /// Returns the entries that are not fully acknowledged.
-    pub(crate) fn unacked(&self, line: &Line) -> Span {
+    pub(crate) fn unacked(&self, ledger_list: &LedgerList) -> Span {
         let mut span = Span::default();
-        for (ledger, part) in line.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
+        for (ledger, part) in ledger_list.iter().filter(|(ledger, _)| *ledger >= self.mark_delete.ledger) {
             let mut at = if ledger == self.mark_delete.ledger { self.mark_delete.entry.0 + 1 } else { 0 };
             let end = part.entries as i64;
             let acked = self.acked.get(&ledger).into_iter().flat_map(EntrySet::ranges);
@@ -127,24 +127,30 @@ impl Acks {
 
     /// Acknowledges one entry, or those messages of it whose bit is 0 in `remaining` (missing words are 0; no word at
     /// all means the whole entry).
-    pub(crate) fn ack(&mut self, position: Position, remaining: &[i64], line: &Line, changes: &mut Changes) {
+    pub(crate) fn ack(
+        &mut self,
+        position: Position,
+        remaining: &[i64],
+        ledger_list: &LedgerList,
+        changes: &mut Changes,
+    ) {
         // Ignore entries that are trimmed, never existed, or are already acknowledged.
-        if !line.contains(position) || self.contains(position) {
+        if !ledger_list.contains(position) || self.contains(position) {
             return;
         }
         if !remaining.is_empty() && self.ack_partly(position, remaining, changes) {
             return;
         }
-        if line.following(self.mark_delete) == position {
+        if ledger_list.following(self.mark_delete) == position {
             // An in-order acknowledgement, the usual case, touches no set.
             self.move_to(position, changes);
-            return self.advance(line, changes);
+            return self.advance(ledger_list, changes);
         }
         self.partial.remove(&position);
         changes.partial.remove(&position);
         self.insert(position.ledger, position.entry.0, position.entry.0);
         changes.acked.entry(position.ledger).or_default().insert(position.entry.0, position.entry.0);
-        self.advance(line, changes);
+        self.advance(ledger_list, changes);
     }
 
     /// Records a batch index acknowledgement, and returns whether the entry still has unacknowledged messages.
@@ -167,33 +173,45 @@ impl Acks {
 
     /// Acknowledges everything up to and including `position`. With `remaining`, that last entry is acknowledged only
     /// in part.
-    pub(crate) fn ack_through(&mut self, position: Position, remaining: &[i64], line: &Line, changes: &mut Changes) {
-        let exists = line.contains(position);
+    pub(crate) fn ack_through(
+        &mut self,
+        position: Position,
+        remaining: &[i64],
+        ledger_list: &LedgerList,
+        changes: &mut Changes,
+    ) {
+        let exists = ledger_list.contains(position);
         // A position without an entry is rounded down to the last entry that exists before it.
-        let position = if exists { position } else { line.preceding(line.at_or_after(position)) };
+        let position = if exists { position } else { ledger_list.preceding(ledger_list.at_or_after(position)) };
         if exists && remaining.iter().any(|&word| word != 0) {
-            self.move_to(line.preceding(position), changes);
-            self.ack(position, remaining, line, changes);
+            self.move_to(ledger_list.preceding(position), changes);
+            self.ack(position, remaining, ledger_list, changes);
         } else {
             self.move_to(position, changes);
         }
-        self.advance(line, changes);
+        self.advance(ledger_list, changes);
     }
 
     /// Acknowledges all entries between two positions.
-    pub(crate) fn ack_between(&mut self, after: Position, before: Position, line: &Line, changes: &mut Changes) {
-        let mut at = line.following(after.max(self.mark_delete));
-        while at < before && line.contains(at) {
-            let end = line.get(at.ledger).map_or(0, |part| part.entries as i64);
+    pub(crate) fn ack_between(
+        &mut self,
+        after: Position,
+        before: Position,
+        ledger_list: &LedgerList,
+        changes: &mut Changes,
+    ) {
+        let mut at = ledger_list.following(after.max(self.mark_delete));
+        while at < before && ledger_list.contains(at) {
+            let end = ledger_list.get(at.ledger).map_or(0, |part| part.entries as i64);
             let end = if at.ledger == before.ledger { end.min(before.entry.0) } else { end };
             self.insert(at.ledger, at.entry.0, end - 1);
             changes.acked.entry(at.ledger).or_default().insert(at.entry.0, end - 1);
             let behind = Position { entry: EntryId(end), ..at };
             self.partial.retain(|position, _| !(at..behind).contains(position));
             changes.partial.retain(|position| !(at..behind).contains(position));
-            at = line.at_or_after(behind);
+            at = ledger_list.at_or_after(behind);
         }
-        self.advance(line, changes);
+        self.advance(ledger_list, changes);
     }
 
     fn move_to(&mut self, position: Position, changes: &mut Changes) {
@@ -219,9 +237,9 @@ impl Acks {
     }
 
     /// Moves the mark-delete position over what is contiguously acknowledged, across ledgers.
-    pub(crate) fn advance(&mut self, line: &Line, changes: &mut Changes) {
+    pub(crate) fn advance(&mut self, ledger_list: &LedgerList, changes: &mut Changes) {
         while !self.acked.is_empty() {
-            let next = line.following(self.mark_delete());
+            let next = ledger_list.following(self.mark_delete());
             let Some(set) = self.acked.get(&next.ledger) else { return };
             let absent = set.next_absent(next.entry.0);
             if absent == next.entry.0 {
@@ -252,9 +270,9 @@ impl Acks {
 
     /// Re-establishes the invariant after restoring stored ranges or trimming ledgers, so that nothing refers to
     /// entries that no longer exist.
-    pub(crate) fn settle(&mut self, line: &Line) {
-        self.move_to(line.start(), &mut Changes::default());
-        self.advance(line, &mut Changes::default());
+    pub(crate) fn normalize(&mut self, ledger_list: &LedgerList) {
+        self.move_to(ledger_list.start(), &mut Changes::default());
+        self.advance(ledger_list, &mut Changes::default());
         let partial = std::mem::take(&mut self.partial);
         self.partial = partial.into_iter().filter(|(position, _)| !self.contains(*position)).collect();
     }
@@ -301,16 +319,16 @@ pub(crate) fn partial_info((position, remaining): (Position, &[i64])) -> Batched
 }
 
 /// The acknowledgement fields that all stored forms of a cursor's state have in common.
-pub(crate) struct Stored<'a> {
+pub(crate) struct StoredAcks<'a> {
     pub ranges: &'a [MessageRange],
     pub bitmaps: &'a [LongListMap],
     pub partial: &'a [BatchedEntryDeletionIndexInfo],
 }
 
 impl Acks {
-    pub(crate) fn restore_all(&mut self, stored: &Stored<'_>, line: &Line) {
+    pub(crate) fn restore_all(&mut self, stored: &StoredAcks<'_>, ledger_list: &LedgerList) {
         for range in stored.ranges {
-            self.restore_range(range, line);
+            self.restore_range(range, ledger_list);
         }
         for map in stored.bitmaps {
             // The values are the words of a Java `BitSet`, in which bit `e` stands for entry `e`.
@@ -335,12 +353,12 @@ impl Acks {
     }
 
     /// Restores one range. Ranges written by Pulsar may span several ledgers.
-    fn restore_range(&mut self, range: &MessageRange, line: &Line) {
+    fn restore_range(&mut self, range: &MessageRange, ledger_list: &LedgerList) {
         let (lower, upper) = (range.lower_endpoint, range.upper_endpoint);
         if lower.ledger_id == upper.ledger_id {
             return self.restore(LedgerId(upper.ledger_id), lower.entry_id + 1, upper.entry_id);
         }
-        for (ledger, part) in line.iter() {
+        for (ledger, part) in ledger_list.iter() {
             if lower.ledger_id < ledger.0 && ledger.0 < upper.ledger_id {
                 self.restore(ledger, 0, part.entries as i64 - 1);
             } else if ledger.0 == lower.ledger_id {
@@ -363,7 +381,7 @@ mod tests {
         {
             let (mut by_word, mut by_entry) = (Acks::new(mark), Acks::new(mark));
             let bitmaps = [LongListMap { key: 2, values: bits.to_vec() }];
-            by_word.restore_all(&Stored { ranges: &[], bitmaps: &bitmaps, partial: &[] }, &Line::default());
+            by_word.restore_all(&StoredAcks { ranges: &[], bitmaps: &bitmaps, partial: &[] }, &LedgerList::default());
             let entries = (0..320).filter(|entry| bits[*entry as usize / 64] >> (entry % 64) & 1 == 1);
             entries.for_each(|entry| by_entry.restore(LedgerId(2), entry, entry));
             assert_eq!(by_word, by_entry, "behind {mark}");
@@ -371,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn words_say_the_same_as_single_looks() {
+    fn words_agree_with_single_lookups() {
         for mark in [-1, 0, 62, 63, 64, 130] {
             let mut acks = Acks::new(Position::new(2, mark));
             acks.restore(LedgerId(2), 140, 2100);

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, BookieError, DigestType, EntryId, EntryView, LedgerId};
 use bytes::Bytes;
-use ledger::{LedgerWriter, NewAdd, NewLedger, Seats, Succession, WriterEffect, WriterEffects, WriterEvent};
+use ledger::{
+    EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, NewAdd, NewLedger, WriterEffect, WriterEffects, WriterEvent,
+};
 
 use crate::effect::{Effect, Effects, Now};
 use crate::task::{Purpose, Task, Work};
@@ -14,38 +16,45 @@ const RETRY_MS: u64 = 10_000;
 
 pub(crate) struct Appender {
     writer: LedgerWriter,
-    seats: Seats,
+    ensemble: EnsembleSlots,
     digest: DigestType,
     /// When to look for replacement bookies again, in monotonic milliseconds.
     retry_at: u64,
     /// When to send the next explicit LAC, in monotonic milliseconds, if nothing is added until then.
-    tell_lac_at: u64,
+    explicit_lac_at: u64,
     /// The writer's next entry id at the previous explicit LAC check.
-    next_entry_then: EntryId,
+    next_entry_at_last_check: EntryId,
 }
 
 /// A response that a ledger's writer is waiting for.
-pub(crate) enum Answer {
+pub(crate) enum WriterResponse {
     Added(AddDone),
     /// The result of an ensemble change, which replaces failed bookies.
-    Succession {
+    EnsembleChanged {
         ledger: LedgerId,
-        succession: Succession,
+        change: EnsembleChangeOutcome,
     },
 }
 
-impl Answer {
+impl WriterResponse {
     pub(crate) fn ledger(&self) -> LedgerId {
         match self {
-            Answer::Added(done) => done.ledger,
-            Answer::Succession { ledger, .. } => *ledger,
+            WriterResponse::Added(done) => done.ledger,
+            WriterResponse::EnsembleChanged { ledger, .. } => *ledger,
         }
     }
 }
 
 impl Appender {
-    pub(crate) fn new(NewLedger { writer, seats }: NewLedger, digest: DigestType) -> Appender {
-        Appender { writer, seats, digest, retry_at: 0, tell_lac_at: 0, next_entry_then: EntryId(0) }
+    pub(crate) fn new(NewLedger { writer, slots }: NewLedger, digest: DigestType) -> Appender {
+        Appender {
+            writer,
+            ensemble: slots,
+            digest,
+            retry_at: 0,
+            explicit_lac_at: 0,
+            next_entry_at_last_check: EntryId(0),
+        }
     }
 
     pub(crate) fn ledger(&self) -> LedgerId {
@@ -63,7 +72,7 @@ impl Appender {
 
     /// Returns whether the ensemble has more than one bookie.
     pub(crate) fn is_replicated(&self) -> bool {
-        self.seats.ensemble().len() > 1
+        self.ensemble.ensemble().len() > 1
     }
 
     /// Sends an entry. The writer must be open: nothing failed, and it was not closed.
@@ -76,7 +85,7 @@ impl Appender {
         out: &mut Effects,
     ) -> EntryId {
         let (ledger, digest) = (self.writer.ledger(), self.digest);
-        let mut out = Translating { ledger, digest, seats: &self.seats, out, confirmed: never_confirms };
+        let mut out = EffectTranslator { ledger, digest, ensemble: &self.ensemble, out, confirmed: never_confirms };
         let add = NewAdd { prefix, payload, payload_crc, owner };
         self.writer.add(add, &mut out).expect("a failed writer is dropped at once and gets no more adds")
     }
@@ -88,13 +97,13 @@ impl Appender {
     /// The ledger accepts no more entries, and the outcome of the unconfirmed ones is unknown.
     pub(crate) fn on_answer(
         &mut self,
-        answer: Answer,
+        answer: WriterResponse,
         out: &mut Effects,
         confirmed: impl FnMut(EntryId, Bytes, &mut Effects),
     ) -> Result<(), BookieError> {
         let event = match answer {
-            Answer::Added(done) => done.into(),
-            Answer::Succession { succession, .. } => self.seats.take(succession),
+            WriterResponse::Added(done) => done.into(),
+            WriterResponse::EnsembleChanged { change, .. } => self.ensemble.apply_change(change),
         };
         self.on_event(event, out, confirmed)
     }
@@ -105,7 +114,7 @@ impl Appender {
 
     /// Periodically retries the ensemble change while failed bookies have no replacement.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
-        if self.writer.has_vacancies() && self.retry_at <= now.monotonic_ms {
+        if self.writer.has_failed_slots() && self.retry_at <= now.monotonic_ms {
             self.retry_at = now.monotonic_ms + RETRY_MS;
             self.on_event(WriterEvent::Retry, out, never_confirms).expect("a retry cannot fail the writer");
         }
@@ -113,14 +122,14 @@ impl Appender {
 
     /// Sends an explicit LAC for readers in other processes once per `interval`, unless new entries have carried the
     /// LAC.
-    pub(crate) fn tell_lac(&mut self, now: Now, interval: Duration, out: &mut Effects) {
-        if now.monotonic_ms < self.tell_lac_at {
+    pub(crate) fn send_explicit_lac(&mut self, now: Now, interval: Duration, out: &mut Effects) {
+        if now.monotonic_ms < self.explicit_lac_at {
             return;
         }
-        self.tell_lac_at = now.monotonic_ms + interval.as_millis() as u64;
+        self.explicit_lac_at = now.monotonic_ms + interval.as_millis() as u64;
         let next_entry = self.writer.next_entry();
-        if std::mem::replace(&mut self.next_entry_then, next_entry) == next_entry {
-            self.on_event(WriterEvent::TellLac, out, never_confirms).expect("sending the LAC cannot fail the writer");
+        if std::mem::replace(&mut self.next_entry_at_last_check, next_entry) == next_entry {
+            self.on_event(WriterEvent::SendLac, out, never_confirms).expect("sending the LAC cannot fail the writer");
         }
     }
 
@@ -131,35 +140,35 @@ impl Appender {
         confirmed: impl FnMut(EntryId, Bytes, &mut Effects),
     ) -> Result<(), BookieError> {
         let (ledger, digest) = (self.writer.ledger(), self.digest);
-        self.writer.on_event(event, &mut Translating { ledger, digest, seats: &self.seats, out, confirmed });
+        self.writer.on_event(event, &mut EffectTranslator { ledger, digest, ensemble: &self.ensemble, out, confirmed });
         self.writer.failure().cloned().map_or(Ok(()), Err)
     }
 }
 
 /// Translates the effects of a ledger writer to the effects of this crate.
-struct Translating<'a, F> {
+struct EffectTranslator<'a, F> {
     ledger: LedgerId,
     digest: DigestType,
-    seats: &'a Seats,
+    ensemble: &'a EnsembleSlots,
     out: &'a mut Effects,
     confirmed: F,
 }
 
-impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for Translating<'_, F> {
+impl<F: FnMut(EntryId, Bytes, &mut Effects)> WriterEffects for EffectTranslator<'_, F> {
     fn push(&mut self, effect: WriterEffect) {
         match effect {
-            WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.seats.at(op.seat).clone(), op }),
+            WriterEffect::Send(op) => self.out.push(Effect::Append { bookie: self.ensemble.at(op.slot).clone(), op }),
             WriterEffect::Confirmed { entry, bytes, .. } => {
                 let view =
                     EntryView::parse(bytes, self.digest).expect("a confirmed entry has the bytes that were sent");
                 (self.confirmed)(entry, view.payload(), self.out);
             }
             WriterEffect::ChangeEnsemble(change) => {
-                let work = Work::ReplaceBookies(self.seats.vacancies(&change));
+                let work = Work::ReplaceBookies(self.ensemble.failed_slots(&change));
                 self.out.push(Effect::Run(Task { purpose: Purpose::Ensemble(self.ledger), work }));
             }
-            WriterEffect::TellLac(lac) => {
-                let work = Work::TellLac(self.seats.lac_news(lac));
+            WriterEffect::SendLac(lac) => {
+                let work = Work::SendExplicitLac(self.ensemble.lac_broadcast(lac));
                 self.out.push(Effect::Run(Task { purpose: Purpose::Cleanup, work }));
             }
             WriterEffect::Failed { .. } | WriterEffect::Seal { .. } => {}

@@ -43,7 +43,7 @@ const BLOCK_OVERHEAD: u64 = 8 << 10;
 const KEPT_ENTRIES: usize = 32;
 
 /// Idle caches are expired each time a window advances by `1 / EXPIRY_STEPS` of its budget.
-const EDGES: u64 = 8;
+const EXPIRY_STEPS: u64 = 8;
 
 impl Window {
     fn new(budget_bytes: u64) -> Window {
@@ -60,8 +60,8 @@ impl Window {
         self.passed.load(Ordering::Relaxed).saturating_sub(self.budget_bytes.load(Ordering::Relaxed))
     }
 
-    fn edge(&self) -> u64 {
-        let step = (self.budget_bytes.load(Ordering::Relaxed) / EDGES).max(1);
+    fn expiry_epoch(&self) -> u64 {
+        let step = (self.budget_bytes.load(Ordering::Relaxed) / EXPIRY_STEPS).max(1);
         self.passed.load(Ordering::Relaxed) / step
     }
 }
@@ -99,15 +99,15 @@ impl CacheBudget {
     }
 
     /// Charges an entry that has no readers. It is not cached, but may lie in a block that other entries pin.
-    pub(crate) fn pass_by(&self, data: &[u8]) {
+    pub(crate) fn charge_uncached(&self, data: &[u8]) {
         self.written.enter(data.len() as u64);
     }
 
     /// Returns a number that changes whenever a window has advanced by a fixed fraction of its budget. The caller
     /// should then call [`ManagedLedger::expire_cache`](crate::ManagedLedger) on the managed ledgers that have cached
     /// entries and were idle since the last change.
-    pub fn edge(&self) -> u64 {
-        self.written.edge().wrapping_add(self.read.edge())
+    pub fn expiry_epoch(&self) -> u64 {
+        self.written.expiry_epoch().wrapping_add(self.read.expiry_epoch())
     }
 }
 

@@ -14,12 +14,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::acks::{Acks, Changes, partial_info, range_info};
-use crate::appender::{Answer, Appender};
+use crate::appender::{Appender, WriterResponse};
 use crate::config::ManagedLedgerConfig;
-use crate::cursor_ledger::{Attached, CursorLedger, InFlight, Progress, State};
+use crate::cursor_ledger::{CursorLedger, EntryExtras, InFlight, Progress, State};
 use crate::effect::{Effect, Effects, Now};
 use crate::formats::{LongProperty, ManagedCursorInfo, StringProperty};
-use crate::line::Line;
+use crate::ledger_list::LedgerList;
 use crate::position::Position;
 use crate::unknown::MANAGED_CURSOR_INFO;
 
@@ -87,21 +87,21 @@ pub(crate) enum CursorWork {
 pub(crate) struct Cursor {
     pub name: String,
     pub acks: Acks,
-    pub store: Option<Store>,
+    pub store: Option<Persistence>,
     changes: Changes,
     /// Tokens of the receipts requested for changes that no append covers yet.
     waiting: Vec<u64>,
 }
 
 /// The persistence state of a durable cursor.
-pub(crate) struct Store {
+pub(crate) struct Persistence {
     pub info_version: i64,
-    attached: Attached,
+    attached: EntryExtras,
     cursor_properties: Vec<StringProperty>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
     unknown: Vec<u8>,
     /// Tokens of the receipts requested for changes to `cursor_properties`, which are stored only in the node.
-    renewals: Vec<u64>,
+    property_updates: Vec<u64>,
     /// The cursor ledger that the metadata node refers to.
     pub in_info: Option<LedgerId>,
     /// The cursor ledger that is open for appends. The node refers to it.
@@ -115,7 +115,7 @@ pub(crate) struct Store {
     /// ledger must not be continued.
     next_covers_reset: bool,
     /// Whether the next write must be a full snapshot, because the recorded changes are incomplete.
-    whole: bool,
+    needs_snapshot: bool,
     /// The last attempt to create a ledger failed.
     lacks_ledger: bool,
 }
@@ -146,7 +146,7 @@ enum Next {
     },
     /// The node is being rewritten only to change the subscription's properties. `retry_at` is set after a failed
     /// attempt.
-    Renewing {
+    UpdatingProperties {
         info: Bytes,
         tokens: Vec<u64>,
         retry_at: Option<u64>,
@@ -164,24 +164,26 @@ enum Next {
 const RETRY_MS: u64 = 1000;
 
 impl Cursor {
-    pub(crate) fn new(name: String, acks: Acks, store: Option<Store>) -> Cursor {
+    pub(crate) fn new(name: String, acks: Acks, store: Option<Persistence>) -> Cursor {
         Cursor { name, acks, store, changes: Changes::default(), waiting: Vec::new() }
     }
 
     /// Applies an acknowledgement. If `token` is given, its receipt follows when the acknowledgement is durable.
-    pub(crate) fn ack(&mut self, ack: &Ack, token: Option<u64>, line: &Line, out: &mut Effects) {
+    pub(crate) fn ack(&mut self, ack: &Ack, token: Option<u64>, ledger_list: &LedgerList, out: &mut Effects) {
         match ack {
-            Ack::Individual { position, remaining } => self.acks.ack(*position, remaining, line, &mut self.changes),
+            Ack::Individual { position, remaining } => {
+                self.acks.ack(*position, remaining, ledger_list, &mut self.changes)
+            }
             Ack::Cumulative { position, remaining } => {
-                self.acks.ack_through(*position, remaining, line, &mut self.changes);
+                self.acks.ack_through(*position, remaining, ledger_list, &mut self.changes);
             }
         }
         self.want_receipt(token, out);
     }
 
     /// Acknowledges all entries between two positions.
-    pub(crate) fn ack_between(&mut self, after: Position, before: Position, line: &Line) {
-        self.acks.ack_between(after, before, line, &mut self.changes);
+    pub(crate) fn ack_between(&mut self, after: Position, before: Position, ledger_list: &LedgerList) {
+        self.acks.ack_between(after, before, ledger_list, &mut self.changes);
     }
 
     /// The subscription's properties; none for a non-durable cursor.
@@ -224,7 +226,7 @@ impl Cursor {
         match &mut self.store {
             Some(store) => {
                 store.cursor_properties = properties;
-                store.renewals.push(token);
+                store.property_updates.push(token);
             }
             None => out.push(Effect::AckDone { token, result: Ok(()) }),
         }
@@ -270,11 +272,12 @@ impl Cursor {
             && now.monotonic_ms.saturating_sub(store.last_write_ms) >= config.lazy_cursor_interval.as_millis() as u64;
         // If the state is stored only in the node, it must fit there when the node is rewritten. Otherwise it moves to
         // a ledger first.
-        let renews = !store.renewals.is_empty();
-        let may_renew = renews && (store.in_info.is_some() || fits_into_node(&self.acks, config));
-        let wanted = !self.waiting.is_empty() || lazily_due || renews && !may_renew;
+        let has_property_updates = !store.property_updates.is_empty();
+        let may_update_properties =
+            has_property_updates && (store.in_info.is_some() || fits_into_node(&self.acks, config));
+        let wanted = !self.waiting.is_empty() || lazily_due || has_property_updates && !may_update_properties;
         store.next = match std::mem::replace(&mut store.next, Next::NotNeeded) {
-            Next::NotNeeded if may_renew => {
+            Next::NotNeeded if may_update_properties => {
                 let info = match store.in_info {
                     Some(ledger) => {
                         let info = store.info_of(self.acks.mark_delete(), now);
@@ -283,11 +286,11 @@ impl Cursor {
                     None => store.full_info(&self.acks, now),
                 };
                 work.push(CursorWork::PutInfo(info.clone()));
-                Next::Renewing { info, tokens: std::mem::take(&mut store.renewals), retry_at: None }
+                Next::UpdatingProperties { info, tokens: std::mem::take(&mut store.property_updates), retry_at: None }
             }
-            Next::Renewing { info, tokens, retry_at: Some(at) } if at <= now.monotonic_ms => {
+            Next::UpdatingProperties { info, tokens, retry_at: Some(at) } if at <= now.monotonic_ms => {
                 work.push(CursorWork::PutInfo(info.clone()));
-                Next::Renewing { info, tokens, retry_at: None }
+                Next::UpdatingProperties { info, tokens, retry_at: None }
             }
             Next::NotNeeded if store.current.is_none() && wanted => {
                 work.push(CursorWork::CreateLedger);
@@ -306,7 +309,7 @@ impl Cursor {
                 ledger.append_state(&store.state(&self.acks, &self.changes), config, owner, tokens, out);
                 self.changes.clear();
                 store.next_covers_reset = store.reset.take().is_some();
-                store.whole = false;
+                store.needs_snapshot = false;
                 store.last_write_ms = now.monotonic_ms;
                 Next::Snapshotting(ledger)
             }
@@ -331,7 +334,7 @@ impl Cursor {
             store.current = Some(ledger);
             self.changes.clear();
             store.reset = None;
-            store.whole = false;
+            store.needs_snapshot = false;
             store.last_write_ms = now.monotonic_ms;
         }
     }
@@ -363,7 +366,7 @@ impl Cursor {
                 store.next = Next::InNode { info, tokens: std::mem::take(&mut self.waiting), retry_at: None };
                 self.changes.clear();
                 store.reset = None;
-                store.whole = false;
+                store.needs_snapshot = false;
                 store.last_write_ms = now.monotonic_ms;
             }
             // The cursor was closed or failed in the meantime, so the new ledger is not needed.
@@ -382,7 +385,7 @@ impl Cursor {
             Some(
                 Next::Installing { retry_at: None, .. }
                     | Next::InNode { retry_at: None, .. }
-                    | Next::Renewing { retry_at: None, .. }
+                    | Next::UpdatingProperties { retry_at: None, .. }
                     | Next::Closing { retry_at: None, .. }
             )
         )
@@ -411,14 +414,14 @@ impl Cursor {
         store.current.iter().chain(next).any(|cursor_ledger| cursor_ledger.appender.ledger() == ledger)
     }
 
-    pub(crate) fn answered(&mut self, now: Now, answer: Answer, out: &mut Effects, work: &mut Vec<CursorWork>) {
+    pub(crate) fn answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.store else { return };
         let ledger = answer.ledger();
         if let Next::Snapshotting(next) = &mut store.next
             && next.appender.ledger() == ledger
         {
             match next.on_answer(answer, out) {
-                Progress::Going => {}
+                Progress::Pending => {}
                 Progress::Durable(tokens) => {
                     let info = ManagedCursorInfo {
                         cursors_ledger_id: ledger.0,
@@ -443,7 +446,7 @@ impl Cursor {
             return;
         };
         match current.on_answer(answer, out) {
-            Progress::Going => {}
+            Progress::Pending => {}
             Progress::Durable(tokens) => confirm(tokens, out),
             Progress::Failed(tokens) => {
                 // The ledger accepts no more appends. The next one starts with a snapshot, which covers the failed
@@ -481,10 +484,10 @@ impl Cursor {
                 work.extend(store.in_info.take().map(CursorWork::DeleteLedger));
                 confirm(tokens, out);
             }
-            (Next::Renewing { info, tokens, .. }, None) => {
-                store.next = Next::Renewing { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
+            (Next::UpdatingProperties { info, tokens, .. }, None) => {
+                store.next = Next::UpdatingProperties { info, tokens, retry_at: Some(now.monotonic_ms + RETRY_MS) };
             }
-            (Next::Renewing { tokens, .. }, Some(version)) => {
+            (Next::UpdatingProperties { tokens, .. }, Some(version)) => {
                 store.info_version = version;
                 confirm(tokens, out);
             }
@@ -508,7 +511,7 @@ impl Cursor {
         self.waiting.splice(0..0, tokens);
         // The changes that the failed snapshot covered are not in any ledger that the node refers to.
         self.changes.mark_delete = true;
-        store.whole = true;
+        store.needs_snapshot = true;
         if std::mem::take(&mut store.next_covers_reset) {
             store.current = None;
         }
@@ -531,7 +534,7 @@ impl Cursor {
         if matches!(store.next, Next::NotNeeded | Next::RetryAt(_))
             && store.current.as_ref().is_none_or(|current| current.in_flight.is_none())
         {
-            let unwritten = !self.changes.is_empty() || !self.waiting.is_empty() || store.whole;
+            let unwritten = !self.changes.is_empty() || !self.waiting.is_empty() || store.needs_snapshot;
             if !unwritten && store.in_info.is_none() {
                 return true;
             }
@@ -542,14 +545,14 @@ impl Cursor {
                 work.push(CursorWork::PutInfo(info));
             } else if unwritten {
                 let tokens = std::mem::take(&mut self.waiting);
-                store.whole = true;
+                store.needs_snapshot = true;
                 match store.current.take() {
                     Some(mut current) => {
                         current.append_state(&store.state(&self.acks, &self.changes), config, owner, tokens, out);
                         store.current = Some(current);
                         self.changes.clear();
                         store.reset = None;
-                        store.whole = false;
+                        store.needs_snapshot = false;
                     }
                     // The state cannot be stored anywhere. Messages acknowledged without a receipt will be redelivered.
                     None if store.lacks_ledger => {
@@ -575,8 +578,8 @@ impl Cursor {
     pub(crate) fn take_tokens(&mut self) -> Vec<u64> {
         let mut tokens = Vec::new();
         if let Some(store) = &mut self.store {
-            tokens.append(&mut store.renewals);
-            if let Next::InNode { tokens: held, .. } | Next::Renewing { tokens: held, .. } = &mut store.next {
+            tokens.append(&mut store.property_updates);
+            if let Next::InNode { tokens: held, .. } | Next::UpdatingProperties { tokens: held, .. } = &mut store.next {
                 tokens.append(held);
             }
             let next = match &mut store.next {
@@ -613,32 +616,32 @@ fn confirm(tokens: Vec<u64>, out: &mut Effects) {
     out.extend(tokens.into_iter().map(|token| Effect::AckDone { token, result: Ok(()) }));
 }
 
-impl Store {
+impl Persistence {
     /// Creates the state for a cursor whose node holds `info` and the unrecognized protobuf fields `unknown`.
-    pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Store {
-        Store {
+    pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Persistence {
+        Persistence {
             info_version,
-            attached: Attached { properties: info.properties.clone(), unknown: Vec::new() },
+            attached: EntryExtras { properties: info.properties.clone(), unknown: Vec::new() },
             cursor_properties: info.cursor_properties.clone(),
             unknown,
-            renewals: Vec::new(),
+            property_updates: Vec::new(),
             in_info: (info.cursors_ledger_id >= 0).then_some(LedgerId(info.cursors_ledger_id)),
             current: None,
             next: Next::NotNeeded,
             last_write_ms: 0,
             reset: None,
             next_covers_reset: false,
-            whole: false,
+            needs_snapshot: false,
             lacks_ledger: false,
         }
     }
 
     fn state<'a>(&'a self, acks: &'a Acks, changes: &'a Changes) -> State<'a> {
-        State { acks, attached: &self.attached, changes, reset: self.reset, whole: self.whole }
+        State { acks, attached: &self.attached, changes, reset: self.reset, needs_snapshot: self.needs_snapshot }
     }
 
     /// Adopts the properties and unknown fields of the cursor ledger's last entry.
-    pub(crate) fn set_attached(&mut self, attached: Attached) {
+    pub(crate) fn set_attached(&mut self, attached: EntryExtras) {
         self.attached = attached;
     }
 

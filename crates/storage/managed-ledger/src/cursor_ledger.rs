@@ -4,13 +4,13 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
 
-use crate::acks::{Acks, Changes, Stored, partial_info};
-use crate::appender::{Answer, Appender};
+use crate::ack_groups::AckGroup;
+use crate::acks::{Acks, Changes, StoredAcks, partial_info};
+use crate::appender::{Appender, WriterResponse};
 use crate::config::ManagedLedgerConfig;
 use crate::effect::{Effects, Now};
 use crate::formats::{CursorDelta, LongProperty, ManagedCursorInfo, PositionInfo};
-use crate::line::Line;
-use crate::portions::Portion;
+use crate::ledger_list::LedgerList;
 use crate::position::Position;
 use crate::unknown::POSITION_INFO;
 
@@ -21,7 +21,7 @@ pub(crate) struct CursorLedger {
     pub(crate) opened_unix_ms: u64,
     entries: u64,
     /// Number of entries of the ledger's first snapshot.
-    opening: u64,
+    first_snapshot_entries: u64,
     /// Entry where the last complete snapshot begins.
     snapshot: i64,
     snapshot_bytes: usize,
@@ -31,7 +31,7 @@ pub(crate) struct CursorLedger {
 
 /// The fields that every entry repeats in addition to the acknowledgement state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Attached {
+pub(crate) struct EntryExtras {
     pub properties: Vec<LongProperty>,
     /// Protobuf fields that another version wrote into the last entry; see [`unknown`](crate::unknown).
     pub unknown: Vec<u8>,
@@ -45,7 +45,7 @@ pub(crate) struct InFlight {
 
 /// The state of the append in flight after a response.
 pub(crate) enum Progress {
-    Going,
+    Pending,
     Durable(Vec<u64>),
     Failed(Vec<u64>),
 }
@@ -57,7 +57,7 @@ impl CursorLedger {
             opened_ms: now.monotonic_ms,
             opened_unix_ms: now.unix_ms,
             entries: 0,
-            opening: 0,
+            first_snapshot_entries: 0,
             snapshot: 0,
             snapshot_bytes: 0,
             delta_bytes: 0,
@@ -68,8 +68,8 @@ impl CursorLedger {
     pub(crate) fn is_full(&self, now: Now, config: &ManagedLedgerConfig) -> bool {
         let age_ms = now.monotonic_ms.saturating_sub(self.opened_ms);
         // The first snapshot does not count, or one larger than the limit would cause endless rollovers.
-        let since = self.entries - self.opening;
-        let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTAS * self.snapshot_bytes) as u64;
+        let since = self.entries - self.first_snapshot_entries;
+        let max_bytes = config.max_cursor_ledger_bytes + (2 * DELTA_TO_SNAPSHOT_RATIO * self.snapshot_bytes) as u64;
         since >= config.max_entries_per_cursor_ledger
             || self.appender.length() >= max_bytes && since > 0
             || age_ms >= config.cursor_rollover_time.as_millis() as u64 && since > 0
@@ -93,7 +93,7 @@ impl CursorLedger {
             self.snapshot = self.entries as i64;
             self.snapshot_bytes = self.append(&oldest, attached, owner, out);
             self.delta_bytes = 0;
-        } else if self.must_be_whole(state) {
+        } else if self.needs_snapshot(state) {
             self.append_parts(oldest, parts.map(|(part, _)| part), attached, owner, out);
         } else {
             if let Some(mark_delete) = state.reset {
@@ -106,14 +106,14 @@ impl CursorLedger {
             self.delta_bytes += self.append(&PositionInfo { delta, ..oldest }, attached, owner, out);
         }
         if is_first {
-            self.opening = self.entries;
+            self.first_snapshot_entries = self.entries;
         }
         self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
     }
 
     /// Returns whether a new snapshot is needed. This bounds a replay to a multiple of the size of the state.
-    fn must_be_whole(&self, state: &State<'_>) -> bool {
-        let is_due = state.whole || self.delta_bytes >= DELTAS * self.snapshot_bytes;
+    fn needs_snapshot(&self, state: &State<'_>) -> bool {
+        let is_due = state.needs_snapshot || self.delta_bytes >= DELTA_TO_SNAPSHOT_RATIO * self.snapshot_bytes;
         self.entries == 0 || state.reset.is_none() && is_due
     }
 
@@ -123,7 +123,7 @@ impl CursorLedger {
         &mut self,
         oldest: PositionInfo,
         rest: impl Iterator<Item = PositionInfo>,
-        attached: &Attached,
+        attached: &EntryExtras,
         owner: u64,
         out: &mut Effects,
     ) {
@@ -139,7 +139,7 @@ impl CursorLedger {
         self.delta_bytes = 0;
     }
 
-    fn append(&mut self, info: &PositionInfo, attached: &Attached, owner: u64, out: &mut Effects) -> usize {
+    fn append(&mut self, info: &PositionInfo, attached: &EntryExtras, owner: u64, out: &mut Effects) -> usize {
         let bytes = Bytes::from(POSITION_INFO.with_unknown(info.encode_to_vec(), &attached.unknown));
         let (len, crc) = (bytes.len(), crc32c::crc32c(&bytes));
         self.appender.append(&[], bytes, crc, owner, out);
@@ -147,14 +147,14 @@ impl CursorLedger {
         len
     }
 
-    pub(crate) fn on_answer(&mut self, answer: Answer, out: &mut Effects) -> Progress {
+    pub(crate) fn on_answer(&mut self, answer: WriterResponse, out: &mut Effects) -> Progress {
         let result = self.appender.on_answer(answer, out, |_, _, _| {});
         let last = self.in_flight.as_ref().map(|flight| flight.last);
         let mut tokens = || self.in_flight.take().map(|flight| flight.tokens).unwrap_or_default();
         match (result, last) {
             (Err(_), _) => Progress::Failed(tokens()),
             (Ok(()), Some(last)) if self.appender.last_confirmed() >= last => Progress::Durable(tokens()),
-            (Ok(()), _) => Progress::Going,
+            (Ok(()), _) => Progress::Pending,
         }
     }
 }
@@ -162,17 +162,17 @@ impl CursorLedger {
 /// The state to write to a cursor ledger next.
 pub(crate) struct State<'a> {
     pub acks: &'a Acks,
-    pub attached: &'a Attached,
+    pub attached: &'a EntryExtras,
     /// The changes since the previous entry.
     pub changes: &'a Changes,
     /// The target of the reset with which the changes began, if any.
     pub reset: Option<Position>,
     /// Whether the changes are incomplete, so that a full snapshot is needed.
-    pub whole: bool,
+    pub needs_snapshot: bool,
 }
 
 /// A new snapshot is due when the deltas since the last one add up to this many times its size.
-const DELTAS: usize = 8;
+const DELTA_TO_SNAPSHOT_RATIO: usize = 8;
 
 impl Changes {
     fn since(&self, snapshot: i64, acks: &Acks) -> CursorDelta {
@@ -200,7 +200,7 @@ fn at(mark_delete: Position, properties: &[LongProperty]) -> PositionInfo {
 /// Splits the acknowledgements after the mark-delete position, oldest first, into entries of about `max_ranges` ranges
 /// and batches each. The flag marks the last entry.
 fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl Iterator<Item = (PositionInfo, bool)> {
-    let (mut portions, mut partial) = (acks.portions(max_ranges), acks.partial().map(partial_info).peekable());
+    let (mut groups, mut partial) = (acks.groups(max_ranges), acks.partial().map(partial_info).peekable());
     let mut is_last = false;
     std::iter::from_fn(move || {
         if is_last {
@@ -208,8 +208,8 @@ fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl It
         }
         let mut part = at(acks.mark_delete(), properties);
         part.batched_entry_deletion_index_info = partial.by_ref().take(max_ranges.max(1)).collect();
-        let (portion, no_more) = portions.next().unwrap_or_else(|| (Portion::default(), true));
-        portion.write_into(&mut part);
+        let (group, no_more) = groups.next().unwrap_or_else(|| (AckGroup::default(), true));
+        group.write_into(&mut part);
         is_last = no_more && partial.peek().is_none();
         Some((part, is_last))
     })
@@ -217,23 +217,23 @@ fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl It
 
 /// Rebuilds a cursor from the entries of its ledger: the last entry first, then the others in any order.
 pub(crate) struct Replay<'a> {
-    line: &'a Line,
+    ledger_list: &'a LedgerList,
     acks: Acks,
     /// Id of the first entry that the replay needs.
     pub begins_at: i64,
     /// The properties and unknown fields of the last entry.
-    attached: Attached,
+    attached: EntryExtras,
 }
 
 impl<'a> Replay<'a> {
     /// Starts the replay with the ledger's last entry, whose id is `entry`.
-    pub(crate) fn new(entry: i64, last: &[u8], line: &'a Line) -> Result<Replay<'a>, DecodeError> {
+    pub(crate) fn new(entry: i64, last: &[u8], ledger_list: &'a LedgerList) -> Result<Replay<'a>, DecodeError> {
         let info = PositionInfo::decode(last)?;
         let mut replay = Replay {
-            line,
+            ledger_list,
             acks: Acks::new(Position::new(info.ledger_id, info.entry_id)),
             begins_at: info.delta.as_ref().map_or(entry, |delta| delta.snapshot.clamp(0, entry)),
-            attached: Attached { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
+            attached: EntryExtras { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
         };
         replay.add(&info);
         Ok(replay)
@@ -241,38 +241,38 @@ impl<'a> Replay<'a> {
 
     /// Applies an entry between [`Replay::begins_at`] and the last one.
     pub(crate) fn add(&mut self, info: &PositionInfo) {
-        let stored = Stored {
+        let stored = StoredAcks {
             ranges: &info.individual_deleted_messages,
             bitmaps: &info.individual_deleted_message_ranges,
             partial: &info.batched_entry_deletion_index_info,
         };
-        self.acks.restore_all(&stored, self.line);
+        self.acks.restore_all(&stored, self.ledger_list);
         if let Some(delta) = &info.delta {
             delta.acked.chunks_exact(3).for_each(|range| self.acks.restore(LedgerId(range[0]), range[1], range[2]));
-            self.acks.restore_all(&Stored { ranges: &[], bitmaps: &[], partial: &delta.partial }, self.line);
+            self.acks.restore_all(&StoredAcks { ranges: &[], bitmaps: &[], partial: &delta.partial }, self.ledger_list);
         }
     }
 
     /// Returns the acknowledgements, and the properties and unknown fields of the last entry.
-    pub(crate) fn finish(mut self) -> (Acks, Attached) {
-        self.acks.settle(self.line);
+    pub(crate) fn finish(mut self) -> (Acks, EntryExtras) {
+        self.acks.normalize(self.ledger_list);
         (self.acks, self.attached)
     }
 }
 
 /// Returns the acknowledgements stored in a cursor's node, for a cursor without a usable ledger.
-pub(crate) fn acks_of_info(info: &ManagedCursorInfo, line: &Line) -> Acks {
-    let start = line.start();
+pub(crate) fn acks_of_info(info: &ManagedCursorInfo, ledger_list: &LedgerList) -> Acks {
+    let start = ledger_list.start();
     let mut acks = Acks::new(Position::new(
         info.mark_delete_ledger_id.unwrap_or(start.ledger.0),
         info.mark_delete_entry_id.unwrap_or(start.entry.0),
     ));
-    let stored = Stored {
+    let stored = StoredAcks {
         ranges: &info.individual_deleted_messages,
         bitmaps: &[],
         partial: &info.batched_entry_deletion_index_info,
     };
-    acks.restore_all(&stored, line);
-    acks.settle(line);
+    acks.restore_all(&stored, ledger_list);
+    acks.normalize(ledger_list);
     acks
 }

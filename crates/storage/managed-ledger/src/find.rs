@@ -10,13 +10,13 @@ use ledger::LedgerError;
 /// The confirmed entries that a search covers, numbered consecutively from 0, as of the start of the search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Span {
-    parts: Vec<Stretch>,
+    parts: Vec<EntryRun>,
     len: u64,
 }
 
 /// A run of consecutive entries in one ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stretch {
+struct EntryRun {
     ledger: LedgerId,
     first: i64,
     /// The number of entry `first` within the span.
@@ -27,7 +27,7 @@ impl Span {
     /// Adds the entries `first..end` of a ledger.
     pub(crate) fn push(&mut self, ledger: LedgerId, first: i64, end: i64) {
         if first < end {
-            self.parts.push(Stretch { ledger, first, number: self.len });
+            self.parts.push(EntryRun { ledger, first, number: self.len });
             self.len += (end - first) as u64;
         }
     }
@@ -175,30 +175,30 @@ mod tests {
     }
 
     fn count_before(times: &[u64], time: u64) -> (u64, usize) {
-        let mut looks = 0;
+        let mut probes = 0;
         let earlier = async |number: u64| {
-            looks += 1;
+            probes += 1;
             Ok::<_, Infallible>(times[number as usize] < time)
         };
         let found = match pin!(partition(times.len() as u64, earlier)).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(found)) => found,
             Poll::Pending => panic!("nothing here waits"),
         };
-        (found, looks)
+        (found, probes)
     }
 
     proptest! {
         #[test]
         fn finds_what_counting_finds(mut times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
             times.sort_unstable();
-            let (found, looks) = count_before(&times, time);
+            let (found, probes) = count_before(&times, time);
             prop_assert_eq!(found as usize, times.iter().filter(|other| **other < time).count());
-            prop_assert!(looks <= 2 + 8, "{} probes for {} entries", looks, times.len());
+            prop_assert!(probes <= 2 + 8, "{} probes for {} entries", probes, times.len());
         }
 
         /// Even with unordered times, the entry before the result is earlier and the entry at the result is not.
         #[test]
-        fn finds_an_edge_in_disorder(times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
+        fn finds_a_boundary_in_unordered_times(times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
             let (found, _) = count_before(&times, time);
             let found = found as usize;
             prop_assert!(found == 0 || times[found - 1] < time);

@@ -256,7 +256,7 @@ mod tests {
 
     /// The bytes were written by Pulsar 4.0.1.
     #[test]
-    fn golden_bytes_of_the_original() {
+    fn golden_bytes_of_pulsar() {
         golden("0a0408052000", ManagedLedgerInfo { ledger_info: vec![open(5)], ..Default::default() });
         let closed = LedgerInfo {
             ledger_id: 5,

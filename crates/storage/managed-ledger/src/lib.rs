@@ -39,6 +39,7 @@
 pub mod formats;
 pub mod unknown;
 
+mod ack_groups;
 mod acked;
 mod acks;
 mod appender;
@@ -49,12 +50,11 @@ mod cursor_ledger;
 mod effect;
 mod entry;
 mod find;
+mod ledger_list;
 mod limits;
-mod line;
+mod log_throttle;
 mod managed_ledger;
-mod portions;
 mod position;
-mod repeated;
 mod task;
 
 pub use cache::CacheBudget;
@@ -64,8 +64,8 @@ pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, E
 pub use entry::Entry;
 pub use find::Scanned;
 pub use managed_ledger::{
-    Kept, LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadCounts, ReadLimit, Stats, StoredCursor,
-    StoredManagedLedger, WriteState,
+    LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadCounts, ReadLimit, Stats, StoredCursor,
+    StoredManagedLedger, TrimKeeps, WriteState,
 };
 pub use position::Position;
 pub use task::{Context, Task, TaskResult};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bookkeeper_proto::LedgerId;
 
 use crate::config::{ManagedLedgerConfig, Retention, RetentionSize, RetentionTime};
-use crate::line::Line;
+use crate::ledger_list::LedgerList;
 use crate::position::Position;
 
 /// Returns whether the open ledger should be rolled over. It must be non-empty, have reached a limit (entries, bytes or
@@ -22,12 +22,17 @@ pub(crate) fn rollover_is_due(config: &ManagedLedgerConfig, entries: u64, bytes:
 ///
 /// A closed, consumed ledger is deleted if it is older than the retention time, or if the topic still has the retention
 /// size without it and the ledgers chosen before it. The search ends at the first ledger that stays.
-pub(crate) fn trimmable(line: &Line, slowest: Option<Position>, retention: Retention, unix_ms: u64) -> Vec<LedgerId> {
-    let count = line.iter().count();
-    let total = line.bytes();
+pub(crate) fn trimmable(
+    ledger_list: &LedgerList,
+    slowest: Option<Position>,
+    retention: Retention,
+    unix_ms: u64,
+) -> Vec<LedgerId> {
+    let count = ledger_list.iter().count();
+    let total = ledger_list.bytes();
     let mut chosen_bytes = 0;
     let mut chosen = Vec::new();
-    for (ledger, part) in line.iter().take(count.saturating_sub(1)) {
+    for (ledger, part) in ledger_list.iter().take(count.saturating_sub(1)) {
         let Some(closed_ms) = part.closed_ms else { break };
         let consumed = slowest.is_none_or(|mark_delete| {
             ledger < mark_delete.ledger
@@ -54,7 +59,7 @@ pub(crate) fn trimmable(line: &Line, slowest: Option<Position>, retention: Reten
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::line::Part;
+    use crate::ledger_list::LedgerSummary;
 
     #[test]
     fn rollover() {
@@ -81,13 +86,16 @@ mod tests {
     /// Checks trimming with ledgers 1, 2 and 3 closed 30, 20 and 10 minutes ago, and ledger 4 open. Each has 10 MB.
     fn check(slowest: Option<(i64, i64)>, minutes: i64, mb: i64, expected: &[i64]) {
         let now_ms = 100 * 60_000;
-        let mut line = Line::default();
+        let mut ledger_list = LedgerList::default();
         for (ledger, age) in [(1, Some(30)), (2, Some(20)), (3, Some(10)), (4, None)] {
             let closed_ms = age.map(|age: u64| now_ms - age * 60_000);
-            line.insert(LedgerId(ledger), Part { entries: 5, bytes: 10 << 20, closed_ms, offload_context: None });
+            ledger_list.insert(
+                LedgerId(ledger),
+                LedgerSummary { entries: 5, bytes: 10 << 20, closed_ms, offload_context: None },
+            );
         }
         let slowest = slowest.map(|(ledger, entry)| Position::new(ledger, entry));
-        let chosen = trimmable(&line, slowest, Retention::from_policy(minutes, mb), now_ms);
+        let chosen = trimmable(&ledger_list, slowest, Retention::from_policy(minutes, mb), now_ms);
         let expected: Vec<_> = expected.iter().copied().map(LedgerId).collect();
         assert_eq!(chosen, expected, "slowest {slowest:?}, {minutes} min, {mb} MB");
     }

@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, BookieError, EntryId, LedgerId};
-use ledger::Chain;
+use ledger::ErrorChain;
 use pulsar_proto::entry_metadata::EntryPrefix;
-use small_collections::{FewMap, OnDemand};
+use small_collections::{OnDemand, SmallMap};
 
-use crate::appender::{Answer, Appender};
+use crate::appender::{Appender, WriterResponse};
 use crate::cache::{CacheBudget, EntryCache};
 use crate::config::ManagedLedgerConfig;
 use crate::effect::{AddError, CursorError, CursorId, Effect, Effects, Event, NewEntry, Now};
 use crate::formats::KeyValue;
+use crate::ledger_list::LedgerList;
 use crate::limits::rollover_is_due;
-use crate::line::Line;
+use crate::log_throttle::LogThrottle;
 use crate::position::Position;
-use crate::repeated::Repeated;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
@@ -30,7 +30,7 @@ mod opening;
 mod reading;
 mod searching;
 
-pub use info::Kept;
+pub use info::TrimKeeps;
 pub use opening::{OpenError, OpenOptions, StoredCursor, StoredManagedLedger};
 pub use reading::{Read, ReadCounts, ReadLimit};
 
@@ -48,7 +48,7 @@ pub struct ManagedLedger {
     config: Arc<ManagedLedgerConfig>,
     budget: Arc<CacheBudget>,
 
-    line: Line,
+    ledger_list: LedgerList,
     properties: OnDemand<Vec<KeyValue>>,
     terminated: Option<Position>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
@@ -58,7 +58,7 @@ pub struct ManagedLedger {
     /// time.
     info_put: Option<Box<InfoPut>>,
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
-    ordered_trims: OnDemand<Vec<(Kept, u64)>>,
+    trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
 
     writing: Writing,
     created_ms: u64,
@@ -66,7 +66,7 @@ pub struct ManagedLedger {
     ledger_created_ms: u64,
     opened_unix_ms: u64,
     /// Adds that were sent to the open ledger and are not confirmed yet, in order.
-    adding: VecDeque<Adding>,
+    adding: VecDeque<PendingAdd>,
     /// Adds that are waiting for the next ledger, in order.
     queued: OnDemand<VecDeque<NewEntry>>,
     /// Index of the next message to be sent.
@@ -74,7 +74,7 @@ pub struct ManagedLedger {
     /// Index of the next message to be confirmed.
     confirmed_index: u64,
 
-    cursors: FewMap<CursorId, Box<Slot>>,
+    cursors: SmallMap<CursorId, Box<Slot>>,
     last_cursor: u64,
     /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
     cursor_ledgers: OnDemand<BTreeMap<LedgerId, CursorId>>,
@@ -82,7 +82,7 @@ pub struct ManagedLedger {
     cache: EntryCache,
     counts: ReadCounts,
     reads: OnDemand<Vec<PendingRead>>,
-    readers: FewMap<u64, Position>,
+    readers: SmallMap<u64, Position>,
     /// The searches in progress, by token.
     searches: OnDemand<BTreeMap<u64, Search>>,
 
@@ -91,9 +91,9 @@ pub struct ManagedLedger {
     closing: Option<Closing>,
 
     /// Log throttles for the operations that are retried every second.
-    failed_recoveries: Repeated,
-    failed_ledgers: Repeated,
-    failed_puts: Repeated,
+    failed_recoveries: LogThrottle,
+    failed_ledgers: LogThrottle,
+    failed_puts: LogThrottle,
 }
 
 /// The state of the write path.
@@ -119,7 +119,7 @@ enum Writing {
         appender: Box<Appender>,
         cause: Box<BookieError>,
         /// When to check the bookies again, in monotonic milliseconds; `None` while a check is running.
-        ask_at: Option<u64>,
+        check_at: Option<u64>,
     },
     Terminated,
     Closed,
@@ -143,12 +143,12 @@ enum Recovery {
     Creating(Recovered),
     Created(Recovered, Box<Appender>),
     /// The next ledger is being recorded in `ManagedLedgerInfo`; see `info_put`.
-    Naming,
+    Recording,
     /// A step failed, and recovery restarts at this time (monotonic milliseconds).
     RetryAt(u64),
 }
 
-struct Adding {
+struct PendingAdd {
     token: u64,
     entry: EntryId,
     /// Index of the entry's first message.
@@ -193,44 +193,44 @@ impl ManagedLedger {
     /// Returns the last confirmed entry, up to which readers may read. Its entry id is -1 while there are no entries.
     #[must_use]
     pub fn last_confirmed(&self) -> Position {
-        self.line.last()
+        self.ledger_list.last()
     }
 
     /// Returns the position before the first entry that has not been trimmed.
     #[must_use]
     pub fn start(&self) -> Position {
-        self.line.start()
+        self.ledger_list.start()
     }
 
     /// Returns the first entry at or after `position`. Past the end, returns the position of the next entry to be
     /// added.
     #[must_use]
     pub fn at_or_after(&self, position: Position) -> Position {
-        self.line.at_or_after(position)
+        self.ledger_list.at_or_after(position)
     }
 
     /// Whether there is a confirmed entry at `position`.
     #[must_use]
     pub fn contains(&self, position: Position) -> bool {
-        self.line.contains(position)
+        self.ledger_list.contains(position)
     }
 
     /// Returns the `n`th entry that has not been trimmed, counted from 1.
     #[must_use]
     pub fn nth(&self, n: u64) -> Option<Position> {
-        self.line.nth(n)
+        self.ledger_list.nth(n)
     }
 
     /// Returns the number of confirmed entries after `position`.
     #[must_use]
-    pub fn entries_behind(&self, position: Position) -> u64 {
-        self.line.count(position, self.last_confirmed())
+    pub fn entries_after(&self, position: Position) -> u64 {
+        self.ledger_list.count(position, self.last_confirmed())
     }
 
     /// The last position before `position`.
     #[must_use]
     pub fn preceding(&self, position: Position) -> Position {
-        self.line.preceding(position)
+        self.ledger_list.preceding(position)
     }
 
     /// Returns the number of messages confirmed since the topic was created, including trimmed ones. This is the index
@@ -268,15 +268,15 @@ impl ManagedLedger {
     /// Returns the sizes, write state and ledgers for topic statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let ledgers = self.line.iter().map(|(ledger, part)| LedgerStats {
+        let ledgers = self.ledger_list.iter().map(|(ledger, part)| LedgerStats {
             ledger,
             entries: part.entries,
             bytes: part.bytes,
             closed_ms: part.closed_ms,
         });
         Stats {
-            entries: self.line.entries(),
-            bytes: self.line.bytes(),
+            entries: self.ledger_list.entries(),
+            bytes: self.ledger_list.bytes(),
             pending_adds: self.adding.len() + self.queued.len(),
             cached_bytes: self.cache.bytes(),
             state: match &self.writing {
@@ -321,7 +321,13 @@ impl ManagedLedger {
         let prefix = if self.config.adds_entry_metadata { prefix.as_bytes() } else { &[] };
         let bytes = prefix.len() + entry.payload.len();
         let id = appender.append(prefix, entry.payload, entry.payload_crc, self.owner, out);
-        self.adding.push_back(Adding { token: entry.token, entry: id, first_index, messages: entry.messages, bytes });
+        self.adding.push_back(PendingAdd {
+            token: entry.token,
+            entry: id,
+            first_index,
+            messages: entry.messages,
+            bytes,
+        });
     }
 
     /// Takes one event; the effects that follow from it are appended to `out`.
@@ -331,9 +337,9 @@ impl ManagedLedger {
             Event::Finished(result) => {
                 // Reads and cleanups finish by the thousand, and no cursor waits for them, so avoid visiting up to a
                 // thousand cursors each time.
-                let is_aside = matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup);
+                let is_unrelated = matches!(result.purpose, Purpose::Read { .. } | Purpose::Cleanup);
                 self.finished(now, result, out);
-                if !is_aside || self.needs_drive(now) {
+                if !is_unrelated || self.needs_drive(now) {
                     self.drive(now, out);
                 }
             }
@@ -344,7 +350,7 @@ impl ManagedLedger {
     pub fn appended(&mut self, now: Now, done: impl IntoIterator<Item = AddDone>, out: &mut Effects) {
         let before = self.last_confirmed();
         for done in done {
-            self.answered(now, Answer::Added(done), out);
+            self.answered(now, WriterResponse::Added(done), out);
         }
         if self.last_confirmed() != before {
             out.push(Effect::NewEntries);
@@ -354,7 +360,7 @@ impl ManagedLedger {
         }
     }
 
-    fn answered(&mut self, now: Now, answer: Answer, out: &mut Effects) {
+    fn answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
         let ledger = answer.ledger();
         let Writing::Open { appender, .. } = &mut self.writing else { return self.cursor_answered(now, answer, out) };
         if appender.ledger() != ledger {
@@ -364,12 +370,12 @@ impl ManagedLedger {
             let add = self.adding.pop_front().expect("only what was sent is confirmed");
             assert_eq!(add.entry, entry, "ledger {ledger} confirmed out of order");
             let position = Position { ledger, entry };
-            let part = self.line.get_mut(ledger).expect("the open ledger is in the ledger list");
+            let part = self.ledger_list.get_mut(ledger).expect("the open ledger is in the ledger list");
             part.entries = entry.0 as u64 + 1;
             part.bytes += add.bytes as u64;
             self.confirmed_index = add.first_index + u64::from(add.messages);
             if self.readers.is_empty() {
-                self.budget.pass_by(&data);
+                self.budget.charge_uncached(&data);
             } else {
                 self.cache.push(position, data, &self.budget);
             }
@@ -403,8 +409,8 @@ impl ManagedLedger {
             _ => None,
         };
         // If the ledger failed while still empty, as on a full disk, wait before creating another.
-        let in_vain = self.line.get(ledger).is_none_or(|part| part.entries == 0);
-        let step = if in_vain { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
+        let failed_empty = self.ledger_list.get(ledger).is_none_or(|part| part.entries == 0);
+        let step = if failed_empty { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
         let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
         let useless = match std::mem::replace(&mut self.writing, recovering) {
             Writing::Open { roll: Roll::Ready(next), .. } => Some(next.ledger()),
@@ -412,7 +418,7 @@ impl ManagedLedger {
         };
         out.extend(useless.map(delete_ledger));
         out.push(Effect::WritesInterrupted { cause });
-        if !in_vain {
+        if !failed_empty {
             run(out, Purpose::Recover, Work::Recover { ledger, confirmed });
         }
     }
@@ -457,7 +463,7 @@ impl ManagedLedger {
         if let Writing::Open { appender, .. } = &mut self.writing {
             appender.tick(now, out);
             if let Some(interval) = self.config.explicit_lac_interval {
-                appender.tell_lac(now, interval, out);
+                appender.send_explicit_lac(now, interval, out);
             }
         }
         self.cursors.values_mut().for_each(|slot| slot.cursor.tick(now, out));
@@ -481,7 +487,7 @@ impl ManagedLedger {
     }
 
     fn roll_is_due(&self, now: Now, appender: &Appender, opened_ms: u64) -> bool {
-        let Some(part) = self.line.get(appender.ledger()) else { return false };
+        let Some(part) = self.ledger_list.get(appender.ledger()) else { return false };
         let age = Duration::from_millis(now.monotonic_ms.saturating_sub(opened_ms));
         rollover_is_due(&self.config, part.entries, part.bytes, age)
     }
@@ -489,7 +495,7 @@ impl ManagedLedger {
     /// Starts all work that is possible now. Idempotent.
     fn drive(&mut self, now: Now, out: &mut Effects) {
         self.drive_info(now, out);
-        if !self.ordered_trims.is_empty() {
+        if !self.trim_requests.is_empty() {
             self.trim(now, out);
         }
         self.drive_writing(now, out);
@@ -520,8 +526,8 @@ impl ManagedLedger {
             Writing::Open { roll: Roll::Ready(_), .. } if self.adding.is_empty() && self.info_put.is_none() => {
                 self.switch(now, out);
             }
-            Writing::Refusing { ask_at, .. } if ask_at.is_some_and(|at| at <= now.monotonic_ms) => {
-                *ask_at = None;
+            Writing::Refusing { check_at, .. } if check_at.is_some_and(|at| at <= now.monotonic_ms) => {
+                *check_at = None;
                 run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
             }
             Writing::Recovering { ledger, confirmed, step, .. } => match std::mem::replace(step, Recovery::Finding) {
@@ -533,8 +539,8 @@ impl ManagedLedger {
                     run(out, Purpose::NextLedger, self.data_ledger());
                 }
                 Recovery::Created(found, next) if self.info_put.is_none() => {
-                    *step = Recovery::Naming;
-                    self.name_recovered(now, found, next, out);
+                    *step = Recovery::Recording;
+                    self.record_recovered(now, found, next, out);
                 }
                 other => *step = other,
             },
@@ -564,16 +570,16 @@ impl ManagedLedger {
                         }
                         Err(error) => {
                             if self.failed_recoveries.failed() {
-                                tracing::warn!(managed_ledger = %self.name, %ledger, error = %Chain(&error), "cannot recover ledger, trying again");
+                                tracing::warn!(managed_ledger = %self.name, %ledger, error = %ErrorChain(&error), "cannot recover ledger, trying again");
                             }
                             Recovery::RetryAt(now.monotonic_ms + RETRY_MS)
                         }
                     };
                 }
             }
-            (Purpose::Ensemble(ledger), Outcome::Succession(succession)) => {
+            (Purpose::Ensemble(ledger), Outcome::EnsembleChanged(change)) => {
                 let before = self.last_confirmed();
-                self.answered(now, Answer::Succession { ledger, succession }, out);
+                self.answered(now, WriterResponse::EnsembleChanged { ledger, change }, out);
                 if self.last_confirmed() != before {
                     out.push(Effect::NewEntries);
                 }
@@ -604,7 +610,7 @@ impl ManagedLedger {
         match &created {
             Ok(_) => self.failed_ledgers.succeeded(),
             Err(error) if self.failed_ledgers.failed() => {
-                tracing::warn!(managed_ledger = %self.name, error = %Chain(error), "cannot create the next ledger, trying again");
+                tracing::warn!(managed_ledger = %self.name, error = %ErrorChain(error), "cannot create the next ledger, trying again");
             }
             Err(_) => {}
         }
@@ -628,7 +634,7 @@ impl ManagedLedger {
 
     /// Starts sending adds to the new ledger, once it is recorded in `ManagedLedgerInfo`.
     fn open_for_adds(&mut self, now: Now, appender: Box<Appender>, out: &mut Effects) {
-        self.line.insert(appender.ledger(), crate::line::Part::default());
+        self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
         self.ledger_created_ms = now.unix_ms;
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
         for entry in self.queued.take_all() {
@@ -643,8 +649,8 @@ impl ManagedLedger {
             unreachable!("the caller checked that recovery is in progress")
         };
         let cause = cause.clone();
-        self.line.insert(appender.ledger(), crate::line::Part::default());
-        self.writing = Writing::Refusing { appender, cause, ask_at: None };
+        self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
+        self.writing = Writing::Refusing { appender, cause, check_at: None };
         run(out, Purpose::Resume, Work::CheckWritable { quorums: self.config.quorums });
     }
 
@@ -656,8 +662,8 @@ impl ManagedLedger {
                 out.push(Effect::WritesResumed);
             }
             Writing::Refusing { appender, cause, .. } => {
-                let ask_at = Some(now.monotonic_ms + RETRY_MS);
-                self.writing = Writing::Refusing { appender, cause, ask_at };
+                let check_at = Some(now.monotonic_ms + RETRY_MS);
+                self.writing = Writing::Refusing { appender, cause, check_at };
             }
             // The managed ledger was fenced or closed in the meantime.
             other => self.writing = other,
@@ -672,8 +678,9 @@ impl ManagedLedger {
         tracing::warn!(managed_ledger = %self.name, reason, "fenced");
         for add in self.adding.drain(..) {
             // The entry was sent and may have been written. The new owner's recovery decides.
-            let cause =
-                BookieError::Fenced { ledger: self.line.iter().next_back().map_or(LedgerId(-1), |(ledger, _)| ledger) };
+            let cause = BookieError::Fenced {
+                ledger: self.ledger_list.iter().next_back().map_or(LedgerId(-1), |(ledger, _)| ledger),
+            };
             out.push(Effect::AddFailed { token: add.token, error: AddError::OutcomeUnknown(cause) });
         }
         self.fail_queued(&AddError::Fenced { reason: reason.clone() }, out);
@@ -685,7 +692,7 @@ impl ManagedLedger {
     }
 
     /// Returns whether the managed ledger is fenced or closed, so that nothing may be confirmed or stored any more.
-    fn is_over(&self) -> bool {
+    fn is_fenced_or_closed(&self) -> bool {
         matches!(self.writing, Writing::Fenced { .. } | Writing::Closed)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{DigestType, EntryId, EntryView, LedgerId, LedgerState};
 use bytes::Bytes;
-use ledger::{LacNews, LedgerError, Ledgers, Quorums, Succession, Vacancies};
+use ledger::{EnsembleChangeOutcome, FailedSlots, LacBroadcast, LedgerError, Ledgers, Quorums};
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 
 use crate::appender::Appender;
@@ -79,8 +79,8 @@ pub(crate) enum Work {
         /// Fail instead of creating a ledger on bookies that reject entries.
         only_if_writable: bool,
     },
-    ReplaceBookies(Vacancies),
-    TellLac(LacNews),
+    ReplaceBookies(FailedSlots),
+    SendExplicitLac(LacBroadcast),
     /// Checks whether enough bookies accept entries for a new ledger.
     CheckWritable {
         quorums: Option<Quorums>,
@@ -132,7 +132,7 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Created(Result<Box<Appender>, LedgerError>),
-    Succession(Succession),
+    EnsembleChanged(EnsembleChangeOutcome),
     Writable(Result<(), LedgerError>),
     Recovered(Result<Recovered, LedgerError>),
     Closed(Result<(), LedgerError>),
@@ -173,9 +173,11 @@ impl Task {
                     Some(error) => Err(error),
                 })
             }
-            Work::ReplaceBookies(vacancies) => Outcome::Succession(context.ledgers.replace_bookies(&vacancies).await),
-            Work::TellLac(news) => {
-                news.tell().await;
+            Work::ReplaceBookies(vacancies) => {
+                Outcome::EnsembleChanged(context.ledgers.replace_bookies(&vacancies).await)
+            }
+            Work::SendExplicitLac(news) => {
+                news.send().await;
                 Outcome::CleanedUp
             }
             Work::CheckWritable { quorums } => Outcome::Writable(check_writable(context, quorums)),

@@ -18,7 +18,7 @@ pub struct Shape {
 }
 
 /// The field number of Hulse's own fields; see [`formats`](crate::formats).
-const OURS: u32 = 48101;
+const HULSE_FIELD: u32 = 48101;
 
 const PAIR: Shape = Shape { last: 2, inner: &[] };
 
@@ -41,7 +41,7 @@ pub const POSITION_INFO: Shape = Shape { last: 6, inner: &[(4, PAIR)] };
 
 impl Shape {
     fn knows(&self, tag: u32) -> bool {
-        tag <= self.last || tag == OURS
+        tag <= self.last || tag == HULSE_FIELD
     }
 
     fn inner(&self, tag: u32) -> Option<&Shape> {
@@ -167,11 +167,11 @@ mod tests {
                 assert_eq!(shape.knows(tag), knows(tag), "field {tag} of {name}");
             }
         }
-        assert!(knows::<ManagedCursorInfo>(OURS) && knows::<PositionInfo>(OURS));
+        assert!(knows::<ManagedCursorInfo>(HULSE_FIELD) && knows::<PositionInfo>(HULSE_FIELD));
     }
 
     /// Generates a field that no shape knows, of any wire type.
-    fn stranger() -> impl Strategy<Value = Vec<u8>> {
+    fn unknown_field() -> impl Strategy<Value = Vec<u8>> {
         let tag = prop_oneof![9..40u32, 50_000..50_010u32, Just((1 << 29) - 1)];
         (tag, 0..4, prop::collection::vec(any::<u8>(), 0..9), any::<u64>()).prop_map(|(tag, kind, bytes, number)| {
             let mut field = Vec::new();
@@ -189,23 +189,23 @@ mod tests {
         })
     }
 
-    fn ledger(id: i64, stranger: &[u8], of_context: &[u8]) -> Vec<u8> {
+    fn ledger(id: i64, unknown_field: &[u8], of_context: &[u8]) -> Vec<u8> {
         let info = LedgerInfo { ledger_id: id, entries: Some(id * 7), ..LedgerInfo::default() };
         let context = OffloadContext { uid_msb: Some(-id), ..OffloadContext::default() };
         let mut bytes = info.encode_to_vec();
         put_message(5, &[&context.encode_to_vec(), of_context], &mut bytes);
-        [&bytes, stranger].concat()
+        [&bytes, unknown_field].concat()
     }
 
     proptest! {
         #[test]
-        fn everything_unknown_comes_back_where_it_was(strangers in prop::collection::vec(stranger(), 10)) {
+        fn everything_unknown_comes_back_where_it_was(unknown_fields in prop::collection::vec(unknown_field(), 10)) {
             let mut node = Vec::new();
             for id in 1..=3 {
-                put_message(1, &[&ledger(id, &strangers[id as usize], &strangers[id as usize + 3])], &mut node);
+                put_message(1, &[&ledger(id, &unknown_fields[id as usize], &unknown_fields[id as usize + 3])], &mut node);
             }
-            put_message(3, &[&KeyValue { key: "k".into(), value: "v".into() }.encode_to_vec(), &strangers[7]], &mut node);
-            node.extend_from_slice(&strangers[0]);
+            put_message(3, &[&KeyValue { key: "k".into(), value: "v".into() }.encode_to_vec(), &unknown_fields[7]], &mut node);
+            node.extend_from_slice(&unknown_fields[0]);
             let unknown = MANAGED_LEDGER_INFO.unknown(&node);
             // Re-encoding the unchanged message gives the same bytes.
             let info = ManagedLedgerInfo::decode(&node[..]).unwrap();
@@ -218,11 +218,11 @@ mod tests {
             changed.ledger_info.push(LedgerInfo { ledger_id: 9, ..LedgerInfo::default() });
             let mut expected = Vec::new();
             for id in 2..=3 {
-                put_message(1, &[&ledger(id, &strangers[id as usize], &strangers[id as usize + 3])], &mut expected);
+                put_message(1, &[&ledger(id, &unknown_fields[id as usize], &unknown_fields[id as usize + 3])], &mut expected);
             }
             put_message(1, &[&[8, 9]], &mut expected);
-            put_message(3, &[&KeyValue { key: "k".into(), value: "other".into() }.encode_to_vec(), &strangers[7]], &mut expected);
-            expected.extend_from_slice(&strangers[0]);
+            put_message(3, &[&KeyValue { key: "k".into(), value: "other".into() }.encode_to_vec(), &unknown_fields[7]], &mut expected);
+            expected.extend_from_slice(&unknown_fields[0]);
             prop_assert_eq!(MANAGED_LEDGER_INFO.with_unknown(changed.encode_to_vec(), &unknown), expected);
         }
 

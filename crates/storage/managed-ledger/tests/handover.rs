@@ -17,16 +17,16 @@ use metadata::MetadataStore;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use crate::world::{NAME, Shell, World, block_on};
+use crate::fixture::{Driver, Fixture, NAME, block_on};
 
-fn ack(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell, id: CursorId, at: Position) {
+fn ack(fixture: &mut Fixture, ml: &mut ManagedLedger, driver: &mut Driver, id: CursorId, at: Position) {
     let mut out = Effects::new();
-    ml.ack(world.now, id, &Ack::Individual { position: at, remaining: vec![] }, Some(1), &mut out);
-    shell.take(&mut out);
-    shell.settle(world, ml);
+    ml.ack(fixture.now, id, &Ack::Individual { position: at, remaining: vec![] }, Some(1), &mut out);
+    driver.take(&mut out);
+    driver.settle(fixture, ml);
 }
 
-fn durable_cursor(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell) -> CursorId {
+fn durable_cursor(fixture: &mut Fixture, ml: &mut ManagedLedger, driver: &mut Driver) -> CursorId {
     let new = NewCursor {
         name: "s".to_owned(),
         initial: InitialPosition::Earliest,
@@ -35,22 +35,22 @@ fn durable_cursor(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell) 
         cursor_properties: vec![],
     };
     let mut out = Effects::new();
-    ml.create_cursor(world.now, new, 1, &mut out);
-    shell.take(&mut out);
-    shell.settle(world, ml);
+    ml.create_cursor(fixture.now, new, 1, &mut out);
+    driver.take(&mut out);
+    driver.settle(fixture, ml);
     ml.cursor_named("s").unwrap()
 }
 
-fn close(world: &mut World, ml: &mut ManagedLedger, shell: &mut Shell) {
+fn close(fixture: &mut Fixture, ml: &mut ManagedLedger, driver: &mut Driver) {
     let mut out = Effects::new();
-    ml.close(world.now, 9, &mut out);
-    shell.take(&mut out);
-    shell.settle(world, ml);
+    ml.close(fixture.now, 9, &mut out);
+    driver.take(&mut out);
+    driver.settle(fixture, ml);
 }
 
 /// Encodes the message `encoded` as field `tag`, adding a field that only a newer broker knows.
-fn newer(tag: u32, encoded: &[u8], stranger: &str) -> Vec<u8> {
-    let value = [encoded, &field(14, stranger.as_bytes())].concat();
+fn newer(tag: u32, encoded: &[u8], marker: &str) -> Vec<u8> {
+    let value = [encoded, &field(14, marker.as_bytes())].concat();
     field(tag, &value)
 }
 
@@ -71,52 +71,52 @@ fn found<'a>(bytes: &[u8], words: &[&'a str]) -> Vec<&'a str> {
 fn fields_of_a_newer_broker_survive() {
     let config =
         ManagedLedgerConfig { max_entries_per_ledger: 2, min_rollover_time: Duration::ZERO, ..Default::default() };
-    let mut world = World::new(1, config);
+    let mut fixture = Fixture::new(1, config);
     let data: Vec<Vec<u8>> = (0..3).map(|entry| format!("entry {entry}").into_bytes()).collect();
-    let ledgers = [world.write_ledger(&data), world.write_ledger(&data)];
+    let ledgers = [fixture.write_ledger(&data), fixture.write_ledger(&data)];
     let mut node = Vec::new();
-    for (ledger, stranger) in ledgers.into_iter().zip(["of-ledger-0", "of-ledger-1"]) {
+    for (ledger, marker) in ledgers.into_iter().zip(["of-ledger-0", "of-ledger-1"]) {
         let info = LedgerInfo { ledger_id: ledger.0, entries: Some(3), timestamp: Some(1), ..LedgerInfo::default() };
-        node.extend(newer(1, &info.encode_to_vec(), stranger));
+        node.extend(newer(1, &info.encode_to_vec(), marker));
     }
     let property = KeyValue { key: "owner".into(), value: "somebody".into() };
     node.extend(newer(3, &property.encode_to_vec(), "of-property"));
     node.extend(field(9, b"of-topic"));
     let position = PositionInfo { ledger_id: ledgers[0].0, entry_id: 1, ..PositionInfo::default() };
-    let positions = world.write_ledger(&[[position.encode_to_vec(), field(9, b"of-position")].concat()]);
+    let positions = fixture.write_ledger(&[[position.encode_to_vec(), field(9, b"of-position")].concat()]);
     let cursor = ManagedCursorInfo { cursors_ledger_id: positions.0, ..ManagedCursorInfo::default() };
     let (path, cursor_path) = (format!("/managed-ledgers/{NAME}"), format!("/managed-ledgers/{NAME}/s"));
-    world.put(&path, node);
-    world.put(&cursor_path, [cursor.encode_to_vec(), field(9, b"of-cursor")].concat());
+    fixture.put(&path, node);
+    fixture.put(&cursor_path, [cursor.encode_to_vec(), field(9, b"of-cursor")].concat());
 
-    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
     let id = ml.cursor_named("s").unwrap();
     assert_eq!(ml.mark_delete(id), Some(Position { ledger: ledgers[0], entry: EntryId(1) }));
     let all = ["of-topic", "of-property", "of-ledger-0", "of-ledger-1"];
-    assert_eq!(found(&world.get(&path), &all), all);
+    assert_eq!(found(&fixture.get(&path), &all), all);
     // The first ledger is consumed and trimmed, the open one rolls over.
-    ack(&mut world, &mut ml, &mut shell, id, Position::new(ledgers[0].0, 2));
-    (0..5).for_each(|token| shell.add(&world, &mut ml, token, 1));
-    shell.settle(&mut world, &mut ml);
-    assert_eq!(found(&world.get(&path), &all), ["of-topic", "of-property", "of-ledger-1"]);
+    ack(&mut fixture, &mut ml, &mut driver, id, Position::new(ledgers[0].0, 2));
+    (0..5).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
+    driver.settle(&mut fixture, &mut ml);
+    assert_eq!(found(&fixture.get(&path), &all), ["of-topic", "of-property", "of-ledger-1"]);
 
-    let info = ManagedCursorInfo::decode(world.get(&cursor_path)).unwrap();
+    let info = ManagedCursorInfo::decode(fixture.get(&cursor_path)).unwrap();
     assert_ne!(info.cursors_ledger_id, positions.0);
-    let last = world.last_entry(LedgerId(info.cursors_ledger_id));
+    let last = fixture.last_entry(LedgerId(info.cursors_ledger_id));
     assert_eq!(found(&last, &["of-position"]), ["of-position"]);
-    assert_eq!(found(&world.get(&cursor_path), &["of-cursor"]), ["of-cursor"]);
-    close(&mut world, &mut ml, &mut shell);
-    assert_eq!(found(&world.get(&cursor_path), &["of-cursor"]), ["of-cursor"]);
+    assert_eq!(found(&fixture.get(&cursor_path), &["of-cursor"]), ["of-cursor"]);
+    close(&mut fixture, &mut ml, &mut driver);
+    assert_eq!(found(&fixture.get(&cursor_path), &["of-cursor"]), ["of-cursor"]);
 
     // A reset revokes acknowledgements, which an unknown field of the cursor may describe, so such fields are dropped.
-    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
     let id = ml.cursor_named("s").unwrap();
     let mut out = Effects::new();
-    ml.reset_cursor(world.now, id, Position::EARLIEST, Some(1), &mut out);
-    shell.take(&mut out);
-    close(&mut world, &mut ml, &mut shell);
-    assert_eq!(found(&world.get(&cursor_path), &["of-cursor"]), [""; 0]);
-    assert_eq!(found(&world.get(&path), &all), ["of-topic", "of-property", "of-ledger-1"]);
+    ml.reset_cursor(fixture.now, id, Position::EARLIEST, Some(1), &mut out);
+    driver.take(&mut out);
+    close(&mut fixture, &mut ml, &mut driver);
+    assert_eq!(found(&fixture.get(&cursor_path), &["of-cursor"]), [""; 0]);
+    assert_eq!(found(&fixture.get(&path), &all), ["of-topic", "of-property", "of-ledger-1"]);
 }
 
 #[test]
@@ -125,8 +125,8 @@ fn a_topic_with_ledgers_in_tiered_storage_is_refused_by_name() {
     let done = OffloadContext { complete: Some(true), ..begun.clone() };
     let moved = OffloadContext { bookkeeper_deleted: Some(true), ..done.clone() };
     for (context, is_refused) in [(begun, false), (done, true), (moved, true)] {
-        let world = World::new(1, ManagedLedgerConfig::default());
-        let ledgers = [1, 2].map(|entries| world.write_ledger(&vec![b"entry".to_vec(); entries]));
+        let fixture = Fixture::new(1, ManagedLedgerConfig::default());
+        let ledgers = [1, 2].map(|entries| fixture.write_ledger(&vec![b"entry".to_vec(); entries]));
         let info = ManagedLedgerInfo {
             ledger_info: vec![
                 LedgerInfo {
@@ -140,8 +140,8 @@ fn a_topic_with_ledgers_in_tiered_storage_is_refused_by_name() {
             ],
             ..ManagedLedgerInfo::default()
         };
-        world.put(&format!("/managed-ledgers/{NAME}"), info.encode_to_vec());
-        let refusals = [world.try_open().err(), block_on(ManagedLedger::delete(&world.context, NAME)).err()];
+        fixture.put(&format!("/managed-ledgers/{NAME}"), info.encode_to_vec());
+        let refusals = [fixture.try_open().err(), block_on(ManagedLedger::delete(&fixture.context, NAME)).err()];
         for refused in refusals {
             let named = refused.is_some_and(|error| {
                 matches!(error, OpenError::Offloaded { ledger, .. } if ledger == ledgers[0])
@@ -149,15 +149,15 @@ fn a_topic_with_ledgers_in_tiered_storage_is_refused_by_name() {
             });
             assert_eq!(named, is_refused, "{context:?}");
         }
-        assert_eq!(block_on(world.store.exists(&format!("/managed-ledgers/{NAME}"))).unwrap(), is_refused);
+        assert_eq!(block_on(fixture.store.exists(&format!("/managed-ledgers/{NAME}"))).unwrap(), is_refused);
     }
 }
 
 /// Returns the acknowledgements that a Pulsar broker recovers after a crash. It reads only the last entry, and uses bit
 /// sets only if there are no ranges.
-fn as_the_original_reads(world: &World, name: &str) -> BTreeSet<(i64, i64)> {
-    let info = ManagedCursorInfo::decode(world.get(&format!("/managed-ledgers/{NAME}/{name}"))).unwrap();
-    let last = PositionInfo::decode(world.last_entry(LedgerId(info.cursors_ledger_id))).unwrap();
+fn as_pulsar_reads(fixture: &Fixture, name: &str) -> BTreeSet<(i64, i64)> {
+    let info = ManagedCursorInfo::decode(fixture.get(&format!("/managed-ledgers/{NAME}/{name}"))).unwrap();
+    let last = PositionInfo::decode(fixture.last_entry(LedgerId(info.cursors_ledger_id))).unwrap();
     let mut acked = BTreeSet::new();
     for range in &last.individual_deleted_messages {
         let (lower, upper) = (range.lower_endpoint, range.upper_endpoint);
@@ -176,7 +176,7 @@ fn as_the_original_reads(world: &World, name: &str) -> BTreeSet<(i64, i64)> {
 }
 
 #[test]
-fn what_had_a_receipt_is_acknowledged_for_the_original_too() {
+fn acknowledgements_with_receipts_are_visible_to_pulsar() {
     // Every `step`th of 2000 messages is acknowledged, with `max_ranges` ranges per entry. Pulsar must find `expected`
     // of them.
     for (step, max_ranges, expected) in [(2, 10_000, 1000), (70, 10_000, 29), (2, 320, 320), (70, 10, 10)] {
@@ -186,24 +186,24 @@ fn what_had_a_receipt_is_acknowledged_for_the_original_too() {
             max_ranges_per_cursor_entry: max_ranges,
             ..ManagedLedgerConfig::default()
         };
-        let mut world = World::new(1, config);
-        let (mut ml, mut shell) = (world.open(), Shell::default());
-        let id = durable_cursor(&mut world, &mut ml, &mut shell);
+        let mut fixture = Fixture::new(1, config);
+        let (mut ml, mut driver) = (fixture.open(), Driver::default());
+        let id = durable_cursor(&mut fixture, &mut ml, &mut driver);
         for batch in 0..20 {
-            (0..100).for_each(|token| shell.add(&world, &mut ml, batch * 100 + token, 1));
-            shell.settle(&mut world, &mut ml);
+            (0..100).for_each(|token| driver.add(&fixture, &mut ml, batch * 100 + token, 1));
+            driver.settle(&mut fixture, &mut ml);
         }
         let all: Vec<Position> = (1..=2000).filter_map(|n| ml.nth(n)).collect();
         let acked: Vec<Position> = all.iter().copied().skip(1).step_by(step).collect();
         for &at in &acked {
-            ack(&mut world, &mut ml, &mut shell, id, at);
+            ack(&mut fixture, &mut ml, &mut driver, id, at);
         }
         drop(ml); // Drop without closing, like `kill -9`.
 
-        let known = as_the_original_reads(&world, "s");
+        let known = as_pulsar_reads(&fixture, "s");
         let oldest: BTreeSet<_> = acked.iter().take(expected).map(|at| (at.ledger.0, at.entry.0)).collect();
         assert_eq!(known, oldest, "every {step}th, {max_ranges} ranges");
-        let ml = world.open();
+        let ml = fixture.open();
         let id = ml.cursor_named("s").unwrap();
         let found: Vec<Position> = all.into_iter().filter(|&at| ml.is_acked(id, at)).collect();
         assert_eq!(found, acked, "every {step}th, {max_ranges} ranges");
@@ -212,8 +212,8 @@ fn what_had_a_receipt_is_acknowledged_for_the_original_too() {
 
 #[test]
 fn cursor_ledgers_of_earlier_versions_open_whole() {
-    let world = World::new(1, ManagedLedgerConfig::default());
-    let data = world.write_ledger(&vec![b"entry".to_vec(); 20]).0;
+    let fixture = Fixture::new(1, ManagedLedgerConfig::default());
+    let data = fixture.write_ledger(&vec![b"entry".to_vec(); 20]).0;
     let position = |entry_id, delta| PositionInfo { ledger_id: data, entry_id, delta, ..PositionInfo::default() };
     let delta = |snapshot, acked: &[i64]| {
         let acked = acked.chunks(2).flat_map(|range| [data, range[0], range[1]]).collect();
@@ -227,15 +227,15 @@ fn cursor_ledgers_of_earlier_versions_open_whole() {
     });
     let entries =
         [position(9, None), snapshot, position(2, delta(1, &[9, 9, 12, 14])), position(3, delta(1, &[16, 16]))];
-    let positions = world.write_ledger(&entries.map(|entry| entry.encode_to_vec()));
+    let positions = fixture.write_ledger(&entries.map(|entry| entry.encode_to_vec()));
     let ledger = LedgerInfo { ledger_id: data, entries: Some(20), timestamp: Some(1), ..LedgerInfo::default() };
-    world.put(
+    fixture.put(
         &format!("/managed-ledgers/{NAME}"),
         ManagedLedgerInfo { ledger_info: vec![ledger], ..ManagedLedgerInfo::default() }.encode_to_vec(),
     );
     let cursor = ManagedCursorInfo { cursors_ledger_id: positions.0, ..ManagedCursorInfo::default() };
-    world.put(&format!("/managed-ledgers/{NAME}/s"), cursor.encode_to_vec());
-    let ml = world.open();
+    fixture.put(&format!("/managed-ledgers/{NAME}/s"), cursor.encode_to_vec());
+    let ml = fixture.open();
     let id = ml.cursor_named("s").unwrap();
     let acked: Vec<i64> = (0..20).filter(|&entry| ml.is_acked(id, Position::new(data, entry))).collect();
     assert_eq!(acked, [0, 1, 2, 3, 5, 6, 9, 12, 13, 14, 16]);

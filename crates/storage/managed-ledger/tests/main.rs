@@ -1,9 +1,9 @@
 //! The integration tests of the `managed-ledger` crate. They form one program, so that they are linked once.
 
 mod damage;
+mod fixture;
 mod handover;
 mod hostile;
 mod model;
+mod scenarios;
 mod seeks;
-mod stories;
-mod world;

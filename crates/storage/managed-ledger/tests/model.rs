@@ -16,7 +16,7 @@ use managed_ledger::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::world::{Shell, World};
+use crate::fixture::{Driver, Fixture};
 
 /// What a client knows about one subscription.
 #[derive(Default, Clone)]
@@ -65,9 +65,9 @@ impl Model {
         self.next_token
     }
 
-    fn observe(&mut self, shell: &mut Shell) -> bool {
+    fn observe(&mut self, driver: &mut Driver) -> bool {
         let mut fenced = false;
-        for effect in shell.seen.drain(..) {
+        for effect in driver.seen.drain(..) {
             match effect {
                 Effect::Added { token, position, index } => {
                     if let Some((last, _)) = self.added.iter().next_back() {
@@ -98,7 +98,7 @@ impl Model {
     }
 
     /// Compares an open, idle managed ledger with the model.
-    fn check(&mut self, world: &mut World, shell: &mut Shell, ml: &mut ManagedLedger) {
+    fn check(&mut self, fixture: &mut Fixture, driver: &mut Driver, ml: &mut ManagedLedger) {
         let mut found = BTreeMap::new();
         let mut at = Position::EARLIEST;
         let limit = ReadLimit { max_entries: 3, max_bytes: 150 };
@@ -108,10 +108,10 @@ impl Model {
                 Read::Ready(entries) => entries,
                 Read::AtEnd => break,
                 Read::Pending => {
-                    shell.take(&mut out);
-                    shell.settle(world, ml);
-                    let answer = shell.seen.iter().position(|effect| matches!(effect, Effect::EntriesRead { .. }));
-                    let Effect::EntriesRead { result, .. } = shell.seen.remove(answer.expect("an answer")) else {
+                    driver.take(&mut out);
+                    driver.settle(fixture, ml);
+                    let answer = driver.seen.iter().position(|effect| matches!(effect, Effect::EntriesRead { .. }));
+                    let Effect::EntriesRead { result, .. } = driver.seen.remove(answer.expect("an answer")) else {
                         unreachable!()
                     };
                     result.unwrap()
@@ -193,7 +193,7 @@ impl Model {
     }
 }
 
-fn ack(model: &mut Model, rng: &mut StdRng, world: &World, shell: &mut Shell, ml: &mut ManagedLedger) {
+fn ack(model: &mut Model, rng: &mut StdRng, fixture: &Fixture, driver: &mut Driver, ml: &mut ManagedLedger) {
     let name = SUBSCRIPTIONS[rng.random_range(0..SUBSCRIPTIONS.len())];
     let Some(id) = ml.cursor_named(name) else { return };
     let end = ml.last_confirmed();
@@ -231,24 +231,24 @@ fn ack(model: &mut Model, rng: &mut StdRng, world: &World, shell: &mut Shell, ml
         subscription.receipts.insert(token, covers);
     }
     let mut out = Effects::new();
-    ml.ack(world.now, id, &ack, token, &mut out);
-    shell.take(&mut out);
+    ml.ack(fixture.now, id, &ack, token, &mut out);
+    driver.take(&mut out);
 }
 
-fn reopen(model: &mut Model, world: &mut World) -> (ManagedLedger, Shell) {
-    let forgets = std::mem::take(&mut *world.store.forgets.lock());
+fn reopen(model: &mut Model, fixture: &mut Fixture) -> (ManagedLedger, Driver) {
+    let fault_rate = std::mem::take(&mut *fixture.store.fault_rate.lock());
     for subscription in model.subscriptions.values_mut() {
         subscription.receipts.clear();
     }
-    let (mut ml, mut shell) = (world.open(), Shell::default());
-    model.check(world, &mut shell, &mut ml);
-    *world.store.forgets.lock() = forgets;
-    (ml, shell)
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    model.check(fixture, &mut driver, &mut ml);
+    *fixture.store.fault_rate.lock() = fault_rate;
+    (ml, driver)
 }
 
 fn play(seed: u64) -> Model {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut world = World::new(seed, config());
+    let mut fixture = Fixture::new(seed, config());
     let mut model = Model {
         added: BTreeMap::new(),
         messages: BTreeMap::new(),
@@ -259,7 +259,7 @@ fn play(seed: u64) -> Model {
         confirmed_receipts: 0,
         ledgers_seen: BTreeSet::new(),
     };
-    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
     for name in SUBSCRIPTIONS {
         let new = NewCursor {
             name: name.to_owned(),
@@ -269,102 +269,102 @@ fn play(seed: u64) -> Model {
             cursor_properties: vec![],
         };
         let mut out = Effects::new();
-        ml.create_cursor(world.now, new, 0, &mut out);
-        shell.take(&mut out);
+        ml.create_cursor(fixture.now, new, 0, &mut out);
+        driver.take(&mut out);
         model.subscriptions.insert(name.to_owned(), Subscription::default());
     }
-    shell.settle(&mut world, &mut ml);
-    *world.store.forgets.lock() = rng.random_range(0..60);
+    driver.settle(&mut fixture, &mut ml);
+    *fixture.store.fault_rate.lock() = rng.random_range(0..60);
 
     // A previous owner that has not noticed yet that it was replaced.
-    let mut old: Option<(ManagedLedger, Shell)> = None;
+    let mut old: Option<(ManagedLedger, Driver)> = None;
     for _ in 0..300 {
         // The bookie's disk is full now and then.
         if rng.random_ratio(1, 30) {
-            world.bookie.set_read_only(rng.random());
+            fixture.bookie.set_read_only(rng.random());
         }
-        if let Some((ml, shell)) = &mut old {
+        if let Some((ml, driver)) = &mut old {
             match rng.random_range(0..10) {
-                0 => shell.deliver(&world, ml, 3),
-                1 if !shell.tasks.is_empty() => shell.run_task(&world, ml, 0),
-                2 => shell.tick(&world, ml),
-                3 => shell.add(&world, ml, u64::MAX, 1),
+                0 => driver.deliver(&fixture, ml, 3),
+                1 if !driver.tasks.is_empty() => driver.run_task(&fixture, ml, 0),
+                2 => driver.tick(&fixture, ml),
+                3 => driver.add(&fixture, ml, u64::MAX, 1),
                 4 => {
                     let mut out = Effects::new();
                     let ids: Vec<CursorId> = ml.cursors().map(|(id, _)| id).collect();
                     // Skip cursors without a backlog, because an acknowledgement that was already durable may be
                     // confirmed again.
-                    let news = |id: &CursorId| ml.backlog_entries(*id) > 0;
-                    let ids: Vec<CursorId> = ids.into_iter().filter(news).collect();
+                    let has_backlog = |id: &CursorId| ml.backlog_entries(*id) > 0;
+                    let ids: Vec<CursorId> = ids.into_iter().filter(has_backlog).collect();
                     let ack = Ack::Cumulative { position: ml.last_confirmed(), remaining: vec![] };
-                    ids.into_iter().for_each(|id| ml.ack(world.now, id, &ack, Some(u64::MAX), &mut out));
-                    shell.take(&mut out);
+                    ids.into_iter().for_each(|id| ml.ack(fixture.now, id, &ack, Some(u64::MAX), &mut out));
+                    driver.take(&mut out);
                 }
                 _ => {}
             }
-            for effect in shell.seen.drain(..) {
-                let promise =
+            for effect in driver.seen.drain(..) {
+                let is_confirmation =
                     matches!(effect, Effect::Added { .. } | Effect::AckDone { result: Ok(()), token: u64::MAX });
-                assert!(!promise, "the old owner confirmed {effect:?}");
+                assert!(!is_confirmation, "the old owner confirmed {effect:?}");
             }
         }
         match rng.random_range(0..100) {
             0..30 => {
                 let (token, messages) = (model.token(), rng.random_range(1..4));
                 model.messages.insert(token, messages);
-                shell.add(&world, &mut ml, token, messages);
+                driver.add(&fixture, &mut ml, token, messages);
             }
-            30..50 => shell.deliver(&world, &mut ml, rng.random_range(1..6)),
-            50..65 if !shell.tasks.is_empty() => {
-                let index = rng.random_range(0..shell.tasks.len());
-                shell.run_task(&world, &mut ml, index);
+            30..50 => driver.deliver(&fixture, &mut ml, rng.random_range(1..6)),
+            50..65 if !driver.tasks.is_empty() => {
+                let index = rng.random_range(0..driver.tasks.len());
+                driver.run_task(&fixture, &mut ml, index);
             }
-            65..88 => ack(&mut model, &mut rng, &world, &mut shell, &mut ml),
+            65..88 => ack(&mut model, &mut rng, &fixture, &mut driver, &mut ml),
             88..93 => {
-                world.pass(rng.random_range(1..2000));
-                shell.tick(&world, &mut ml);
+                fixture.advance_clock(rng.random_range(1..2000));
+                driver.tick(&fixture, &mut ml);
             }
-            93 => shell.fail_one(&world, &mut ml, rng.random()),
+            93 => driver.fail_one(&fixture, &mut ml, rng.random()),
             94..96 => {
                 if rng.random() {
                     // Another owner takes over; this one goes on for a while.
-                    let _ = model.observe(&mut shell);
-                    let replaced = (ml, shell);
-                    (ml, shell) = reopen(&mut model, &mut world);
+                    let _ = model.observe(&mut driver);
+                    let replaced = (ml, driver);
+                    (ml, driver) = reopen(&mut model, &mut fixture);
                     old = Some(replaced);
                     continue;
                 }
                 // Crash after some of the appends in flight were written.
-                let written = rng.random_range(0..=shell.appends.len());
-                shell.appends.drain(..written).for_each(|op| drop(world.bookie.store(&op)));
-                let _ = model.observe(&mut shell);
-                (ml, shell) = reopen(&mut model, &mut world);
+                let written = rng.random_range(0..=driver.appends.len());
+                driver.appends.drain(..written).for_each(|op| drop(fixture.bookie.store(&op)));
+                let _ = model.observe(&mut driver);
+                (ml, driver) = reopen(&mut model, &mut fixture);
             }
             96 => {
                 let mut out = Effects::new();
-                ml.close(world.now, 1, &mut out);
-                shell.take(&mut out);
-                shell.settle(&mut world, &mut ml);
-                let _ = model.observe(&mut shell);
-                (ml, shell) = reopen(&mut model, &mut world);
+                ml.close(fixture.now, 1, &mut out);
+                driver.take(&mut out);
+                driver.settle(&mut fixture, &mut ml);
+                let _ = model.observe(&mut driver);
+                (ml, driver) = reopen(&mut model, &mut fixture);
             }
             _ => {}
         }
-        assert!(!model.observe(&mut shell), "fenced without another owner");
+        assert!(!model.observe(&mut driver), "fenced without another owner");
     }
-    *world.store.forgets.lock() = 0;
-    world.bookie.set_read_only(false);
+    *fixture.store.fault_rate.lock() = 0;
+    fixture.bookie.set_read_only(false);
     for _ in 0..8 {
-        shell.settle(&mut world, &mut ml);
-        world.pass(1500);
-        shell.tick(&world, &mut ml);
+        driver.settle(&mut fixture, &mut ml);
+        fixture.advance_clock(1500);
+        driver.tick(&fixture, &mut ml);
     }
-    shell.settle(&mut world, &mut ml);
-    assert!(!model.observe(&mut shell));
+    driver.settle(&mut fixture, &mut ml);
+    assert!(!model.observe(&mut driver));
     let owed: usize = model.subscriptions.values().map(|subscription| subscription.receipts.len()).sum();
     assert_eq!(owed, 0, "receipts that never came");
     assert!(ml.is_writable());
-    model.check(&mut world, &mut shell, &mut ml);
+    model.check(&mut fixture, &mut driver, &mut ml);
     model
 }
 

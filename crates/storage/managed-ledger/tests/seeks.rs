@@ -15,7 +15,7 @@ use managed_ledger::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::world::{Shell, World};
+use crate::fixture::{Driver, Fixture};
 
 const ENTRIES: u64 = 40;
 
@@ -39,7 +39,7 @@ struct Model {
     /// memory.
     states: Vec<(usize, State)>,
     /// Index of the latest state that a receipt confirmed as durable.
-    promised: usize,
+    confirmed: usize,
     /// Number of seeks that asked for a receipt.
     seeks: usize,
 }
@@ -48,16 +48,16 @@ fn state_of(ml: &ManagedLedger, id: CursorId, all: &[Position]) -> State {
     all.iter().copied().filter(|position| ml.is_acked(id, *position)).collect()
 }
 
-fn open(world: &World) -> (ManagedLedger, Shell, CursorId) {
-    let ml = world.open();
+fn open(fixture: &Fixture) -> (ManagedLedger, Driver, CursorId) {
+    let ml = fixture.open();
     let id = ml.cursor_named("s").unwrap();
-    (ml, Shell::default(), id)
+    (ml, Driver::default(), id)
 }
 
 fn play(seed: u64) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut world = World::new(seed, config());
-    let (mut ml, mut shell) = (world.open(), Shell::default());
+    let mut fixture = Fixture::new(seed, config());
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
     let mut out = Effects::new();
     // The cursor `hold` prevents trimming.
     for name in ["hold", "s"] {
@@ -68,24 +68,24 @@ fn play(seed: u64) -> usize {
             properties: vec![],
             cursor_properties: vec![],
         };
-        ml.create_cursor(world.now, new, 0, &mut out);
-        shell.take(&mut out);
-        shell.settle(&mut world, &mut ml);
+        ml.create_cursor(fixture.now, new, 0, &mut out);
+        driver.take(&mut out);
+        driver.settle(&mut fixture, &mut ml);
     }
     for token in 0..ENTRIES {
-        shell.add(&world, &mut ml, token, 1);
-        shell.settle(&mut world, &mut ml);
+        driver.add(&fixture, &mut ml, token, 1);
+        driver.settle(&mut fixture, &mut ml);
     }
     drop(ml);
-    let (mut ml, mut shell, mut id) = open(&world);
+    let (mut ml, mut driver, mut id) = open(&fixture);
     let all: Vec<Position> = (1..=ENTRIES).map(|n| ml.nth(n).unwrap()).collect();
-    let mut model = Model { all, states: vec![(0, State::new())], promised: 0, seeks: 0 };
-    *world.store.forgets.lock() = rng.random_range(0..60);
+    let mut model = Model { all, states: vec![(0, State::new())], confirmed: 0, seeks: 0 };
+    *fixture.store.fault_rate.lock() = rng.random_range(0..60);
 
     for _ in 0..200 {
         // The bookie's disk is full now and then.
         if rng.random_ratio(1, 30) {
-            world.bookie.set_read_only(rng.random());
+            fixture.bookie.set_read_only(rng.random());
         }
         match rng.random_range(0..100) {
             0..45 => {
@@ -97,78 +97,78 @@ fn play(seed: u64) -> usize {
                     0..6 => {
                         state.insert(position);
                         let ack = Ack::Individual { position, remaining: vec![] };
-                        ml.ack(world.now, id, &ack, token, &mut out);
+                        ml.ack(fixture.now, id, &ack, token, &mut out);
                     }
                     6..8 => {
                         state.extend(model.all.iter().copied().filter(|other| *other <= position));
                         let ack = Ack::Cumulative { position, remaining: vec![] };
-                        ml.ack(world.now, id, &ack, token, &mut out);
+                        ml.ack(fixture.now, id, &ack, token, &mut out);
                     }
                     _ => {
                         state = model.all.iter().copied().filter(|other| *other <= position).collect();
-                        ml.reset_cursor(world.now, id, position, token, &mut out);
+                        ml.reset_cursor(fixture.now, id, position, token, &mut out);
                         model.seeks += usize::from(token.is_some());
                         era += 1;
                     }
                 }
-                shell.take(&mut out);
+                driver.take(&mut out);
                 assert_eq!(state_of(&ml, id, &model.all), state);
                 model.states.push((era, state));
             }
-            45..65 => shell.deliver(&world, &mut ml, rng.random_range(1..4)),
-            65..85 if !shell.tasks.is_empty() => {
-                let index = rng.random_range(0..shell.tasks.len());
-                shell.run_task(&world, &mut ml, index);
+            45..65 => driver.deliver(&fixture, &mut ml, rng.random_range(1..4)),
+            65..85 if !driver.tasks.is_empty() => {
+                let index = rng.random_range(0..driver.tasks.len());
+                driver.run_task(&fixture, &mut ml, index);
             }
             85..90 => {
-                world.pass(rng.random_range(1..2000));
-                shell.tick(&world, &mut ml);
+                fixture.advance_clock(rng.random_range(1..2000));
+                driver.tick(&fixture, &mut ml);
             }
-            90 => shell.fail_one(&world, &mut ml, rng.random()),
+            90 => driver.fail_one(&fixture, &mut ml, rng.random()),
             91..94 => {
-                let written = rng.random_range(0..=shell.appends.len());
-                shell.appends.drain(..written).for_each(|op| drop(world.bookie.store(&op)));
-                restart(&mut world, &mut model, &mut ml, &mut shell, &mut id);
+                let written = rng.random_range(0..=driver.appends.len());
+                driver.appends.drain(..written).for_each(|op| drop(fixture.bookie.store(&op)));
+                restart(&mut fixture, &mut model, &mut ml, &mut driver, &mut id);
             }
             94 => {
-                ml.close(world.now, 0, &mut out);
-                shell.take(&mut out);
-                shell.settle(&mut world, &mut ml);
-                restart(&mut world, &mut model, &mut ml, &mut shell, &mut id);
+                ml.close(fixture.now, 0, &mut out);
+                driver.take(&mut out);
+                driver.settle(&mut fixture, &mut ml);
+                restart(&mut fixture, &mut model, &mut ml, &mut driver, &mut id);
             }
             _ => {}
         }
-        observe(&mut model, &mut shell);
+        observe(&mut model, &mut driver);
     }
-    *world.store.forgets.lock() = 0;
-    world.bookie.set_read_only(false);
+    *fixture.store.fault_rate.lock() = 0;
+    fixture.bookie.set_read_only(false);
     for _ in 0..8 {
-        shell.settle(&mut world, &mut ml);
-        world.pass(1500);
-        shell.tick(&world, &mut ml);
+        driver.settle(&mut fixture, &mut ml);
+        fixture.advance_clock(1500);
+        driver.tick(&fixture, &mut ml);
     }
-    observe(&mut model, &mut shell);
+    observe(&mut model, &mut driver);
     // Enough time has passed for the last state to be durable even without a receipt.
-    model.promised = model.states.len() - 1;
-    restart(&mut world, &mut model, &mut ml, &mut shell, &mut id);
+    model.confirmed = model.states.len() - 1;
+    restart(&mut fixture, &mut model, &mut ml, &mut driver, &mut id);
     model.seeks
 }
 
-fn observe(model: &mut Model, shell: &mut Shell) {
-    for effect in shell.seen.drain(..) {
+fn observe(model: &mut Model, driver: &mut Driver) {
+    for effect in driver.seen.drain(..) {
         if let Effect::AckDone { token, result: Ok(()) } = effect {
-            model.promised = model.promised.max(token as usize);
+            model.confirmed = model.confirmed.max(token as usize);
         }
     }
 }
 
-fn restart(world: &mut World, model: &mut Model, ml: &mut ManagedLedger, shell: &mut Shell, id: &mut CursorId) {
-    observe(model, shell);
-    let forgets = std::mem::take(&mut *world.store.forgets.lock());
-    (*ml, *shell, *id) = open(world);
-    *world.store.forgets.lock() = forgets;
+fn restart(fixture: &mut Fixture, model: &mut Model, ml: &mut ManagedLedger, driver: &mut Driver, id: &mut CursorId) {
+    observe(model, driver);
+    let fault_rate = std::mem::take(&mut *fixture.store.fault_rate.lock());
+    (*ml, *driver, *id) = open(fixture);
+    *fixture.store.fault_rate.lock() = fault_rate;
     let found = state_of(ml, *id, &model.all);
-    let possible = &model.states[model.promised..];
+    let possible = &model.states[model.confirmed..];
     let fits = |states: &[(usize, State)]| {
         states[0].1.is_subset(&found) && states.last().is_some_and(|(_, last)| found.is_subset(last))
     };
@@ -178,11 +178,11 @@ fn restart(world: &mut World, model: &mut Model, ml: &mut ManagedLedger, shell: 
         possible[0].1
     );
     model.states = vec![(0, found)];
-    model.promised = 0;
+    model.confirmed = 0;
 }
 
 #[test]
-fn a_cursor_comes_back_where_it_was_promised_to_be() {
+fn a_cursor_recovers_its_confirmed_state() {
     let mut seeks = 0;
     for seed in 0..200 {
         let played = std::panic::catch_unwind(|| play(seed));

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn older_keys_make_the_same() {
+    fn legacy_keys_give_the_same_service_uri() {
         let class = |name: &str| Some(format!("org.apache.bookkeeper.meta.{name}LedgerManagerFactory"));
         for (servers, root, factory, expected) in [
             ("a:1,b:2", None, None, "zk:a:1,b:2 /ledgers AsLayoutSays"),

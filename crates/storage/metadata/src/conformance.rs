@@ -44,7 +44,7 @@ rules![
     put_compares_versions,
     a_node_created_again_starts_at_version_zero,
     created_and_modified_times_are_kept,
-    parents_come_along_empty,
+    missing_parents_are_created_empty,
     create_refuses_an_existing_node,
     one_of_many_creators_wins,
     one_of_many_writers_of_a_version_wins,
@@ -56,21 +56,21 @@ rules![
     wrong_paths_are_refused,
     a_value_of_a_megabyte_is_kept,
     sequence_numbers_have_ten_digits_and_belong_to_the_parent,
-    sequence_numbers_never_come_back,
+    sequence_numbers_are_never_reused,
     an_ephemeral_node_knows_its_session,
     an_ephemeral_node_has_no_children,
     ephemeral_nodes_go_with_their_session,
     ephemeral_nodes_do_not_survive_a_restart,
     acknowledged_writes_survive_a_restart,
-    a_watch_hears_every_kind_of_change,
-    a_watch_hears_only_its_subtree,
-    refused_writes_are_not_heard,
-    a_slow_watch_is_told_to_start_over,
-    a_new_session_tells_watches_to_start_over,
-    changes_are_heard_in_their_order,
+    a_watch_receives_every_kind_of_change,
+    a_watch_receives_only_its_subtree,
+    refused_writes_produce_no_events,
+    a_slow_watch_receives_resync,
+    a_new_session_sends_resync_to_watches,
+    events_arrive_in_write_order,
     numbers_are_shared_between_sessions,
     others_see_and_may_remove_an_ephemeral_node,
-    others_hear_when_a_session_ends,
+    other_sessions_are_notified_when_a_session_ends,
     a_closed_store_refuses_everything,
 ];
 
@@ -129,7 +129,7 @@ pub async fn created_and_modified_times_are_kept(subject: &dyn Subject) {
 }
 
 /// Missing parents are created empty and persistent, also for an ephemeral child.
-pub async fn parents_come_along_empty(subject: &dyn Subject) {
+pub async fn missing_parents_are_created_empty(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b/c", value("x"), Expected::Absent).await.unwrap();
     for parent in ["/a", "/a/b"] {
@@ -293,7 +293,7 @@ pub async fn sequence_numbers_have_ten_digits_and_belong_to_the_parent(subject: 
 }
 
 /// Sequence numbers keep increasing across deletions and restarts.
-pub async fn sequence_numbers_never_come_back(subject: &dyn Subject) {
+pub async fn sequence_numbers_are_never_reused(subject: &dyn Subject) {
     let mut seen = BTreeSet::new();
     for round in 0..3 {
         for mode in [CreateMode::PersistentSequential, CreateMode::EphemeralSequential] {
@@ -379,7 +379,7 @@ pub async fn acknowledged_writes_survive_a_restart(subject: &dyn Subject) {
 }
 
 /// A watch reports creations, modifications, deletions and changes to the list of children.
-pub async fn a_watch_hears_every_kind_of_change(subject: &dyn Subject) {
+pub async fn a_watch_receives_every_kind_of_change(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
     let mut watch = store.watch("/a");
@@ -404,7 +404,7 @@ pub async fn a_watch_hears_every_kind_of_change(subject: &dyn Subject) {
 }
 
 /// A watch reports nothing about paths that merely start with the same characters.
-pub async fn a_watch_hears_only_its_subtree(subject: &dyn Subject) {
+pub async fn a_watch_receives_only_its_subtree(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
     let mut watch = store.watch("/a");
@@ -416,7 +416,7 @@ pub async fn a_watch_hears_only_its_subtree(subject: &dyn Subject) {
 }
 
 /// A write that fails produces no watch event.
-pub async fn refused_writes_are_not_heard(subject: &dyn Subject) {
+pub async fn refused_writes_produce_no_events(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a/b", value("x"), Expected::Any).await.unwrap();
     let mut watch = store.watch("/");
@@ -428,7 +428,7 @@ pub async fn refused_writes_are_not_heard(subject: &dyn Subject) {
 }
 
 /// A watch whose queue overflows receives `Resync` and then continues.
-pub async fn a_slow_watch_is_told_to_start_over(subject: &dyn Subject) {
+pub async fn a_slow_watch_receives_resync(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
     let mut watch = store.watch("/a");
@@ -441,7 +441,7 @@ pub async fn a_slow_watch_is_told_to_start_over(subject: &dyn Subject) {
 }
 
 /// After session expiry, a watch receives `Resync` and then continues.
-pub async fn a_new_session_tells_watches_to_start_over(subject: &dyn Subject) {
+pub async fn a_new_session_sends_resync_to_watches(subject: &dyn Subject) {
     let store = subject.store();
     let mut watch = store.watch("/a");
     subject.expire_session().await;
@@ -451,7 +451,7 @@ pub async fn a_new_session_tells_watches_to_start_over(subject: &dyn Subject) {
 }
 
 /// Watch events arrive in the order of the writes.
-pub async fn changes_are_heard_in_their_order(subject: &dyn Subject) {
+pub async fn events_arrive_in_write_order(subject: &dyn Subject) {
     let store = subject.store();
     store.put("/a", value("x"), Expected::Any).await.unwrap();
     let mut watch = store.watch("/a");
@@ -461,14 +461,14 @@ pub async fn changes_are_heard_in_their_order(subject: &dyn Subject) {
     }
     for number in 0..50 {
         let path = format!("/a/{number}");
-        let mut heard = Vec::new();
-        while heard.len() < 2 {
+        let mut received = Vec::new();
+        while received.len() < 2 {
             let event = watch.next().await.unwrap();
             if event != children_changed("/a") {
-                heard.push(event);
+                received.push(event);
             }
         }
-        assert_eq!(heard, [created(&path), modified(&path)]);
+        assert_eq!(received, [created(&path), modified(&path)]);
     }
 }
 
@@ -511,7 +511,7 @@ pub async fn others_see_and_may_remove_an_ephemeral_node(subject: &dyn Subject) 
 }
 
 /// Closing a session deletes its ephemeral nodes and notifies the watches of other sessions.
-pub async fn others_hear_when_a_session_ends(subject: &dyn Subject) {
+pub async fn other_sessions_are_notified_when_a_session_ends(subject: &dyn Subject) {
     let Some(other) = subject.another().await else { return };
     let store = subject.store();
     let mut watch = store.watch("/a");

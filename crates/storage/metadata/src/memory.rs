@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::path;
 use crate::session::SessionCell;
-use crate::tree::{self, Fault, Now, Op, Record, Reply, Space};
+use crate::tree::{self, ApplyContext, ApplyError, NodeStorage, Op, Record, Reply};
 use crate::watch::Watchers;
 use crate::{
     Clock, CreateMode, Created, Event, Expected, MetadataError, MetadataStore, Node, Session, SessionState,
@@ -36,7 +36,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Tree {
-    space: MemorySpace,
+    storage: MemoryStorage,
     /// The watches of all sessions, so that each receives the changes made by the others.
     watchers: Vec<Arc<Watchers>>,
     last_session: u64,
@@ -145,12 +145,12 @@ impl MemoryStore {
     }
 
     fn write(&self, tree: &mut Tree, op: &Op, session: u64) -> Result<Reply, MetadataError> {
-        let now = Now { ms: (self.shared.clock)(), session };
+        let now = ApplyContext { ms: (self.shared.clock)(), session };
         let mut events = Vec::new();
-        let reply = match tree::apply(&mut tree.space, op, now, &mut events) {
+        let reply = match tree::apply(&mut tree.storage, op, now, &mut events) {
             Ok(reply) => reply,
-            Err(Fault::Refused(error)) => return Err(error),
-            Err(Fault::Space(never)) => match never {},
+            Err(ApplyError::Refused(error)) => return Err(error),
+            Err(ApplyError::Storage(never)) => match never {},
         };
         tree.watchers.iter().for_each(|watchers| watchers.publish(&events));
         Ok(reply)
@@ -168,7 +168,7 @@ impl MetadataStore for MemoryStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         path::check(path)?;
         let session = self.alive()?;
-        let Ok(record) = self.shared.tree.lock().space.get(path);
+        let Ok(record) = self.shared.tree.lock().storage.get(path);
         Ok(record.map(|record| record.into_node(session)))
     }
 
@@ -194,14 +194,14 @@ impl MetadataStore for MemoryStore {
         self.alive()?;
         let skip = if path == "/" { 1 } else { path.len() + 1 };
         let tree = self.shared.tree.lock();
-        let children = tree.space.below(path, 1).map(|path| path[skip..].to_owned());
+        let children = tree.storage.below(path, 1).map(|path| path[skip..].to_owned());
         Ok(children.collect())
     }
 
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         path::check(path)?;
         self.alive()?;
-        let Ok(exists) = self.shared.tree.lock().space.exists(path);
+        let Ok(exists) = self.shared.tree.lock().storage.exists(path);
         Ok(exists)
     }
 
@@ -219,19 +219,19 @@ impl MetadataStore for MemoryStore {
 }
 
 #[derive(Default)]
-struct MemorySpace {
+struct MemoryStorage {
     nodes: BTreeMap<Vec<u8>, Record>,
     numbers: HashMap<String, u64>,
 }
 
-impl MemorySpace {
+impl MemoryStorage {
     fn below(&self, path: &str, levels: u16) -> impl Iterator<Item = &str> {
         let (first, end) = path::keys_below(path, levels);
         self.nodes.range(first..end).filter_map(|(key, _)| path::of_key(key))
     }
 }
 
-impl Space for MemorySpace {
+impl NodeStorage for MemoryStorage {
     type Error = Infallible;
 
     fn get(&self, path: &str) -> Result<Option<Record>, Infallible> {

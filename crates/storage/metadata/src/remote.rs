@@ -32,13 +32,13 @@ impl Backoff {
 /// Why an attempt to get the first session failed.
 pub(crate) enum NoSession {
     /// The failure is permanent, so a retry is pointless.
-    Ever(ConnectError),
+    Permanent(ConnectError),
     /// The failure may be temporary. The string gives the reason.
-    Yet(String),
+    Temporary(String),
 }
 
 /// A starting process logs that it is waiting for the store after the first failed attempt, or after this long.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+const WARN_AFTER: Duration = Duration::from_secs(2);
 
 /// Retries `open` until it returns a session, fails permanently, or `within` has passed.
 pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
@@ -52,16 +52,16 @@ pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
         loop {
             match open().await {
                 Ok(session) => return Ok(session),
-                Err(NoSession::Ever(error)) => return Err(error),
-                Err(NoSession::Yet(why)) => *reason.lock() = why,
+                Err(NoSession::Permanent(error)) => return Err(error),
+                Err(NoSession::Temporary(why)) => *reason.lock() = why,
             }
             failed.notify_one();
             backoff.wait().await;
         }
     };
-    let telling = async {
+    let warning = async {
         // Warn after the first failure or the timeout, whichever comes first.
-        let _ = timeout(TELL_AFTER, failed.notified()).await;
+        let _ = timeout(WARN_AFTER, failed.notified()).await;
         let reason = reason.lock().clone();
         tracing::warn!(servers, reason, "waiting for the metadata store, up to {within:?}");
         std::future::pending().await
@@ -69,7 +69,7 @@ pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
     // The warning future never completes, so only the attempts can end the `select!`.
     let result = tokio::select! {
         result = timeout(within, tries) => result,
-        () = telling => unreachable!("the warning future never completes"),
+        () = warning => unreachable!("the warning future never completes"),
     };
     result.unwrap_or_else(|_| {
         Err(ConnectError::Unreachable { servers: servers.to_owned(), within, reason: reason.lock().clone() })
@@ -78,7 +78,7 @@ pub(crate) async fn first_session<T, F: Future<Output = Result<T, NoSession>>>(
 
 /// Logs the loss and return of the connection. Without this, the operator would learn of a problem only when the
 /// session expires.
-pub(crate) fn tell_interruption(servers: &str, before: SessionState, now: SessionState) {
+pub(crate) fn log_interruption(servers: &str, before: SessionState, now: SessionState) {
     match (before, now) {
         (SessionState::Alive, SessionState::Suspended) => {
             tracing::info!(servers, "lost contact with the metadata store; the session stays valid until it times out");
@@ -91,25 +91,25 @@ pub(crate) fn tell_interruption(servers: &str, before: SessionState, now: Sessio
 }
 
 /// Maximum bytes of calls in flight to a server, including while it is unreachable. Further calls wait.
-const ROOM_BYTES: usize = 32 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// Bytes charged for each call in addition to its value.
 const CALL_BYTES: usize = 1 << 10;
 
 /// Limits the bytes of calls that are waiting for a server.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct InFlightLimit {
     bytes: Semaphore,
 }
 
-impl Room {
-    pub(crate) fn new() -> Room {
-        Room { bytes: Semaphore::new(ROOM_BYTES) }
+impl InFlightLimit {
+    pub(crate) fn new() -> InFlightLimit {
+        InFlightLimit { bytes: Semaphore::new(MAX_IN_FLIGHT_BYTES) }
     }
 
     /// Waits for capacity for a call with a value of `bytes` bytes; the capacity is held until the permit is dropped.
     /// Fails at `deadline`, in which case nothing was sent.
-    pub(crate) async fn enter(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, MetadataError> {
-        let wanted = (bytes + CALL_BYTES).min(ROOM_BYTES) as u32;
+    pub(crate) async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, MetadataError> {
+        let wanted = (bytes + CALL_BYTES).min(MAX_IN_FLIGHT_BYTES) as u32;
         match timeout_at(deadline, self.bytes.acquire_many(wanted)).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) => Err(MetadataError::Closed),
@@ -165,11 +165,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_first_session_is_waited_for_until_it_is_hopeless() {
+    async fn first_session_retries_until_timeout_or_permanent_error() {
         let tries = Mutex::new(0);
         let open = |needed: usize| {
             *tries.lock() += 1;
-            ready(if *tries.lock() == needed { Ok(()) } else { Err(NoSession::Yet("refused".to_owned())) })
+            ready(if *tries.lock() == needed { Ok(()) } else { Err(NoSession::Temporary("refused".to_owned())) })
         };
         let within = Duration::from_secs(30);
         first_session("a:1", within, || open(5)).await.unwrap();
@@ -177,23 +177,23 @@ mod tests {
         assert!(error.contains("a:1") && error.contains("refused") && error.contains("30s"), "{error}");
         let old = || ConnectError::TooOld { service: "x", oldest: "2" };
         let began = Instant::now();
-        let ended = first_session("a:1", within, || ready(Err::<(), _>(NoSession::Ever(old())))).await;
+        let ended = first_session("a:1", within, || ready(Err::<(), _>(NoSession::Permanent(old())))).await;
         assert!(matches!(ended, Err(ConnectError::TooOld { .. })) && began.elapsed().is_zero());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_wait_for_room_until_their_deadline() {
-        let room = Room::new();
+    async fn calls_wait_for_capacity_until_their_deadline() {
+        let limit = InFlightLimit::new();
         let deadline = Instant::now() + Duration::from_secs(1);
-        let first = room.enter(ROOM_BYTES, deadline).await.unwrap();
-        assert!(matches!(room.enter(0, deadline).await, Err(MetadataError::Unreachable { .. })));
+        let first = limit.acquire(MAX_IN_FLIGHT_BYTES, deadline).await.unwrap();
+        assert!(matches!(limit.acquire(0, deadline).await, Err(MetadataError::Unreachable { .. })));
         drop(first);
-        drop(room.enter(0, deadline + Duration::from_secs(1)).await.unwrap());
+        drop(limit.acquire(0, deadline + Duration::from_secs(1)).await.unwrap());
     }
 
     /// In a history, `+` is an attempt, `-` its rejection, and `x` the deletion of the node.
     #[test]
-    fn only_a_lone_try_proves_anything() {
+    fn only_a_single_attempt_settles_the_outcome() {
         for (history, proves) in
             [("+", true), ("++", false), ("++-", false), ("+-", false), ("+-+", true), ("+x+", true), ("", false)]
         {

@@ -38,7 +38,11 @@ pub(crate) fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String
 
 /// Opens a TLS connection to `server` (`host:port`). `authority` is the name expected in its certificate, if that
 /// differs from the host.
-pub(crate) async fn dial(tls: &ClientTls, server: &str, authority: Option<&str>) -> io::Result<TlsStream<TcpStream>> {
+pub(crate) async fn connect_tls(
+    tls: &ClientTls,
+    server: &str,
+    authority: Option<&str>,
+) -> io::Result<TlsStream<TcpStream>> {
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(authority.unwrap_or(host).to_owned()).map_err(io::Error::other)?;
     let socket = TcpStream::connect(server).await?;
@@ -61,7 +65,7 @@ mod tests {
     use super::refusals;
 
     #[test]
-    fn no_refusal_of_a_damaged_file_shows_its_password() {
+    fn errors_for_a_corrupt_file_never_show_its_password() {
         let mut random = SmallRng::seed_from_u64(1);
         for file in [
             "useTls: true\nuser: 'a'\npassword: \"hush\" # ö\n",

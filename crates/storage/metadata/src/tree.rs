@@ -132,7 +132,7 @@ pub(crate) fn root() -> Record {
 }
 
 /// Storage for the nodes of a tree. `Error` is a failure of the storage itself.
-pub(crate) trait Space {
+pub(crate) trait NodeStorage {
     type Error;
     fn get(&self, path: &str) -> Result<Option<Record>, Self::Error>;
     fn exists(&self, path: &str) -> Result<bool, Self::Error>;
@@ -149,124 +149,124 @@ pub(crate) trait Space {
 
 /// Why an operation did not happen.
 #[derive(Debug)]
-pub(crate) enum Fault<E> {
+pub(crate) enum ApplyError<E> {
     /// The operation violates a rule of the tree. Nothing was changed.
     Refused(MetadataError),
     /// The storage failed and may be partially changed, so the caller must discard the whole transaction.
-    Space(E),
+    Storage(E),
 }
 
-impl<E> From<E> for Fault<E> {
-    fn from(error: E) -> Fault<E> {
-        Fault::Space(error)
+impl<E> From<E> for ApplyError<E> {
+    fn from(error: E) -> ApplyError<E> {
+        ApplyError::Storage(error)
     }
 }
 
 /// The time and the session in which operations are applied.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Now {
+pub(crate) struct ApplyContext {
     pub(crate) ms: u64,
     /// The caller's current session. Any other session has ended or, in a shared tree, belongs to another client.
     pub(crate) session: u64,
 }
 
 /// Checks and performs one operation, and appends its watch events to `events`.
-pub(crate) fn apply<S: Space>(
-    space: &mut S,
+pub(crate) fn apply<S: NodeStorage>(
+    storage: &mut S,
     op: &Op,
-    now: Now,
+    now: ApplyContext,
     events: &mut Vec<Event>,
-) -> Result<Reply, Fault<S::Error>> {
+) -> Result<Reply, ApplyError<S::Error>> {
     match op {
-        Op::Put { path, value, expected } => put(space, path, value, *expected, now, events).map(Reply::Stat),
-        Op::Create { session, .. } if *session != now.session => Err(Fault::Refused(MetadataError::SessionLost)),
-        Op::Create { path, value, mode, .. } => create(space, path, value, *mode, now, events).map(Reply::Created),
-        Op::Delete { path, expected } => delete(space, path, *expected, events).map(|()| Reply::Done),
+        Op::Put { path, value, expected } => put(storage, path, value, *expected, now, events).map(Reply::Stat),
+        Op::Create { session, .. } if *session != now.session => Err(ApplyError::Refused(MetadataError::SessionLost)),
+        Op::Create { path, value, mode, .. } => create(storage, path, value, *mode, now, events).map(Reply::Created),
+        Op::Delete { path, expected } => delete(storage, path, *expected, events).map(|()| Reply::Done),
         Op::DeleteRecursive { path } => {
-            let mut doomed = space.descendants(path)?;
-            if space.exists(path)? {
+            let mut doomed = storage.descendants(path)?;
+            if storage.exists(path)? {
                 doomed.insert(0, path.clone());
             }
             for path in doomed.iter().rev() {
-                remove(space, path, events)?;
+                remove(storage, path, events)?;
             }
             Ok(Reply::Done)
         }
         Op::EndSession { session } => {
-            for path in space.ephemerals(*session)? {
-                remove(space, &path, events)?;
+            for path in storage.ephemerals(*session)? {
+                remove(storage, &path, events)?;
             }
             Ok(Reply::Done)
         }
     }
 }
 
-fn put<S: Space>(
-    space: &mut S,
+fn put<S: NodeStorage>(
+    storage: &mut S,
     path: &str,
     value: &Bytes,
     expected: Expected,
-    now: Now,
+    now: ApplyContext,
     events: &mut Vec<Event>,
-) -> Result<Stat, Fault<S::Error>> {
-    let found = space.get(path)?;
+) -> Result<Stat, ApplyError<S::Error>> {
+    let found = storage.get(path)?;
     check_version(path, expected, found.as_ref())?;
     match found {
         Some(found) => {
             let version = found.version + 1;
             let record = Record { version, modified_ms: now.ms, value: value.clone(), ..found };
-            space.put(path, &record)?;
+            storage.put(path, &record)?;
             events.push(Event::Modified { path: path.into() });
             Ok(record.stat(now.session))
         }
-        None => add(space, path, value, None, now, events),
+        None => add(storage, path, value, None, now, events),
     }
 }
 
-fn create<S: Space>(
-    space: &mut S,
+fn create<S: NodeStorage>(
+    storage: &mut S,
     path: &str,
     value: &Bytes,
     mode: CreateMode,
-    now: Now,
+    now: ApplyContext,
     events: &mut Vec<Event>,
-) -> Result<Created, Fault<S::Error>> {
+) -> Result<Created, ApplyError<S::Error>> {
     let path = if mode.is_sequential() {
         // Check the parents first, so that a rejected creation does not consume a sequence number.
         let parent = parent_of(path).expect("a sequential path starts with `/` and is checked");
-        check_parents(space, path)?;
+        check_parents(storage, path)?;
         loop {
-            let numbered = format!("{path}{:010}", space.next_number(parent)?);
-            if !space.exists(&numbered)? {
+            let numbered = format!("{path}{:010}", storage.next_number(parent)?);
+            if !storage.exists(&numbered)? {
                 break numbered;
             }
         }
     } else {
-        check_version(path, Expected::Absent, space.get(path)?.as_ref())?;
+        check_version(path, Expected::Absent, storage.get(path)?.as_ref())?;
         path.to_owned()
     };
     let owner = mode.is_ephemeral().then_some(now.session);
-    let stat = add(space, &path, value, owner, now, events)?;
+    let stat = add(storage, &path, value, owner, now, events)?;
     Ok(Created { path, stat })
 }
 
-fn delete<S: Space>(
-    space: &mut S,
+fn delete<S: NodeStorage>(
+    storage: &mut S,
     path: &str,
     expected: Expected,
     events: &mut Vec<Event>,
-) -> Result<(), Fault<S::Error>> {
-    let Some(found) = space.get(path)? else {
-        return Err(Fault::Refused(MetadataError::NotFound { path: path.into() }));
+) -> Result<(), ApplyError<S::Error>> {
+    let Some(found) = storage.get(path)? else {
+        return Err(ApplyError::Refused(MetadataError::NotFound { path: path.into() }));
     };
     check_version(path, expected, Some(&found))?;
-    if space.has_children(path)? {
-        return Err(Fault::Refused(MetadataError::NotEmpty { path: path.into() }));
+    if storage.has_children(path)? {
+        return Err(ApplyError::Refused(MetadataError::NotEmpty { path: path.into() }));
     }
-    Ok(remove(space, path, events)?)
+    Ok(remove(storage, path, events)?)
 }
 
-fn check_version<E>(path: &str, expected: Expected, found: Option<&Record>) -> Result<(), Fault<E>> {
+fn check_version<E>(path: &str, expected: Expected, found: Option<&Record>) -> Result<(), ApplyError<E>> {
     let found = found.map(|record| record.version);
     let as_expected = match expected {
         Expected::Any => true,
@@ -276,17 +276,17 @@ fn check_version<E>(path: &str, expected: Expected, found: Option<&Record>) -> R
     if as_expected {
         return Ok(());
     }
-    Err(Fault::Refused(MetadataError::BadVersion { path: path.into(), expected, found }))
+    Err(ApplyError::Refused(MetadataError::BadVersion { path: path.into(), expected, found }))
 }
 
 /// Checks that no ancestor of `path` is ephemeral, and returns the missing ancestors, nearest first.
-fn check_parents<S: Space>(space: &S, path: &str) -> Result<Vec<String>, Fault<S::Error>> {
+fn check_parents<S: NodeStorage>(storage: &S, path: &str) -> Result<Vec<String>, ApplyError<S::Error>> {
     let mut missing = Vec::new();
     let mut at = path;
     while let Some(parent) = parent_of(at).filter(|parent| *parent != "/") {
-        match space.get(parent)? {
+        match storage.get(parent)? {
             Some(found) if found.owner.is_some() => {
-                return Err(Fault::Refused(MetadataError::EphemeralParent { path: parent.into() }));
+                return Err(ApplyError::Refused(MetadataError::EphemeralParent { path: parent.into() }));
             }
             Some(_) => break,
             None => missing.push(parent.to_owned()),
@@ -297,32 +297,32 @@ fn check_parents<S: Space>(space: &S, path: &str) -> Result<Vec<String>, Fault<S
 }
 
 /// Adds a node that is known to be absent, after adding its missing parents.
-fn add<S: Space>(
-    space: &mut S,
+fn add<S: NodeStorage>(
+    storage: &mut S,
     path: &str,
     value: &Bytes,
     owner: Option<u64>,
-    now: Now,
+    now: ApplyContext,
     events: &mut Vec<Event>,
-) -> Result<Stat, Fault<S::Error>> {
+) -> Result<Stat, ApplyError<S::Error>> {
     let fresh = |value: Bytes, owner| Record { version: 0, created_ms: now.ms, modified_ms: now.ms, owner, value };
-    for parent in check_parents(space, path)?.iter().rev() {
-        space.put(parent, &fresh(Bytes::new(), None))?;
-        announce_birth(parent, events);
+    for parent in check_parents(storage, path)?.iter().rev() {
+        storage.put(parent, &fresh(Bytes::new(), None))?;
+        announce_creation(parent, events);
     }
     let record = fresh(value.clone(), owner);
-    space.put(path, &record)?;
-    announce_birth(path, events);
+    storage.put(path, &record)?;
+    announce_creation(path, events);
     Ok(record.stat(now.session))
 }
 
-fn announce_birth(path: &str, events: &mut Vec<Event>) {
+fn announce_creation(path: &str, events: &mut Vec<Event>) {
     events.push(Event::Created { path: path.into() });
     announce_parent(path, events);
 }
 
-fn remove<S: Space>(space: &mut S, path: &str, events: &mut Vec<Event>) -> Result<(), S::Error> {
-    space.remove(path)?;
+fn remove<S: NodeStorage>(storage: &mut S, path: &str, events: &mut Vec<Event>) -> Result<(), S::Error> {
+    storage.remove(path)?;
     events.push(Event::Deleted { path: path.into() });
     announce_parent(path, events);
     Ok(())

@@ -68,7 +68,7 @@ fn open(disk: &SimDisk) -> Result<EmbeddedStore, OpenError> {
 }
 
 /// The states that a restart may find after a run.
-struct Known {
+struct ExpectedState {
     /// The tree with every acknowledged write.
     acknowledged: Dump,
     /// The tree that also has the write that was in progress.
@@ -77,9 +77,9 @@ struct Known {
 }
 
 /// Applies the history to the store and the model until the disk fails.
-fn play(disk: &SimDisk, history: &[Step]) -> Known {
+fn play(disk: &SimDisk, history: &[Step]) -> ExpectedState {
     let model = MemoryStore::new();
-    let mut known = Known { acknowledged: now(dump(&model)), possible: now(dump(&model)), numbers: Vec::new() };
+    let mut known = ExpectedState { acknowledged: now(dump(&model)), possible: now(dump(&model)), numbers: Vec::new() };
     let Ok(mut store) = open(disk) else { return known };
     for step in history {
         if let Step::Reopen = step {
@@ -123,7 +123,7 @@ async fn perform(step: Step, store: &dyn MetadataStore) -> Result<Option<String>
 }
 
 /// Restarts the store and checks that its durability guarantees held.
-fn check(disk: &SimDisk, known: &Known) -> Result<(), String> {
+fn check(disk: &SimDisk, known: &ExpectedState) -> Result<(), String> {
     let store = open(disk).map_err(|error| error.to_string())?;
     let found = now(dump(&store));
     if found != known.acknowledged && found != known.possible {
@@ -150,7 +150,7 @@ fn ops_of_whole_history() -> Vec<Op> {
 }
 
 #[test]
-fn every_cut_leaves_what_was_acknowledged_and_nothing_half() {
+fn every_crash_keeps_acknowledged_writes_and_no_partial_write() {
     let ops = ops_of_whole_history();
     assert!(ops.iter().any(|op| matches!(op, Op::Sync(_, sync_points::GROW))), "the history makes the file grow");
     for cut in 0..ops.len() as u64 {
@@ -200,7 +200,7 @@ fn every_sync_is_needed() {
 }
 
 #[test]
-fn a_failed_write_or_sync_stops_the_store_and_tells_the_truth() {
+fn a_failed_write_or_sync_stops_the_store_and_reports_the_outcome() {
     let ops = ops_of_whole_history();
     for (at, op) in (0..).zip(&ops) {
         let fault = if matches!(op, Op::Write { .. }) && at % 2 == 0 { Fault::NoSpace } else { Fault::Io };

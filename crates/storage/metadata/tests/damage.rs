@@ -42,44 +42,44 @@ fn change(disk: &SimDisk, at: usize, by: u8) {
 }
 
 /// Returns a witness that stores the latest commit count in `recorded`.
-fn witness(told: &Arc<AtomicU64>) -> Witness {
-    let told = told.clone();
-    Witness { own_node: "/own", tell: Box::new(move |commits| told.store(commits, Ordering::Relaxed)) }
+fn witness(recorded: &Arc<AtomicU64>) -> Witness {
+    let recorded = recorded.clone();
+    Witness { own_node: "/own", record: Box::new(move |commits| recorded.store(commits, Ordering::Relaxed)) }
 }
 
 /// The writes and the commit count that a store has acknowledged.
 #[derive(Default)]
-struct Promises {
+struct Acknowledged {
     nodes: BTreeMap<String, Bytes>,
-    told: Arc<AtomicU64>,
+    recorded: Arc<AtomicU64>,
 }
 
 /// The result of opening a store whose file may be corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Fate {
+enum Outcome {
     Refused,
     /// The store opened at an earlier state, which its commit count reveals.
     Older,
     Whole,
 }
 
-impl Promises {
+impl Acknowledged {
     fn put(&mut self, store: &EmbeddedStore, path: String, value: String) {
         let value = Bytes::from(value);
         now(store.put(&path, value.clone(), Expected::Any)).unwrap();
         self.nodes.insert(path, value);
     }
 
-    fn fate_of(&self, disk: &SimDisk) -> Fate {
+    fn outcome_of(&self, disk: &SimDisk) -> Outcome {
         let store = match open(disk) {
             Ok(store) => store,
             Err(error) => {
                 assert!(error.to_string().contains(FILE), "the file is named: {error}");
-                return Fate::Refused;
+                return Outcome::Refused;
             }
         };
-        if store.commits().unwrap() < self.told.load(Ordering::Relaxed) {
-            return Fate::Older;
+        if store.commits().unwrap() < self.recorded.load(Ordering::Relaxed) {
+            return Outcome::Older;
         }
         let names = now(store.children("/n")).unwrap();
         let found = names.into_iter().map(|name| {
@@ -88,7 +88,7 @@ impl Promises {
             (path, value)
         });
         assert!(found.collect::<BTreeMap<_, _>>() == self.nodes, "nodes are missing or others");
-        Fate::Whole
+        Outcome::Whole
     }
 }
 
@@ -98,21 +98,21 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
     let rounds = std::env::var("DAMAGE_ROUNDS").map_or(25, |rounds| rounds.parse().unwrap());
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
-    let mut promises = Promises::default();
-    store.tell(witness(&promises.told));
+    let mut acknowledged = Acknowledged::default();
+    store.set_witness(witness(&acknowledged.recorded));
     for number in 0..120 {
         let value = format!("value {number:03};").repeat(if number % 50 == 9 { 900 } else { 4 });
-        promises.put(&store, format!("/n/{number}"), value);
+        acknowledged.put(&store, format!("/n/{number}"), value);
         if number % 10 == 3 {
             let path = format!("/n/{}", number - 2);
             now(store.delete(&path, Expected::Any)).unwrap();
-            promises.nodes.remove(&path);
+            acknowledged.nodes.remove(&path);
         }
     }
     let killed = disk.after_kill(0);
     store.close().unwrap();
     for (how, disk) in [("closed", disk), ("killed", killed)] {
-        assert_eq!(promises.fate_of(&disk.after_kill(0)), Fate::Whole, "{how}");
+        assert_eq!(acknowledged.outcome_of(&disk.after_kill(0)), Outcome::Whole, "{how}");
         let whole = content(&disk);
         let is_used = |block: &usize| whole[block * BLOCK..][..BLOCK].iter().any(|byte| *byte != 0);
         let used: Vec<usize> = (0..whole.len() / BLOCK).filter(is_used).collect();
@@ -121,7 +121,7 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
             let mut rng = SmallRng::seed_from_u64(seed);
             // Most of the file holds no live data, so aim some of the changes at live values.
             let at = if rng.random_bool(0.3) {
-                let value = promises.nodes.values().nth(rng.random_range(0..promises.nodes.len())).unwrap();
+                let value = acknowledged.nodes.values().nth(rng.random_range(0..acknowledged.nodes.len())).unwrap();
                 find(&whole, value) + rng.random_range(0..value.len())
             } else {
                 used[rng.random_range(0..used.len())] * BLOCK + rng.random_range(0..BLOCK)
@@ -129,10 +129,10 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
             println!("{how}, seed {seed}: byte {at}");
             let damaged = disk.after_kill(0);
             change(&damaged, at, rng.random_range(1..=255));
-            *fates.entry(promises.fate_of(&damaged)).or_insert(0) += 1;
+            *fates.entry(acknowledged.outcome_of(&damaged)).or_insert(0) += 1;
         }
         println!("{how}: {fates:?}");
-        assert!(fates.contains_key(&Fate::Refused) && fates.contains_key(&Fate::Whole), "{fates:?}");
+        assert!(fates.contains_key(&Outcome::Refused) && fates.contains_key(&Outcome::Whole), "{fates:?}");
     }
 }
 
@@ -140,19 +140,22 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
 fn a_store_without_its_newest_commit_knows_that_it_is_an_older_one() {
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
-    let mut promises = Promises::default();
-    store.tell(witness(&promises.told));
-    (0..4).for_each(|number| promises.put(&store, format!("/n/{number}"), format!("value {number}")));
+    let mut acknowledged = Acknowledged::default();
+    store.set_witness(witness(&acknowledged.recorded));
+    (0..4).for_each(|number| acknowledged.put(&store, format!("/n/{number}"), format!("value {number}")));
     let before = disk.after_kill(0);
-    promises.put(&store, "/n/4".into(), "value 4".into());
+    acknowledged.put(&store, "/n/4".into(), "value 4".into());
     let newest = disk.after_kill(0);
-    assert_eq!((promises.fate_of(&before), promises.fate_of(&newest.after_kill(0))), (Fate::Older, Fate::Whole));
+    assert_eq!(
+        (acknowledged.outcome_of(&before), acknowledged.outcome_of(&newest.after_kill(0))),
+        (Outcome::Older, Outcome::Whole)
+    );
     change(&newest, find(&content(&newest), b"value 4"), 1);
-    assert_eq!(promises.fate_of(&newest), Fate::Older);
+    assert_eq!(acknowledged.outcome_of(&newest), Outcome::Older);
 }
 
 #[test]
-fn what_rots_while_the_store_is_open_stops_it() {
+fn corruption_while_the_store_is_open_stops_it() {
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
     // Write more than fits in the database's cache, which keeps the pages that were written first.
@@ -166,18 +169,18 @@ fn what_rots_while_the_store_is_open_stops_it() {
     assert!(reason.contains("corrupt at offset"), "{reason}");
     drop(store);
     let error = open(&disk).err().unwrap();
-    assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
 }
 
 /// A witness records its own progress in the store. If that write were reported to it too, the two would trigger each
 /// other forever.
 #[test]
-fn a_witness_is_told_of_every_commit_but_its_own() {
+fn a_witness_is_notified_of_every_commit_but_its_own() {
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
     now(store.put("/before", Bytes::new(), Expected::Any)).unwrap();
     let told = Arc::default();
-    store.tell(witness(&told));
+    store.set_witness(witness(&told));
     let told = || told.load(Ordering::Relaxed);
     now(store.put("/own", "1".into(), Expected::Any)).unwrap();
     assert_eq!((told(), store.commits().unwrap()), (0, 0));

@@ -74,12 +74,12 @@ fn a_damaged_file_is_an_error_and_not_an_empty_store() {
     for damaged in [&whole[..4096 + 100], &whole[..whole.len() / 2], &header_gone] {
         fs::write(&file, damaged).unwrap();
         let error = open(folder.path(), Mode::Inline).err().unwrap();
-        assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+        assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     }
 }
 
 #[test]
-fn the_beginnings_of_a_store_are_cleaned_up() {
+fn an_unfinished_store_file_is_removed() {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("metadata")).unwrap();
     fs::write(folder.path().join("metadata/metadata.db.new"), "half").unwrap();
@@ -150,7 +150,7 @@ fn the_golden_history_still_runs() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let store = open(folder, Mode::Inline).unwrap();
-    store.tell(Witness { own_node: "/hulse/log", tell: Box::new(|_| {}) });
+    store.set_witness(Witness { own_node: "/hulse/log", record: Box::new(|_| {}) });
     now(store.put("/ledgers/LAYOUT", "layout 0".into(), Expected::Absent)).unwrap();
     now(store.put("/ledgers/LAYOUT", "layout 1".into(), Expected::Version(0))).unwrap();
     now(store.create("/bookies/b1", Bytes::new(), CreateMode::Ephemeral)).unwrap();
@@ -181,7 +181,7 @@ fn a_store_that_was_killed_opens_with_everything() {
 }
 
 #[test]
-fn what_waits_is_committed_together() {
+fn queued_writes_are_committed_together() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path(), Mode::Threaded).unwrap();
     std::thread::scope(|scope| {
@@ -273,7 +273,7 @@ fn a_copy_is_the_store_at_one_instant() {
 }
 
 #[test]
-fn a_copy_can_be_called_off() {
+fn a_copy_can_be_aborted() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path(), Mode::Inline).unwrap();
     now(store.put("/a", Bytes::new(), Expected::Any)).unwrap();

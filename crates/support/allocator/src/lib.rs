@@ -8,12 +8,12 @@
 /// The size in bytes from which a block gets its own `mmap`. It is above the size of socket read buffers, which are
 /// allocated too often to be mapped each time, and below the size of most commits.
 #[cfg(target_env = "gnu")]
-const OWN_MAPPING: libc::c_int = 384 << 10;
+const MMAP_THRESHOLD: libc::c_int = 384 << 10;
 
 /// The free bytes that a thread's heap may keep at its end. Setting [`MMAP_THRESHOLD`] would otherwise fix this at 128
 /// KiB, and socket read buffers would constantly be released and faulted in again.
 #[cfg(target_env = "gnu")]
-const KEPT_FREE: libc::c_int = 8 << 20;
+const TRIM_THRESHOLD: libc::c_int = 8 << 20;
 
 /// Makes the allocator return the memory of a large block to the operating system as soon as the block is freed.
 ///
@@ -30,7 +30,8 @@ pub fn give_back_large_blocks() {
         // at any time from any thread. It only changes where later blocks come from; every block records how it must be
         // freed.
         let taken = unsafe {
-            libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_MAPPING) & libc::mallopt(libc::M_TRIM_THRESHOLD, KEPT_FREE)
+            libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD)
+                & libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD)
         };
         debug_assert!(taken == 1, "the size is below the library's upper bound of 32 MB");
     }
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_before_and_after_are_freed_alike() {
+    fn blocks_allocated_before_and_after_tuning_can_be_freed() {
         let before = vec![1u8; 8 << 20];
         super::give_back_large_blocks();
         let after = vec![2u8; 8 << 20];

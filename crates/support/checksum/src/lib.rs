@@ -106,7 +106,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_most_ones_carry_nothing_over() {
+    fn multiplying_all_ones_does_not_overflow_the_carries() {
         assert_eq!(super::multiply(u32::MAX, u32::MAX), super::multiply_by_bits(u32::MAX, u32::MAX));
     }
 
@@ -118,7 +118,7 @@ mod tests {
         }
 
         #[test]
-        fn joining_knows_any_length(crc_a: u32, crc_b: u32, len in 0usize..1 << 40) {
+        fn joining_works_for_any_length(crc_a: u32, crc_b: u32, len in 0usize..1 << 40) {
             let expected = crc32c::crc32c_combine(crc_a, crc_b, len);
             prop_assert_eq!(super::join(crc_a, crc_b, len), expected);
         }

@@ -22,41 +22,41 @@ use crate::table::Table;
 /// The maximum numbers of connections. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    pub in_all: Option<usize>,
+    pub total: Option<usize>,
     /// The limit for connections from one IP address.
-    pub by_address: Option<usize>,
+    pub per_address: Option<usize>,
     /// The limit for idle connections.
-    pub waiting: Option<usize>,
+    pub idle: Option<usize>,
 }
 
 /// A limit is reached, and all connections that could be evicted are busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Full {
+pub enum LimitReached {
     #[error("the connection limit is reached and all connections are busy")]
-    InAll,
+    Total,
     #[error("the per-address connection limit of {0} is reached and all its connections are busy")]
-    ByAddress(IpAddr),
+    PerAddress(IpAddr),
 }
 
 /// Enforces the connection limits of one port, or of several that share them. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Seats {
+pub struct ConnectionLimiter {
     table: Arc<Mutex<Table<oneshot::Sender<()>>>>,
 }
 
 /// The permit of one connection to stay open. Dropping it frees its slot.
 #[derive(Debug)]
-pub struct Seat {
-    seats: Seats,
+pub struct ConnectionPermit {
+    limiter: ConnectionLimiter,
     id: u64,
 }
 
 /// A future that resolves when the connection is evicted, after which it must be closed without a response. It never
 /// resolves while the connection is busy.
 #[derive(Debug)]
-pub struct Replaced(oneshot::Receiver<()>);
+pub struct Evicted(oneshot::Receiver<()>);
 
-impl Seats {
+impl ConnectionLimiter {
     pub fn new(limits: Limits) -> Self {
         Self { table: Arc::new(Mutex::new(Table::new(limits))) }
     }
@@ -65,35 +65,35 @@ impl Seats {
     ///
     /// # Errors
     /// [`LimitReached`]: no connection can be evicted for it.
-    pub fn take(&self, address: IpAddr) -> Result<(Seat, Replaced), Full> {
+    pub fn acquire(&self, address: IpAddr) -> Result<(ConnectionPermit, Evicted), LimitReached> {
         let (end, ended) = oneshot::channel();
-        let (id, replaced) = self.table.lock().take(address, end)?;
+        let (id, evicted) = self.table.lock().admit(address, end)?;
         // Dropping the sender notifies the evicted connection. This is done outside the lock.
-        drop(replaced);
-        Ok((Seat { seats: self.clone(), id }, Replaced(ended)))
+        drop(evicted);
+        Ok((ConnectionPermit { limiter: self.clone(), id }, Evicted(ended)))
     }
 }
 
-impl Seat {
+impl ConnectionPermit {
     /// Marks the connection as busy. Returns `false` if it has been evicted, in which case it must not start any work.
-    pub fn begin(&self) -> bool {
-        self.seats.table.lock().begin(self.id)
+    pub fn mark_busy(&self) -> bool {
+        self.limiter.table.lock().mark_busy(self.id)
     }
 
     /// Marks the connection as idle again.
-    pub fn rest(&self) {
-        self.seats.table.lock().rest(self.id);
+    pub fn mark_idle(&self) {
+        self.limiter.table.lock().mark_idle(self.id);
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let own = self.seats.table.lock().leave(self.id);
+        let own = self.limiter.table.lock().remove(self.id);
         drop(own);
     }
 }
 
-impl Future for Replaced {
+impl Future for Evicted {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -107,23 +107,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_is_free_again_after_its_connection_and_the_replaced_one_hears_of_it() {
+    fn permits_are_freed_on_drop_and_evicted_connections_are_notified() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let address = IpAddr::from([10, 0, 0, 1]);
-            let seats = Seats::new(Limits { in_all: Some(1), ..Limits::default() });
-            let (first, replaced) = seats.take(address).unwrap();
-            assert!(first.begin());
-            assert_eq!(seats.take(address).unwrap_err(), Full::InAll);
-            first.rest();
-            let (second, _) = seats.take(address).unwrap();
-            replaced.await;
-            assert!(!first.begin());
+            let limiter = ConnectionLimiter::new(Limits { total: Some(1), ..Limits::default() });
+            let (first, evicted) = limiter.acquire(address).unwrap();
+            assert!(first.mark_busy());
+            assert_eq!(limiter.acquire(address).unwrap_err(), LimitReached::Total);
+            first.mark_idle();
+            let (second, _) = limiter.acquire(address).unwrap();
+            evicted.await;
+            assert!(!first.mark_busy());
             drop(first);
-            assert!(second.begin(), "dropping an evicted permit does not free its successor's slot");
-            assert_eq!(seats.take(address).unwrap_err(), Full::InAll);
+            assert!(second.mark_busy(), "dropping an evicted permit does not free its successor's slot");
+            assert_eq!(limiter.acquire(address).unwrap_err(), LimitReached::Total);
             drop(second);
-            seats.take(address).unwrap();
+            limiter.acquire(address).unwrap();
         });
     }
 }

@@ -40,12 +40,12 @@ pub struct Request<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub time: Duration,
-    pub answer_bytes: usize,
+    pub response_bytes: usize,
 }
 
 /// A complete HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -93,68 +93,68 @@ impl fmt::Debug for Request<'_> {
 ///
 /// # Errors
 /// See [`RequestError`]. A response with an error status is returned as a response, not as an error.
-pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<Answer, RequestError> {
-    let place = Place::parse(request.url).ok_or(RequestError::Address)?;
-    let server = place.server.clone();
+pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<HttpResponse, RequestError> {
+    let target = Target::parse(request.url).ok_or(RequestError::Address)?;
+    let server = target.server.clone();
     let late = |_| RequestError::Timeout { server, after: limits.time };
-    timeout(limits.time, connect_and_ask(request, &place, limits, tls)).await.map_err(late)?
+    timeout(limits.time, connect_and_send(request, &target, limits, tls)).await.map_err(late)?
 }
 
-async fn connect_and_ask(
+async fn connect_and_send(
     request: Request<'_>,
-    place: &Place,
+    target: &Target,
     limits: Limits,
     tls: Option<&ClientTls>,
-) -> Result<Answer, RequestError> {
-    let server = || place.server.clone();
-    let connector = match (&place.tls_name, tls) {
+) -> Result<HttpResponse, RequestError> {
+    let server = || target.server.clone();
+    let connector = match (&target.tls_name, tls) {
         (None, _) => None,
         (Some(name), Some(tls)) => Some((name.clone(), tls.connector())),
         (Some(_), None) => return Err(RequestError::NoTls { server: server() }),
     };
-    let socket = TcpStream::connect((&*place.host, place.port)).await;
+    let socket = TcpStream::connect((&*target.host, target.port)).await;
     let socket = socket.map_err(|source| RequestError::Connect { server: server(), source })?;
-    let Some((name, connector)) = connector else { return ask(socket, request, place, limits).await };
+    let Some((name, connector)) = connector else { return send_on_stream(socket, request, target, limits).await };
     let secured = connector.connect(name, socket).await;
     let secured = secured.map_err(|source| RequestError::Handshake { server: server(), source })?;
-    ask(secured, request, place, limits).await
+    send_on_stream(secured, request, target, limits).await
 }
 
 /// The maximum size of a response's status line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-async fn ask(
+async fn send_on_stream(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<'_>,
-    place: &Place,
+    target: &Target,
     limits: Limits,
-) -> Result<Answer, RequestError> {
-    let server = || place.server.clone();
+) -> Result<HttpResponse, RequestError> {
+    let server = || target.server.clone();
     let failed = |source: hyper::Error| RequestError::Http { server: server(), source: source.into() };
     let mut settings = http1::Builder::new();
     settings.max_buf_size(MAX_HEAD_BYTES);
     let (mut sender, connection) = settings.handshake(TokioIo::new(stream)).await.map_err(failed)?;
     let mut sent = hyper::Request::new(Full::new(request.body));
     *sent.method_mut() = request.method;
-    *sent.uri_mut() = place.path.clone();
+    *sent.uri_mut() = target.path.clone();
     *sent.headers_mut() = request.headers;
-    sent.headers_mut().insert(HOST, place.authority.clone());
+    sent.headers_mut().insert(HOST, target.authority.clone());
     let exchange = async {
         let answer: Response<Incoming> = sender.send_request(sent).await.map_err(failed)?;
         let (head, body) = answer.into_parts();
-        let body = Limited::new(body, limits.answer_bytes).collect().await.map_err(|source| {
+        let body = Limited::new(body, limits.response_bytes).collect().await.map_err(|source| {
             if source.is::<LengthLimitError>() {
-                return RequestError::TooLarge { server: server(), limit_bytes: limits.answer_bytes };
+                return RequestError::TooLarge { server: server(), limit_bytes: limits.response_bytes };
             }
             RequestError::Http { server: server(), source }
         })?;
-        Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+        Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
     };
-    beside(connection, exchange).await
+    drive_connection(connection, exchange).await
 }
 
 /// Awaits `work` while polling `connection`, which it depends on. A connection failure surfaces as an error of `work`.
-async fn beside<T>(connection: impl Future, work: impl Future<Output = T>) -> T {
+async fn drive_connection<T>(connection: impl Future, work: impl Future<Output = T>) -> T {
     tokio::pin!(connection, work);
     // The connection may finish first, when the response has arrived but has not been read yet. Nothing is lost in that
     // case.
@@ -190,7 +190,7 @@ pub fn unescaped(text: &str) -> Vec<u8> {
 
 /// The parsed destination of a request.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct Target {
     /// The server for error messages: `http://HOST:PORT`.
     server: String,
     /// The host for DNS resolution, without the brackets of an IPv6 address.
@@ -202,8 +202,8 @@ struct Place {
     path: Uri,
 }
 
-impl Place {
-    fn parse(url: &str) -> Option<Place> {
+impl Target {
+    fn parse(url: &str) -> Option<Target> {
         let uri: Uri = url.parse().ok()?;
         let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
         let scheme = uri.scheme_str()?;
@@ -222,7 +222,7 @@ impl Place {
             "https" => Some(ServerName::try_from(host.to_owned()).ok()?),
             _ => None,
         };
-        Some(Place {
+        Some(Target {
             server: format!("{scheme}://{authority}"),
             host: (!host.is_empty()).then(|| host.to_owned())?,
             port,

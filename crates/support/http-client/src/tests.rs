@@ -4,14 +4,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tls::{ClientSettings, ClientTls, Clients, ServerSettings, ServerTls, Speaking};
+use tls::{ClientAuth, ClientSettings, ClientTls, ProtocolSettings, ServerSettings, ServerTls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::{Limits, Method, Place, Request, RequestError, escaped, header, send, unescaped};
+use super::{Limits, Method, Request, RequestError, Target, escaped, header, send, unescaped};
 
-const LIMITS: Limits = Limits { time: Duration::from_secs(5), answer_bytes: 100 };
+const LIMITS: Limits = Limits { time: Duration::from_secs(5), response_bytes: 100 };
 
 /// Serves one connection: reads a request that ends with `until`, sends `answer`, and keeps the socket open until the
 /// peer closes it.
@@ -65,7 +65,7 @@ async fn redirects_are_not_followed() {
 }
 
 #[tokio::test]
-async fn what_is_too_much_is_not_kept() {
+async fn oversized_responses_are_rejected() {
     let known = format!("HTTP/1.1 200 OK\r\ncontent-length: 101\r\n\r\n{}", "x".repeat(101));
     let chunked = format!(
         "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{}",
@@ -82,7 +82,7 @@ async fn what_is_too_much_is_not_kept() {
 }
 
 #[tokio::test]
-async fn silence_ends() {
+async fn a_stalled_response_times_out() {
     let limits = Limits { time: Duration::from_millis(50), ..LIMITS };
     for answer in ["", "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nab"] {
         let (url, _) = server("\r\n\r\n", answer.to_owned()).await;
@@ -100,8 +100,8 @@ async fn secured(name: &str, folder: &Path) -> String {
     let settings = ServerSettings {
         identity,
         trusted: None,
-        clients: Clients::Wanted,
-        speaking: Speaking::default(),
+        clients: ClientAuth::Optional,
+        protocol_settings: ProtocolSettings::default(),
         refresh: None,
         protocols: Vec::new(),
     };
@@ -119,7 +119,7 @@ async fn secured(name: &str, folder: &Path) -> String {
 }
 
 #[tokio::test]
-async fn over_tls_only_the_named_host_is_believed() {
+async fn over_tls_the_host_name_is_verified() {
     for (name, expected) in [("localhost", Ok("secret")), ("other", Err("the TLS handshake with https://localhost"))] {
         let folder = tempfile::tempdir().unwrap();
         let url = secured(name, folder.path()).await;
@@ -138,7 +138,7 @@ async fn over_tls_only_the_named_host_is_believed() {
 #[test]
 fn addresses() {
     let check = |url: &str, expected: Option<(&str, u16, &str)>| {
-        let place = Place::parse(url);
+        let place = Target::parse(url);
         let got = place.as_ref().map(|place| (&*place.host, place.port, place.path.path()));
         assert_eq!(got, expected, "{url}");
     };
@@ -156,7 +156,7 @@ fn addresses() {
 }
 
 #[test]
-fn parts_of_addresses() {
+fn percent_encoding() {
     for (plain, written) in
         [("a-b_c.d~e", "a-b_c.d~e"), ("a b/c", "a%20b%2Fc"), ("%41+&=", "%2541%2B%26%3D"), ("\u{e9}", "%C3%A9")]
     {

@@ -11,7 +11,7 @@ use crate::browsers::without_token;
 ///
 /// The lines have their own log target, `audit`, so that a log filter can keep or drop them separately.
 #[derive(Clone, Copy, Debug)]
-pub struct Change<'a> {
+pub struct AuditEvent<'a> {
     /// The authenticated role. `None` if authentication is disabled.
     pub role: Option<&'a str>,
     /// The original principal, on whose behalf a proxy acts.
@@ -23,15 +23,15 @@ pub struct Change<'a> {
     pub status: StatusCode,
 }
 
-impl Change<'_> {
+impl AuditEvent<'_> {
     /// Returns whether requests with this method are read-only.
-    pub fn is_reading(method: &Method) -> bool {
+    pub fn is_read_only(method: &Method) -> bool {
         method.is_safe()
     }
 
     /// Writes the audit line. The log formatter quotes and escapes client-supplied text, so it cannot forge another
     /// field or line.
-    pub fn note(&self) {
+    pub fn log(&self) {
         let Self { role, original, from, method, path, status } = *self;
         let from = from.map(|address| address.to_string());
         info!(
@@ -71,11 +71,11 @@ mod tests {
     }
 
     /// Returns the log output for one event, in JSON if `json` is set.
-    fn line(json: bool, change: Change<'_>) -> String {
+    fn line(json: bool, change: AuditEvent<'_>) -> String {
         let log = Log::default();
         let writer = log.clone();
         let builder = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).without_time();
-        let note = || change.note();
+        let note = || change.log();
         if json {
             tracing::subscriber::with_default(builder.json().flatten_event(true).finish(), note);
         } else {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_line_says_who_from_where_what_and_with_which_result() {
-        let change = Change {
+        let change = AuditEvent {
             role: Some("ops"),
             original: None,
             from: Some(SocketAddr::from(([10, 0, 0, 5], 40000))),
@@ -100,9 +100,9 @@ mod tests {
     }
 
     #[test]
-    fn nobody_forges_a_line_by_his_name() {
+    fn a_role_name_cannot_forge_an_audit_line() {
         let forged = "eve\" status=204\n INFO audit: administrative change role=\"ops\"\r\u{1b}[2K\u{85}\u{2028}";
-        let change = Change {
+        let change = AuditEvent {
             role: Some(forged),
             original: Some(forged),
             from: None,

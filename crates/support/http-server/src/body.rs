@@ -20,7 +20,7 @@ const OWN_BYTES: usize = 16 << 10;
 
 /// The reason why a request body could not be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unread {
+pub(crate) enum BodyError {
     TooLarge,
     TooSlow,
     /// Other requests have used up the memory budget for bodies.
@@ -29,7 +29,7 @@ pub(crate) enum Unread {
     Broken,
 }
 
-impl Unread {
+impl BodyError {
     pub(crate) fn reason(self) -> &'static str {
         match self {
             Self::TooLarge => "the request body exceeds the size limit",
@@ -40,7 +40,7 @@ impl Unread {
     }
 }
 
-impl IntoResponse for Unread {
+impl IntoResponse for BodyError {
     fn into_response(self) -> Response {
         let advice = match self {
             Self::TooLarge => "<p>Send a smaller body, or raise httpMaxRequestSize of the broker or proxy.</p>",
@@ -69,33 +69,33 @@ pub(crate) async fn receive(
     body: impl Body<Data = Bytes>,
     max_bytes: usize,
     memory: &Arc<Semaphore>,
-) -> Result<(Bytes, Option<OwnedSemaphorePermit>), Unread> {
+) -> Result<(Bytes, Option<OwnedSemaphorePermit>), BodyError> {
     if body.size_hint().lower() > max_bytes as u64 {
-        return Err(Unread::TooLarge);
+        return Err(BodyError::TooLarge);
     }
     let mut body = std::pin::pin!(body);
     let start = Instant::now();
-    let (mut whole, mut place) = (BytesMut::new(), None::<OwnedSemaphorePermit>);
+    let (mut whole, mut permit) = (BytesMut::new(), None::<OwnedSemaphorePermit>);
     while !body.is_end_stream() {
         let deadline = start + BODY_TIME + Duration::from_secs((whole.len() / BYTES_PER_SECOND) as u64);
         let frame = timeout_at(deadline, std::future::poll_fn(|cx| body.as_mut().poll_frame(cx))).await;
-        let Some(frame) = frame.map_err(|_| Unread::TooSlow)? else { break };
+        let Some(frame) = frame.map_err(|_| BodyError::TooSlow)? else { break };
         // Trailers are ignored.
-        let Ok(data) = frame.map_err(|_| Unread::Broken)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|_| BodyError::Broken)?.into_data() else { continue };
         if data.len() > max_bytes - whole.len() {
-            return Err(Unread::TooLarge);
+            return Err(BodyError::TooLarge);
         }
         let shared = (whole.len() + data.len()).saturating_sub(OWN_BYTES).min(data.len());
-        let count = u32::try_from(shared).map_err(|_| Unread::TooLarge)?;
-        let more = Arc::clone(memory).try_acquire_many_owned(count).map_err(|_| Unread::NoMemory)?;
-        match &mut place {
+        let count = u32::try_from(shared).map_err(|_| BodyError::TooLarge)?;
+        let more = Arc::clone(memory).try_acquire_many_owned(count).map_err(|_| BodyError::NoMemory)?;
+        match &mut permit {
             Some(place) => place.merge(more),
-            None => place = Some(more),
+            None => permit = Some(more),
         }
         // Copy the data, because a slice of a few bytes would pin the whole buffer that it was read into.
         whole.extend_from_slice(&data);
     }
-    Ok((whole.freeze(), place))
+    Ok((whole.freeze(), permit))
 }
 
 #[cfg(test)]
@@ -103,9 +103,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn small_bodies_need_nothing_that_others_can_hold() {
+    async fn small_bodies_do_not_use_the_shared_budget() {
         for (len, free, expected) in
-            [(OWN_BYTES, 0, None), (OWN_BYTES + 5, 5, None), (OWN_BYTES + 5, 4, Some(Unread::NoMemory))]
+            [(OWN_BYTES, 0, None), (OWN_BYTES + 5, 5, None), (OWN_BYTES + 5, 4, Some(BodyError::NoMemory))]
         {
             let body = axum::body::Body::from(vec![0; len]);
             assert_eq!(receive(body, usize::MAX, &Arc::new(Semaphore::new(free))).await.err(), expected, "{len}");

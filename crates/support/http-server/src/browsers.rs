@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_opening_of_a_websocket_brings_a_token() {
+    fn only_websocket_handshakes_may_pass_a_token_in_the_query() {
         for (method, upgrade, expected) in [
             (Method::GET, "WebSocket", Some("Bearer t")),
             (Method::GET, "h2c", None),

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use connection_limit::{Replaced, Seat};
+use connection_limit::{ConnectionPermit, Evicted};
 use futures_util::future::{BoxFuture, FutureExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -25,8 +25,8 @@ use tower::{Service, ServiceExt};
 
 use crate::body::receive;
 use crate::browsers::take_token;
-use crate::socket::{Answer, Socket, Turn};
-use crate::{Change, Client, Port, Remote};
+use crate::socket::{RequestState, ResponseBody, Socket};
+use crate::{AuditEvent, DisconnectWatch, PeerInfo, Shared};
 
 /// The timeout for the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -43,8 +43,8 @@ pub(crate) async fn serve<S>(
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<ServerTls>,
-    (seat, replaced): (Seat, Replaced),
-    port: Arc<Port>,
+    (permit, evicted): (ConnectionPermit, Evicted),
+    port: Arc<Shared>,
     service: S,
     stopped: watch::Receiver<bool>,
 ) where
@@ -56,16 +56,16 @@ pub(crate) async fn serve<S>(
     let refused = |reason: &dyn std::fmt::Display| port.refusals.refused(address, reason);
     let whole = async {
         let Some(tls) = tls else {
-            let remote = Remote { address, is_encrypted: false, certificate: None };
-            return talk(stream, remote, seat, &port, service, stopped).await;
+            let remote = PeerInfo { address, is_encrypted: false, certificate: None };
+            return serve_requests(stream, remote, permit, &port, service, stopped).await;
         };
         match timeout(HANDSHAKE_TIME, tls.acceptor().accept(stream)).await {
             Ok(Ok(stream)) => {
                 let certificate = tls.peer_certificate(stream.get_ref().1).map(Arc::from);
-                let remote = Remote { address, is_encrypted: true, certificate };
-                talk(stream, remote, seat, &port, service, stopped).await;
+                let remote = PeerInfo { address, is_encrypted: true, certificate };
+                serve_requests(stream, remote, permit, &port, service, stopped).await;
             }
-            Ok(Err(error)) if tls::is_clear_text(&error) => {
+            Ok(Err(error)) if tls::is_plaintext(&error) => {
                 refused(&"the client sent plain HTTP to an HTTPS port");
             }
             Ok(Err(error)) => refused(&format_args!("the TLS handshake failed: {error}")),
@@ -75,13 +75,13 @@ pub(crate) async fn serve<S>(
     // An evicted connection was idle, so nothing is lost by dropping it.
     tokio::select! {
         biased;
-        () = replaced => port.refusals.replaced(address),
+        () = evicted => port.refusals.evicted(address),
         () = whole => {}
     }
 }
 
 /// Sends 503 to a new connection because all existing ones are busy.
-pub(crate) async fn refuse(stream: TcpStream, _place: OwnedSemaphorePermit) {
+pub(crate) async fn refuse(stream: TcpStream, _permit: OwnedSemaphorePermit) {
     const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let mut socket = Socket::new(stream, None);
     if socket.write_all(FULL).await.is_ok() {
@@ -90,11 +90,11 @@ pub(crate) async fn refuse(stream: TcpStream, _place: OwnedSemaphorePermit) {
     }
 }
 
-async fn talk<T, S>(
+async fn serve_requests<T, S>(
     stream: T,
-    remote: Remote,
-    seat: Seat,
-    port: &Arc<Port>,
+    remote: PeerInfo,
+    permit: ConnectionPermit,
+    port: &Arc<Shared>,
     service: S,
     mut stopped: watch::Receiver<bool>,
 ) where
@@ -103,12 +103,12 @@ async fn talk<T, S>(
     S::Future: Send,
 {
     let address = remote.address;
-    let turn = Turn::new(seat);
-    let socket = Socket::new(stream, Some(Arc::clone(&turn)));
+    let state = RequestState::new(permit);
+    let socket = Socket::new(stream, Some(Arc::clone(&state)));
     let answer = {
-        let (port, turn) = (Arc::clone(port), Arc::clone(&turn));
+        let (port, turn) = (Arc::clone(port), Arc::clone(&state));
         move |request| -> BoxFuture<'static, _> {
-            answer(request, remote.clone(), Arc::clone(&turn), Arc::clone(&port), service.clone())
+            serve_request(request, remote.clone(), Arc::clone(&turn), Arc::clone(&port), service.clone())
                 .map(Ok::<_, Infallible>)
                 .boxed()
         }
@@ -136,27 +136,27 @@ async fn talk<T, S>(
     };
     // Log only client errors. A connection that merely timed out while idle, or that was closed, is not one.
     if let Err(error) = ended
-        && (error.is_parse() || error.is_timeout() && turn.is_asking())
+        && (error.is_parse() || error.is_timeout() && state.is_receiving())
     {
         port.refusals.refused(address, &error);
     }
 }
 
 /// Serves one request.
-async fn answer<S>(
+async fn serve_request<S>(
     request: hyper::Request<Incoming>,
-    remote: Remote,
-    turn: Arc<Turn>,
-    port: Arc<Port>,
+    remote: PeerInfo,
+    state: Arc<RequestState>,
+    port: Arc<Shared>,
     service: S,
-) -> hyper::Response<Answer>
+) -> hyper::Response<ResponseBody>
 where
     S: Service<Request, Response = Response, Error = Infallible> + Send + 'static,
     S::Future: Send,
 {
     let (mut head, body) = request.into_parts();
     let received = receive(body, port.limits.body_bytes, &port.memory).await;
-    if !turn.begin() {
+    if !state.begin() {
         // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;
     }
@@ -168,16 +168,16 @@ where
         Ok((body, memory)) => {
             head.extensions.insert(remote);
             take_token(&head.method, &head.uri, &mut head.headers);
-            let is_reading = Change::is_reading(&head.method);
+            let is_read_only = AuditEvent::is_read_only(&head.method);
             let (_waits, client) = watch::channel(());
-            head.extensions.insert(Client(client));
-            let held = (memory, Arc::clone(&turn));
+            head.extensions.insert(DisconnectWatch(client));
+            let held = (memory, Arc::clone(&state));
             let served = async move {
                 let Ok(response) = service.oneshot(Request::from_parts(head, Body::from(body))).await;
                 drop(held);
                 response
             };
-            if is_reading {
+            if is_read_only {
                 served.await
             } else {
                 // A modifying request runs to completion and is audited even if its client disconnects. It holds the
@@ -191,6 +191,6 @@ where
         }
     };
     // An upgraded connection has no further requests to wait for, so it never becomes idle.
-    let is_over = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    response.map(|body| Answer { body, turn: (!is_over).then_some(turn) })
+    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    response.map(|body| ResponseBody { body, state: (!is_upgraded).then_some(state) })
 }

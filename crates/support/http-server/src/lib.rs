@@ -35,10 +35,10 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
-use connection_limit::Seats;
+use connection_limit::ConnectionLimiter;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use rate_limit::{Attempts, Rate};
+use rate_limit::{AttemptLimiter, Rate};
 use tls::ServerTls;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -48,7 +48,7 @@ use tower::Service;
 
 use crate::refusals::Refusals;
 
-pub use crate::audit::Change;
+pub use crate::audit::AuditEvent;
 
 /// The limits on connections and requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -85,7 +85,7 @@ pub struct Listener {
 
 /// The peer of a connection. It is attached to each request as an extension.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote {
+pub struct PeerInfo {
     pub address: SocketAddr,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
@@ -96,11 +96,11 @@ pub struct Remote {
 /// A request extension that signals when the client disconnects. A modifying request keeps running after that, unless
 /// its handler watches this.
 #[derive(Clone)]
-pub struct Client(watch::Receiver<()>);
+pub struct DisconnectWatch(watch::Receiver<()>);
 
-impl Client {
+impl DisconnectWatch {
     /// Resolves when the client no longer waits for the response.
-    pub async fn hangs_up(mut self) {
+    pub async fn disconnected(mut self) {
         // Nothing is ever sent; the call returns when the sender is dropped.
         let _ = self.0.changed().await;
     }
@@ -113,18 +113,18 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const BODIES_BYTES: usize = 32 << 20;
 
 /// The maximum number of rejected connections that are being sent a 503 at the same time. Further ones are just closed.
-const MAX_TOLD: usize = 64;
+const MAX_REJECTIONS: usize = 64;
 
 /// The state that all connections of a server share.
-struct Port {
+struct Shared {
     limits: Limits,
-    seats: Seats,
+    limiter: ConnectionLimiter,
     /// The request rate limit for all clients together. Its clock is the time since `opened`.
-    requests: Mutex<Attempts>,
+    requests: Mutex<AttemptLimiter>,
     opened: Instant,
     /// The memory budget for request bodies, with one permit per byte.
     memory: Arc<Semaphore>,
-    told: Arc<Semaphore>,
+    rejections: Arc<Semaphore>,
     refusals: Refusals,
 }
 
@@ -134,25 +134,25 @@ where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
-    let port = Arc::new(Port {
+    let port = Arc::new(Shared {
         limits,
-        seats: Seats::new(connection_limit::Limits {
-            in_all: limits.connections,
-            by_address: limits.connections_by_address,
-            waiting: None,
+        limiter: ConnectionLimiter::new(connection_limit::Limits {
+            total: limits.connections,
+            per_address: limits.connections_by_address,
+            idle: None,
         }),
-        requests: Mutex::new(Attempts::new(limits.requests_per_second.map(Rate::fractional))),
+        requests: Mutex::new(AttemptLimiter::new(limits.requests_per_second.map(Rate::fractional))),
         opened: Instant::now(),
         memory: Arc::new(Semaphore::new(BODIES_BYTES.max(limits.body_bytes).min(Semaphore::MAX_PERMITS))),
-        told: Arc::new(Semaphore::new(MAX_TOLD)),
+        rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)),
         refusals: Refusals::default(),
     });
-    let (tell, stopped) = watch::channel(false);
+    let (stop_sender, stopped) = watch::channel(false);
     let accept = |listener| accept(listener, Arc::clone(&port), service.clone(), stopped.clone());
     let accepting = futures_util::future::join_all(listeners.into_iter().map(accept));
     let stopping = async {
         stop.await;
-        tell.send_replace(true);
+        stop_sender.send_replace(true);
     };
     futures_util::future::join(accepting, stopping).await;
 }
@@ -168,7 +168,7 @@ pub fn serve_router(
     Box::pin(serve(listeners, limits, router, stop))
 }
 
-async fn accept<S>(listener: Listener, port: Arc<Port>, service: S, mut stopped: watch::Receiver<bool>)
+async fn accept<S>(listener: Listener, port: Arc<Shared>, service: S, mut stopped: watch::Receiver<bool>)
 where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
@@ -184,20 +184,20 @@ where
         };
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((stream, address)) => match port.seats.take(address.ip()) {
-                Ok(seat) => {
+            Ok((stream, address)) => match port.limiter.acquire(address.ip()) {
+                Ok(permit) => {
                     let (port, service, stopped) = (Arc::clone(&port), service.clone(), stopped.clone());
                     let tls = listener.tls.clone();
-                    connections.spawn(connection::serve(stream, address, tls, seat, port, service, stopped));
+                    connections.spawn(connection::serve(stream, address, tls, permit, port, service, stopped));
                 }
                 Err(full) => {
                     port.refusals.full(address, &full);
                     // TLS connections are just closed: a handshake only to send a 503 would help an attacker who floods
                     // the port.
                     if listener.tls.is_none()
-                        && let Ok(place) = Arc::clone(&port.told).try_acquire_owned()
+                        && let Ok(rejection_permit) = Arc::clone(&port.rejections).try_acquire_owned()
                     {
-                        connections.spawn(connection::refuse(stream, place));
+                        connections.spawn(connection::refuse(stream, rejection_permit));
                     }
                 }
             },

@@ -5,27 +5,27 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use connection_limit::Full;
+use connection_limit::LimitReached;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// The minimum interval between two log lines of the same kind, so that a flood on the port cannot flood the log.
-const PAUSE: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Refusals {
-    strangers: Pace,
-    full: Pace,
-    failures: Pace,
+    client_errors: LogThrottle,
+    full: LogThrottle,
+    failures: LogThrottle,
 }
 
 /// Lets one log line through per interval and counts the suppressed ones.
 #[derive(Default)]
-struct Pace(Mutex<Kept>);
+struct LogThrottle(Mutex<ThrottleState>);
 
 #[derive(Default)]
-struct Kept {
+struct ThrottleState {
     last: Option<Instant>,
     left_out: u64,
 }
@@ -34,19 +34,19 @@ impl Refusals {
     /// Logs a connection or request that was rejected through the client's fault. The client gets no more than a status
     /// code.
     pub(crate) fn refused(&self, remote: SocketAddr, reason: &dyn Display) {
-        if let Some(left_out) = self.strangers.pass() {
+        if let Some(left_out) = self.client_errors.pass() {
             info!(%remote, %reason, left_out, "rejected an HTTP connection or request");
         }
     }
 
     /// Logs that an idle connection was evicted in favor of a new one.
-    pub(crate) fn replaced(&self, remote: SocketAddr) {
+    pub(crate) fn evicted(&self, remote: SocketAddr) {
         if let Some(left_out) = self.full.pass() {
             warn!(%remote, left_out, "HTTP connection limit reached; closed the connection that was idle longest");
         }
     }
 
-    pub(crate) fn full(&self, remote: SocketAddr, reason: &Full) {
+    pub(crate) fn full(&self, remote: SocketAddr, reason: &LimitReached) {
         if let Some(left_out) = self.full.pass() {
             warn!(%remote, %reason, left_out, "refused an HTTP connection");
         }
@@ -59,12 +59,12 @@ impl Refusals {
     }
 }
 
-impl Pace {
+impl LogThrottle {
     /// Returns the number of lines suppressed since the last one, or `None` if this line is suppressed too.
     fn pass(&self) -> Option<u64> {
         let now = Instant::now();
         let mut kept = self.0.lock();
-        if kept.last.is_some_and(|last| now - last < PAUSE) {
+        if kept.last.is_some_and(|last| now - last < LOG_INTERVAL) {
             kept.left_out += 1;
             return None;
         }

@@ -11,51 +11,51 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use connection_limit::Seat;
+use connection_limit::ConnectionPermit;
 use hyper::body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 /// How long a client may read nothing of its response before the connection fails.
-const TAKING_TIME: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a client may take to read the last response and close the connection.
-const FAREWELL: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_secs(1);
 
 /// The progress of the current request on a connection, shared by the socket and the request handler.
-pub(crate) struct Turn {
-    seat: Seat,
+pub(crate) struct RequestState {
+    permit: ConnectionPermit,
     /// Whether part of a request has been received.
-    is_asking: AtomicBool,
+    is_receiving: AtomicBool,
     /// Whether the whole response has been produced and only has to be flushed.
-    is_said: AtomicBool,
+    is_response_complete: AtomicBool,
 }
 
-impl Turn {
-    pub(crate) fn new(seat: Seat) -> Arc<Self> {
-        Arc::new(Self { seat, is_asking: AtomicBool::new(false), is_said: AtomicBool::new(false) })
+impl RequestState {
+    pub(crate) fn new(permit: ConnectionPermit) -> Arc<Self> {
+        Arc::new(Self { permit, is_receiving: AtomicBool::new(false), is_response_complete: AtomicBool::new(false) })
     }
 
-    pub(crate) fn is_asking(&self) -> bool {
-        self.is_asking.load(SeqCst)
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.is_receiving.load(SeqCst)
     }
 
     /// Marks the request as completely received. Returns `false` if the connection was evicted, in which case the
     /// request must not be served.
     pub(crate) fn begin(&self) -> bool {
-        self.is_asking.store(false, SeqCst);
-        self.seat.begin()
+        self.is_receiving.store(false, SeqCst);
+        self.permit.mark_busy()
     }
 }
 
 /// The body of a response. When it is dropped, all that remains of the response is in the write buffer.
-pub(crate) struct Answer {
+pub(crate) struct ResponseBody {
     pub(crate) body: Body,
     /// `None` if the connection was upgraded and never becomes idle again.
-    pub(crate) turn: Option<Arc<Turn>>,
+    pub(crate) state: Option<Arc<RequestState>>,
 }
 
-impl hyper::body::Body for Answer {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -72,10 +72,10 @@ impl hyper::body::Body for Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
-        if let Some(turn) = &self.turn {
-            turn.is_said.store(true, SeqCst);
+        if let Some(turn) = &self.state {
+            turn.is_response_complete.store(true, SeqCst);
         }
     }
 }
@@ -84,26 +84,26 @@ impl Drop for Answer {
 pub(crate) struct Socket<T> {
     stream: T,
     /// `None` if no requests are served on this socket.
-    turn: Option<Arc<Turn>>,
+    state: Option<Arc<RequestState>>,
     /// The write timeout, which runs while the stream accepts no more data.
-    patience: Option<Pin<Box<Sleep>>>,
+    write_timer: Option<Pin<Box<Sleep>>>,
     /// The linger timeout, which runs once this side is closed.
-    farewell: Option<Pin<Box<Sleep>>>,
+    linger_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<T> Socket<T> {
-    pub(crate) fn new(stream: T, turn: Option<Arc<Turn>>) -> Self {
-        Self { stream, turn, patience: None, farewell: None }
+    pub(crate) fn new(stream: T, state: Option<Arc<RequestState>>) -> Self {
+        Self { stream, state, write_timer: None, linger_timer: None }
     }
 
     /// Passes on the result of a write, or fails with a timeout if the stream has not been writable for too long.
-    fn patiently<R>(&mut self, taken: Poll<io::Result<R>>, cx: &mut Context<'_>) -> Poll<io::Result<R>> {
+    fn with_write_timeout<R>(&mut self, taken: Poll<io::Result<R>>, cx: &mut Context<'_>) -> Poll<io::Result<R>> {
         if taken.is_ready() {
-            self.patience = None;
+            self.write_timer = None;
             return taken;
         }
-        let patience = self.patience.get_or_insert_with(|| Box::pin(sleep(TAKING_TIME)));
-        patience.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -112,9 +112,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for Socket<T> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before
-            && let Some(turn) = &self.turn
+            && let Some(turn) = &self.state
         {
-            turn.is_asking.store(true, SeqCst);
+            turn.is_receiving.store(true, SeqCst);
         }
         read
     }
@@ -123,7 +123,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Socket<T> {
 impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let taken = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.patiently(taken, cx)
+        self.with_write_timeout(taken, cx)
     }
 
     fn poll_write_vectored(
@@ -132,7 +132,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let taken = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.patiently(taken, cx)
+        self.with_write_timeout(taken, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -143,23 +143,23 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         if matches!(flushed, Poll::Ready(Ok(())))
-            && let Some(turn) = &self.turn
-            && turn.is_said.swap(false, SeqCst)
+            && let Some(turn) = &self.state
+            && turn.is_response_complete.swap(false, SeqCst)
         {
             // From here on, the connection can be evicted without losing anything.
-            turn.seat.rest();
+            turn.permit.mark_idle();
         }
-        self.patiently(flushed, cx)
+        self.with_write_timeout(flushed, cx)
     }
 
     /// Closes this side and briefly waits for the peer to close its side. If received data were left unread, the kernel
     /// would reset the connection and discard the response that was just written.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, farewell, .. } = &mut *self;
-        if farewell.is_none() {
+        let Self { stream, linger_timer, .. } = &mut *self;
+        if linger_timer.is_none() {
             ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
         }
-        let farewell = farewell.get_or_insert_with(|| Box::pin(sleep(FAREWELL)));
+        let timer = linger_timer.get_or_insert_with(|| Box::pin(sleep(LINGER)));
         let mut unread = [0; 4096];
         loop {
             let mut unread = ReadBuf::new(&mut unread);
@@ -167,7 +167,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
             match read {
                 Poll::Ready(Ok(())) if !unread.filled().is_empty() => {}
                 Poll::Ready(_) => return Poll::Ready(Ok(())),
-                Poll::Pending => return farewell.as_mut().poll(cx).map(Ok),
+                Poll::Pending => return timer.as_mut().poll(cx).map(Ok),
             }
         }
     }

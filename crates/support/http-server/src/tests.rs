@@ -13,7 +13,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use tls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tls::rustls::{ClientConfig, RootCertStore};
 use tls::tokio_rustls::TlsConnector;
-use tls::{Clients, Identity, ServerSettings, Speaking};
+use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -22,9 +22,9 @@ use tokio::task::JoinHandle;
 use super::*;
 
 /// A running server with the means to stop it.
-struct Stage {
+struct TestServer {
     address: SocketAddr,
-    held: Held,
+    held: HeldRequests,
     stop: oneshot::Sender<()>,
     serving: JoinHandle<()>,
 }
@@ -32,14 +32,14 @@ struct Stage {
 /// Controls requests for `/held`: `arrived` gets a permit for each request, and each permit in `release` lets one
 /// complete.
 #[derive(Clone)]
-struct Held {
-    come: Arc<Semaphore>,
-    go: Arc<Semaphore>,
+struct HeldRequests {
+    arrived: Arc<Semaphore>,
+    release: Arc<Semaphore>,
 }
 
-async fn hold(State(held): State<Held>) {
-    held.come.add_permits(1);
-    held.go.acquire().await.unwrap().forget();
+async fn hold(State(held): State<HeldRequests>) {
+    held.arrived.add_permits(1);
+    held.release.acquire().await.unwrap().forget();
 }
 
 const SMALL: Limits = Limits {
@@ -50,11 +50,11 @@ const SMALL: Limits = Limits {
     requests_per_second: None,
 };
 
-impl Stage {
-    async fn open(limits: Limits, tls: Option<ServerTls>) -> Stage {
+impl TestServer {
+    async fn open(limits: Limits, tls: Option<ServerTls>) -> TestServer {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let held = Held { come: Arc::new(Semaphore::new(0)), go: Arc::new(Semaphore::new(0)) };
+        let held = HeldRequests { arrived: Arc::new(Semaphore::new(0)), release: Arc::new(Semaphore::new(0)) };
         let router = Router::new()
             .route("/", get(async || "fine"))
             .route("/length", post(async |body: Bytes| body.len().to_string()))
@@ -67,7 +67,7 @@ impl Stage {
         let serving = tokio::spawn(serve(vec![Listener { socket, tls }], limits, router, async {
             let _ = stopped.await;
         }));
-        Stage { address, held, stop, serving }
+        TestServer { address, held, stop, serving }
     }
 
     async fn connect(&self) -> TcpStream {
@@ -79,7 +79,7 @@ impl Stage {
     async fn ask(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         stream.write_all(request.as_bytes()).await.unwrap();
-        rest(&mut stream).await
+        read_response(&mut stream).await
     }
 }
 
@@ -94,12 +94,12 @@ async fn echo(request: Request) -> Response {
 }
 
 fn who(request: &Request) -> String {
-    let remote: &Remote = request.extensions().get().unwrap();
+    let remote: &PeerInfo = request.extensions().get().unwrap();
     format!("{} {} {:?}", remote.address.ip(), remote.is_encrypted, remote.certificate)
 }
 
 /// Reads to the end of the stream and returns the status line and body.
-async fn rest(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
+async fn read_response(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     let mut answer = Vec::new();
     // If the connection is reset, the bytes read so far are the response.
     let _ = stream.read_to_end(&mut answer).await;
@@ -123,7 +123,7 @@ const HELD: &str = "POST /held HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
 #[test]
 fn what_is_too_large_or_malformed_is_refused_by_status() {
     run(async {
-        let stage = Stage::open(SMALL, None).await;
+        let server = TestServer::open(SMALL, None).await;
         let post = |headers: &str, body: &str| {
             format!("POST /length HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{headers}\r\n\r\n{body}")
         };
@@ -145,23 +145,23 @@ fn what_is_too_large_or_malformed_is_refused_by_status() {
             ("\x16\x03\x01 nonsense\r\n\r\n".to_owned(), "HTTP/1.1 400 Bad Request".to_owned()),
         ] {
             let start: String = request.chars().take(100).collect();
-            assert_eq!(stage.ask(&request).await, expected, "{start}");
+            assert_eq!(server.ask(&request).await, expected, "{start}");
         }
     });
 }
 
 #[test]
-fn what_does_not_come_in_time_is_given_up() {
+fn slow_requests_time_out() {
     run_fast(async {
-        let stage = Stage::open(SMALL, None).await;
+        let server = TestServer::open(SMALL, None).await;
         let begun = "POST /length HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nabc";
-        let slow_body = stage.ask(begun).await;
+        let slow_body = server.ask(begun).await;
         assert!(slow_body.starts_with("HTTP/1.1 408 Request Timeout"), "{slow_body}");
         for silent in ["", "GET / HT", "GET / HTTP/1.1\r\nhost: x\r\nx: y\r\n"] {
-            assert_eq!(stage.ask(silent).await, "closed", "{silent}");
+            assert_eq!(server.ask(silent).await, "closed", "{silent}");
         }
         // A body that trickles in times out too.
-        let mut stream = stage.connect().await;
+        let mut stream = server.connect().await;
         stream.write_all(begun.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
         loop {
@@ -175,102 +175,102 @@ fn what_does_not_come_in_time_is_given_up() {
 }
 
 #[test]
-fn a_change_comes_to_its_end_although_its_client_hangs_up() {
+fn a_modifying_request_completes_after_its_client_disconnects() {
     run(async {
-        let stage = Stage::open(SMALL, None).await;
-        let mut stream = stage.connect().await;
+        let server = TestServer::open(SMALL, None).await;
+        let mut stream = server.connect().await;
         stream.write_all(b"POST /held HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-        stage.held.come.acquire().await.unwrap().forget();
+        server.held.arrived.acquire().await.unwrap().forget();
         stream.shutdown().await.unwrap();
-        rest(&mut stream).await;
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
-        stage.held.go.add_permits(1);
-        assert_eq!(stage.held.go.available_permits(), 0, "it still waits, and takes the permit");
+        read_response(&mut stream).await;
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 200 OK fine");
+        server.held.release.add_permits(1);
+        assert_eq!(server.held.release.available_permits(), 0, "it still waits, and takes the permit");
     });
 }
 
 #[test]
-fn an_answer_that_nobody_takes_is_given_up() {
+fn an_unread_response_times_out() {
     run_fast(async {
-        let stage = Stage::open(Limits { connections: Some(1), ..SMALL }, None).await;
-        let mut stream = stage.connect().await;
+        let server = TestServer::open(Limits { connections: Some(1), ..SMALL }, None).await;
+        let mut stream = server.connect().await;
         stream.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         stream.readable().await.unwrap();
         // The connection is busy, so it is not evicted until its response times out.
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 200 OK fine");
     });
 }
 
 #[test]
-fn whoever_holds_connections_open_keeps_nobody_out() {
+fn idle_connections_do_not_lock_out_other_clients() {
     run(async {
-        let stage = Stage::open(SMALL, None).await;
+        let server = TestServer::open(SMALL, None).await;
         let mut slow = Vec::new();
         for _ in 0..600 {
-            let mut stream = stage.connect().await;
+            let mut stream = server.connect().await;
             stream.write_all(b"GET / HTTP/1.1\r\nx: ").await.unwrap();
             slow.push(stream);
         }
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 200 OK fine");
         // The newest connections are still open; the others were evicted.
-        assert_eq!(rest(&mut slow[0]).await, "closed");
-        assert_eq!(rest(&mut slow[596]).await, "closed");
+        assert_eq!(read_response(&mut slow[0]).await, "closed");
+        assert_eq!(read_response(&mut slow[596]).await, "closed");
         slow[599].write_all(b"y\r\nconnection: close\r\n\r\n").await.unwrap();
-        assert_eq!(rest(&mut slow[599]).await, "HTTP/1.1 200 OK fine");
+        assert_eq!(read_response(&mut slow[599]).await, "HTTP/1.1 200 OK fine");
     });
 }
 
 #[test]
-fn nobody_who_is_being_answered_has_to_go() {
+fn busy_connections_are_not_evicted() {
     run(async {
-        let stage = Stage::open(SMALL, None).await;
+        let server = TestServer::open(SMALL, None).await;
         let mut held = Vec::new();
         for _ in 0..3 {
-            let mut stream = stage.connect().await;
+            let mut stream = server.connect().await;
             stream.write_all(HELD.as_bytes()).await.unwrap();
             held.push(stream);
         }
-        let _all = stage.held.come.acquire_many(3).await.unwrap();
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
-        stage.held.go.add_permits(3);
+        let _all = server.held.arrived.acquire_many(3).await.unwrap();
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+        server.held.release.add_permits(3);
         for stream in &mut held {
-            assert_eq!(rest(stream).await, "HTTP/1.1 200 OK");
+            assert_eq!(read_response(stream).await, "HTTP/1.1 200 OK");
         }
-        assert_eq!(stage.ask(GET).await, "HTTP/1.1 200 OK fine");
+        assert_eq!(server.ask(GET).await, "HTTP/1.1 200 OK fine");
     });
 }
 
 #[test]
-fn requests_under_way_are_answered_before_the_end() {
+fn requests_in_progress_complete_before_shutdown() {
     run(async {
-        let stage = Stage::open(SMALL, None).await;
-        let mut idle = stage.connect().await;
+        let server = TestServer::open(SMALL, None).await;
+        let mut idle = server.connect().await;
         idle.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         idle.readable().await.unwrap();
-        let mut held = stage.connect().await;
+        let mut held = server.connect().await;
         held.write_all(b"POST /held HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\nexpect: 100-continue\r\n\r\n")
             .await
             .unwrap();
         // The server has sent `100 Continue`, so it has read the request.
         held.readable().await.unwrap();
         held.write_all(b"x").await.unwrap();
-        stage.stop.send(()).unwrap();
-        assert_eq!(rest(&mut idle).await, "HTTP/1.1 200 OK fine", "it has nothing more to wait for");
-        assert!(!stage.serving.is_finished());
-        stage.held.go.add_permits(1);
-        assert!(rest(&mut held).await.contains("HTTP/1.1 200 OK"));
-        stage.serving.await.unwrap();
-        assert!(TcpStream::connect(stage.address).await.is_err());
+        server.stop.send(()).unwrap();
+        assert_eq!(read_response(&mut idle).await, "HTTP/1.1 200 OK fine", "it has nothing more to wait for");
+        assert!(!server.serving.is_finished());
+        server.held.release.add_permits(1);
+        assert!(read_response(&mut held).await.contains("HTTP/1.1 200 OK"));
+        server.serving.await.unwrap();
+        assert!(TcpStream::connect(server.address).await.is_err());
     });
 }
 
 #[test]
-fn a_connection_that_leaves_http_keeps_its_seat() {
+fn an_upgraded_connection_keeps_its_permit() {
     run(async {
-        let stage = Stage::open(Limits { connections: Some(1), ..SMALL }, None).await;
-        let mut stream = stage.connect().await;
+        let server = TestServer::open(Limits { connections: Some(1), ..SMALL }, None).await;
+        let mut stream = server.connect().await;
         let request = "GET /echo HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n";
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut head = Vec::new();
@@ -278,7 +278,7 @@ fn a_connection_that_leaves_http_keeps_its_seat() {
             head.push(stream.read_u8().await.unwrap());
         }
         for word in [b"one", b"two"] {
-            assert_eq!(stage.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
+            assert_eq!(server.ask(GET).await, "HTTP/1.1 503 Service Unavailable");
             stream.write_all(word).await.unwrap();
             let mut back = [0; 3];
             stream.read_exact(&mut back).await.unwrap();
@@ -286,7 +286,7 @@ fn a_connection_that_leaves_http_keeps_its_seat() {
         }
         drop(stream);
         // The permit is freed as soon as the server notices the close.
-        while stage.ask(GET).await != "HTTP/1.1 200 OK fine" {}
+        while server.ask(GET).await != "HTTP/1.1 200 OK fine" {}
     });
 }
 
@@ -333,22 +333,22 @@ fn over_tls_the_client_is_known_and_clear_text_is_refused() {
                 key: file("key.pem", &key.serialize_pem()),
             },
             trusted: Some(file("authority.pem", &authority.0.pem())),
-            clients: Clients::Wanted,
-            speaking: Speaking::parse("", "").unwrap(),
+            clients: ClientAuth::Optional,
+            protocol_settings: ProtocolSettings::parse("", "").unwrap(),
             refresh: None,
             protocols: Vec::new(),
         });
-        let stage = Stage::open(SMALL, Some(tls.unwrap())).await;
+        let server = TestServer::open(SMALL, Some(tls.unwrap())).await;
 
-        let clear = stage.ask(GET).await;
+        let clear = server.ask(GET).await;
         assert!(!clear.contains("fine") && !clear.contains("HTTP"), "{clear}");
 
         let who = async |config: ClientConfig| {
             let name = ServerName::try_from("localhost").unwrap();
-            let stream = TlsConnector::from(Arc::new(config)).connect(name, stage.connect().await).await;
+            let stream = TlsConnector::from(Arc::new(config)).connect(name, server.connect().await).await;
             let mut stream = stream.unwrap();
             stream.write_all(b"GET /who HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-            rest(&mut stream).await
+            read_response(&mut stream).await
         };
         let builder = || ClientConfig::builder().with_root_certificates(authority.roots());
         assert_eq!(who(builder().with_no_client_auth()).await, "HTTP/1.1 200 OK 127.0.0.1 true None");

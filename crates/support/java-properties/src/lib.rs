@@ -53,8 +53,8 @@ fn logical(first: &str, rest: &mut Lines<'_>) -> (String, usize) {
     let mut line = first.trim_start_matches(|char: char| char.is_whitespace() || char == '\u{feff}').to_owned();
     let mut taken = 1;
     // A comment cannot be continued. An even number of trailing backslashes is part of the value.
-    let goes_on = |line: &str| line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
-    while !line.starts_with(['#', '!']) && goes_on(&line) {
+    let is_continued = |line: &str| line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
+    while !line.starts_with(['#', '!']) && is_continued(&line) {
         line.pop();
         let Some(next) = rest.next() else { break };
         line.push_str(next.trim_start_matches(BLANKS));
@@ -110,7 +110,7 @@ mod tests {
 
     /// The expected values are those of `java.util.Properties` for the same lines, with surrounding whitespace trimmed.
     #[test]
-    fn lines_of_java() {
+    fn lines_are_parsed_as_in_java() {
         check(b"# comment\n! other\n\na=1\nb = two words \nc=\n", &[("a", "1"), ("b", "two words"), ("c", "")]);
         check(
             b"url=zk:h:2181\ncolon: x\nblank x = y\ntab\t=\t1\n  indented=2",
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_mean_nothing() {
+    fn invalid_lines_are_reported_by_number() {
         assert_eq!(parse(b"a=1\n\n=x"), Err(3));
         assert_eq!(parse(b"a=1,\\\n2\nb=\\u00g0"), Err(3));
     }

@@ -12,32 +12,32 @@ const MAX_COUNTED: usize = 100_000;
 
 /// Counts the attempts of many clients in a fixed window, which restarts for all of them at once.
 #[derive(Debug)]
-pub struct Attempts {
+pub struct AttemptLimiter {
     rate: Option<Rate>,
-    ends: Duration,
+    period_end: Duration,
     /// The number of attempts per client, keyed by a randomly seeded hash that clients cannot predict.
-    made: FxHashMap<u64, u64>,
+    counts: FxHashMap<u64, u64>,
     hasher: RandomState,
 }
 
-impl Attempts {
+impl AttemptLimiter {
     /// Creates a limiter that allows each client `rate` attempts. With `None`, all attempts are allowed.
     pub fn new(rate: Option<Rate>) -> Self {
-        Self { rate, ends: Duration::ZERO, made: FxHashMap::default(), hasher: RandomState::new() }
+        Self { rate, period_end: Duration::ZERO, counts: FxHashMap::default(), hasher: RandomState::new() }
     }
 
     /// Returns whether `who` may make another attempt, and counts it if so.
     pub fn allow(&mut self, now: Duration, who: &impl Hash) -> bool {
         let Some(rate) = self.rate else { return true };
-        if now >= self.ends {
-            self.made = FxHashMap::default();
-            self.ends = now + rate.period();
+        if now >= self.period_end {
+            self.counts = FxHashMap::default();
+            self.period_end = now + rate.period();
         }
         let who = self.hasher.hash_one(who);
-        if self.made.len() >= MAX_COUNTED && !self.made.contains_key(&who) {
+        if self.counts.len() >= MAX_COUNTED && !self.counts.contains_key(&who) {
             return true;
         }
-        let made = self.made.entry(who).or_default();
+        let made = self.counts.entry(who).or_default();
         let allowed = *made < rate.amount();
         *made += u64::from(allowed);
         allowed
@@ -46,8 +46,8 @@ impl Attempts {
     /// Changes the rate. If it differs from the current one, a new period starts.
     pub fn set(&mut self, rate: Option<Rate>) {
         if self.rate != rate {
-            (self.rate, self.ends) = (rate, Duration::ZERO);
-            self.made = FxHashMap::default();
+            (self.rate, self.period_end) = (rate, Duration::ZERO);
+            self.counts = FxHashMap::default();
         }
     }
 }
@@ -58,7 +58,7 @@ mod tests {
 
     /// Each character of `steps` is one second and names the client that makes an attempt (`.` for none). In
     /// `expected`, a capital letter means that the attempt is allowed.
-    fn check(attempts: &mut Attempts, steps: &str, expected: &str) {
+    fn check(attempts: &mut AttemptLimiter, steps: &str, expected: &str) {
         let mut seen = String::new();
         for (second, who) in steps.chars().enumerate() {
             let allowed = who != '.' && attempts.allow(Duration::from_secs(second as u64), &who);
@@ -68,16 +68,16 @@ mod tests {
     }
 
     #[test]
-    fn each_may_try_so_often_in_a_period() {
-        check(&mut Attempts::new(None), "aaaaaa", "AAAAAA");
-        check(&mut Attempts::new(Rate::new(2, 5)), "aaaabaaaa.a", "AAaaBAAaa.A");
-        check(&mut Attempts::new(Rate::new(1, 2)), "ababab", "ABABAB");
-        check(&mut Attempts::new(Rate::new(1, 3)), "aaaaaa", "AaaAaa");
+    fn attempts_are_limited_per_client_and_period() {
+        check(&mut AttemptLimiter::new(None), "aaaaaa", "AAAAAA");
+        check(&mut AttemptLimiter::new(Rate::new(2, 5)), "aaaabaaaa.a", "AAaaBAAaa.A");
+        check(&mut AttemptLimiter::new(Rate::new(1, 2)), "ababab", "ABABAB");
+        check(&mut AttemptLimiter::new(Rate::new(1, 3)), "aaaaaa", "AaaAaa");
     }
 
     #[test]
-    fn another_rate_counts_anew() {
-        let mut attempts = Attempts::new(Rate::new(1, 1000));
+    fn a_changed_rate_resets_the_counts() {
+        let mut attempts = AttemptLimiter::new(Rate::new(1, 1000));
         check(&mut attempts, "aa", "Aa");
         attempts.set(Rate::new(1, 1000));
         check(&mut attempts, "a", "a");
@@ -88,11 +88,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_nobody_is_refused_for_it() {
-        let mut attempts = Attempts::new(Rate::new(1, 1000));
+    fn memory_is_bounded_without_rejecting_new_clients() {
+        let mut attempts = AttemptLimiter::new(Rate::new(1, 1000));
         let now = Duration::from_secs(1);
         assert!((0..2 * MAX_COUNTED).all(|who| attempts.allow(now, &who)));
-        assert_eq!(attempts.made.len(), MAX_COUNTED);
+        assert_eq!(attempts.counts.len(), MAX_COUNTED);
         assert!(!attempts.allow(now, &0_usize));
     }
 }

@@ -16,17 +16,17 @@
 
 mod attempts;
 mod limit;
-mod lines;
 mod meter;
-mod pace;
+mod queues;
 mod rate;
 #[cfg(test)]
 mod simulated;
-mod tallies;
+mod throttle;
+mod traffic_counters;
 
-pub use attempts::Attempts;
+pub use attempts::AttemptLimiter;
 pub use limit::Limit;
-pub use lines::Lines;
-pub use pace::Pace;
+pub use queues::ThrottledQueues;
 pub use rate::{Rate, Rates};
-pub use tallies::{Counts, TALLY_WINDOW, Tallies, Tally};
+pub use throttle::SenderThrottle;
+pub use traffic_counters::{COUNTER_WINDOW, Counts, TrafficCounter, TrafficCounters};

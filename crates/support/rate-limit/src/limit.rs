@@ -28,7 +28,7 @@ impl Limit {
     pub fn shared(rates: Rates, threads: usize) -> Self {
         let account = |rate| Account {
             meter: Meter::new(rate),
-            portions: std::iter::repeat_with(Portion::default).take(threads).collect(),
+            reserves: std::iter::repeat_with(ThreadReserve::default).take(threads).collect(),
         };
         Self { messages: account(rates.messages), bytes: account(rates.bytes), waits: AtomicU64::new(0) }
     }
@@ -48,8 +48,8 @@ impl Limit {
     }
 
     /// Returns the messages and bytes that can be sent without creating debt that lasts beyond `later`.
-    pub(crate) fn room(&self, now: Duration, later: Duration) -> (u64, u64) {
-        (self.messages.meter.room(now, later), self.bytes.meter.room(now, later))
+    pub(crate) fn capacity(&self, now: Duration, later: Duration) -> (u64, u64) {
+        (self.messages.meter.capacity(now, later), self.bytes.meter.capacity(now, later))
     }
 
     /// Returns how often a sender under this limit had to wait.
@@ -57,7 +57,7 @@ impl Limit {
         self.waits.load(Relaxed)
     }
 
-    pub(crate) fn note_wait(&self) {
+    pub(crate) fn record_wait(&self) {
         self.waits.fetch_add(1, Relaxed);
     }
 
@@ -70,20 +70,20 @@ impl Limit {
 }
 
 /// The total size of the reserves of all threads, in nanoseconds of traffic.
-const PORTIONS_NS: i64 = 8_000_000;
+const RESERVES_NS: i64 = 8_000_000;
 
 #[derive(Debug)]
 struct Account {
     meter: Meter,
     /// One reserve per thread. If empty, every charge goes directly to the meter.
-    portions: Box<[Portion]>,
+    reserves: Box<[ThreadReserve]>,
 }
 
 /// The allowance that a thread has reserved but not used. It is kept in nanoseconds, so it stays equally small when the
 /// rate changes. Each is on its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Portion(AtomicI64);
+struct ThreadReserve(AtomicI64);
 
 impl Account {
     fn charge(&self, now: Duration, thread: usize, amount: u64) -> Duration {
@@ -91,20 +91,20 @@ impl Account {
         if cost_ns == 0 {
             return Duration::ZERO;
         }
-        if self.portions.is_empty() {
+        if self.reserves.is_empty() {
             return self.meter.charge(now, cost_ns, 0).0;
         }
-        let portion = &self.portions[thread % self.portions.len()].0;
-        let left = |portion_ns: i64| (portion_ns >= cost_ns).then(|| portion_ns - cost_ns);
-        if portion.fetch_update(Relaxed, Relaxed, left).is_ok() {
+        let reserve = &self.reserves[thread % self.reserves.len()].0;
+        let left = |reserve_ns: i64| (reserve_ns >= cost_ns).then(|| reserve_ns - cost_ns);
+        if reserve.fetch_update(Relaxed, Relaxed, left).is_ok() {
             return Duration::ZERO;
         }
-        let portion_ns = PORTIONS_NS / self.portions.len() as i64;
+        let reserve_ns = RESERVES_NS / self.reserves.len() as i64;
         // A cost as large as a reserve is charged without refilling the reserve; otherwise reserves would pile up.
-        let spare_ns = if cost_ns < portion_ns { portion_ns } else { 0 };
+        let spare_ns = if cost_ns < reserve_ns { reserve_ns } else { 0 };
         let (paid_at, with_spare) = self.meter.charge(now, cost_ns, spare_ns);
         if with_spare {
-            portion.fetch_add(spare_ns, Relaxed);
+            reserve.fetch_add(spare_ns, Relaxed);
         }
         paid_at
     }

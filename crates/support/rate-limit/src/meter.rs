@@ -57,7 +57,7 @@ impl Meter {
     }
 
     /// Returns the amount that can be charged so that everything is paid for by `later`.
-    pub(crate) fn room(&self, now: Duration, later: Duration) -> u64 {
+    pub(crate) fn capacity(&self, now: Duration, later: Duration) -> u64 {
         let price = f64::from_bits(self.price.load(Relaxed));
         let paid_ns = self.paid_ns.load(Relaxed).max(ns(now) - self.burst_ns.load(Relaxed));
         if price > 0.0 { ((ns(later) - paid_ns) as f64 / price) as u64 } else { u64::MAX }

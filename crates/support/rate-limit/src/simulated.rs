@@ -7,7 +7,7 @@ use std::{cmp::Reverse, ops::Range};
 
 use proptest::prelude::*;
 
-use crate::{Limit, Pace, Rate, Rates};
+use crate::{Limit, Rate, Rates, SenderThrottle};
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -21,9 +21,9 @@ fn rates(messages: i64, bytes: i64) -> Rates {
 /// sender is not throttled).
 fn check(limit: &Limit, rows: &[(u64, u64, u64, u64)]) {
     for &(at, messages, bytes, until) in rows {
-        let told = limit.charge(ms(at), 0, messages, bytes);
-        let told = if told > ms(at) { told } else { Duration::ZERO };
-        assert_eq!(told, ms(until), "{messages} messages, {bytes} bytes at {at} ms");
+        let resume_at = limit.charge(ms(at), 0, messages, bytes);
+        let resume_at = if resume_at > ms(at) { resume_at } else { Duration::ZERO };
+        assert_eq!(resume_at, ms(until), "{messages} messages, {bytes} bytes at {at} ms");
     }
 }
 
@@ -58,7 +58,7 @@ fn debt_is_waited_out_exactly() {
 }
 
 #[test]
-fn nobody_is_shut_out_for_ever() {
+fn debt_is_capped_at_one_hour() {
     let limit = Limit::new(rates(1, 1));
     let hour = 3_600_000;
     check(&limit, &[(10, u64::MAX, u64::MAX, hour - 990), (20, u64::MAX, 0, hour + 20)]);
@@ -87,10 +87,10 @@ fn another_rate_keeps_what_is_left_and_what_is_owed() {
 }
 
 #[test]
-fn a_raised_limit_lets_go_those_who_rest() {
+fn a_raised_limit_releases_throttled_senders() {
     let limit = Limit::new(rates(1, -1));
-    let told = limit.charge(ms(0), 0, 101, 0);
-    assert_eq!((told, limit.paid_at()), (ms(100_000), ms(100_000)));
+    let resume_at = limit.charge(ms(0), 0, 101, 0);
+    assert_eq!((resume_at, limit.paid_at()), (ms(100_000), ms(100_000)));
     limit.set(ms(10_000), rates(1000, -1));
     assert_eq!(limit.paid_at(), ms(10_090));
     limit.set(ms(10_000), Rates::NONE);
@@ -101,15 +101,15 @@ fn a_raised_limit_lets_go_those_who_rest() {
 /// late. Returns the messages and bytes sent.
 fn play(limit: Limit, senders: usize, sizes: &[(u64, u64)], time: Range<Duration>) -> (u64, u64) {
     let limits: Arc<[_]> = [Arc::new(limit)].into();
-    let mut paces = vec![Pace::new(limits); senders];
+    let mut throttles = vec![SenderThrottle::new(limits); senders];
     let mut due: BinaryHeap<_> = (0..senders).map(|sender| Reverse((time.start, sender))).collect();
     let (mut sent, mut bytes) = (0, 0);
     for (count, (messages, size)) in sizes.iter().cycle().enumerate() {
         let Some(Reverse((now, sender))) = due.pop().filter(|Reverse((now, _))| *now < time.end) else { break };
-        paces[sender].charge(now, sender, *messages, *size);
+        throttles[sender].charge(now, sender, *messages, *size);
         let late = Duration::from_micros(count as u64 * 7919 % 2000);
         // No sender sends more than one message per 10 µs.
-        let next = paces[sender].rests_until(now).map_or(now + Duration::from_micros(10), |until| until + late);
+        let next = throttles[sender].throttled_until(now).map_or(now + Duration::from_micros(10), |until| until + late);
         due.push(Reverse((next, sender)));
         sent += messages;
         bytes += size;
@@ -119,7 +119,7 @@ fn play(limit: Limit, senders: usize, sizes: &[(u64, u64)], time: Range<Duration
 
 /// Checks that the traffic in `seconds`, beyond the first burst, matches the tighter of the two limits. The tolerance
 /// is 1% plus the last message of each sender.
-fn judge(passed: (u64, u64), limits: (i64, i64), largest: (u64, u64), senders: u64, seconds: u64) {
+fn assert_matches_limits(passed: (u64, u64), limits: (i64, i64), largest: (u64, u64), senders: u64, seconds: u64) {
     let share = |passed: u64, limit: i64, largest: u64| {
         let allowed = limit as f64 * (seconds + 1) as f64;
         let slack = (senders * largest) as f64 + 0.01 * allowed;
@@ -147,7 +147,7 @@ proptest! {
         let time = start..start + Duration::from_secs(seconds);
         let limit = Limit::shared(rates(messages, bytes), threads);
         let passed = play(limit, senders, &sizes, time);
-        judge(passed, (messages, bytes), largest, senders as u64, seconds);
+        assert_matches_limits(passed, (messages, bytes), largest, senders as u64, seconds);
     }
 }
 
@@ -163,32 +163,32 @@ fn after_any_pause_a_burst_is_a_second_s_worth() {
 }
 
 #[test]
-fn a_pace_is_that_of_its_slowest_limit() {
+fn a_throttle_follows_its_slowest_limit() {
     let limit = |messages| Arc::new(Limit::new(rates(messages, -1)));
     let (slow, fast) = (limit(10), limit(1000));
-    let mut pace = Pace::new([slow.clone(), fast.clone()].into());
+    let mut throttle = SenderThrottle::new([slow.clone(), fast.clone()].into());
     let now = ms(5000);
-    assert_eq!(pace.room(now), (10, u64::MAX));
-    pace.charge(now, 0, 20, 1);
-    assert_eq!((pace.room(now), pace.room(ms(5995))), ((0, u64::MAX), (0, u64::MAX)));
-    assert_eq!(pace.room(ms(6200)), (2, u64::MAX));
-    assert_eq!((pace.rests_until(now), pace.rests_until(ms(6000))), (Some(ms(6000)), None));
+    assert_eq!(throttle.capacity(now), (10, u64::MAX));
+    throttle.charge(now, 0, 20, 1);
+    assert_eq!((throttle.capacity(now), throttle.capacity(ms(5995))), ((0, u64::MAX), (0, u64::MAX)));
+    assert_eq!(throttle.capacity(ms(6200)), (2, u64::MAX));
+    assert_eq!((throttle.throttled_until(now), throttle.throttled_until(ms(6000))), (Some(ms(6000)), None));
     // Waits that are too short for a timer accumulate.
-    pace.set_limits([fast.clone()].into());
-    assert_eq!(pace.rests_until(now), None);
-    pace.charge(now, 0, 983, 1);
-    assert_eq!(pace.rests_until(now), None);
-    pace.charge(now, 0, 10, 1);
-    assert_eq!(pace.rests_until(now), Some(ms(5013)));
+    throttle.set_limits([fast.clone()].into());
+    assert_eq!(throttle.throttled_until(now), None);
+    throttle.charge(now, 0, 983, 1);
+    assert_eq!(throttle.throttled_until(now), None);
+    throttle.charge(now, 0, 10, 1);
+    assert_eq!(throttle.throttled_until(now), Some(ms(5013)));
     // A rate change can shorten a wait, but never lengthens it.
     fast.set(now, rates(100, -1));
-    pace.set_limits([fast.clone()].into());
-    assert_eq!(pace.rests_until(now), Some(ms(5013)));
+    throttle.set_limits([fast.clone()].into());
+    assert_eq!(throttle.throttled_until(now), Some(ms(5013)));
     fast.set(now, rates(100_000, -1));
-    pace.set_limits([fast].into());
-    assert_eq!(pace.rests_until(now), Some(now + Duration::from_micros(130)));
-    pace.set_limits([].into());
-    assert_eq!(pace.rests_until(now), None);
+    throttle.set_limits([fast].into());
+    assert_eq!(throttle.throttled_until(now), Some(now + Duration::from_micros(130)));
+    throttle.set_limits([].into());
+    assert_eq!(throttle.throttled_until(now), None);
 }
 
 #[test]

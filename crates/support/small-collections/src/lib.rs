@@ -7,5 +7,5 @@
 mod map;
 mod on_demand;
 
-pub use crate::map::FewMap;
-pub use crate::on_demand::{Collection, OnDemand, Unused};
+pub use crate::map::SmallMap;
+pub use crate::on_demand::{Collection, OnDemand, StaticDefault};

@@ -10,12 +10,12 @@ use rustc_hash::FxHashMap;
 ///
 /// Invariant: `others` is never an empty map, and never contains the key of `first`.
 #[derive(Debug)]
-pub struct FewMap<K, V> {
+pub struct SmallMap<K, V> {
     first: Option<(K, V)>,
     others: Option<Box<FxHashMap<K, V>>>,
 }
 
-impl<K, V> FewMap<K, V> {
+impl<K, V> SmallMap<K, V> {
     pub fn len(&self) -> usize {
         usize::from(self.first.is_some()) + self.others.as_ref().map_or(0, |others| others.len())
     }
@@ -47,7 +47,7 @@ impl<K, V> FewMap<K, V> {
     }
 }
 
-impl<K: Eq + Hash, V> FewMap<K, V> {
+impl<K: Eq + Hash, V> SmallMap<K, V> {
     pub fn get_key_value<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
     where
         K: Borrow<Q>,
@@ -108,13 +108,13 @@ impl<K: Eq + Hash, V> FewMap<K, V> {
     }
 }
 
-impl<K, V> Default for FewMap<K, V> {
+impl<K, V> Default for SmallMap<K, V> {
     fn default() -> Self {
         Self { first: None, others: None }
     }
 }
 
-impl<K: Eq + Hash + Borrow<Q>, Q: Eq + Hash + ?Sized, V> Index<&Q> for FewMap<K, V> {
+impl<K: Eq + Hash + Borrow<Q>, Q: Eq + Hash + ?Sized, V> Index<&Q> for SmallMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &Q) -> &V {
@@ -133,8 +133,8 @@ mod tests {
     proptest! {
         /// A change without a value removes the key.
         #[test]
-        fn it_is_a_map(changes in prop::collection::vec((0..4u8, any::<Option<u8>>()), 0..40)) {
-            let (mut map, mut model) = (FewMap::default(), BTreeMap::new());
+        fn behaves_like_a_btree_map(changes in prop::collection::vec((0..4u8, any::<Option<u8>>()), 0..40)) {
+            let (mut map, mut model) = (SmallMap::default(), BTreeMap::new());
             for (key, value) in changes {
                 match value {
                     Some(value) => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),

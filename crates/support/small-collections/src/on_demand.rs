@@ -10,9 +10,9 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 pub struct OnDemand<T>(Option<Box<T>>);
 
 /// A type with a static default value, which an unallocated [`OnDemand`] dereferences to.
-pub trait Unused: Default + 'static {
+pub trait StaticDefault: Default + 'static {
     /// Returns a shared instance that equals `Self::default()`.
-    fn unused() -> &'static Self;
+    fn static_default() -> &'static Self;
 }
 
 /// A collection that is equivalent to its default when it is empty.
@@ -60,15 +60,15 @@ impl<T: Collection> From<T> for OnDemand<T> {
     }
 }
 
-impl<T: Unused> Deref for OnDemand<T> {
+impl<T: StaticDefault> Deref for OnDemand<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_deref().unwrap_or_else(|| T::unused())
+        self.0.as_deref().unwrap_or_else(|| T::static_default())
     }
 }
 
-impl<T: Unused> DerefMut for OnDemand<T> {
+impl<T: StaticDefault> DerefMut for OnDemand<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
@@ -76,8 +76,8 @@ impl<T: Unused> DerefMut for OnDemand<T> {
 
 macro_rules! collections {
     ($($name:ident<$($part:ident),*> = $empty:expr;)*) => {$(
-        impl<$($part: 'static),*> Unused for $name<$($part),*> {
-            fn unused() -> &'static Self {
+        impl<$($part: 'static),*> StaticDefault for $name<$($part),*> {
+            fn static_default() -> &'static Self {
                 const { &$empty }
             }
         }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_takes_room_from_the_first_change_until_it_is_empty_and_shrunk() {
+    fn it_is_allocated_from_the_first_change_until_it_is_empty_and_shrunk() {
         let mut list = OnDemand::from(Vec::new());
         assert!(list.is_empty() && list.if_used().is_none());
         list.push(7);

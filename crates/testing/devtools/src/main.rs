@@ -33,7 +33,7 @@ enum Command {
     Bench(bench::Args),
     /// Run the baseline server, which only receives, fsyncs and sends; `bench` starts it
     #[command(hide = true)]
-    Floor(bench::floor::Args),
+    Floor(bench::baseline::Args),
     /// Count the instructions per message and compare with the recorded counts; needs valgrind
     Instructions(instructions::Args),
     /// Measure latency, throughput, CPU and disk writes of bookies over the BookKeeper protocol
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     let done = match Command::parse() {
         Command::Schedules(args) => schedules::run(&args),
         Command::Bench(args) => bench::run(&args),
-        Command::Floor(args) => bench::floor::run(&args).map_err(run::failed),
+        Command::Floor(args) => bench::baseline::run(&args).map_err(run::failed),
         Command::Instructions(args) => instructions::run(&args),
         Command::BenchBookie(args) => bench::bookie::run(&args),
         Command::Ledgers(command) => ledgers::run(command),

@@ -75,7 +75,7 @@ fn architecture() -> &'static str {
 
 /// Builds a tar.gz archive with a single directory that can be unpacked anywhere.
 fn archive(binary: &[u8], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
-    let mut files = Files::new(&format!("hulse-{VERSION}/"));
+    let mut files = TarBuilder::new(&format!("hulse-{VERSION}/"));
     files.add("hulse", binary, 0o755)?;
     for name in OTHER_NAMES {
         files.link(name, "hulse")?;
@@ -100,12 +100,12 @@ fn zipped(content: &[u8]) -> Result<Vec<u8>, Failed> {
 
 /// Builds a tar archive without timestamps, so that the same content gives the same bytes. Regular files belong to
 /// root.
-struct Files {
+struct TarBuilder {
     builder: Builder<Vec<u8>>,
     prefix: String,
 }
 
-impl Files {
+impl TarBuilder {
     fn new(prefix: &str) -> Self {
         Self { builder: Builder::new(Vec::new()), prefix: prefix.to_owned() }
     }

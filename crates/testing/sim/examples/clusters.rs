@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use sim::cluster::{Outcome, Planted, Survey, Violation, brokers, explore};
+use sim::cluster::{Coverage, InjectedBug, Outcome, Violation, brokers, explore};
 
 #[derive(Parser)]
 struct Args {
@@ -34,34 +34,35 @@ const PROGRESS: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.mistakes {
-        for planted in Planted::ALL {
+        for planted in InjectedBug::ALL {
             let found = (args.seed..args.seed + args.seeds).find_map(|seed| explore(seed, Some(planted)).err());
             match found {
-                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.broken),
+                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.error),
                 None => println!("{planted:?}: not found"),
             }
         }
-        for planted in brokers::Planted::ALL {
+        for planted in brokers::InjectedBug::ALL {
             let explore = |seed| brokers::explore(seed, Some(planted)).err();
             match (args.seed..args.seed + args.seeds).find_map(explore) {
-                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.broken),
+                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.error),
                 None => println!("{planted:?}: not found"),
             }
         }
         return ExitCode::SUCCESS;
     }
-    let ledgers = || tell(&args, args.seeds, Survey::of_ledgers(), |seed| explore(seed, None), "");
+    let ledgers = || run_and_report(&args, args.seeds, Coverage::of_ledgers(), |seed| explore(seed, None), "");
     let of_brokers = if args.brokers { args.seeds } else { args.seeds / 20 };
-    let topics = || tell(&args, of_brokers, Survey::of_brokers(), |seed| brokers::explore(seed, None), " --brokers");
+    let topics =
+        || run_and_report(&args, of_brokers, Coverage::of_brokers(), |seed| brokers::explore(seed, None), " --brokers");
     if (args.brokers || ledgers()) && topics() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Runs histories of one kind and prints their coverage. Returns false if an invariant was violated or a required event
 /// never happened.
-fn tell<P: Send + Debug>(
+fn run_and_report<P: Send + Debug>(
     args: &Args,
     seeds: u64,
-    survey: Survey,
+    survey: Coverage,
     explore: fn(u64) -> Result<Outcome, Box<Violation<P>>>,
     option: &str,
 ) -> bool {
@@ -89,9 +90,9 @@ fn tell<P: Send + Debug>(
 fn explore_all<P: Send>(
     args: &Args,
     seeds: u64,
-    mut survey: Survey,
+    mut survey: Coverage,
     explore: fn(u64) -> Result<Outcome, Box<Violation<P>>>,
-) -> Result<Survey, Box<Violation<P>>> {
+) -> Result<Coverage, Box<Violation<P>>> {
     let (next, is_over) = (&AtomicU64::new(args.seed), &AtomicBool::new(false));
     let end = args.seed + seeds;
     let (sender, results) = mpsc::channel::<Result<Outcome, Box<Violation<P>>>>();
@@ -110,7 +111,7 @@ fn explore_all<P: Send>(
             });
         }
         drop(sender);
-        let mut told = Duration::ZERO;
+        let mut last_report = Duration::ZERO;
         for result in results {
             match result {
                 Ok(outcome) => survey.add(&outcome),
@@ -121,8 +122,8 @@ fn explore_all<P: Send>(
             }
             let played = survey.histories + survey.idle;
             let passed = began.elapsed();
-            if passed >= told + PROGRESS || played == seeds {
-                told = passed;
+            if passed >= last_report + PROGRESS || played == seeds {
+                last_report = passed;
                 println!("{played} histories, {:.0} a second", played as f64 / passed.as_secs_f64());
             }
         }

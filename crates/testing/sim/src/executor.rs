@@ -48,9 +48,9 @@ impl<T> Executor<T> {
 
 /// Runs one future to completion, calling `meanwhile` whenever it is pending. Returns `None` if it is still pending
 /// after `max_polls` polls, which is taken to mean that it is stuck.
-pub fn run<T>(task: impl Future<Output = T>, patience: usize, mut meanwhile: impl FnMut()) -> Option<T> {
+pub fn run<T>(task: impl Future<Output = T>, max_polls: usize, mut meanwhile: impl FnMut()) -> Option<T> {
     let mut task = std::pin::pin!(task);
-    for _ in 0..patience {
+    for _ in 0..max_polls {
         if let Poll::Ready(output) = task.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             return Some(output);
         }

@@ -15,28 +15,28 @@ use disk::simulated::{Fault, Op, SimDisk};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::broken::Broken;
+use crate::invariant::InvariantError;
 use crate::streams::stream;
 
 /// A durable component under test, such as a store, a log or a whole node.
 pub trait Subject {
     /// The model of what the component has acknowledged so far. It survives every crash, as the clients' knowledge
     /// does.
-    type Promises: Default;
+    type Model: Default;
 
     /// Runs one life on a disk: opens or recovers the component, checks it against the model, and performs `steps`
     /// steps of work. Returns early if the disk has crashed. A failure that is caused neither by the crash nor by
     /// [`Record::disk_fault`] is an invariant violation.
-    fn live(
+    fn run_life(
         disk: &SimDisk,
-        promises: &mut Self::Promises,
+        model: &mut Self::Model,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
-    ) -> Result<(), Broken>;
+    ) -> Result<(), InvariantError>;
 
     /// Returns the files in which a flipped bit must be detected, with their lengths in bytes.
-    fn damageable(_disk: &SimDisk) -> Vec<(PathBuf, u64)> {
+    fn corruptible_files(_disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         Vec::new()
     }
 }
@@ -48,14 +48,14 @@ pub type Counts = BTreeMap<&'static str, u64>;
 #[derive(Debug, Default)]
 pub struct Record {
     counts: Counts,
-    trouble: Trouble,
+    disk_fault: DiskFault,
     /// The event log. It is kept only when a failing history is run again.
-    story: Option<Vec<String>>,
+    log: Option<Vec<String>>,
 }
 
 /// The disk fault, other than a crash, that may make operations fail in a life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Trouble {
+pub enum DiskFault {
     #[default]
     None,
     /// One disk operation fails.
@@ -63,27 +63,27 @@ pub enum Trouble {
     /// The disk has little free space.
     Full,
     /// Bits on the disk were flipped.
-    Damaged,
+    Corrupt,
 }
 
 impl Record {
     /// Creates a record that keeps an event log.
-    pub(crate) fn telling() -> Record {
-        Record { story: Some(Vec::new()), ..Record::default() }
+    pub(crate) fn with_log() -> Record {
+        Record { log: Some(Vec::new()), ..Record::default() }
     }
 
     pub(crate) fn into_parts(self) -> (Counts, Vec<String>) {
-        (self.counts, self.story.unwrap_or_default())
+        (self.counts, self.log.unwrap_or_default())
     }
 
     /// Returns the disk fault that may make operations fail in this life.
-    pub fn trouble(&self) -> Trouble {
-        self.trouble
+    pub fn disk_fault(&self) -> DiskFault {
+        self.disk_fault
     }
 
     /// Records that the disk has free space again, so that all operations must succeed from now on.
     pub fn space_is_back(&mut self) {
-        self.trouble = Trouble::None;
+        self.disk_fault = DiskFault::None;
     }
 
     /// Counts an interesting event.
@@ -92,9 +92,9 @@ impl Record {
     }
 
     /// Appends a line to the event log, if one is kept.
-    pub fn tell(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push(line());
+    pub fn log(&mut self, line: impl FnOnce() -> String) {
+        if let Some(log) = &mut self.log {
+            log.push(line());
         }
     }
 }
@@ -140,17 +140,17 @@ pub struct Violation {
     pub plan: Plan,
     /// The life in which the violation was detected, counted from 0.
     pub life: usize,
-    pub broken: Broken,
+    pub error: InvariantError,
     /// The event log, including disk operations.
-    pub story: Vec<String>,
+    pub log: Vec<String>,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for line in &self.story {
+        for line in &self.log {
             writeln!(f, "{line}")?;
         }
-        write!(f, "{:?}, life {}: {}", self.plan, self.life, self.broken)
+        write!(f, "{:?}, life {}: {}", self.plan, self.life, self.error)
     }
 }
 
@@ -163,23 +163,23 @@ const LATER_LIVES: [u32; 4] = [6, 0, 12, 0];
 pub fn play<S: Subject>(plan: Plan) -> Result<Played, Box<Violation>> {
     let mut record = Record::default();
     play_recorded::<S>(plan, &mut record)
-        .map_err(|(life, broken)| Box::new(Violation { plan, life, broken, story: Vec::new() }))
+        .map_err(|(life, error)| Box::new(Violation { plan, life, error, log: Vec::new() }))
 }
 
 /// Runs a failing history again to record its event log.
-pub fn tell<S: Subject>(mut violation: Box<Violation>) -> Box<Violation> {
-    let mut record = Record::telling();
+pub fn explain<S: Subject>(mut violation: Box<Violation>) -> Box<Violation> {
+    let mut record = Record::with_log();
     let _ = play_recorded::<S>(violation.plan, &mut record);
-    violation.story = record.story.unwrap_or_default();
+    violation.log = record.log.unwrap_or_default();
     violation
 }
 
-fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, (usize, Broken)> {
+fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, (usize, InvariantError)> {
     let (mut work, mut faults) = (stream(plan.seed, "work"), stream(plan.seed, "faults"));
     // Mix the cut into the seed, so that each cut of the same history gets different crash outcomes.
-    let mut fates = SmallRng::seed_from_u64(faults.random::<u64>() ^ plan.cut.unwrap_or(u64::MAX));
+    let mut crash_rng = SmallRng::seed_from_u64(faults.random::<u64>() ^ plan.cut.unwrap_or(u64::MAX));
 
-    let mut promises = S::Promises::default();
+    let mut model = S::Model::default();
     let mut played = Played::default();
     let mut trace = DefaultHasher::new();
     let mut disk = SimDisk::new(plan.seed);
@@ -193,17 +193,17 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
         disk.fail_op(op, fault);
     }
     disk.set_capacity_bytes(plan.capacity);
-    record.trouble = match (plan.fault, plan.capacity) {
-        (Some(_), _) => Trouble::Failing,
-        (None, Some(_)) => Trouble::Full,
-        (None, None) => Trouble::None,
+    record.disk_fault = match (plan.fault, plan.capacity) {
+        (Some(_), _) => DiskFault::Failing,
+        (None, Some(_)) => DiskFault::Full,
+        (None, None) => DiskFault::None,
     };
     for (life, steps) in [plan.steps].into_iter().chain(LATER_LIVES).enumerate() {
-        if life == 1 && fates.random_bool(0.5) {
-            disk.crash_at(fates.random_range(0..40));
+        if life == 1 && crash_rng.random_bool(0.5) {
+            disk.crash_at(crash_rng.random_range(0..40));
         }
-        let lived = quietly(|| S::live(&disk, &mut promises, &mut work, steps, record));
-        record.tell(|| {
+        let lived = quietly(|| S::run_life(&disk, &mut model, &mut work, steps, record));
+        record.log(|| {
             format!("life {life} ends after {} operations; the last: {:?}", disk.op_count(), disk.ops().last())
         });
         if let Err(broken) = lived {
@@ -212,30 +212,30 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
         if life == 0 {
             played.ops = disk.ops();
         }
-        played.cuts += u64::from(disk.was_cut());
+        played.cuts += u64::from(disk.reached_crash_point());
         played.recoveries += u64::from(life > 0);
         disk.trace().hash(&mut trace);
         for (point, times) in disk.syncs() {
             *played.syncs.entry(point).or_default() += times;
         }
-        record.trouble = if plan.flips > 0 { Trouble::Damaged } else { Trouble::None };
-        let fate = fates.random();
-        disk = if fates.random_bool(0.35) {
-            record.tell(|| "the process was killed".to_owned());
-            disk.after_kill(fate)
+        record.disk_fault = if plan.flips > 0 { DiskFault::Corrupt } else { DiskFault::None };
+        let crash_seed = crash_rng.random();
+        disk = if crash_rng.random_bool(0.35) {
+            record.log(|| "the process was killed".to_owned());
+            disk.after_kill(crash_seed)
         } else {
-            record.tell(|| "the machine crashed".to_owned());
-            disk.after_crash(fate)
+            record.log(|| "the machine crashed".to_owned());
+            disk.after_crash(crash_seed)
         };
         disk.set_capacity_bytes(None);
         if life == 0 {
-            let files = S::damageable(&disk);
+            let files = S::corruptible_files(&disk);
             for _ in 0..if files.is_empty() { 0 } else { plan.flips } {
-                let (path, len) = &files[fates.random_range(0..files.len())];
-                let (offset, bit) = (fates.random_range(0..*len), fates.random_range(0..8));
-                record.tell(|| format!("bit {bit} at offset {offset} of {} is flipped", path.display()));
+                let (path, len) = &files[crash_rng.random_range(0..files.len())];
+                let (offset, bit) = (crash_rng.random_range(0..*len), crash_rng.random_range(0..8));
+                record.log(|| format!("bit {bit} at offset {offset} of {} is flipped", path.display()));
                 disk.flip_bit(path, offset, bit)
-                    .map_err(|error| (life, Broken(format!("cannot corrupt the disk: {error}"))))?;
+                    .map_err(|error| (life, InvariantError(format!("cannot corrupt the disk: {error}"))))?;
             }
         }
     }
@@ -246,7 +246,7 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
 
 /// Runs a closure without printing panics, and turns an uncaught panic into an invariant violation. The database panics
 /// when its disk fails and the store catches that; printing thousands of backtraces would take most of the run time.
-pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
+pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, InvariantError>) -> Result<T, InvariantError> {
     thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -263,7 +263,7 @@ pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, Broken>) -> Result<T, B
     result.unwrap_or_else(|panicked| {
         let text = panicked.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panicked.downcast_ref::<&str>().copied()).unwrap_or("no text");
-        Err(Broken(format!("panic: {text}")))
+        Err(InvariantError(format!("panic: {text}")))
     })
 }
 
@@ -319,18 +319,18 @@ pub fn find_missing_sync<S: Subject>(
             Err(violation) => return Some(violation),
         };
         let mut kinds = BTreeMap::<String, Vec<u64>>::new();
-        let mut behind = Vec::new();
+        let mut after_sync = Vec::new();
         for (number, op) in (0..).zip(&ops) {
             kinds.entry(kind(op)).or_default().push(number);
             if matches!(op, Op::Sync(_, at) | Op::SyncDir(_, at) if *at == point) {
-                behind.extend(number + 1..(number + 8).min(ops.len() as u64));
+                after_sync.extend(number + 1..(number + 8).min(ops.len() as u64));
             }
         }
         let kinds: Vec<Vec<u64>> = kinds.into_values().collect();
         let mut rng = SmallRng::seed_from_u64(seed);
         for _ in 0..cuts_per_seed {
             let any = &kinds[rng.random_range(0..kinds.len())];
-            let from = if behind.is_empty() || rng.random_bool(0.5) { any } else { &behind };
+            let from = if after_sync.is_empty() || rng.random_bool(0.5) { any } else { &after_sync };
             let cut = Some(from[rng.random_range(0..from.len())]);
             if let Err(violation) = play::<S>(Plan { cut, ..plan }) {
                 return Some(violation);

@@ -30,21 +30,22 @@
 //! - To change the runtime of a simulated shard, start in `cluster::brokers::process`.
 //! - To change how backups are checked, start at [`CopiedHistory`].
 
-mod broken;
 pub mod cluster;
 mod executor;
 mod harness;
+mod invariant;
 mod machine;
 mod metadata_store;
+pub mod model;
 mod node;
-pub mod promises;
 mod sorted_writes;
 mod streams;
 
-pub use broken::Broken;
 pub use executor::{Executor, run};
 pub use harness::{
-    Counts, Plan, Played, Record, Subject, Tally, Trouble, Violation, cut_everywhere, find_missing_sync, play, tell,
+    Counts, DiskFault, Plan, Played, Record, Subject, Tally, Violation, cut_everywhere, explain, find_missing_sync,
+    play,
 };
+pub use invariant::InvariantError;
 pub use metadata_store::MetadataHistory;
 pub use node::{CopiedHistory, NodeHistory};

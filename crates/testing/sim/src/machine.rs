@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookie::{
-    BookieConfig, BookieCore, BookieReader, CompactionConfig, CompactionNow, CompactionRate, Compactor, LogCopy,
-    Priority, Request, Rewriting,
+    BookieConfig, BookieReader, BookieStateMachine, CompactionConfig, CompactionNow, CompactionRate, Compactor,
+    LogCopy, PeriodicCompaction, Priority, Request,
 };
 use bookkeeper_proto::{
     AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryId, Fenced, LedgerId, MasterKey,
@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use rand::rngs::{SmallRng, StdRng};
 use rand::{Rng, SeedableRng};
 
-use crate::broken::Broken;
 use crate::executor;
-use crate::harness::{Record, Trouble};
+use crate::harness::{DiskFault, Record};
+use crate::invariant::InvariantError;
 use crate::sorted_writes::SortedWrites;
 
 /// Metadata store, bookie and ledger client of one process.
@@ -39,7 +39,7 @@ pub(crate) struct Machine {
 /// The bookie's state machine and the requests waiting for its next commit. Only [`InlineBookie::commit`] commits, and
 /// only [`InlineBookie::compact`] compacts.
 pub(crate) struct InlineBookie {
-    core: Mutex<BookieCore>,
+    core: Mutex<BookieStateMachine>,
     compactor: Mutex<Compactor>,
     reader: BookieReader,
     waiting: Mutex<Vec<Request>>,
@@ -50,7 +50,7 @@ pub(crate) struct InlineBookie {
 pub(crate) struct Arrivals(Mutex<Vec<AddDone>>);
 
 /// Number of iterations that a future may stay pending before it counts as stuck.
-pub(crate) const PATIENCE: usize = 10_000;
+pub(crate) const MAX_POLLS: usize = 10_000;
 
 impl Machine {
     /// Starts all components from the content of the disk. Returns `None` if the disk crashes during the start.
@@ -59,13 +59,13 @@ impl Machine {
         config: &Arc<ManagedLedgerConfig>,
         rng: &mut SmallRng,
         record: &mut Record,
-    ) -> Result<Option<Machine>, Broken> {
+    ) -> Result<Option<Machine>, InvariantError> {
         macro_rules! started {
             ($what:expr, $result:expr) => {
                 match $result {
                     Ok(started) => started,
                     Err(_) if disk.has_crashed() => return Ok(None),
-                    Err(error) => return Err(Broken(format!("cannot start {}: {error}", $what))),
+                    Err(error) => return Err(InvariantError(format!("cannot start {}: {error}", $what))),
                 }
             };
         }
@@ -76,14 +76,15 @@ impl Machine {
         let initialized = executor::run(ledger::initialize(&*store, "sim"), 1, || ());
         started!("the cluster", initialized.expect("an inline store answers at once"));
 
-        let (core, recovered) = started!("the bookie", BookieCore::open(bookie_config(rng.random_bool(0.2)), plain));
-        if record.trouble() == Trouble::Damaged {
-            record.tell(|| format!("corruption found: {:?}", recovered.damage));
-            if !recovered.damage.is_empty() {
+        let (core, recovered) =
+            started!("the bookie", BookieStateMachine::open(bookie_config(rng.random_bool(0.2)), plain));
+        if record.disk_fault() == DiskFault::Corrupt {
+            record.log(|| format!("corruption found: {:?}", recovered.corruption));
+            if !recovered.corruption.is_empty() {
                 record.count("damage found");
             }
-        } else if !recovered.damage.is_empty() {
-            return Err(Broken(format!("the log is corrupt after a crash: {:?}", recovered.damage)));
+        } else if !recovered.corruption.is_empty() {
+            return Err(InvariantError(format!("the log is corrupt after a crash: {:?}", recovered.corruption)));
         }
         let reader = core.reader();
         let bookie = Arc::new(InlineBookie {
@@ -111,9 +112,9 @@ impl Machine {
     }
 
     /// Runs a future to completion, committing the bookie's log whenever the future is pending.
-    pub(crate) fn run<T>(&self, task: impl Future<Output = T>) -> Result<T, Broken> {
-        let answer = executor::run(task, PATIENCE, || self.bookie.commit());
-        answer.ok_or_else(|| Broken("a future never completes".to_owned()))
+    pub(crate) fn run<T>(&self, task: impl Future<Output = T>) -> Result<T, InvariantError> {
+        let answer = executor::run(task, MAX_POLLS, || self.bookie.commit());
+        answer.ok_or_else(|| InvariantError("a future never completes".to_owned()))
     }
 }
 
@@ -123,13 +124,14 @@ pub(crate) const RESERVE_BYTES: u64 = 9 << 20;
 
 /// Returns settings so small that segments are sealed, freed, reused and merged within a few dozen adds.
 fn bookie_config(sort_at_once: bool) -> BookieConfig {
-    let rewriting =
-        |threshold, seconds| Some(Rewriting { threshold, interval: Duration::from_secs(seconds), max_run_time: None });
+    let rewriting = |threshold, seconds| {
+        Some(PeriodicCompaction { threshold, interval: Duration::from_secs(seconds), max_run_time: None })
+    };
     let compaction = CompactionConfig {
         minor: rewriting(0.4, 1),
         major: rewriting(0.9, 3),
         rate: CompactionRate::Unlimited,
-        at_once: sort_at_once,
+        sort_immediately: sort_at_once,
         memory_bytes: 32 << 10,
         ..CompactionConfig::default()
     };
@@ -181,7 +183,7 @@ impl InlineBookie {
     }
 
     /// Posts a request and waits for the commit that answers it.
-    async fn ask(&self, request: impl FnOnce(bookie::Done) -> Request) -> Result<(), BookieError> {
+    async fn ask(&self, request: impl FnOnce(bookie::RequestCallback) -> Request) -> Result<(), BookieError> {
         let answer = Arc::new(Mutex::new(None));
         let slot = answer.clone();
         self.waiting.lock().push(request(Box::new(move |result| *slot.lock() = Some(result))));

@@ -10,9 +10,9 @@ use metadata::{CreateMode, EmbeddedStore, Expected, MetadataError, MetadataStore
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::broken::{Broken, promise};
 use crate::executor;
 use crate::harness::{Record, Subject};
+use crate::invariant::{InvariantError, ensure_invariant};
 use crate::sorted_writes::SortedWrites;
 
 /// A sequential workload of puts, deletions, and sequential and ephemeral nodes.
@@ -22,7 +22,7 @@ type Tree = BTreeMap<String, Bytes>;
 
 /// The model of the store: the nodes that must exist, and the write whose outcome is unknown.
 #[derive(Debug, Default)]
-pub struct MetadataPromises {
+pub struct MetadataModel {
     sure: Tree,
     /// The tree as it is if the write with the unknown outcome took effect.
     maybe: Option<Tree>,
@@ -33,15 +33,15 @@ pub struct MetadataPromises {
 const FOLDER: &str = "data/metadata";
 
 impl Subject for MetadataHistory {
-    type Promises = MetadataPromises;
+    type Model = MetadataModel;
 
-    fn live(
+    fn run_life(
         disk: &SimDisk,
-        promises: &mut MetadataPromises,
+        model: &mut MetadataModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantError> {
         let opened = EmbeddedStore::open(
             Arc::new(SortedWrites(Arc::new(disk.clone()))),
             Path::new(FOLDER),
@@ -51,9 +51,9 @@ impl Subject for MetadataHistory {
         let store = match opened {
             Ok(store) => store,
             Err(_) if disk.has_crashed() => return Ok(()),
-            Err(error) => return Err(Broken(format!("the metadata store does not open: {error}"))),
+            Err(error) => return Err(InvariantError(format!("the metadata store does not open: {error}"))),
         };
-        let lived = live(&store, disk, promises, rng, steps, record);
+        let lived = run_life(&store, disk, model, rng, steps, record);
         if rng.random_bool(0.5) {
             // Crash now, because dropping the store would close it cleanly.
             disk.crash_now();
@@ -62,30 +62,30 @@ impl Subject for MetadataHistory {
     }
 }
 
-fn live(
+fn run_life(
     store: &EmbeddedStore,
     disk: &SimDisk,
-    promises: &mut MetadataPromises,
+    model: &mut MetadataModel,
     rng: &mut SmallRng,
     steps: u32,
     record: &mut Record,
-) -> Result<(), Broken> {
+) -> Result<(), InvariantError> {
     let Some(found) = read_tree(store) else {
-        promise!(disk.has_crashed(), "the metadata store cannot be read");
+        ensure_invariant!(disk.has_crashed(), "the metadata store cannot be read");
         return Ok(());
     };
-    promise!(
-        found == promises.sure || promises.maybe.as_ref() == Some(&found),
+    ensure_invariant!(
+        found == model.sure || model.maybe.as_ref() == Some(&found),
         "nodes found: {:?}, acknowledged: {:?}, with the pending write: {:?}",
         found.keys(),
-        promises.sure.keys(),
-        promises.maybe.as_ref().map(|tree| tree.keys())
+        model.sure.keys(),
+        model.maybe.as_ref().map(|tree| tree.keys())
     );
-    promises.sure = found;
-    promises.maybe = None;
+    model.sure = found;
+    model.maybe = None;
     for _ in 0..steps {
-        if !step(store, promises, rng, record)? {
-            promise!(disk.has_crashed(), "the metadata store failed on a healthy disk");
+        if !step(store, model, rng, record)? {
+            ensure_invariant!(disk.has_crashed(), "the metadata store failed on a healthy disk");
             return Ok(());
         }
     }
@@ -113,27 +113,27 @@ fn read_tree(store: &EmbeddedStore) -> Option<Tree> {
 /// Performs one random write. Returns false if it failed with an error that only a crash can cause.
 fn step(
     store: &EmbeddedStore,
-    promises: &mut MetadataPromises,
+    model: &mut MetadataModel,
     rng: &mut SmallRng,
     record: &mut Record,
-) -> Result<bool, Broken> {
+) -> Result<bool, InvariantError> {
     let path = format!("/t/{}/{}", rng.random_range(0..3), rng.random_range(0..8));
     let long = rng.random_bool(0.1);
     let value = Bytes::from(vec![rng.random_range(1..=255); if long { 200_000 } else { rng.random_range(1..500) }]);
-    let mut after = promises.sure.clone();
+    let mut after = model.sure.clone();
     let done = match rng.random_range(0..10) {
         0..5 => {
             after.insert(path.clone(), value.clone());
-            promises.maybe = Some(after.clone());
+            model.maybe = Some(after.clone());
             record.count("put");
             now(store.put(&path, value, Expected::Any)).map(drop)
         }
         5..7 => {
             let there = after.remove(&path).is_some();
-            promises.maybe = Some(after.clone());
+            model.maybe = Some(after.clone());
             match now(store.delete(&path, Expected::Any)) {
                 Err(error) if error.is_not_found() => {
-                    promise!(!there, "node `{path}` was acknowledged, but its deletion does not find it");
+                    ensure_invariant!(!there, "node `{path}` was acknowledged, but its deletion does not find it");
                     Ok(())
                 }
                 other => {
@@ -149,9 +149,9 @@ fn step(
             match now(store.create("/numbered/n-", Bytes::new(), CreateMode::PersistentSequential)) {
                 Ok(created) => {
                     let number = created.path.rsplit('-').next().and_then(|number| number.parse::<u64>().ok());
-                    let number = number.ok_or_else(|| Broken(format!("`{}` has no number", created.path)))?;
-                    promise!(number >= promises.next_number, "number {number} was given out twice");
-                    promises.next_number = number + 1;
+                    let number = number.ok_or_else(|| InvariantError(format!("`{}` has no number", created.path)))?;
+                    ensure_invariant!(number >= model.next_number, "number {number} was given out twice");
+                    model.next_number = number + 1;
                     now(store.delete(&created.path, Expected::Any))
                 }
                 Err(error) => Err(error),
@@ -164,7 +164,7 @@ fn step(
         }
     };
     if let Err(error) = done {
-        promise!(
+        ensure_invariant!(
             matches!(
                 error,
                 MetadataError::OutcomeUnknown { .. } | MetadataError::Io(_) | MetadataError::Stopped { .. }
@@ -173,8 +173,8 @@ fn step(
         );
         return Ok(false);
     }
-    promises.sure = after;
-    promises.maybe = None;
+    model.sure = after;
+    model.maybe = None;
     Ok(true)
 }
 

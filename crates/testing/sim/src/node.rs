@@ -14,11 +14,11 @@ use managed_ledger::{
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::broken::Broken;
 use crate::executor::Executor;
-use crate::harness::{Record, Subject, Trouble};
-use crate::machine::{Machine, PATIENCE};
-use crate::promises::{AckedBits, Promises, Seen, SeenCursor};
+use crate::harness::{DiskFault, Record, Subject};
+use crate::invariant::InvariantError;
+use crate::machine::{MAX_POLLS, Machine};
+use crate::model::{AckedBits, Model, Seen, SeenCursor};
 
 mod copying;
 mod work;
@@ -32,8 +32,8 @@ pub struct NodeHistory;
 
 /// The models of all topics, and the virtual clock.
 #[derive(Clone, Default)]
-pub struct NodePromises {
-    topics: BTreeMap<u32, Promises>,
+pub struct NodeModel {
+    topics: BTreeMap<u32, Model>,
     clock_ms: u64,
 }
 
@@ -45,7 +45,7 @@ struct Node<'a> {
     machine: Machine,
     topics: BTreeMap<u32, ManagedLedger>,
     tasks: Executor<(u32, TaskResult)>,
-    promises: &'a mut NodePromises,
+    model: &'a mut NodeModel,
     record: &'a mut Record,
     next_token: u64,
     /// Requests that have no response yet, by topic and token.
@@ -68,21 +68,21 @@ enum Request {
 }
 
 impl Subject for NodeHistory {
-    type Promises = NodePromises;
+    type Model = NodeModel;
 
-    fn live(
+    fn run_life(
         disk: &SimDisk,
-        promises: &mut NodePromises,
+        model: &mut NodeModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
-    ) -> Result<(), Broken> {
-        NodeHistory::live_copied(disk, promises, rng, steps, record, false)
+    ) -> Result<(), InvariantError> {
+        NodeHistory::run_life_with_copies(disk, model, rng, steps, record, false)
     }
 
     /// Returns all segments, including sorted ones, except the newest of the log, whose last commit cannot be
     /// distinguished from an unfinished one if it is corrupt.
-    fn damageable(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
+    fn corruptible_files(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         let segments = disk.files().into_iter().filter(|(path, _)| has_suffix(path, "seg"));
         let number = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
         let mut segments: Vec<(PathBuf, u64)> = segments.collect();
@@ -95,24 +95,24 @@ impl Subject for NodeHistory {
 
 impl NodeHistory {
     /// Works like [`Subject::run_life`]. With `is_copied`, backups are taken during the life.
-    fn live_copied(
+    fn run_life_with_copies(
         disk: &SimDisk,
-        promises: &mut NodePromises,
+        model: &mut NodeModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
         is_copied: bool,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantError> {
         let machine = match Machine::start(disk, &Arc::new(config()), rng, record) {
             Ok(Some(machine)) => machine,
-            Err(broken) if record.trouble() == Trouble::None => return Err(broken),
+            Err(error) if record.disk_fault() == DiskFault::None => return Err(error),
             _ => return Ok(()),
         };
         let mut node = Node {
             machine,
             topics: BTreeMap::new(),
             tasks: Executor::default(),
-            promises,
+            model,
             record,
             next_token: 1 << 32,
             open: BTreeMap::new(),
@@ -121,7 +121,7 @@ impl NodeHistory {
             copying: None,
             is_copied,
         };
-        let lived = node.live(rng, steps);
+        let lived = node.run(rng, steps);
         let reused = |op: &Op| matches!(op, Op::Rename(from, to) if has_suffix(from, "free") && has_suffix(to, "seg"));
         if disk.ops().iter().any(reused) {
             node.count("segment reused");
@@ -135,7 +135,7 @@ impl NodeHistory {
             // The product may fail in any way that a failing disk causes, but what it returned and acknowledged is
             // still checked.
             Err(Failed::Stopped) => Ok(()),
-            Err(Failed::Broken(broken)) => Err(broken),
+            Err(Failed::Violated(broken)) => Err(broken),
             Ok(()) => Ok(()),
         }
     }
@@ -145,12 +145,12 @@ impl NodeHistory {
 enum Failed {
     /// The disk crashed, or failed so that work cannot continue.
     Stopped,
-    Broken(Broken),
+    Violated(InvariantError),
 }
 
-impl From<Broken> for Failed {
-    fn from(broken: Broken) -> Failed {
-        Failed::Broken(broken)
+impl From<InvariantError> for Failed {
+    fn from(error: InvariantError) -> Failed {
+        Failed::Violated(error)
     }
 }
 
@@ -171,13 +171,13 @@ fn config() -> ManagedLedgerConfig {
 }
 
 impl Node<'_> {
-    fn live(&mut self, rng: &mut SmallRng, steps: u32) -> Result<(), Failed> {
+    fn run(&mut self, rng: &mut SmallRng, steps: u32) -> Result<(), Failed> {
         for topic in 0..TOPICS {
-            self.promises.topics.entry(topic).or_insert_with(|| Promises::new(topic));
+            self.model.topics.entry(topic).or_insert_with(|| Model::new(topic));
             if self.open(topic, false)? {
                 self.check(topic, rng)?;
             } else {
-                self.promise(topic).not_found()?;
+                self.topic_model(topic).not_found()?;
             }
         }
         if steps == 0 {
@@ -193,10 +193,10 @@ impl Node<'_> {
             self.step(rng)?;
             self.alive()?;
             if self.is_copied {
-                self.copy_on(rng)?;
+                self.advance_copy(rng)?;
             }
         }
-        if self.record.trouble() == Trouble::Full {
+        if self.record.disk_fault() == DiskFault::Full {
             self.space_comes_back(rng)?;
         }
         if rng.random_bool(0.5) {
@@ -215,7 +215,7 @@ impl Node<'_> {
         self.machine.disk.set_capacity_bytes(None);
         for _ in 0..5 {
             self.tick_all(2000)?;
-            self.turn_until(rng, Node::is_idle)?;
+            self.run_until(rng, Node::is_idle)?;
         }
         self.record.space_is_back();
         for topic in 0..TOPICS {
@@ -228,7 +228,7 @@ impl Node<'_> {
 
     /// Advances the clock, and runs the timers of all topics and the bookie.
     fn tick_all(&mut self, ms: u64) -> Result<(), Failed> {
-        self.promises.clock_ms += ms;
+        self.model.clock_ms += ms;
         for topic in self.topics.keys().copied().collect::<Vec<_>>() {
             let now = self.now();
             let mut out = Effects::new();
@@ -237,7 +237,7 @@ impl Node<'_> {
         }
         self.machine.bookie.tick();
         for _ in 0..20 {
-            self.machine.bookie.compact(self.promises.clock_ms);
+            self.machine.bookie.compact(self.model.clock_ms);
         }
         self.machine.bookie.tick();
         Ok(())
@@ -249,26 +249,26 @@ impl Node<'_> {
 
     /// Handles a failure, which only a disk fault may cause. After a crash the life ends, with another disk fault it
     /// continues, and on a healthy disk the failure is a violation.
-    fn excuse(&self, what: impl FnOnce() -> String) -> Result<(), Failed> {
+    fn require_disk_fault(&self, what: impl FnOnce() -> String) -> Result<(), Failed> {
         self.alive()?;
-        if self.record.trouble() == Trouble::None { Err(Broken(what()).into()) } else { Ok(()) }
+        if self.record.disk_fault() == DiskFault::None { Err(InvariantError(what()).into()) } else { Ok(()) }
     }
 
-    fn promise(&mut self, topic: u32) -> &mut Promises {
-        self.promises.topics.get_mut(&topic).expect("every topic has a model")
+    fn topic_model(&mut self, topic: u32) -> &mut Model {
+        self.model.topics.get_mut(&topic).expect("every topic has a model")
     }
 
     fn count(&mut self, what: &'static str) {
         self.record.count(what);
     }
 
-    fn tell(&mut self, line: impl FnOnce() -> String) {
+    fn log(&mut self, line: impl FnOnce() -> String) {
         let at = self.machine.disk.op_count();
-        self.record.tell(|| format!("{at:>5} {}", line()));
+        self.record.log(|| format!("{at:>5} {}", line()));
     }
 
     fn now(&self) -> Now {
-        let ms = self.promises.clock_ms;
+        let ms = self.model.clock_ms;
         Now { unix_ms: ms, monotonic_ms: ms, monotonic_us: 1000 * ms }
     }
 
@@ -292,12 +292,12 @@ impl Node<'_> {
         match opened {
             Ok(managed_ledger) => {
                 self.topics.insert(topic, managed_ledger);
-                self.promise(topic).opened();
+                self.topic_model(topic).opened();
                 Ok(true)
             }
             Err(OpenError::NotFound { .. }) => Ok(false),
             Err(error) => {
-                self.excuse(|| format!("topic {topic} does not open: {error:?}"))?;
+                self.require_disk_fault(|| format!("topic {topic} does not open: {error:?}"))?;
                 Err(Failed::Stopped)
             }
         }
@@ -321,14 +321,14 @@ impl Node<'_> {
             }
             cursors.insert(cursor, seen);
         }
-        self.tell(|| {
+        self.log(|| {
             let shown: Vec<String> = entries.iter().map(|entry| format!("{}", entry.position)).collect();
             format!("topic {topic} shows {} and cursors {cursors:?}", shown.join(" "))
         });
-        let is_damaged = self.record.trouble() == Trouble::Damaged;
-        let promises = self.promise(topic);
-        let trimmed = promises.check_entries(&entries)?;
-        promises.check_cursors(&cursors, &entries, is_damaged)?;
+        let is_corrupt = self.record.disk_fault() == DiskFault::Corrupt;
+        let model = self.topic_model(topic);
+        let trimmed = model.check_entries(&entries)?;
+        model.check_cursors(&cursors, &entries, is_corrupt)?;
         if trimmed > 0 {
             self.count("trimmed");
         }
@@ -355,7 +355,7 @@ impl Node<'_> {
                 Read::Ready(entries) => entries.iter().map(seen).collect(),
                 Read::AtEnd => break,
                 Read::Pending => {
-                    self.turn_until(rng, |node| node.read.contains_key(&reader))?;
+                    self.run_until(rng, |node| node.read.contains_key(&reader))?;
                     self.read.remove(&reader).unwrap_or_default()
                 }
             };
@@ -363,7 +363,7 @@ impl Node<'_> {
                 // An empty result is allowed only if the entries were trimmed during the read.
                 let start = self.managed_ledger(topic).start();
                 if start <= from {
-                    return Err(Broken(format!("a read at {from} brought nothing")).into());
+                    return Err(InvariantError(format!("a read at {from} brought nothing")).into());
                 }
                 from = start;
                 continue;
@@ -381,7 +381,7 @@ impl Node<'_> {
 
     /// Runs one randomly chosen piece of work: a task, a commit, a compaction step, or the delivery of bookie
     /// responses.
-    fn turn(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
+    fn run_once(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         let choices = self.tasks.len() + 3;
         let choice = rng.random_range(0..choices);
         if choice < self.tasks.len() {
@@ -389,15 +389,14 @@ impl Node<'_> {
                 && let Some(managed_ledger) = self.topics.get_mut(&topic)
             {
                 let mut out = Effects::new();
-                let now =
-                    Now { unix_ms: self.promises.clock_ms, monotonic_ms: self.promises.clock_ms, ..Now::default() };
+                let now = Now { unix_ms: self.model.clock_ms, monotonic_ms: self.model.clock_ms, ..Now::default() };
                 managed_ledger.on_event(now, Event::Finished(result), &mut out);
                 self.perform(topic, out)?;
             }
         } else if choice == self.tasks.len() {
             self.machine.bookie.commit();
         } else if choice == self.tasks.len() + 1 {
-            self.machine.bookie.compact(self.promises.clock_ms);
+            self.machine.bookie.compact(self.model.clock_ms);
         } else {
             let mut of_topics = BTreeMap::<u32, Vec<_>>::new();
             for done in self.machine.arrivals.take() {
@@ -419,29 +418,29 @@ impl Node<'_> {
         self.tasks.is_empty() && self.machine.arrivals.is_empty() && !self.machine.bookie.has_waiting()
     }
 
-    fn turn_until(&mut self, rng: &mut SmallRng, mut done: impl FnMut(&Self) -> bool) -> Result<(), Failed> {
-        for _ in 0..PATIENCE {
+    fn run_until(&mut self, rng: &mut SmallRng, mut done: impl FnMut(&Self) -> bool) -> Result<(), Failed> {
+        for _ in 0..MAX_POLLS {
             if done(self) {
                 return Ok(());
             }
-            self.turn(rng)?;
+            self.run_once(rng)?;
             self.alive()?;
             if self.is_idle() && !done(self) {
                 // No work is pending, so only a timer can make progress.
                 self.tick_all(1000)?;
             }
         }
-        self.excuse(|| format!("a request never completes; pending: {:?}", self.open))?;
+        self.require_disk_fault(|| format!("a request never completes; pending: {:?}", self.open))?;
         Err(Failed::Stopped)
     }
 
     /// Runs until every request is answered, which must happen on a healthy disk.
     fn settle(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
-        self.turn_until(rng, |node| node.open.is_empty() && node.is_idle())?;
+        self.run_until(rng, |node| node.open.is_empty() && node.is_idle())?;
         self.count("settled");
         let stats: Vec<usize> = self.topics.values().map(|topic| topic.stats().pending_adds).collect();
         if stats.iter().any(|&adds| adds > 0) {
-            self.excuse(|| format!("adds are never answered: {stats:?}"))?;
+            self.require_disk_fault(|| format!("adds are never answered: {stats:?}"))?;
         }
         Ok(())
     }
@@ -449,7 +448,7 @@ impl Node<'_> {
     /// Performs the effects in their order.
     fn perform(&mut self, topic: u32, effects: Effects) -> Result<(), Failed> {
         for effect in effects {
-            self.tell(|| match &effect {
+            self.log(|| match &effect {
                 Effect::Append { op, .. } => format!("topic {topic}: append {}:{}", op.ledger, op.entry),
                 other => format!("topic {topic}: {other:?}"),
             });
@@ -460,7 +459,7 @@ impl Node<'_> {
                     self.tasks.spawn(async move { (topic, task.run(&context).await) });
                 }
                 Effect::Added { token, position, index } => {
-                    self.promise(topic).added(token, position, index)?;
+                    self.topic_model(topic).added(token, position, index)?;
                     self.count("added");
                     let last = self.last_ledger.insert(topic, position);
                     if last.is_some_and(|last| last.ledger != position.ledger) {
@@ -470,8 +469,8 @@ impl Node<'_> {
                 Effect::AddFailed { error: AddError::OutcomeUnknown(_), .. } => self.count("add unknown"),
                 Effect::AddFailed { token, error } => {
                     self.count("add refused");
-                    self.promise(topic).refused(token)?;
-                    self.excuse(|| format!("add {token} failed: {error}"))?;
+                    self.topic_model(topic).refused(token)?;
+                    self.require_disk_fault(|| format!("add {token} failed: {error}"))?;
                 }
                 Effect::EntriesRead { reader, from, result } => match result {
                     Err(_) if from < self.managed_ledger(topic).start() => {
@@ -481,7 +480,7 @@ impl Node<'_> {
                         self.read.insert(reader, entries.iter().map(seen).collect());
                     }
                     Err(error) => {
-                        self.excuse(|| format!("topic {topic} cannot be read: {error:?}"))?;
+                        self.require_disk_fault(|| format!("topic {topic} cannot be read: {error:?}"))?;
                         return Err(Failed::Stopped);
                     }
                 },
@@ -490,15 +489,16 @@ impl Node<'_> {
                 | Effect::Closed { token, result: Ok(()) } => self.answered(topic, token),
                 Effect::CursorCreated { token, result: Ok(id) } => {
                     let Some(Request::CreateCursor { cursor, initial, end }) = self.open.remove(&(topic, token)) else {
-                        return Err(Broken("a cursor is created without a request".to_owned()).into());
+                        return Err(InvariantError("a cursor is created without a request".to_owned()).into());
                     };
                     let start = self.managed_ledger(topic).mark_delete(id).unwrap_or(Position::LATEST);
                     if initial == InitialPosition::Earliest && start.entry.0 >= 0 && start != end {
-                        return Err(
-                            Broken(format!("cursor `{cursor}` starts at {start} instead of the first entry")).into()
-                        );
+                        return Err(InvariantError(format!(
+                            "cursor `{cursor}` starts at {start} instead of the first entry"
+                        ))
+                        .into());
                     }
-                    self.promise(topic).created_cursor(&cursor, start);
+                    self.topic_model(topic).created_cursor(&cursor, start);
                     self.count("cursor created");
                 }
                 Effect::AckDone { token, result: Err(error) }
@@ -508,18 +508,18 @@ impl Node<'_> {
                     // Deleting a cursor fails its pending receipts.
                     let expected = matches!(request, Some(Request::Ack { .. } | Request::Seek { .. }));
                     if !expected {
-                        self.excuse(|| format!("{request:?} failed: {error:?}"))?;
+                        self.require_disk_fault(|| format!("{request:?} failed: {error:?}"))?;
                     }
                 }
                 Effect::Closed { token, result: Err(error) } => {
                     self.open.remove(&(topic, token));
-                    self.excuse(|| format!("topic {topic} cannot be closed: {error}"))?;
+                    self.require_disk_fault(|| format!("topic {topic} cannot be closed: {error}"))?;
                 }
                 Effect::Fenced { reason } => {
-                    self.excuse(|| format!("topic {topic} is fenced without another owner: {reason}"))?;
+                    self.require_disk_fault(|| format!("topic {topic} is fenced without another owner: {reason}"))?;
                 }
                 Effect::Found { .. } | Effect::Scanned { .. } | Effect::Terminated { .. } => {
-                    return Err(Broken(format!("topic {topic} responds without a request: {effect:?}")).into());
+                    return Err(InvariantError(format!("topic {topic} responds without a request: {effect:?}")).into());
                 }
                 Effect::NewEntries | Effect::WritesInterrupted { .. } | Effect::WritesResumed => {}
             }
@@ -530,12 +530,12 @@ impl Node<'_> {
     fn answered(&mut self, topic: u32, token: u64) {
         match self.open.remove(&(topic, token)) {
             Some(Request::Ack { cursor, ack }) => {
-                self.promise(topic).acked(&cursor, &ack);
+                self.topic_model(topic).acked(&cursor, &ack);
                 self.count("acked");
             }
-            Some(Request::Seek { cursor, to }) => self.promise(topic).sought(&cursor, to),
+            Some(Request::Seek { cursor, to }) => self.topic_model(topic).sought(&cursor, to),
             Some(Request::DeleteCursor { cursor }) => {
-                self.promise(topic).deleted_cursor(&cursor);
+                self.topic_model(topic).deleted_cursor(&cursor);
                 self.count("cursor deleted");
             }
             Some(Request::CreateCursor { .. } | Request::Close) | None => {}

@@ -1,11 +1,11 @@
 //! Runs simulated clusters with brokers and their topics.
 
-use sim::cluster::Survey;
-use sim::cluster::brokers::{Plan, Planted, explore, play};
+use sim::cluster::Coverage;
+use sim::cluster::brokers::{InjectedBug, Plan, explore, play};
 
 #[test]
-fn topics_keep_their_promises_whoever_serves_them() {
-    let mut survey = Survey::of_brokers();
+fn topic_invariants_hold_across_ownership_changes() {
+    let mut survey = Coverage::of_brokers();
     for seed in 0..100 {
         survey.add(&explore(seed, None).unwrap_or_else(|violation| panic!("{violation}")));
     }
@@ -22,8 +22,8 @@ fn the_same_seed_gives_the_same_history() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
-    for planted in Planted::ALL {
+fn injected_bugs_are_found() {
+    for planted in InjectedBug::ALL {
         let fails = |seed| play(&Plan::draw(seed).with(Some(planted)), false).0.err();
         let found = (0..300).find_map(|seed| Some((seed, fails(seed)?)));
         let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));

@@ -1,10 +1,10 @@
 //! Runs simulated BookKeeper clusters, and checks that injected bugs are detected.
 
-use sim::cluster::{Plan, Planted, Survey, explore, play};
+use sim::cluster::{Coverage, InjectedBug, Plan, explore, play};
 
 #[test]
-fn promises_are_kept_whatever_breaks() {
-    let mut survey = Survey::of_ledgers();
+fn invariants_hold_under_all_faults() {
+    let mut survey = Coverage::of_ledgers();
     for seed in 0..600 {
         survey.add(&explore(seed, None).unwrap_or_else(|violation| panic!("{violation}")));
     }
@@ -14,10 +14,10 @@ fn promises_are_kept_whatever_breaks() {
 
 /// `cargo xtask sim --mistakes` also covers the remaining bugs, which show up once in thousands of histories.
 #[test]
-fn planted_mistakes_are_found() {
-    let soon = Planted::ALL.into_iter().filter(|planted| planted.shows_soon());
+fn injected_bugs_are_found() {
+    let soon = InjectedBug::ALL.into_iter().filter(|planted| planted.is_found_quickly());
     for planted in soon {
-        let fails = |seed| play(&Plan { planted: Some(planted), ..Plan::draw(seed) }, false).0.err();
+        let fails = |seed| play(&Plan { injected_bug: Some(planted), ..Plan::draw(seed) }, false).0.err();
         let found = (0..1_000).find_map(|seed| Some((seed, fails(seed)?)));
         let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));
         println!("{planted:?}: seed {seed}: {broken}");

@@ -7,12 +7,12 @@ use metadata::sync_points;
 use sim::{MetadataHistory, Plan, Tally, cut_everywhere, find_missing_sync, play};
 
 #[test]
-fn promises_are_kept_wherever_the_history_is_cut() {
+fn invariants_hold_after_a_crash_at_any_point() {
     let mut tally = Tally::default();
     for seed in 0..3 {
         let plan = Plan { seed, steps: 25, ..Plan::default() };
         cut_everywhere::<MetadataHistory>(plan, &mut tally)
-            .unwrap_or_else(|violation| panic!("{}", sim::tell::<MetadataHistory>(violation)));
+            .unwrap_or_else(|violation| panic!("{}", sim::explain::<MetadataHistory>(violation)));
     }
     println!("metadata: {} played, {} cuts, {:?}", tally.histories, tally.cuts, tally.counts);
     // A new sync point of the store must be added to its list, which `every_sync_is_needed` iterates over.
@@ -28,7 +28,7 @@ fn every_sync_is_needed() {
         let violation = violation.unwrap_or_else(|| panic!("nothing is lost without {point:?}"));
         println!(
             "without {}: seed {}, cut {:?}: {}",
-            point.0, violation.plan.seed, violation.plan.cut, violation.broken
+            point.0, violation.plan.seed, violation.plan.cut, violation.error
         );
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use disk::SyncPoint;
 use disk::simulated::Fault;
-use sim::{CopiedHistory, NodeHistory, Plan, Played, Tally, Violation, cut_everywhere, find_missing_sync, play, tell};
+use sim::{
+    CopiedHistory, NodeHistory, Plan, Played, Tally, Violation, cut_everywhere, explain, find_missing_sync, play,
+};
 
 /// The events that must all happen in the histories for the test to be meaningful.
 const INTERESTING: [&str; 16] = [
@@ -27,27 +29,27 @@ const INTERESTING: [&str; 16] = [
     "trimmed",
 ];
 
-fn kept(result: Result<Played, Box<Violation>>) -> Played {
-    result.unwrap_or_else(|violation| panic!("{}", tell::<NodeHistory>(violation)))
+fn expect_no_violation(result: Result<Played, Box<Violation>>) -> Played {
+    result.unwrap_or_else(|violation| panic!("{}", explain::<NodeHistory>(violation)))
 }
 
 #[test]
-fn promises_are_kept_wherever_a_short_history_is_cut() {
+fn invariants_hold_after_a_crash_at_any_point_of_a_short_history() {
     let mut tally = Tally::default();
     for seed in 0..4 {
         let plan = Plan { seed, steps: 40, ..Plan::default() };
         cut_everywhere::<NodeHistory>(plan, &mut tally)
-            .unwrap_or_else(|violation| panic!("{}", tell::<NodeHistory>(violation)));
+            .unwrap_or_else(|violation| panic!("{}", explain::<NodeHistory>(violation)));
     }
     println!("short histories: {} played, {} cuts, {} recoveries", tally.histories, tally.cuts, tally.recoveries);
 }
 
 #[test]
-fn promises_are_kept_in_long_histories() {
+fn invariants_hold_in_long_histories() {
     let mut tally = Tally::default();
     for seed in 1000..1300 {
         let cut = (seed % 4 != 0).then_some(seed * 7919 % 3000);
-        tally.add(&kept(play::<NodeHistory>(Plan { seed, steps: 200, cut, ..Plan::default() })));
+        tally.add(&expect_no_violation(play::<NodeHistory>(Plan { seed, steps: 200, cut, ..Plan::default() })));
     }
     println!(
         "long histories: {} played, {} cuts, {} recoveries, {:?}",
@@ -63,19 +65,19 @@ fn promises_are_kept_in_long_histories() {
 }
 
 #[test]
-fn promises_are_kept_when_an_operation_fails() {
+fn invariants_hold_when_an_operation_fails() {
     let mut failed = 0;
     for seed in 2000..2300 {
         let fault = if seed % 3 == 0 { Fault::NoSpace } else { Fault::Io };
         let plan = Plan { seed, steps: 80, fault: Some((seed * 7919 % 900, fault)), ..Plan::default() };
-        failed += kept(play::<NodeHistory>(plan)).counts.get("add unknown").copied().unwrap_or(0);
+        failed += expect_no_violation(play::<NodeHistory>(plan)).counts.get("add unknown").copied().unwrap_or(0);
     }
     assert!(failed > 0);
 }
 
 /// Regression test: each of these plans once exposed a data loss.
 #[test]
-fn promises_are_kept_in_histories_that_broke_them_before() {
+fn invariants_hold_in_regression_histories() {
     let cut = |seed, steps, cut| Plan { seed, steps, cut: Some(cut), ..Plan::default() };
     let plans = [
         cut(5, 80, 84),
@@ -87,40 +89,40 @@ fn promises_are_kept_in_histories_that_broke_them_before() {
         Plan { fault: Some((320, Fault::Io)), ..cut(103_280, 400, 1120) },
     ];
     for plan in plans {
-        kept(play::<NodeHistory>(plan));
+        expect_no_violation(play::<NodeHistory>(plan));
     }
 }
 
 #[test]
-fn promises_are_kept_when_the_disk_is_full() {
+fn invariants_hold_when_the_disk_is_full() {
     let mut tally = Tally::default();
     for seed in 3000..3120 {
         // The capacity covers the free-space reserves of the bookie and the metadata store, an empty metadata store,
         // and little more.
         let capacity = Some(9_800_000 + (seed % 20) * 60_000);
-        tally.add(&kept(play::<NodeHistory>(Plan { seed, steps: 120, capacity, ..Plan::default() })));
+        tally.add(&expect_no_violation(play::<NodeHistory>(Plan { seed, steps: 120, capacity, ..Plan::default() })));
     }
     println!("full disks: {:?}", tally.counts);
     assert!(tally.counts["add refused"] > 0 && tally.counts["space came back"] > 0);
 }
 
 #[test]
-fn copies_keep_what_was_promised_before_they_were_begun() {
+fn copies_contain_everything_acknowledged_before_they_began() {
     let mut tally = Tally::default();
     for seed in 5000..5015 {
         let played = play::<CopiedHistory>(Plan { seed, steps: 200, ..Plan::default() });
-        tally.add(&played.unwrap_or_else(|violation| panic!("{}", tell::<CopiedHistory>(violation))));
+        tally.add(&played.unwrap_or_else(|violation| panic!("{}", explain::<CopiedHistory>(violation))));
     }
     println!("copies: {:?}", tally.counts);
     assert!(tally.counts["copied"] > 30 && tally.counts["segment reused"] > 0 && tally.counts["merged"] > 0);
 }
 
 #[test]
-fn damage_is_noticed_and_never_served() {
+fn corruption_is_detected_and_never_served() {
     let mut tally = Tally::default();
     for seed in 4000..4200 {
         let plan = Plan { seed, steps: 100, flips: 1 + (seed % 3) as u32, ..Plan::default() };
-        tally.add(&kept(play::<NodeHistory>(plan)));
+        tally.add(&expect_no_violation(play::<NodeHistory>(plan)));
     }
     println!("corruption: {:?}", tally.counts);
     assert!(tally.counts["damage found"] > 0);
@@ -133,7 +135,7 @@ fn every_sync_of_the_log_is_needed() {
     for point in bookie::SYNC_POINTS.into_iter().filter(|point| *point != bookie::SYNC_SORTED_GONE) {
         let violation = find_missing_sync::<NodeHistory>(point, 80, 0..200, 20);
         let violation = violation.unwrap_or_else(|| panic!("nothing is lost without {point:?}"));
-        println!("without {}: {:?}: {}", point.0, violation.plan, violation.broken);
+        println!("without {}: {:?}: {}", point.0, violation.plan, violation.error);
     }
 }
 
@@ -141,6 +143,6 @@ fn every_sync_of_the_log_is_needed() {
 fn the_same_seed_gives_the_same_history() {
     for cut in [None, Some(300)] {
         let plan = Plan { seed: 7, steps: 100, cut, ..Plan::default() };
-        assert_eq!(kept(play::<NodeHistory>(plan)), kept(play::<NodeHistory>(plan)));
+        assert_eq!(expect_no_violation(play::<NodeHistory>(plan)), expect_no_violation(play::<NodeHistory>(plan)));
     }
 }

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use pulsar_proto::transaction::Role;
-use transactions::buffer::Ending;
+use transactions::buffer::EndAction;
 use transactions::coordinator::{self, Caller, Effect, Event, Participant, Record, Request, RequestId, Status, Step};
-use transactions::pending_acks::{self, Acks, Part};
+use transactions::pending_acks::{self, Acks, EntryPart};
 use transactions::{Buffer, Coordinator, Outcome, PendingAcks, Position, TxnId};
 
 const TOPICS: usize = 2;
@@ -21,7 +21,7 @@ const SHORT_TTL_MS: u64 = 1000;
 
 /// Bugs that a driver could have. The simulation must detect each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mistake {
+enum InjectedBug {
     /// The coordinator is told that a record is durable as soon as it is sent.
     CommitBeforeDurable,
     /// The subscription is never notified of the end of a transaction.
@@ -33,9 +33,9 @@ enum Mistake {
 }
 
 /// A xorshift random generator, which is good enough for choosing the next event.
-struct Dice(u64);
+struct XorShift(u64);
 
-impl Dice {
+impl XorShift {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -51,28 +51,28 @@ impl Dice {
 /// A durable log and the writes in flight to it.
 struct Log<R> {
     entries: Vec<R>,
-    under_way: VecDeque<R>,
+    in_flight: VecDeque<R>,
 }
 
 impl<R> Default for Log<R> {
     fn default() -> Self {
-        Log { entries: Vec::new(), under_way: VecDeque::new() }
+        Log { entries: Vec::new(), in_flight: VecDeque::new() }
     }
 }
 
 impl<R: Clone> Log<R> {
     fn write_one(&mut self) -> Option<(Position, R)> {
-        let entry = self.under_way.pop_front()?;
+        let entry = self.in_flight.pop_front()?;
         self.entries.push(entry.clone());
         Some((Position::new(0, self.entries.len() as i64 - 1), entry))
     }
 
     /// Simulates a crash, in which some of the writes in flight become durable without being confirmed.
-    fn crash(&mut self, dice: &mut Dice) {
-        for _ in 0..dice.below(self.under_way.len() + 1) {
+    fn crash(&mut self, rng: &mut XorShift) {
+        for _ in 0..rng.below(self.in_flight.len() + 1) {
             self.write_one();
         }
-        self.under_way.clear();
+        self.in_flight.clear();
     }
 
     fn read(&self) -> impl Iterator<Item = (Position, R)> {
@@ -85,21 +85,21 @@ struct Topic {
     buffer: Buffer,
     log: Log<Role>,
     /// The coordinator's commands that are waiting for their marker to be written.
-    asked: Vec<Told>,
+    asked: Vec<EndCommand>,
 }
 
 #[derive(Default)]
 struct Subscription {
     acks: PendingAcks,
     log: Log<pending_acks::Record>,
-    asked: Vec<Told>,
+    asked: Vec<EndCommand>,
     /// The acknowledged entries, with the transaction that acknowledged each.
     cursor: BTreeMap<i64, TxnId>,
     next_entry: i64,
 }
 
 impl Subscription {
-    fn apply(&mut self, id: TxnId, released: &pending_acks::Released) {
+    fn apply(&mut self, id: TxnId, released: &pending_acks::ReleasedAcks) {
         for (at, _) in &released.individual {
             let by = self.cursor.entry(at.entry).or_insert(id);
             assert_eq!(*by, id, "two transactions have acknowledged {at}");
@@ -108,7 +108,7 @@ impl Subscription {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Told {
+struct EndCommand {
     id: TxnId,
     participant: Participant,
     outcome: Outcome,
@@ -123,15 +123,15 @@ struct Client {
     /// Number of sends and acknowledgements in flight. The client does not end the transaction until they are answered.
     open_calls: usize,
     /// Set after a failure, when the client can only abort.
-    is_spoilt: bool,
+    must_abort: bool,
     has_ended: bool,
     messages: [usize; TOPICS],
     acked: BTreeSet<i64>,
 }
 
-struct World {
-    mistake: Option<Mistake>,
-    dice: Dice,
+struct Simulation {
+    injected_bug: Option<InjectedBug>,
+    rng: XorShift,
     now_ms: u64,
     coordinator: Coordinator,
     /// A previous coordinator whose broker has lost the log to another broker and does not know it yet.
@@ -140,7 +140,7 @@ struct World {
     topics: [Topic; TOPICS],
     subscription: Subscription,
     /// Commands in flight from the coordinator to the participants. `answers` holds their responses.
-    commands: Vec<Told>,
+    commands: Vec<EndCommand>,
     answers: Vec<(TxnId, Participant, bool)>,
     clients: BTreeMap<u64, Client>,
     requests: BTreeMap<RequestId, (u64, Request)>,
@@ -155,12 +155,12 @@ fn subscription() -> Participant {
     Participant::Subscription { topic: Arc::from("in"), name: Arc::from("s") }
 }
 
-impl World {
+impl Simulation {
     fn ask(&mut self, client: u64, what: Request) {
         self.next += 1;
         let request = RequestId(self.next);
         self.requests.insert(request, (client, what.clone()));
-        self.coordinator_event(Event::Asked { request, what });
+        self.coordinator_event(Event::Requested { request, what });
     }
 
     fn coordinator_event(&mut self, event: Event) {
@@ -172,19 +172,19 @@ impl World {
     fn perform(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Write(record) if self.mistake == Some(Mistake::CommitBeforeDurable) => {
-                    self.log.under_way.push_back(record);
+                Effect::Write(record) if self.injected_bug == Some(InjectedBug::CommitBeforeDurable) => {
+                    self.log.in_flight.push_back(record);
                     self.coordinator_event(Event::Written(Position::new(0, 0)));
                 }
-                Effect::Tell { id, participant, .. }
-                    if self.mistake == Some(Mistake::EndNotToldToAll) && participant == subscription() =>
+                Effect::Notify { id, participant, .. }
+                    if self.injected_bug == Some(InjectedBug::EndNotToldToAll) && participant == subscription() =>
                 {
                     self.answers.push((id, participant, true));
                 }
-                Effect::Write(record) => self.log.under_way.push_back(record),
-                Effect::Tell { id, participant, outcome, oldest } => {
+                Effect::Write(record) => self.log.in_flight.push_back(record),
+                Effect::Notify { id, participant, outcome, oldest } => {
                     assert_eq!(self.decided(id), Some(outcome), "the end of {id} is sent before it is durable");
-                    self.commands.push(Told { id, participant, outcome, oldest });
+                    self.commands.push(EndCommand { id, participant, outcome, oldest });
                 }
                 Effect::Answer { request, result } => self.answer(request, result),
                 Effect::Forget(_) => {}
@@ -201,7 +201,7 @@ impl World {
         })
     }
 
-    fn answer(&mut self, request: RequestId, result: Result<TxnId, coordinator::Refusal>) {
+    fn answer(&mut self, request: RequestId, result: Result<TxnId, coordinator::CoordinatorRefusal>) {
         let Some((number, what)) = self.requests.remove(&request) else { return };
         let client = self.clients.get_mut(&number).unwrap();
         match (what, result) {
@@ -215,7 +215,7 @@ impl World {
                 assert_eq!(self.decided(id), Some(outcome), "the client receives a different outcome for {id}");
                 self.check_end(number, outcome);
             }
-            (_, Err(_)) => client.is_spoilt = true,
+            (_, Err(_)) => client.must_abort = true,
         }
     }
 
@@ -253,47 +253,48 @@ impl World {
     }
 
     fn client_step(&mut self) {
-        let number = self.dice.below(self.clients.len() + 1) as u64;
+        let number = self.rng.below(self.clients.len() + 1) as u64;
         if number == self.clients.len() as u64 {
             self.clients.insert(number, Client::default());
             let ttl_ms = if number % 5 == 3 { SHORT_TTL_MS } else { TTL_MS };
             return self.ask(number, Request::Begin { ttl_ms, owner: None });
         }
-        let choice = self.dice.below(8);
+        let choice = self.rng.below(8);
         let client = self.clients.get_mut(&number).unwrap();
         let Some(id) = client.id.filter(|_| !client.has_ended) else { return };
         let participant = if choice % 3 < TOPICS { topic(choice % 3) } else { subscription() };
         if choice < 6 && !client.joined.contains(&participant) {
-            return self.ask(number, Request::Join { id, caller: Caller::Anybody, participants: vec![participant] });
+            return self
+                .ask(number, Request::Join { id, caller: Caller::Unrestricted, participants: vec![participant] });
         }
         match choice {
             0..6 if choice % 3 < TOPICS => {
                 let topic = &mut self.topics[choice % 3];
                 match topic.buffer.admit(id) {
                     Ok(()) => {
-                        topic.log.under_way.push_back(Role::Message(id));
+                        topic.log.in_flight.push_back(Role::Message(id));
                         client.open_calls += 1;
                     }
-                    Err(_) => client.is_spoilt = true,
+                    Err(_) => client.must_abort = true,
                 }
             }
             0..6 => {
                 let Subscription { acks, log, cursor, next_entry, .. } = &mut self.subscription;
                 *next_entry += i64::from(choice > 3);
-                let ack = Acks::Individual(vec![(Position::new(9, *next_entry), Part::Whole)]);
-                match acks.acknowledge(id, ack, |at| cursor.contains_key(&at.entry).then_some(Part::Whole)) {
+                let ack = Acks::Individual(vec![(Position::new(9, *next_entry), EntryPart::Whole)]);
+                match acks.acknowledge(id, ack, |at| cursor.contains_key(&at.entry).then_some(EntryPart::Whole)) {
                     Ok(record) => {
-                        log.under_way.push_back(record);
+                        log.in_flight.push_back(record);
                         client.open_calls += 1;
                     }
-                    Err(_) => client.is_spoilt = true,
+                    Err(_) => client.must_abort = true,
                 }
             }
             _ if client.open_calls > 0 => {}
             _ => {
-                let outcome = if client.is_spoilt || choice == 7 { Outcome::Aborted } else { Outcome::Committed };
+                let outcome = if client.must_abort || choice == 7 { Outcome::Aborted } else { Outcome::Committed };
                 client.has_ended = true;
-                self.ask(number, Request::End { id, caller: Caller::Anybody, outcome });
+                self.ask(number, Request::End { id, caller: Caller::Unrestricted, outcome });
             }
         }
     }
@@ -313,19 +314,19 @@ impl World {
                 client.messages[index] += 1;
             }
             Role::Marker(id, _) => {
-                let told = topic.asked.extract_if(.., |told| told.id == id);
-                self.answers.extend(told.map(|told| (told.id, told.participant, true)));
+                let commands = topic.asked.extract_if(.., |told| told.id == id);
+                self.answers.extend(commands.map(|told| (told.id, told.participant, true)));
             }
         }
-        self.abort_forsaken(index);
+        self.abort_orphaned(index);
     }
 
     /// Aborts the transactions that the coordinator no longer tracks, as a topic does by itself.
-    fn abort_forsaken(&mut self, index: usize) {
+    fn abort_orphaned(&mut self, index: usize) {
         let topic = &mut self.topics[index];
-        while let Some(id) = topic.buffer.forsaken() {
-            assert_eq!(topic.buffer.end(id, Outcome::Aborted, None), Ending::Write);
-            topic.log.under_way.push_back(Role::Marker(id, Outcome::Aborted));
+        while let Some(id) = topic.buffer.next_orphan() {
+            assert_eq!(topic.buffer.end(id, Outcome::Aborted, None), EndAction::Write);
+            topic.log.in_flight.push_back(Role::Marker(id, Outcome::Aborted));
         }
     }
 
@@ -346,51 +347,51 @@ impl World {
                     self.subscription.apply(id, &released);
                     self.subscription.acks.applied(id);
                 }
-                let told = self.subscription.asked.extract_if(.., |told| told.id == id);
-                self.answers.extend(told.map(|told| (told.id, told.participant, true)));
+                let commands = self.subscription.asked.extract_if(.., |told| told.id == id);
+                self.answers.extend(commands.map(|told| (told.id, told.participant, true)));
             }
         }
     }
 
-    fn deliver(&mut self, told: Told) {
-        let oldest = Some(told.oldest);
-        let index = (0..TOPICS).find(|index| topic(*index) == told.participant);
+    fn deliver(&mut self, command: EndCommand) {
+        let oldest = Some(command.oldest);
+        let index = (0..TOPICS).find(|index| topic(*index) == command.participant);
         let is_done = match index {
             Some(index) => {
                 let topic = &mut self.topics[index];
-                match topic.buffer.end(told.id, told.outcome, oldest) {
-                    Ending::Write => {
-                        topic.log.under_way.push_back(Role::Marker(told.id, told.outcome));
+                match topic.buffer.end(command.id, command.outcome, oldest) {
+                    EndAction::Write => {
+                        topic.log.in_flight.push_back(Role::Marker(command.id, command.outcome));
                         false
                     }
-                    Ending::Wait => false,
-                    Ending::Done => true,
-                    Ending::Contradicts => panic!("topic {index} has another end of {}", told.id),
+                    EndAction::Wait => false,
+                    EndAction::Done => true,
+                    EndAction::Contradicts => panic!("topic {index} has another end of {}", command.id),
                 }
             }
-            None => match self.subscription.acks.end(told.id, told.outcome, oldest) {
-                pending_acks::Ending::Write(records) => {
-                    self.subscription.log.under_way.extend(records);
+            None => match self.subscription.acks.end(command.id, command.outcome, oldest) {
+                pending_acks::EndAction::Write(records) => {
+                    self.subscription.log.in_flight.extend(records);
                     false
                 }
-                pending_acks::Ending::Wait => false,
-                pending_acks::Ending::Done => true,
-                pending_acks::Ending::Contradicts => panic!("the subscription has another end of {}", told.id),
+                pending_acks::EndAction::Wait => false,
+                pending_acks::EndAction::Done => true,
+                pending_acks::EndAction::Contradicts => panic!("the subscription has another end of {}", command.id),
             },
         };
         match (is_done, index) {
-            (true, _) => self.answers.push((told.id, told.participant, true)),
-            (false, Some(index)) => self.topics[index].asked.push(told),
-            (false, None) => self.subscription.asked.push(told),
+            (true, _) => self.answers.push((command.id, command.participant, true)),
+            (false, Some(index)) => self.topics[index].asked.push(command),
+            (false, None) => self.subscription.asked.push(command),
         }
     }
 
     fn crash(&mut self) {
-        match self.dice.below(TOPICS + 2) {
+        match self.rng.below(TOPICS + 2) {
             index if index < TOPICS => {
                 let topic = &mut self.topics[index];
-                let lost: Vec<Role> = topic.log.under_way.iter().copied().collect();
-                topic.log.crash(&mut self.dice);
+                let lost: Vec<Role> = topic.log.in_flight.iter().copied().collect();
+                topic.log.crash(&mut self.rng);
                 topic.buffer = Buffer::default();
                 for (at, role) in topic.log.read() {
                     topic.buffer.stored(role, at);
@@ -399,16 +400,16 @@ impl World {
                 self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
                 for role in lost {
                     if let Role::Message(id) = role {
-                        self.spoil(id);
+                        self.fail_call(id);
                     }
                 }
             }
             TOPICS => {
                 let subscription = &mut self.subscription;
-                let lost: Vec<_> = subscription.log.under_way.iter().cloned().collect();
-                subscription.log.crash(&mut self.dice);
+                let lost: Vec<_> = subscription.log.in_flight.iter().cloned().collect();
+                subscription.log.crash(&mut self.rng);
                 subscription.acks = PendingAcks::default();
-                let is_read = self.mistake != Some(Mistake::AcksNotRecovered);
+                let is_read = self.injected_bug != Some(InjectedBug::AcksNotRecovered);
                 for (at, record) in subscription.log.read().filter(|_| is_read).collect::<Vec<_>>() {
                     let (pending_acks::Record::Ack { id, .. } | pending_acks::Record::End { id, .. }) = record;
                     let released = subscription.acks.replay(record, at);
@@ -419,19 +420,19 @@ impl World {
                 self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
                 for record in lost {
                     if let pending_acks::Record::Ack { id, .. } = record {
-                        self.spoil(id);
+                        self.fail_call(id);
                     }
                 }
             }
             _ => {
-                self.log.crash(&mut self.dice);
+                self.log.crash(&mut self.rng);
                 let requests = std::mem::take(&mut self.requests);
                 for (number, _) in requests.into_values() {
-                    self.clients.get_mut(&number).unwrap().is_spoilt = true;
+                    self.clients.get_mut(&number).unwrap().must_abort = true;
                 }
                 self.answers.clear();
                 let former = std::mem::replace(&mut self.coordinator, Coordinator::new(0, None, None));
-                self.former = self.dice.one_in(2).then_some(former);
+                self.former = self.rng.one_in(2).then_some(former);
                 for (at, record) in self.log.read() {
                     self.coordinator.replay(record, at);
                 }
@@ -443,17 +444,17 @@ impl World {
     }
 
     /// Fails one of the client's calls with an unknown outcome, so that it must abort.
-    fn spoil(&mut self, id: TxnId) {
+    fn fail_call(&mut self, id: TxnId) {
         if let Some(client) = self.client_of(id) {
             client.open_calls -= 1;
-            client.is_spoilt = true;
+            client.must_abort = true;
         }
     }
 
     fn network(&mut self) {
         if !self.commands.is_empty() {
-            let at = self.dice.below(self.commands.len());
-            match self.dice.below(6) {
+            let at = self.rng.below(self.commands.len());
+            match self.rng.below(6) {
                 0 => {
                     let lost = self.commands.swap_remove(at);
                     self.answers.push((lost.id, lost.participant, false));
@@ -466,15 +467,15 @@ impl World {
             }
         }
         if !self.answers.is_empty() {
-            let at = self.dice.below(self.answers.len());
+            let at = self.rng.below(self.answers.len());
             let (id, participant, knows) = self.answers.swap_remove(at);
-            let knows = knows && !self.dice.one_in(8);
-            self.coordinator_event(Event::Told { id, participant, knows });
+            let succeeded = knows && !self.rng.one_in(8);
+            self.coordinator_event(Event::Notified { id, participant, succeeded });
         }
     }
 
     fn step(&mut self) {
-        match self.dice.below(16) {
+        match self.rng.below(16) {
             0..5 => self.client_step(),
             5..8 => {
                 if let Some((at, _)) = self.log.write_one() {
@@ -486,31 +487,31 @@ impl World {
             11..14 => self.network(),
             14 => {
                 self.now_ms += 100;
-                if self.mistake == Some(Mistake::TimeOutBesideCommit) {
+                if self.injected_bug == Some(InjectedBug::TimeOutBesideCommit) {
                     self.time_out_in_topic();
                 }
                 if self.now_ms.is_multiple_of(500) {
-                    self.tell_oldest();
+                    self.send_low_watermark();
                 }
                 self.coordinator_event(Event::TimePasses);
-                if self.dice.one_in(3) {
-                    self.former_goes_on();
+                if self.rng.one_in(3) {
+                    self.run_former_coordinator();
                 }
             }
-            _ if self.dice.one_in(10) => self.crash(),
+            _ if self.rng.one_in(10) => self.crash(),
             _ => {}
         }
     }
 
     /// Lets the previous coordinator keep timing out transactions and resending their ends. Its log is fenced, and no
     /// response reaches it.
-    fn former_goes_on(&mut self) {
+    fn run_former_coordinator(&mut self) {
         let Some(former) = &mut self.former else { return };
         let mut effects = Vec::new();
         let active: Vec<_> = former.active().map(|one| (one.id, one.participants.clone())).collect();
         for (id, participants) in active {
             for participant in participants {
-                former.on_event(self.now_ms, Event::Told { id, participant, knows: false }, &mut effects);
+                former.on_event(self.now_ms, Event::Notified { id, participant, succeeded: false }, &mut effects);
             }
         }
         former.on_event(self.now_ms, Event::TimePasses, &mut effects);
@@ -520,27 +521,27 @@ impl World {
 
     /// Sends the coordinator's low watermark to the participants, as a broker does periodically, to abort work that
     /// arrived after its transaction ended.
-    fn tell_oldest(&mut self) {
+    fn send_low_watermark(&mut self) {
         let oldest = self.coordinator.oldest();
         for index in 0..TOPICS {
-            self.topics[index].buffer.over_everywhere_below(0, oldest);
+            self.topics[index].buffer.advance_low_water_mark(0, oldest);
             self.topics[index].buffer.caught_up();
-            self.abort_forsaken(index);
+            self.abort_orphaned(index);
         }
         let Subscription { acks, log, .. } = &mut self.subscription;
-        acks.over_everywhere_below(0, oldest);
-        while let Some(id) = acks.forsaken()
-            && let pending_acks::Ending::Write(records) = acks.end(id, Outcome::Aborted, None)
+        acks.advance_low_water_mark(0, oldest);
+        while let Some(id) = acks.next_orphan()
+            && let pending_acks::EndAction::Write(records) = acks.end(id, Outcome::Aborted, None)
         {
-            log.under_way.extend(records);
+            log.in_flight.extend(records);
         }
     }
 
     fn time_out_in_topic(&mut self) {
         let topic = &mut self.topics[0];
         for late in self.coordinator.active().filter(|one| one.opened_ms + one.ttl_ms <= self.now_ms) {
-            if topic.buffer.is_open(late.id) && topic.buffer.end(late.id, Outcome::Aborted, None) == Ending::Write {
-                topic.log.under_way.push_back(Role::Marker(late.id, Outcome::Aborted));
+            if topic.buffer.is_open(late.id) && topic.buffer.end(late.id, Outcome::Aborted, None) == EndAction::Write {
+                topic.log.in_flight.push_back(Role::Marker(late.id, Outcome::Aborted));
             }
         }
     }
@@ -556,7 +557,7 @@ impl World {
     /// Runs without faults until all transactions have ended.
     fn heal(&mut self) {
         for _ in 0..2000 {
-            self.tell_oldest();
+            self.send_low_watermark();
             self.now_ms += 100;
             self.coordinator_event(Event::TimePasses);
             while let Some((at, _)) = self.log.write_one() {
@@ -566,15 +567,15 @@ impl World {
                 self.deliver(command);
             }
             for index in 0..TOPICS {
-                while !self.topics[index].log.under_way.is_empty() {
+                while !self.topics[index].log.in_flight.is_empty() {
                     self.write_topic(index);
                 }
             }
-            while !self.subscription.log.under_way.is_empty() {
+            while !self.subscription.log.in_flight.is_empty() {
                 self.write_acks();
             }
-            for (id, participant, knows) in std::mem::take(&mut self.answers) {
-                self.coordinator_event(Event::Told { id, participant, knows });
+            for (id, participant, succeeded) in std::mem::take(&mut self.answers) {
+                self.coordinator_event(Event::Notified { id, participant, succeeded });
             }
         }
         assert_eq!(self.coordinator.active().count(), 0, "a transaction goes on for ever");
@@ -582,11 +583,11 @@ impl World {
 }
 
 /// Runs one history, and returns the numbers of non-empty transactions that were committed and aborted.
-fn play(seed: u64, mistake: Option<Mistake>) -> (usize, usize) {
+fn play(seed: u64, injected_bug: Option<InjectedBug>) -> (usize, usize) {
     println!("seed {seed}");
-    let mut world = World {
-        mistake,
-        dice: Dice(seed | 1),
+    let mut simulation = Simulation {
+        injected_bug,
+        rng: XorShift(seed | 1),
         now_ms: 0,
         coordinator: Coordinator::new(0, None, None),
         former: None,
@@ -600,16 +601,16 @@ fn play(seed: u64, mistake: Option<Mistake>) -> (usize, usize) {
         next: 0,
     };
     for _ in 0..600 {
-        world.step();
-        world.check();
+        simulation.step();
+        simulation.check();
     }
-    world.heal();
-    world.check();
+    simulation.heal();
+    simulation.check();
     let mut ended = (0, 0);
-    for (number, client) in &world.clients {
+    for (number, client) in &simulation.clients {
         let Some(id) = client.id else { continue };
-        let outcome = world.decided(id).expect("all are over");
-        world.check_end(*number, outcome);
+        let outcome = simulation.decided(id).expect("all are over");
+        simulation.check_end(*number, outcome);
         if client.messages.iter().sum::<usize>() + client.acked.len() > 0 {
             match outcome {
                 Outcome::Committed => ended.0 += 1,
@@ -617,10 +618,10 @@ fn play(seed: u64, mistake: Option<Mistake>) -> (usize, usize) {
             }
         }
     }
-    for topic in &world.topics {
+    for topic in &simulation.topics {
         assert_eq!(topic.buffer.first_open(), None, "readers wait for ever");
     }
-    assert!(world.subscription.acks.is_empty(), "messages are held for ever");
+    assert!(simulation.subscription.acks.is_empty(), "messages are held for ever");
     ended
 }
 
@@ -632,12 +633,12 @@ fn all_or_nothing() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_found() {
     for (mistake, finding) in [
-        (Mistake::CommitBeforeDurable, "is sent before it is durable"),
-        (Mistake::EndNotToldToAll, "ended, entry"),
-        (Mistake::TimeOutBesideCommit, "has another end"),
-        (Mistake::AcksNotRecovered, "ended, entry"),
+        (InjectedBug::CommitBeforeDurable, "is sent before it is durable"),
+        (InjectedBug::EndNotToldToAll, "ended, entry"),
+        (InjectedBug::TimeOutBesideCommit, "has another end"),
+        (InjectedBug::AcksNotRecovered, "ended, entry"),
     ] {
         let mut failures =
             (0..2000).filter_map(|seed| std::panic::catch_unwind(|| play(seed * 7919 + 1, Some(mistake))).err());

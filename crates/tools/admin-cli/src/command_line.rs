@@ -13,13 +13,13 @@ use crate::values::{self, Kind};
 
 /// The global options, which precede the group name.
 #[derive(Default)]
-pub(crate) struct Root {
+pub(crate) struct GlobalOptions {
     /// The values by option name. A flag has the value `true`.
     pub(crate) options: BTreeMap<&'static str, String>,
 }
 
 /// Shows only the option names, because a value may be a secret.
-impl fmt::Debug for Root {
+impl fmt::Debug for GlobalOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.options.keys()).finish()
     }
@@ -46,21 +46,21 @@ pub(crate) const ROOT_OPTIONS: [(&str, bool, &str); 11] = [
 
 /// The action that a command line requests.
 #[derive(Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum ParsedCommand {
     Version,
     Help(String),
-    Run(Root, Box<Order>),
+    Run(GlobalOptions, Box<Invocation>),
 }
 
 /// A verb together with the values of its options and arguments.
 #[derive(Debug)]
-pub(crate) struct Order {
+pub(crate) struct Invocation {
     pub(crate) verb: Verb,
     /// The values by option or argument name. Only those that were given or have a default are present.
     pub(crate) values: BTreeMap<&'static str, Value>,
 }
 
-impl Order {
+impl Invocation {
     pub(crate) fn text(&self, name: &str) -> &str {
         self.values.get(name).and_then(Value::as_str).unwrap_or_default()
     }
@@ -78,14 +78,14 @@ impl Order {
 
 /// Parses the arguments after `hulse admin`. `now_ms` is the Unix time in milliseconds, used to resolve relative times
 /// such as "an hour ago".
-pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure> {
+pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, Failure> {
     let mut words = arguments.iter().map(String::as_str);
-    let mut root = Root::default();
+    let mut root = GlobalOptions::default();
     let group = loop {
-        let Some(word) = words.next() else { return Ok(Wanted::Help(help::text(None, None))) };
+        let Some(word) = words.next() else { return Ok(ParsedCommand::Help(help::text(None, None))) };
         match word {
-            "-h" | "--help" | "help" => return Ok(Wanted::Help(help::text(None, None))),
-            "-v" | "--version" => return Ok(Wanted::Version),
+            "-h" | "--help" | "help" => return Ok(ParsedCommand::Help(help::text(None, None))),
+            "-v" | "--version" => return Ok(ParsedCommand::Version),
             _ if word.starts_with('-') => {
                 let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
                 let Some((name, takes_value, _)) = ROOT_OPTIONS.iter().find(|option| option.0 == name) else {
@@ -114,9 +114,9 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure
     };
     let group = all.swap_remove(at);
     let mut verbs = group.verbs();
-    let Some(word) = words.next() else { return Ok(Wanted::Help(help::text(Some(&group), None))) };
+    let Some(word) = words.next() else { return Ok(ParsedCommand::Help(help::text(Some(&group), None))) };
     if matches!(word, "-h" | "--help" | "help") {
-        return Ok(Wanted::Help(help::text(Some(&group), None)));
+        return Ok(ParsedCommand::Help(help::text(Some(&group), None)));
     }
     let Some(at) = verbs.iter().position(|verb| verb.names.iter().any(|name| name == word)) else {
         let names = verbs.iter().flat_map(|verb| verb.names.iter().map(String::as_str));
@@ -126,14 +126,14 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<Wanted, Failure
     let words: Vec<&str> = words.collect();
     let is_own = |name: &str| verb.options.iter().any(|option| option.names.contains(&name));
     if words.iter().take_while(|word| **word != "--").any(|word| matches!(*word, "-h" | "--help") && !is_own(word)) {
-        return Ok(Wanted::Help(help::text(Some(&group), Some(&verb))));
+        return Ok(ParsedCommand::Help(help::text(Some(&group), Some(&verb))));
     }
-    let order = Parsing { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words)?;
-    Ok(Wanted::Run(root, Box::new(Order { verb, values: order })))
+    let order = VerbParser { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words)?;
+    Ok(ParsedCommand::Run(root, Box::new(Invocation { verb, values: order })))
 }
 
 /// An option matched on the command line.
-struct Found<'a, 'w> {
+struct MatchedOption<'a, 'w> {
     option: &'a Opt,
     /// `false` if the option was given by its negated name.
     is_on: bool,
@@ -141,13 +141,13 @@ struct Found<'a, 'w> {
     attached: Option<&'w str>,
 }
 
-struct Parsing<'a> {
+struct VerbParser<'a> {
     verb: &'a Verb,
     now_ms: i64,
     values: BTreeMap<&'static str, Value>,
 }
 
-impl<'a> Parsing<'a> {
+impl<'a> VerbParser<'a> {
     fn run(mut self, words: &[&str]) -> Result<BTreeMap<&'static str, Value>, Failure> {
         let mut words = words.iter().copied();
         let mut arguments = Vec::new();
@@ -181,11 +181,11 @@ impl<'a> Parsing<'a> {
     }
 
     /// Matches `--name`, `--name=value`, and for one-letter names `-nvalue`.
-    fn option<'w>(&self, word: &'w str) -> Option<Found<'a, 'w>> {
+    fn option<'w>(&self, word: &'w str) -> Option<MatchedOption<'a, 'w>> {
         let by_name = |name: &str, attached| {
             self.verb.options.iter().find_map(|option| {
                 let is_on = option.names.contains(&name);
-                (is_on || option.off.contains(&name)).then_some(Found { option, is_on, attached })
+                (is_on || option.off.contains(&name)).then_some(MatchedOption { option, is_on, attached })
             })
         };
         let with_value = || word.split_once('=').and_then(|(name, value)| by_name(name, Some(value)));
@@ -196,8 +196,8 @@ impl<'a> Parsing<'a> {
         by_name(word, None).or_else(with_value).or_else(short)
     }
 
-    fn set(&mut self, found: &Found<'_, '_>, word: &str, text: &str) -> Result<(), Failure> {
-        let Found { option, is_on, .. } = found;
+    fn set(&mut self, found: &MatchedOption<'_, '_>, word: &str, text: &str) -> Result<(), Failure> {
+        let MatchedOption { option, is_on, .. } = found;
         let key = option.key();
         let name = word.split('=').next().unwrap_or(word);
         let value = option.kind.read(text, self.now_ms);
@@ -223,7 +223,7 @@ impl<'a> Parsing<'a> {
     fn arguments(&mut self, given: &[&str]) -> Result<(), Failure> {
         let wanted = &self.verb.arguments;
         if let Some(missing) = wanted.get(given.len()) {
-            return Err(Failure::Usage(format!("{} needs a {}", self.verb.names[0], shown(missing))));
+            return Err(Failure::Usage(format!("{} needs a {}", self.verb.names[0], display_name(missing))));
         }
         if let Some(extra) = given.get(wanted.len()) {
             return Err(Failure::Usage(format!("{} does not take `{extra}`", self.verb.names[0])));
@@ -267,7 +267,7 @@ impl<'a> Parsing<'a> {
 }
 
 /// Returns the name of an argument as shown in help and error messages.
-pub(crate) fn shown(argument: &str) -> &str {
+pub(crate) fn display_name(argument: &str) -> &str {
     match argument {
         "persistent" | "topics" => "topic",
         other => other,

@@ -1,17 +1,17 @@
 //! Generates the `--help` text.
 
-use crate::command_line::{ROOT_OPTIONS, shown};
+use crate::command_line::{ROOT_OPTIONS, display_name};
 use crate::table::{Group, Opt, Verb, groups};
 
 pub(crate) fn text(group: Option<&Group>, verb: Option<&Verb>) -> String {
     match (group, verb) {
-        (Some(group), Some(verb)) => of_verb(group, verb),
-        (Some(group), None) => of_group(group),
-        (None, _) => of_all(),
+        (Some(group), Some(verb)) => verb_help(group, verb),
+        (Some(group), None) => group_help(group),
+        (None, _) => overview_help(),
     }
 }
 
-fn of_all() -> String {
+fn overview_help() -> String {
     let groups: Vec<(String, &str)> = groups().iter().map(|group| (group.names[0].to_owned(), group.about)).collect();
     let options: Vec<(String, &str)> = ROOT_OPTIONS
         .iter()
@@ -28,16 +28,16 @@ fn of_all() -> String {
     )
 }
 
-fn of_group(group: &Group) -> String {
+fn group_help(group: &Group) -> String {
     let verbs = group.verbs();
     let verbs: Vec<(String, &str)> =
         verbs.iter().filter(|verb| !verb.is_hidden).map(|verb| (verb.names[0].clone(), verb.about.as_str())).collect();
     format!("{}\n\nUsage: hulse admin {} VERB …\n\nVerbs:\n{}", group.about, group.names[0], columns(&verbs).trim_end())
 }
 
-fn of_verb(group: &Group, verb: &Verb) -> String {
+fn verb_help(group: &Group, verb: &Verb) -> String {
     let arguments: String =
-        verb.arguments.iter().map(|argument| format!(" {}", shown(argument).to_uppercase())).collect();
+        verb.arguments.iter().map(|argument| format!(" {}", display_name(argument).to_uppercase())).collect();
     let options: Vec<(String, &str)> = verb.options.iter().map(|option| (names(option), option.about)).collect();
     let mut out = format!("{}\n\nUsage: hulse admin {} {}", verb.about, group.names[0], verb.names[0]);
     out.push_str(if options.is_empty() { "" } else { " [OPTIONS]" });
@@ -68,8 +68,8 @@ fn names(option: &Opt) -> String {
 
 /// Formats two columns. A name that is too long for the first column gets a line of its own.
 fn columns(rows: &[(String, &str)]) -> String {
-    const MOST: usize = 44;
-    let widths = rows.iter().map(|(name, _)| name.chars().count()).filter(|width| *width <= MOST);
+    const MAX_NAME_WIDTH: usize = 44;
+    let widths = rows.iter().map(|(name, _)| name.chars().count()).filter(|width| *width <= MAX_NAME_WIDTH);
     let width = widths.max().unwrap_or(0);
     let mut out = String::new();
     for (name, about) in rows {

@@ -35,22 +35,22 @@ use std::time::Duration;
 
 use client::ClientConf;
 
-use crate::command_line::{Order, Root, Wanted};
+use crate::command_line::{GlobalOptions, Invocation, ParsedCommand};
 use crate::failure::Failure;
 use crate::print::Format;
-use crate::server::{Remote, Server, now_ms};
-use crate::special::Work;
-use crate::table::Act;
+use crate::server::{HttpServer, Server, now_ms};
+use crate::special::VerbContext;
+use crate::table::Action;
 
 /// Runs the command given by the arguments after `hulse admin`, prints its output and returns the exit code.
 pub fn run(arguments: &[String]) -> ExitCode {
     let mut out = String::new();
-    let done = serve(arguments, &mut out);
+    let done = parse_and_execute(arguments, &mut out);
     if !out.is_empty() {
-        cli_tools::say(out.strip_suffix('\n').unwrap_or(&out));
+        cli_tools::print_line(out.strip_suffix('\n').unwrap_or(&out));
     }
     let Err(failure) = done else { return ExitCode::SUCCESS };
-    cli_tools::complain(&match &failure {
+    cli_tools::print_error(&match &failure {
         // This is the format of `pulsar-admin`; scripts look for the `Reason:` line.
         Failure::Refused { reason, .. } => format!("{reason}\n\nReason: {reason}"),
         Failure::Usage(_) => format!("hulse admin: {failure}\nadd `--help` after a group or a verb for its usage"),
@@ -64,22 +64,22 @@ pub fn next_words(arguments: &[String]) -> Vec<String> {
     command_line::next_words(arguments)
 }
 
-fn serve(arguments: &[String], out: &mut String) -> Result<(), Failure> {
+fn parse_and_execute(arguments: &[String], out: &mut String) -> Result<(), Failure> {
     let (root, order) = match command_line::parse(arguments, now_ms())? {
-        Wanted::Help(text) => {
+        ParsedCommand::Help(text) => {
             out.push_str(&text);
             return Ok(());
         }
-        Wanted::Version => {
+        ParsedCommand::Version => {
             out.push_str(&format!("Current version of pulsar admin client is: {}", env!("CARGO_PKG_VERSION")));
             return Ok(());
         }
-        Wanted::Run(root, order) => (root, order),
+        ParsedCommand::Run(root, order) => (root, order),
     };
     let format = root.format()?;
     let mut server = root.server()?;
     if let Some(question) = order.verb.question.filter(|_| !order.is("force"))
-        && !agrees(question)?
+        && !confirm(question)?
     {
         return Ok(());
     }
@@ -88,13 +88,18 @@ fn serve(arguments: &[String], out: &mut String) -> Result<(), Failure> {
 }
 
 /// Executes the verb and appends its output to `out`, which may also receive output if the verb fails.
-async fn execute<S: Server>(order: &Order, server: &mut S, out: &mut String, format: Format) -> Result<(), Failure> {
+async fn execute<S: Server>(
+    order: &Invocation,
+    server: &mut S,
+    out: &mut String,
+    format: Format,
+) -> Result<(), Failure> {
     match order.act()? {
-        Act::Refuse(reason) => Err(Failure::Usage((*reason).to_owned())),
-        Act::Special(name) => special::run(name, &mut Work { order, server, out, format }).await,
-        Act::Send(templates) => {
+        Action::Refuse(reason) => Err(Failure::Usage((*reason).to_owned())),
+        Action::Special(name) => special::run(name, &mut VerbContext { order, server, out, format }).await,
+        Action::Send(templates) => {
             for template in templates {
-                let reply = server.ask(order.request(template)?).await?;
+                let reply = server.request(order.request(template)?).await?;
                 print::answer(out, order, template.method == "GET", &reply, format)?;
             }
             Ok(())
@@ -103,7 +108,7 @@ async fn execute<S: Server>(order: &Order, server: &mut S, out: &mut String, for
 }
 
 /// Asks the user for confirmation, repeating the question until the answer is yes or no.
-fn agrees(question: &str) -> Result<bool, Failure> {
+fn confirm(question: &str) -> Result<bool, Failure> {
     loop {
         let mut err = std::io::stderr().lock();
         let _ = write!(err, "{question} (Y or N) ").and_then(|()| err.flush());
@@ -119,7 +124,7 @@ fn agrees(question: &str) -> Result<bool, Failure> {
     }
 }
 
-impl Root {
+impl GlobalOptions {
     fn get(&self, name: &str) -> Option<&str> {
         self.options.get(name).map(String::as_str)
     }
@@ -136,7 +141,7 @@ impl Root {
     }
 
     /// Builds the HTTP client. Command-line options override `client.conf`.
-    fn server(&self) -> Result<Remote, Failure> {
+    fn server(&self) -> Result<HttpServer, Failure> {
         let mut conf =
             ClientConf::choose(self.get("--conf-file").map(Path::new), self.get("--context"), &["PULSAR_CLIENT_CONF"])?;
         if self.get("--auth-plugin").is_some() {
@@ -169,6 +174,6 @@ impl Root {
         };
         let seconds = self.get("--request-timeout").unwrap_or("300");
         let wrong = |_| Failure::Usage(format!("invalid value in `--request-timeout {seconds}`: expected seconds"));
-        Ok(Remote::new(url, credentials, Duration::from_secs(seconds.parse().map_err(wrong)?), tls))
+        Ok(HttpServer::new(url, credentials, Duration::from_secs(seconds.parse().map_err(wrong)?), tls))
     }
 }

@@ -137,7 +137,7 @@ mod tests {
     use super::dump;
 
     #[test]
-    fn bytes_as_the_original_shows_them() {
+    fn hex_dump_matches_pulsar_admin() {
         let expected = "\
          +-------------------------------------------------+
          |  0  1  2  3  4  5  6  7  8  9  a  b  c  d  e  f |

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::command_line::Order;
+use crate::command_line::Invocation;
 use crate::failure::Failure;
 use crate::json::{Style, restyle};
 use crate::message;
@@ -25,7 +25,7 @@ pub(crate) enum Format {
 /// Appends the formatted response to `out`.
 pub(crate) fn answer(
     out: &mut String,
-    order: &Order,
+    order: &Invocation,
     is_get: bool,
     reply: &Reply,
     format: Format,
@@ -34,8 +34,8 @@ pub(crate) fn answer(
         Output::Json if !is_get => Output::Nothing,
         output => output,
     };
-    if let Output::Say(text) = output {
-        line(out, &said(text, order));
+    if let Output::Fixed(text) = output {
+        line(out, &fill_placeholders(text, order));
         return Ok(());
     }
     if output == Output::Nothing {
@@ -113,7 +113,7 @@ fn unquoted(text: &str) -> String {
 }
 
 /// Replaces the `{x}` placeholders in a verb's fixed output text.
-fn said(text: &str, order: &Order) -> String {
+fn fill_placeholders(text: &str, order: &Invocation) -> String {
     let mut text = text.replace("{package-name}", order.text("package"));
     for (name, value) in &order.values {
         if let Some(value) = value.as_str() {

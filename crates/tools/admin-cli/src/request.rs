@@ -5,9 +5,9 @@ use pulsar_proto::NamespaceName;
 use pulsar_proto::topic_name::encode_form;
 use serde_json::Value;
 
-use crate::command_line::Order;
+use crate::command_line::Invocation;
 use crate::failure::Failure;
-use crate::table::{Act, Guard, Template};
+use crate::table::{Action, Guard, Template};
 use crate::values;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -29,9 +29,9 @@ impl Request {
     }
 }
 
-impl Order {
+impl Invocation {
     /// Returns the action of the first step whose guards match the given values.
-    pub(crate) fn act(&self) -> Result<&Act, Failure> {
+    pub(crate) fn act(&self) -> Result<&Action, Failure> {
         let holds = |guard: &Guard| match guard {
             Guard::Given(name) => self.values.get(name).is_some_and(|value| *value != Value::Bool(false)),
             Guard::Missing(name) => !self.values.contains_key(name),
@@ -43,9 +43,9 @@ impl Order {
 
     pub(crate) fn request(&self, template: &Template) -> Result<Request, Failure> {
         let path = self.path(&template.path);
-        if let Some(place) = template.body.and_then(|body| body.strip_prefix("text $")) {
+        if let Some(placeholder) = template.body.and_then(|body| body.strip_prefix("text $")) {
             return Ok(Request {
-                body: Some(self.text(place).to_owned().into()),
+                body: Some(self.text(placeholder).to_owned().into()),
                 ..Request::new(template.method, path, None)
             });
         }
@@ -58,7 +58,7 @@ impl Order {
         let (path, query) = template.split_once('?').unwrap_or((template, ""));
         let is_whole = ["/admin/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
         // Legacy v1 names, which include a cluster, use the v1 API paths.
-        let version = if self.has_old_name() { "/admin" } else { "/admin/v2" };
+        let version = if self.has_v1_name() { "/admin" } else { "/admin/v2" };
         let mut out = if is_whole { "" } else { version }.to_owned();
         out.push_str(&self.filled(path).unwrap_or_default());
         let parts = query.split('&').flat_map(|part| self.query(part)).filter(|part| !part.is_empty());
@@ -69,7 +69,7 @@ impl Order {
         out
     }
 
-    fn has_old_name(&self) -> bool {
+    fn has_v1_name(&self) -> bool {
         let namespace = || NamespaceName::parse(self.text("namespace")).ok()?.cluster().map(|_| ());
         let topic = || self.topic().ok()?.cluster().map(|_| ());
         namespace().or_else(topic).is_some()
@@ -134,7 +134,7 @@ impl Order {
         let shared =
             template.strip_prefix('$').and_then(|name| self.verb.bodies.iter().find(|(body, _)| *body == name));
         let template = shared.map_or(template, |(_, body)| body);
-        let quoted = quote_places(template);
+        let quoted = quote_placeholders(template);
         let tree: Value =
             serde_json::from_str(&quoted).map_err(|error| Failure::Usage(format!("{template}: {error}")))?;
         Ok(self.fill(tree))
@@ -171,7 +171,7 @@ fn plain(value: &Value) -> String {
 }
 
 /// Turns a body template into valid JSON by replacing `$x` with `"$x"`.
-fn quote_places(template: &str) -> String {
+fn quote_placeholders(template: &str) -> String {
     let mut out = String::new();
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('$') {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use client::Credentials;
 use http_client::header::HeaderValue;
-use http_client::{Answer, HeaderMap, Limits, Method, RequestError, StatusCode, header};
+use http_client::{HeaderMap, HttpResponse, Limits, Method, RequestError, StatusCode, header};
 use serde_json::Value;
 use tls::ClientTls;
 
@@ -40,14 +40,14 @@ impl Reply {
 
 /// The interface through which verbs send requests. Tests use an implementation that only records them.
 pub(crate) trait Server {
-    fn ask(&mut self, request: Request) -> impl Future<Output = Result<Reply, Failure>>;
+    fn request(&mut self, request: Request) -> impl Future<Output = Result<Reply, Failure>>;
     /// Waits between two polls of a status.
     fn pause(&mut self) -> impl Future<Output = ()>;
 }
 
-pub(crate) struct Remote {
+pub(crate) struct HttpServer {
     /// The base URLs (`http://HOST:PORT`) of brokers or proxies. If one is unreachable, the next is tried.
-    places: Vec<String>,
+    base_urls: Vec<String>,
     credentials: Credentials,
     timeout: Duration,
     tls: Option<ClientTls>,
@@ -59,11 +59,11 @@ const MAX_ANSWER_BYTES: usize = 1 << 30;
 /// The maximum number of redirects. Brokers redirect a request to the topic's owner.
 const MAX_REDIRECTS: usize = 10;
 
-impl Server for Remote {
-    async fn ask(&mut self, request: Request) -> Result<Reply, Failure> {
+impl Server for HttpServer {
+    async fn request(&mut self, request: Request) -> Result<Reply, Failure> {
         let mut last = None;
-        for place in &self.places {
-            match self.ask_at(place, &request).await {
+        for base_url in &self.base_urls {
+            match self.request_at(base_url, &request).await {
                 Err(Failure::Request(error @ RequestError::Connect { .. })) => last = Some(error),
                 done => return done,
             }
@@ -76,16 +76,16 @@ impl Server for Remote {
     }
 }
 
-impl Remote {
+impl HttpServer {
     /// Creates a client. `url` may list several hosts, separated by commas.
     pub(crate) fn new(url: &str, credentials: Credentials, timeout: Duration, tls: Option<ClientTls>) -> Self {
         let (scheme, hosts) = url.split_once("://").unwrap_or(("http", url));
         let hosts = hosts.split(',').map(|host| host.trim().trim_end_matches('/')).filter(|host| !host.is_empty());
-        Remote { places: hosts.map(|host| format!("{scheme}://{host}")).collect(), credentials, timeout, tls }
+        HttpServer { base_urls: hosts.map(|host| format!("{scheme}://{host}")).collect(), credentials, timeout, tls }
     }
 
-    async fn ask_at(&self, place: &str, request: &Request) -> Result<Reply, Failure> {
-        let mut url = format!("{place}{}", request.path);
+    async fn request_at(&self, base_url: &str, request: &Request) -> Result<Reply, Failure> {
+        let mut url = format!("{base_url}{}", request.path);
         for _ in 0..=MAX_REDIRECTS {
             let answer = self.send(request, &url).await?;
             let place = answer.headers.get(header::LOCATION).and_then(|place| place.to_str().ok());
@@ -102,7 +102,7 @@ impl Remote {
         Err(Failure::Answer("too many redirects between brokers".to_owned()))
     }
 
-    async fn send(&self, request: &Request, url: &str) -> Result<Answer, Failure> {
+    async fn send(&self, request: &Request, url: &str) -> Result<HttpResponse, Failure> {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
         if let Some(text) = self.credentials.authorization().await? {
@@ -116,13 +116,13 @@ impl Remote {
         let method =
             Method::from_bytes(request.method.as_bytes()).expect("the verb table contains only valid HTTP methods");
         let body = request.body.clone().unwrap_or_default();
-        let limits = Limits { time: self.timeout, answer_bytes: MAX_ANSWER_BYTES };
+        let limits = Limits { time: self.timeout, response_bytes: MAX_ANSWER_BYTES };
         Ok(http_client::send(http_client::Request { method, url, headers, body }, limits, self.tls.as_ref()).await?)
     }
 }
 
 /// Converts an error response to a [`Failure`], using the `reason` in its body or else the HTTP status and body text.
-fn refusal(answer: &Answer) -> Failure {
+fn refusal(answer: &HttpResponse) -> Failure {
     let json: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let reason = json.as_ref().and_then(|json| json.get("reason")?.as_str()).map(str::to_owned);
     let text = || match String::from_utf8_lossy(&answer.body).trim() {

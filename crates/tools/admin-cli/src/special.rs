@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::command_line::Order;
+use crate::command_line::Invocation;
 use crate::failure::Failure;
 use crate::message;
 use crate::print::{self, Format, line};
@@ -15,15 +15,15 @@ use crate::server::{Server, is_missing};
 use crate::values;
 
 /// The context of a special verb: its arguments, the server and the output.
-pub(crate) struct Work<'a, S> {
-    pub(crate) order: &'a Order,
+pub(crate) struct VerbContext<'a, S> {
+    pub(crate) order: &'a Invocation,
     pub(crate) server: &'a mut S,
     pub(crate) out: &'a mut String,
     pub(crate) format: Format,
 }
 
 /// Runs the special verb that the table refers to as `name`.
-pub(crate) async fn run<S: Server>(name: &str, work: &mut Work<'_, S>) -> Result<(), Failure> {
+pub(crate) async fn run<S: Server>(name: &str, work: &mut VerbContext<'_, S>) -> Result<(), Failure> {
     match name {
         "lookup" => work.lookup().await,
         "partitioned-lookup" => work.partitioned_lookup().await,
@@ -54,20 +54,20 @@ pub(crate) async fn run<S: Server>(name: &str, work: &mut Work<'_, S>) -> Result
     }
 }
 
-impl<S: Server> Work<'_, S> {
+impl<S: Server> VerbContext<'_, S> {
     async fn get(&mut self, path: &str) -> Result<Value, Failure> {
-        self.server.ask(Request::get(self.order.path(path))).await?.json()
+        self.server.request(Request::get(self.order.path(path))).await?.json()
     }
 
     async fn strings(&mut self, path: &str) -> Result<Vec<String>, Failure> {
-        self.server.ask(Request::get(self.order.path(path))).await?.strings()
+        self.server.request(Request::get(self.order.path(path))).await?.strings()
     }
 
     async fn send(&mut self, method: &'static str, path: String, body: Option<Value>) -> Result<Value, Failure> {
-        self.server.ask(Request::new(method, path, body)).await?.json()
+        self.server.request(Request::new(method, path, body)).await?.json()
     }
 
-    fn say(&mut self, text: &str) {
+    fn print_line(&mut self, text: &str) {
         line(self.out, text);
     }
 
@@ -102,24 +102,30 @@ impl<S: Server> Work<'_, S> {
         );
         let body = [before.as_bytes(), &content, format!("\r\n{between}--\r\n").as_bytes()].concat();
         let path = self.order.path("/admin/v3/packages/{package}");
-        self.server.ask(Request { method: "POST", path, body: Some(body.into()), content_type: FORM }).await?;
-        self.say(&format!("The package '{}' uploaded from path '{file}' successfully", self.order.text("package")));
+        self.server.request(Request { method: "POST", path, body: Some(body.into()), content_type: FORM }).await?;
+        self.print_line(&format!(
+            "The package '{}' uploaded from path '{file}' successfully",
+            self.order.text("package")
+        ));
         Ok(())
     }
 
     async fn download_package(&mut self) -> Result<(), Failure> {
         let file = self.order.text("path");
-        let content = self.server.ask(Request::get(self.order.path("/admin/v3/packages/{package}"))).await?.body;
+        let content = self.server.request(Request::get(self.order.path("/admin/v3/packages/{package}"))).await?.body;
         let written =
             Path::new(file).parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(file, content));
         written.map_err(|error| Failure::Failed(format!("cannot write {file}: {error}")))?;
-        self.say(&format!("The package '{}' downloaded to path '{file}' successfully", self.order.text("package")));
+        self.print_line(&format!(
+            "The package '{}' downloaded to path '{file}' successfully",
+            self.order.text("package")
+        ));
         Ok(())
     }
 
     async fn lookup(&mut self) -> Result<(), Failure> {
         let broker = self.get("/lookup/v2/topic/{topic}").await?;
-        self.say(broker_of(&broker));
+        self.print_line(broker_of(&broker));
         Ok(())
     }
 
@@ -182,7 +188,7 @@ impl<S: Server> Work<'_, S> {
                 if topics.len() == 1 {
                     return Err(failure);
                 }
-                self.say(&format!("Failed to delete topic: {name}. Exception: {failure}"));
+                self.print_line(&format!("Failed to delete topic: {name}. Exception: {failure}"));
             }
         }
         if failed > 0 {
@@ -199,7 +205,7 @@ impl<S: Server> Work<'_, S> {
         let mut found = Vec::new();
         for domain in ["persistent", "non-persistent"] {
             let path = format!("/admin/v2/{domain}/{}?includeSystemTopic=false", topic.namespace());
-            found.extend(self.server.ask(Request::get(path)).await?.strings()?);
+            found.extend(self.server.request(Request::get(path)).await?.strings()?);
         }
         Ok(found.into_iter().filter(|name| regex.is_match(name)).collect())
     }
@@ -215,7 +221,7 @@ impl<S: Server> Work<'_, S> {
                 Some(json!({"partitions": partitions, "deleted": false, "properties": properties}).to_string().into());
             request.content_type = "application/vnd.partitioned-topic-metadata+json";
         }
-        self.server.ask(request).await.map(|_| ())
+        self.server.request(request).await.map(|_| ())
     }
 
     async fn peek(&mut self) -> Result<(), Failure> {
@@ -228,7 +234,7 @@ impl<S: Server> Work<'_, S> {
                 break;
             }
             let path = self.order.path(&format!("/{{persistent}}/subscription/{{subscription}}/position/{position}"));
-            let reply = match self.server.ask(Request::get(path)).await {
+            let reply = match self.server.request(Request::get(path)).await {
                 Err(failure) if shown > 0 && is_missing(&failure) => break,
                 reply => reply?,
             };
@@ -241,7 +247,7 @@ impl<S: Server> Work<'_, S> {
                     continue;
                 }
                 if shown > 0 && self.format != Format::Json {
-                    self.say(&format!("{}\n", "-".repeat(73)));
+                    self.print_line(&format!("{}\n", "-".repeat(73)));
                 }
                 message.print(self.out, with_markers, self.format == Format::Json);
                 shown += 1;
@@ -252,7 +258,7 @@ impl<S: Server> Work<'_, S> {
 
     async fn terminate(&mut self) -> Result<(), Failure> {
         let id = self.send("POST", self.order.path("/{persistent}/terminate"), None).await?;
-        self.say(&format!("Topic successfully terminated at {}", id_text(&id)));
+        self.print_line(&format!("Topic successfully terminated at {}", id_text(&id)));
         Ok(())
     }
 
@@ -260,7 +266,7 @@ impl<S: Server> Work<'_, S> {
         let topic = self.order.topic()?;
         let ids = self.send("POST", self.order.path("/{persistent}/terminate/partitions"), None).await?;
         for (partition, id) in ids.as_object().into_iter().flatten() {
-            self.say(&format!("Topic {topic}-partition-{partition} successfully terminated at {}", id_text(id)));
+            self.print_line(&format!("Topic {topic}-partition-{partition} successfully terminated at {}", id_text(id)));
         }
         Ok(())
     }
@@ -279,12 +285,12 @@ impl<S: Server> Work<'_, S> {
             "RUNNING" => format!("{what} is currently running"),
             "SUCCESS" => format!("{what} was a success"),
             _ => {
-                self.say(&format!("Error in {segment}"));
+                self.print_line(&format!("Error in {segment}"));
                 let reason = status["lastError"].as_str().unwrap_or_default();
                 return Err(Failure::Failed(format!("Error {doing}: {reason}")));
             }
         };
-        self.say(&text);
+        self.print_line(&text);
         Ok(())
     }
 
@@ -308,12 +314,12 @@ impl<S: Server> Work<'_, S> {
         }
         let topic = self.order.topic()?;
         if first_kept == 0 {
-            self.say("Nothing to offload");
+            self.print_line("Nothing to offload");
             return Ok(());
         }
         let id = json!({"ledgerId": ledgers[first_kept]["ledgerId"], "entryId": 0, "partitionIndex": -1});
         self.send("PUT", self.order.path("/{persistent}/offload"), Some(id)).await?;
-        self.say(&format!("Offload triggered for {topic} which keep {limit} bytes on bookkeeper"));
+        self.print_line(&format!("Offload triggered for {topic} which keep {limit} bytes on bookkeeper"));
         Ok(())
     }
 
@@ -334,12 +340,12 @@ impl<S: Server> Work<'_, S> {
         let mut request =
             Request::new("PUT", self.order.path("/{topic}/partitions?createLocalTopicOnly=false"), Some(body));
         request.content_type = "application/vnd.partitioned-topic-metadata+json";
-        self.server.ask(request).await.map(|_| ())
+        self.server.request(request).await.map(|_| ())
     }
 
     async fn shadow_source(&mut self) -> Result<(), Failure> {
         let properties = self.get("/{persistent}/properties").await?;
-        self.say(properties["PULSAR.SHADOW_SOURCE"].as_str().unwrap_or("null"));
+        self.print_line(properties["PULSAR.SHADOW_SOURCE"].as_str().unwrap_or("null"));
         Ok(())
     }
 

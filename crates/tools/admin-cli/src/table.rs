@@ -87,7 +87,7 @@ impl Opt {
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) guards: Vec<Guard>,
-    pub(crate) act: Act,
+    pub(crate) act: Action,
 }
 
 #[derive(Debug)]
@@ -98,7 +98,7 @@ pub(crate) enum Guard {
 }
 
 #[derive(Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Send these requests in order.
     Send(Vec<Template>),
     Refuse(&'static str),
@@ -137,7 +137,7 @@ pub(crate) enum Output {
     /// A stored message.
     Message,
     /// This fixed text, regardless of the response.
-    Say(&'static str),
+    Fixed(&'static str),
 }
 
 /// Returns all groups. Their verbs are parsed on demand by [`Group::verbs`].
@@ -156,7 +156,7 @@ pub(crate) fn groups() -> Vec<Group> {
 
 impl Group {
     pub(crate) fn verbs(&self) -> Vec<Verb> {
-        let mut reading = Reading::default();
+        let mut reading = GroupParser::default();
         let mut lines = self.lines.iter().copied().peekable();
         while let Some(head) = lines.next() {
             let mut inner = Vec::new();
@@ -171,7 +171,7 @@ impl Group {
 
 /// The parser state for one group: the verbs so far, and the directives that apply to the following lines.
 #[derive(Default)]
-struct Reading {
+struct GroupParser {
     verbs: Vec<Verb>,
     at: (&'static str, &'static str),
     is_global: bool,
@@ -181,7 +181,7 @@ struct Reading {
 const APPLIED: &str = "-ap -a --applied flag  Print the effective policy, even if it is inherited";
 const GLOBAL: &str = "-g --global flag  Use the global policy, which applies in all clusters";
 
-impl Reading {
+impl GroupParser {
     fn section(&mut self, head: &'static str, inner: &[&'static str]) {
         if let Some(at) = head.strip_prefix("at ") {
             self.at = at.split_once(' ').expect("`at` names an argument and a path");
@@ -219,12 +219,12 @@ impl Reading {
     fn policy(&mut self, head: &'static str, about: &str, inner: &[&'static str]) {
         let words: Vec<&'static str> = head.split(' ').collect();
         let has = |word| words.iter().skip(2).any(|other| *other == word);
-        let (argument, place) = self.at;
+        let (argument, base_path) = self.at;
         let names = |prefix: &str| words[0].split(',').map(|name| format!("{prefix}-{name}")).collect();
         let path = |query: &str| {
             let global = if self.is_global { "isGlobal={global}" } else { "" };
             let query = [query, global].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&");
-            format!("{place}/{}{}{query}", words[1], if query.is_empty() { "" } else { "?" })
+            format!("{base_path}/{}{}{query}", words[1], if query.is_empty() { "" } else { "?" })
         };
         let verb = |prefix: &str, opening: &str| Verb {
             names: names(prefix),
@@ -234,7 +234,7 @@ impl Reading {
             ..Verb::default()
         };
         let send =
-            |method, path, body| Step { guards: Vec::new(), act: Act::Send(vec![Template { method, path, body }]) };
+            |method, path, body| Step { guards: Vec::new(), act: Action::Send(vec![Template { method, path, body }]) };
 
         let mut get = verb("get", "Print");
         if has("applied") {
@@ -288,7 +288,7 @@ impl Verb {
             return self.output = Output::parse(output);
         }
         if let Some(more) = line.strip_prefix("+ ") {
-            let Some(Step { act: Act::Send(requests), .. }) = self.steps.last_mut() else {
+            let Some(Step { act: Action::Send(requests), .. }) = self.steps.last_mut() else {
                 panic!("nothing to add a request to: {line}")
             };
             return requests.push(template(more));
@@ -298,9 +298,9 @@ impl Verb {
             None => ("", line),
         };
         let act = match act.split_once(' ').expect("a step has a keyword and an operand") {
-            ("no", text) => Act::Refuse(text),
-            ("!", name) => Act::Special(name),
-            _ => Act::Send(vec![template(act)]),
+            ("no", text) => Action::Refuse(text),
+            ("!", name) => Action::Special(name),
+            _ => Action::Send(vec![template(act)]),
         };
         self.steps.push(Step { guards: guards.split_whitespace().map(guard).collect(), act });
     }
@@ -329,7 +329,7 @@ impl Output {
             "compact" => Output::Compact,
             "each" => Output::Each,
             "message" => Output::Message,
-            _ => Output::Say(text.strip_prefix("say ").unwrap_or_else(|| panic!("unknown output format {text}"))),
+            _ => Output::Fixed(text.strip_prefix("say ").unwrap_or_else(|| panic!("unknown output format {text}"))),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::command_line::{Wanted, next_words, parse};
+use crate::command_line::{ParsedCommand, next_words, parse};
 use crate::failure::Failure;
 use crate::print::Format;
 use crate::request::Request;
@@ -22,7 +22,7 @@ struct Recorder {
 }
 
 impl Server for Recorder {
-    async fn ask(&mut self, request: Request) -> Result<Reply, Failure> {
+    async fn request(&mut self, request: Request) -> Result<Reply, Failure> {
         let body = request.body.as_ref().map_or(String::new(), |body| format!(" {}", String::from_utf8_lossy(body)));
         let body = if request.content_type.starts_with("multipart/form-data") { " form" } else { &body };
         self.requests.push(format!("{} {}{body}", request.method, request.path));
@@ -57,7 +57,7 @@ fn words(line: &str) -> Vec<String> {
 /// Returns the requests that a command line sends, or its usage error.
 fn requests(line: &str) -> String {
     let order = match parse(&words(line), NOW_MS) {
-        Ok(Wanted::Run(_, order)) => order,
+        Ok(ParsedCommand::Run(_, order)) => order,
         Ok(other) => return format!("{other:?}"),
         Err(failure) => return format!("! {failure}"),
     };
@@ -72,7 +72,7 @@ fn requests(line: &str) -> String {
 }
 
 /// Query parameters that only restate a default and are ignored in the comparison.
-const SAID_ANYWAY: [&str; 5] = ["", "isGlobal=false", "applied=false", "messageTTL=0", "deleteSchema=true"];
+const DEFAULT_PARAMETERS: [&str; 5] = ["", "isGlobal=false", "applied=false", "messageTTL=0", "deleteSchema=true"];
 
 /// Splits a request into method with path, query parameters (unordered) and body.
 fn parts(request: &str) -> (String, BTreeSet<&str>, Value) {
@@ -80,7 +80,7 @@ fn parts(request: &str) -> (String, BTreeSet<&str>, Value) {
     let (method, url) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
     let body = parts.next().map_or(Value::Null, |body| serde_json::from_str(body).unwrap_or(body.into()));
-    let query = query.split('&').filter(|part| !SAID_ANYWAY.contains(part)).collect();
+    let query = query.split('&').filter(|part| !DEFAULT_PARAMETERS.contains(part)).collect();
     // A colon need not be escaped in a path.
     (format!("{method} {}", path.replace("%3A", ":")), query, body)
 }
@@ -114,7 +114,7 @@ fn is_default(name: &str, value: &Value) -> bool {
 }
 
 #[test]
-fn verbs_ask_what_the_originals_client_asks() {
+fn verbs_send_the_same_requests_as_pulsars_client() {
     let mut wrong = Vec::new();
     for line in REQUESTS.lines().filter(|line| !line.starts_with('#')) {
         let columns: Vec<&str> = line.split('\t').collect();
@@ -155,7 +155,7 @@ fn every_verb_is_compared() {
 }
 
 #[test]
-fn mistakes_are_named_with_the_way_out() {
+fn usage_errors_suggest_a_fix() {
     let check = |line: &str, expected: &str| assert_eq!(requests(line), format!("! {expected}"), "{line}");
     check("topcs list t/n", "there is no group `topcs`: did you mean `topics`?");
     check("stats t", "`stats` belongs to a group: did you mean `topics stats`?");
@@ -189,7 +189,7 @@ fn mistakes_are_named_with_the_way_out() {
 }
 
 #[test]
-fn options_are_read_as_the_original_reads_them() {
+fn options_are_parsed_like_pulsar_admin() {
     let same = |a: &str, b: &str| assert_eq!(requests(a), requests(b));
     let skip = "topics skip t -s s -n 3";
     same(skip, "topics skip --subscription=s -n3 t");
@@ -220,7 +220,7 @@ fn everything_has_help() {
 }
 
 #[test]
-fn shells_hear_what_may_come_next() {
+fn completion_lists_the_next_words() {
     let check = |line: &str, expected: &[&str]| {
         let next = next_words(&words(line));
         assert!(expected.iter().all(|word| next.iter().any(|next| next == word)), "{line}: {next:?}");

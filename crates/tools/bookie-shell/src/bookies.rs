@@ -41,7 +41,7 @@ pub(crate) async fn registered(store: &dyn MetadataStore, bookie: &BookieId) -> 
 }
 
 /// Formats a bookie's id and address as one line, resolving its host name to an IP address.
-pub(crate) async fn shown(store: &dyn MetadataStore, bookie: &BookieId) -> Result<String, Failure> {
+pub(crate) async fn describe(store: &dyn MetadataStore, bookie: &BookieId) -> Result<String, Failure> {
     let (host, port) = match resolve(store, &LedgersRoot::default(), bookie).await {
         Ok(address) => address,
         Err(ResolveError::NotRegistered { .. }) => {

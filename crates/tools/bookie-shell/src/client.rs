@@ -41,7 +41,7 @@ pub(crate) fn config(settings: &Settings) -> Result<RemoteConfig, Failure> {
 
 /// Creates a ledger client over the given bookies. A bookie that is not registered and whose id is not an address is
 /// skipped; an operation that needs it fails with an error.
-pub(crate) async fn over(
+pub(crate) async fn for_bookies(
     store: &Arc<dyn MetadataStore>,
     settings: &Settings,
     bookies: &[BookieId],
@@ -60,7 +60,7 @@ pub(crate) async fn over(
 }
 
 /// Creates a client for an existing ledger, using the password from its metadata.
-pub(crate) async fn of(
+pub(crate) async fn for_ledger(
     store: &Arc<dyn MetadataStore>,
     settings: &Settings,
     metadata: &LedgerMetadata,
@@ -77,7 +77,7 @@ pub(crate) async fn of(
         verify: Verify::Digest,
         ..LedgersConfig::default()
     };
-    over(store, settings, &bookies, config).await
+    for_bookies(store, settings, &bookies, config).await
 }
 
 /// Returns the settings for a ledger that a command creates. It has no password.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use crate::Failure;
 use crate::formats::{EntryFormat, Formats, LedgerFormat};
-use crate::table::{Act, COMMANDS, Command, Opt, Takes};
+use crate::table::{Action, COMMANDS, Command, Opt, Takes};
 
 /// A parsed command line that has been validated against the command table.
 #[derive(Debug)]
@@ -18,12 +18,12 @@ pub struct Invocation {
     pub sets: Vec<String>,
     pub(crate) formats: Formats,
     pub(crate) command: &'static Command,
-    pub(crate) given: Given,
+    pub(crate) given: CommandArgs,
 }
 
 /// The options and arguments of one command.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct CommandArgs {
     /// The options by long name, with their values. If an option is repeated, the last value wins.
     options: Vec<(&'static str, Option<String>)>,
     pub(crate) arguments: Vec<String>,
@@ -64,10 +64,10 @@ impl Invocation {
             && matches!(word.as_str(), "-help" | "--help" | "-h")
             && find_option(command.options, word).is_none()
         {
-            let given = Given { options: Vec::new(), arguments: vec![name.to_owned()] };
+            let given = CommandArgs { options: Vec::new(), arguments: vec![name.to_owned()] };
             return Ok(Invocation { conf, sets, formats, command: find("help")?, given });
         }
-        let given = Given::parse(command, rest.get(1..).unwrap_or_default())?;
+        let given = CommandArgs::parse(command, rest.get(1..).unwrap_or_default())?;
         Ok(Invocation { conf, sets, formats, command, given })
     }
 }
@@ -75,8 +75,8 @@ impl Invocation {
 impl Invocation {
     /// Returns whether the command needs the id of the configured bookie
     /// ([`Settings::bookie_id`](crate::Settings::bookie_id)).
-    pub fn is_about_this_bookie(&self) -> bool {
-        matches!(self.command.act, Act::BookieSanity | Act::DecommissionBookie)
+    pub fn needs_bookie_id(&self) -> bool {
+        matches!(self.command.act, Action::BookieSanity | Action::DecommissionBookie)
     }
 }
 
@@ -85,10 +85,10 @@ pub(crate) fn find(name: &str) -> Result<&'static Command, Failure> {
     COMMANDS.iter().find(|command| command.name == name).ok_or_else(unknown)
 }
 
-impl Given {
-    fn parse(command: &'static Command, mut rest: &[String]) -> Result<Given, Failure> {
-        let mut given = Given::default();
-        if let Act::Refused(_) = command.act {
+impl CommandArgs {
+    fn parse(command: &'static Command, mut rest: &[String]) -> Result<CommandArgs, Failure> {
+        let mut given = CommandArgs::default();
+        if let Action::Unsupported(_) = command.act {
             // The options of an unsupported command are not parsed.
             return Ok(given);
         }
@@ -124,7 +124,7 @@ impl Given {
     ///
     /// # Errors
     /// [`Failure::Usage`] if the option is missing.
-    pub(crate) fn needed(&self, long: &str) -> Result<&str, Failure> {
+    pub(crate) fn required(&self, long: &str) -> Result<&str, Failure> {
         self.value(long).ok_or_else(|| Failure::Usage(format!("option `-{long}` must be given")))
     }
 
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         for (line, message) in [
             ("dance", "unknown command `dance`: `hulse shell help` lists the known ones"),
             ("listledgers -x", "unrecognized option `-x`"),

@@ -12,7 +12,7 @@ pub struct Console<'a> {
 
 impl Console<'_> {
     /// Prints one line.
-    pub(crate) fn say(&mut self, line: impl AsRef<str>) -> Result<(), Failure> {
+    pub(crate) fn print_line(&mut self, line: impl AsRef<str>) -> Result<(), Failure> {
         writeln!(self.out, "{}", line.as_ref()).map_err(|source| Failure::Console { source })
     }
 
@@ -24,7 +24,7 @@ impl Console<'_> {
             match answer.to_ascii_lowercase().as_str() {
                 "y" | "yes" => return Ok(true),
                 "n" | "no" => return Ok(false),
-                _ => self.say(format!("Invalid input: {answer}"))?,
+                _ => self.print_line(format!("Invalid input: {answer}"))?,
             }
         }
     }

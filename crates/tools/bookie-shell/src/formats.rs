@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ledger_ids_there_and_back() {
+    fn ledger_ids_round_trip() {
         for (format, id, text) in [
             (LedgerFormat::Long, 4711, "4711"),
             (LedgerFormat::Hex, 4711, "1267"),

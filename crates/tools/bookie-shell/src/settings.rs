@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_and_times() {
+    fn directories_timeouts_and_tls() {
         let settings = parse(&[("journalDirectory", "/j"), ("ledgerDirectories", "/a, /b")]).unwrap();
         assert_eq!(settings.journal_directories, [PathBuf::from("/j")]);
         assert_eq!(settings.ledger_directories, [PathBuf::from("/a"), PathBuf::from("/b")]);

@@ -9,7 +9,7 @@ pub(crate) struct Command {
     pub(crate) options: &'static [Opt],
     /// The positional arguments as shown in the help: `""` for none, `<x>` for required, `[x]` for optional.
     pub(crate) arguments: &'static str,
-    pub(crate) act: Act,
+    pub(crate) act: Action,
 }
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) enum Takes {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     Help,
     ListLedgers,
     LedgerMetadata,
@@ -65,23 +65,23 @@ pub(crate) enum Act {
     LedgerIndex,
     LocalConsistencyCheck,
     /// The command is not supported, for the given reason.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
-impl Act {
+impl Action {
     /// Returns whether the command computes ledger paths and therefore requires the hierarchical layout.
-    pub(crate) fn knows_paths_of_ledgers(self) -> bool {
+    pub(crate) fn needs_hierarchical_layout(self) -> bool {
         matches!(
             self,
-            Act::ListLedgers
-                | Act::LedgerMetadata
-                | Act::DeleteLedger
-                | Act::ReadLedger
-                | Act::SimpleTest
-                | Act::BookieSanity
-                | Act::ActiveLedgers
-                | Act::Recover
-                | Act::DecommissionBookie
+            Action::ListLedgers
+                | Action::LedgerMetadata
+                | Action::DeleteLedger
+                | Action::ReadLedger
+                | Action::SimpleTest
+                | Action::BookieSanity
+                | Action::ActiveLedgers
+                | Action::Recover
+                | Action::DecommissionBookie
         )
     }
 }
@@ -94,18 +94,18 @@ const fn value(short: &'static str, long: &'static str, about: &'static str) -> 
     Opt { short, long, takes: Takes::Value, about }
 }
 
-const fn command(name: &'static str, about: &'static str, options: &'static [Opt], act: Act) -> Command {
+const fn command(name: &'static str, about: &'static str, options: &'static [Opt], act: Action) -> Command {
     Command { name, about, options, arguments: "", act }
 }
 
-const fn for_bookie(name: &'static str, about: &'static str, options: &'static [Opt], act: Act) -> Command {
+const fn for_bookie(name: &'static str, about: &'static str, options: &'static [Opt], act: Action) -> Command {
     Command { name, about, options, arguments: "<bookie-id>", act }
 }
 
 /// Defines an unsupported command that works on the files of a Java bookie, which a Hulse bookie does not have.
-const fn other_disk(name: &'static str, about: &'static str) -> Command {
+const fn java_storage_command(name: &'static str, about: &'static str) -> Command {
     let why = "this command reads or converts the files of a Java bookie; use BookKeeper's own shell for those";
-    Command { name, about, options: &[], arguments: "[...]", act: Act::Refused(why) }
+    Command { name, about, options: &[], arguments: "[...]", act: Action::Unsupported(why) }
 }
 
 const COOKIE_FILE: Opt = value("cf", "cookie-file", "File with the cookie");
@@ -120,7 +120,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("", "bookieid", "Only ledgers with entries on this bookie"),
             value("l", "ledgerIdFormatter", "long, hex or uuid; overrides -ledgeridformat"),
         ],
-        Act::ListLedgers,
+        Action::ListLedgers,
     ),
     command(
         "ledgermetadata",
@@ -131,13 +131,13 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("", "restorefromfile", "Create the ledger's metadata from this file"),
             flag("", "update", "With -restorefromfile: replace existing metadata"),
         ],
-        Act::LedgerMetadata,
+        Action::LedgerMetadata,
     ),
     command(
         "deleteledger",
         "Delete a ledger",
         &[LEDGER, flag("f", "force", "Do not ask for confirmation")],
-        Act::DeleteLedger,
+        Action::DeleteLedger,
     ),
     command(
         "readledger",
@@ -150,7 +150,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             flag("m", "msg", "Print the entries' payloads"),
             flag("r", "force-recovery", "Recover and close the ledger first, which fences its writer"),
         ],
-        Act::ReadLedger,
+        Action::ReadLedger,
     ),
     command(
         "simpletest",
@@ -161,7 +161,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("a", "ackQuorum", "Ack quorum size (default 2)"),
             value("n", "numEntries", "Number of 100-byte entries (default 1000)"),
         ],
-        Act::SimpleTest,
+        Action::SimpleTest,
     ),
     command(
         "bookiesanity",
@@ -170,9 +170,9 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("e", "entries", "Number of entries (default 10)"),
             value("t", "timeout", "Timeout of each request in seconds (default 1)"),
         ],
-        Act::BookieSanity,
+        Action::BookieSanity,
     ),
-    command("bookieinfo", "Print free and total disk space of all bookies", &[], Act::BookieInfo),
+    command("bookieinfo", "Print free and total disk space of all bookies", &[], Action::BookieInfo),
     command(
         "listbookies",
         "List the writable bookies, the read-only bookies, and all bookies that have a cookie",
@@ -182,22 +182,22 @@ pub(crate) const COMMANDS: &[Command] = &[
             flag("a", "all", "List all bookies with a cookie, running or not"),
             flag("h", "hostnames", "Ignored; host names are always printed"),
         ],
-        Act::ListBookies,
+        Action::ListBookies,
     ),
     command(
         "endpointinfo",
         "Print the addresses that a bookie has published",
         &[value("b", "bookieid", "Bookie id")],
-        Act::EndpointInfo,
+        Action::EndpointInfo,
     ),
     command(
         "clusterinfo",
         "Count the cluster's bookies and report whether ledgers are under-replicated",
         &[],
-        Act::ClusterInfo,
+        Action::ClusterInfo,
     ),
-    command("whatisinstanceid", "Print the instance id of the cluster", &[], Act::WhatIsInstanceId),
-    command("initnewcluster", "Write the metadata of a new cluster", &[], Act::InitNewCluster),
+    command("whatisinstanceid", "Print the instance id of the cluster", &[], Action::WhatIsInstanceId),
+    command("initnewcluster", "Write the metadata of a new cluster", &[], Action::InitNewCluster),
     command(
         "metaformat",
         "Delete the metadata of all ledgers and bookies, and initialize a new cluster",
@@ -205,7 +205,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             flag("n", "nonInteractive", "Do not ask for confirmation"),
             flag("f", "force", "With -n: delete existing metadata"),
         ],
-        Act::MetaFormat,
+        Action::MetaFormat,
     ),
     command(
         "nukeexistingcluster",
@@ -215,12 +215,12 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("i", "instanceid", "Instance id, to confirm that this is the intended cluster"),
             flag("f", "force", "Skip the instance id check (instead of -i)"),
         ],
-        Act::NukeExistingCluster,
+        Action::NukeExistingCluster,
     ),
-    for_bookie("cookie_create", "Store a bookie's cookie", &[COOKIE_FILE], Act::CookieCreate),
-    for_bookie("cookie_update", "Replace a bookie's cookie", &[COOKIE_FILE], Act::CookieUpdate),
-    for_bookie("cookie_get", "Print a bookie's cookie", &[], Act::CookieGet),
-    for_bookie("cookie_delete", "Delete a bookie's cookie", &[], Act::CookieDelete),
+    for_bookie("cookie_create", "Store a bookie's cookie", &[COOKIE_FILE], Action::CookieCreate),
+    for_bookie("cookie_update", "Replace a bookie's cookie", &[COOKIE_FILE], Action::CookieUpdate),
+    for_bookie("cookie_get", "Print a bookie's cookie", &[], Action::CookieGet),
+    for_bookie("cookie_delete", "Delete a bookie's cookie", &[], Action::CookieDelete),
     for_bookie(
         "cookie_generate",
         "Generate a bookie's cookie and write it to a file",
@@ -231,7 +231,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("i", "instance-id", "Instance id of the cluster (default: read from the metadata store)"),
             value("o", "output-file", "The file to write"),
         ],
-        Act::CookieGenerate,
+        Action::CookieGenerate,
     ),
     command(
         "listunderreplicated",
@@ -243,22 +243,22 @@ pub(crate) const COMMANDS: &[Command] = &[
             flag("prw", "printreplicationworkerid", "Print the replication worker that is repairing the ledger"),
             flag("c", "onlydisplayledgercount", "Print only the number of ledgers"),
         ],
-        Act::ListUnderReplicated,
+        Action::ListUnderReplicated,
     ),
-    command("queryautorecoverystatus", "List ledgers that are being re-replicated", &[], Act::AutoRecoveryStatus),
+    command("queryautorecoverystatus", "List ledgers that are being re-replicated", &[], Action::AutoRecoveryStatus),
     command(
         "autorecovery",
         "Enable or disable auto-recovery in the cluster, or print its state",
         &[flag("e", "enable", "Enable auto-recovery"), flag("d", "disable", "Disable auto-recovery")],
-        Act::AutoRecovery,
+        Action::AutoRecovery,
     ),
     command(
         "lostbookierecoverydelay",
         "Print or set how many seconds a bookie may be down before its ledgers are re-replicated",
         &[flag("g", "get", "Print the delay"), value("s", "set", "Set the delay, in seconds")],
-        Act::LostBookieRecoveryDelay,
+        Action::LostBookieRecoveryDelay,
     ),
-    command("whoisauditor", "Print which process is the auditor", &[], Act::WhoIsAuditor),
+    command("whoisauditor", "Print which process is the auditor", &[], Action::WhoIsAuditor),
     Command {
         name: "readlog",
         about: "Print the entries in a segment of a stopped bookie",
@@ -270,22 +270,22 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("ep", "endpos", "Only entries that start at or before this offset"),
         ],
         arguments: "<number or file name of the segment>",
-        act: Act::ReadLog,
+        act: Action::ReadLog,
     },
     Command {
         name: "readlogmetadata",
         about: "Print how many bytes of a segment belong to each ledger; the bookie must be stopped",
         options: &[],
         arguments: "<number or file name of the segment>",
-        act: Act::ReadLogMetadata,
+        act: Action::ReadLogMetadata,
     },
     command(
         "activeledgers",
         "Print the ledgers in a segment that still exist; the bookie must be stopped",
         &[value("l", "logId", "Number of the segment")],
-        Act::ActiveLedgers,
+        Action::ActiveLedgers,
     ),
-    command("lastmark", "Print the end position of a stopped bookie's log", &[], Act::LastMark),
+    command("lastmark", "Print the end position of a stopped bookie's log", &[], Action::LastMark),
     command(
         "listfilesondisc",
         "List the segments of a stopped bookie",
@@ -294,20 +294,20 @@ pub(crate) const COMMANDS: &[Command] = &[
             flag("log", "entrylog", "Entry logs: the sorted segments that compaction has written"),
             flag("idx", "index", "Index files: there are none, each segment holds its own"),
         ],
-        Act::ListFiles,
+        Action::ListFiles,
     ),
     Command {
         name: "ledger",
         about: "Print the location of each entry of a ledger; the bookie must be stopped",
         options: &[flag("m", "meta", "Print the ledger's entry count and state instead")],
         arguments: "<ledger-id>",
-        act: Act::LedgerIndex,
+        act: Action::LedgerIndex,
     },
     command(
         "localconsistencycheck",
         "Verify the checksum of every record of a stopped bookie",
         &[],
-        Act::LocalConsistencyCheck,
+        Action::LocalConsistencyCheck,
     ),
     Command {
         name: "recover",
@@ -327,54 +327,54 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("rate", "replicationRate", "Rate limit in bytes per second"),
         ],
         arguments: "<bookie-id[,bookie-id...]>",
-        act: Act::Recover,
+        act: Action::Recover,
     },
     command(
         "decommissionbookie",
         "Wait until no ledger needs a stopped bookie, then delete its cookie; auto-recovery does the copying",
         &[value("", "bookieid", "Bookie to decommission (default: the configured bookie)")],
-        Act::DecommissionBookie,
+        Action::DecommissionBookie,
     ),
-    command("triggeraudit", "Make the auditor check for lost bookies now", &[], Act::TriggerAudit),
+    command("triggeraudit", "Make the auditor check for lost bookies now", &[], Action::TriggerAudit),
     Command {
         name: "forceauditchecks",
         about: "Force the auditor's periodic checks to run",
         options: &[],
         arguments: "[...]",
-        act: Act::Refused(
+        act: Action::Unsupported(
             "this command affects only BookKeeper's Java auditor, when that starts; use `triggeraudit` to check for lost bookies",
         ),
     },
-    other_disk("readjournal", "Print a journal file"),
-    other_disk("initbookie", "Check that a new bookie's directories are empty"),
-    other_disk("bookieformat", "Delete a bookie's data"),
-    other_disk("updatecookie", "Change the host name or the directories in cookies"),
-    other_disk("convert-to-db-storage", "Convert an index"),
-    other_disk("convert-to-interleaved-storage", "Convert an index"),
-    other_disk("rebuild-db-ledger-locations-index", "Rebuild an index"),
-    other_disk("rebuild-db-ledgers-index", "Rebuild an index"),
-    other_disk("check-db-ledgers-index", "Check an index"),
-    other_disk("regenerate-interleaved-storage-index-file", "Rebuild an index"),
+    java_storage_command("readjournal", "Print a journal file"),
+    java_storage_command("initbookie", "Check that a new bookie's directories are empty"),
+    java_storage_command("bookieformat", "Delete a bookie's data"),
+    java_storage_command("updatecookie", "Change the host name or the directories in cookies"),
+    java_storage_command("convert-to-db-storage", "Convert an index"),
+    java_storage_command("convert-to-interleaved-storage", "Convert an index"),
+    java_storage_command("rebuild-db-ledger-locations-index", "Rebuild an index"),
+    java_storage_command("rebuild-db-ledgers-index", "Rebuild an index"),
+    java_storage_command("check-db-ledgers-index", "Check an index"),
+    java_storage_command("regenerate-interleaved-storage-index-file", "Rebuild an index"),
     Command {
         name: "updateledgers",
         about: "Replace this bookie's id in all ledgers",
         options: &[],
         arguments: "[...]",
-        act: Act::Refused(RENAME),
+        act: Action::Unsupported(RENAME),
     },
     Command {
         name: "updateBookieInLedger",
         about: "Replace a bookie's id in all ledgers",
         options: &[],
         arguments: "[...]",
-        act: Act::Refused(RENAME),
+        act: Action::Unsupported(RENAME),
     },
     Command {
         name: "help",
         about: "Print this list, or the options of a command",
         options: &[],
         arguments: "[COMMAND]",
-        act: Act::Help,
+        act: Action::Help,
     },
 ];
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bookie::{Bookie, BookieConfig};
 use bookie_shell::{Console, Invocation, Settings};
-use bookkeeper_proto::{AddDone, AddOp, AddSink, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bookkeeper_proto::{
+    AddDone, AddOp, AddSink, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey,
+};
 use bytes::Bytes;
 use disk::RealDisk;
 use metadata::{ConnectOptions, Expected, ServiceUri};
@@ -18,9 +20,9 @@ use tempfile::TempDir;
 const KEY: MasterKey = MasterKey([5; 20]);
 const URI: &str = "metadata-store:memory:shell-disk";
 
-struct Ends(mpsc::Sender<Vec<AddDone>>);
+struct CompletionSink(mpsc::Sender<Vec<AddDone>>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         self.0.send(done).unwrap();
     }
@@ -32,17 +34,17 @@ fn folder() -> TempDir {
     let disk = Arc::new(RealDisk::open(folder.path().join("hulse")).unwrap());
     let config = BookieConfig { segment_bytes: 64 << 10, reserve_bytes: 0, ..BookieConfig::default() };
     let (bookie, _) = Bookie::open(config, disk).unwrap();
-    let (sender, ends) = mpsc::channel();
-    let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
+    let (sender, completions) = mpsc::channel();
+    let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
     for (ledger, entry) in [(7, 0), (7, 1), (8, 0), (7, 2)] {
         let (ledger, entry) = (LedgerId(ledger), EntryId(entry));
         let header = EntryHeader { ledger, entry, last_add_confirmed: entry.previous(), length: 7 };
         let payload = Bytes::from(format!("entry-{entry}"));
         let crc = crc32c::crc32c(&payload);
         let bytes = EntryBuf::new(&header, &Digester::Crc32c, b"", payload, crc);
-        bookie.add(AddOp { ledger, entry, key: KEY, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
+        bookie.add(AddOp { ledger, entry, key: KEY, recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) }, &sink);
         // Wait for each add, so that every entry has its own commit and the layout is deterministic.
-        let done = ends.recv_timeout(Duration::from_secs(20)).unwrap();
+        let done = completions.recv_timeout(Duration::from_secs(20)).unwrap();
         done.into_iter().for_each(|done| drop(done.result.unwrap()));
     }
     bookie.fence(LedgerId(7), KEY).unwrap();
@@ -116,7 +118,7 @@ fn segments_and_what_is_in_them() {
 }
 
 #[test]
-fn one_ledger_and_those_that_exist() {
+fn ledger_index_and_active_ledgers() {
     let folder = folder();
     let run = |line: &str| run(folder.path(), line);
     let index = run("ledger 7");
@@ -141,7 +143,7 @@ fn one_ledger_and_those_that_exist() {
 }
 
 #[test]
-fn damage_and_running_bookies() {
+fn corruption_and_running_bookies() {
     let folder = folder();
     let path = folder.path().join("hulse/log/1.seg");
     let mut bytes = std::fs::read(&path).unwrap();

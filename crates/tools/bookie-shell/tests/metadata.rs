@@ -286,7 +286,7 @@ async fn auto_recovery() {
 }
 
 #[tokio::test]
-async fn the_life_of_a_cluster() {
+async fn cluster_is_initialized_formatted_and_nuked() {
     let cluster = Cluster::empty("the-life-of-a-cluster-empty").await;
     let uri = &cluster.1;
     let without = "! `/ledgers/INSTANCEID` does not exist: initialize the cluster first (`initnewcluster`)\n";
@@ -344,7 +344,7 @@ async fn the_life_of_a_cluster() {
 }
 
 #[tokio::test]
-async fn what_is_not_here_says_so() {
+async fn unsupported_commands_explain_why() {
     let cluster = Cluster::new("what-is-not-here-says-so").await;
     for line in ["forceauditchecks -calc", "readjournal -m 5", "rebuild-db-ledgers-index -v"] {
         let name = line.split(' ').next().unwrap();

@@ -9,8 +9,8 @@ use bookie::{BookieConfig, LogFolder, Storage, StorageConfig};
 use bookie_server::wire::{DiskSpace, Server, Space, WireConfig, WireStats};
 use bookie_shell::{Console, Invocation, Settings};
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieId, DigestType, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, LedgerMetadata,
-    LedgerState, MasterKey, Seat, Segment,
+    AddDone, AddOp, AddSink, BookieId, DigestType, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId,
+    LedgerMetadata, LedgerState, MasterKey, Segment,
 };
 use bytes::Bytes;
 use disk::simulated::SimDisk;
@@ -105,7 +105,7 @@ fn writing_and_reading_tests_leave_nothing_behind() {
 }
 
 #[test]
-fn disk_space_of_those_that_answer() {
+fn bookieinfo_reports_disk_space() {
     let cluster = Cluster::new("shell-wire-space");
     let mut ids: Vec<String> = (0..3).map(|bookie| cluster.id(bookie)).collect();
     ids.sort();
@@ -122,9 +122,9 @@ fn disk_space_of_those_that_answer() {
     cluster.stop();
 }
 
-struct Ends(mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         done.into_iter().for_each(|done| self.0.send(done).unwrap());
     }
@@ -150,8 +150,8 @@ fn write_open_ledger(cluster: &Cluster) {
     };
     cluster.runtime.block_on(async {
         cluster.store.put("/ledgers/00/0000/L0007", metadata.encode(), Expected::Absent).await.unwrap();
-        let (sender, mut ends) = mpsc::unbounded_channel();
-        let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
+        let (sender, mut completions) = mpsc::unbounded_channel();
+        let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
         for bookie in 0..2 {
             let access = RemoteBookie::new(&cluster.id(bookie), RemoteConfig::default(), &Handle::current());
             for (entry, lac) in [(0, -1), (1, -1), (2, 0)] {
@@ -163,15 +163,18 @@ fn write_open_ledger(cluster: &Cluster) {
                 let crc = crc32c::crc32c(&payload);
                 let bytes = EntryBuf::new(&header, &digester, b"", payload, crc);
                 let key = MasterKey::from_password(b"secret");
-                access.add(AddOp { ledger, entry, key, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
-                ends.recv().await.unwrap().result.unwrap();
+                access.add(
+                    AddOp { ledger, entry, key, recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) },
+                    &sink,
+                );
+                completions.recv().await.unwrap().result.unwrap();
             }
         }
     });
 }
 
 #[test]
-fn entries_of_a_ledger_up_to_what_is_confirmed_and_on_one_bookie() {
+fn readledger_reads_up_to_the_lac_or_from_one_bookie() {
     let cluster = Cluster::new("shell-wire-entries");
     write_open_ledger(&cluster);
     let line = |entry: i64| format!("--------- Lid=7, Eid={entry}, EntrySize=7 ---------\n");
@@ -197,7 +200,7 @@ fn entries_of_a_ledger_up_to_what_is_confirmed_and_on_one_bookie() {
 }
 
 #[test]
-fn what_a_bookie_has_is_copied_to_another() {
+fn recover_copies_entries_to_another_bookie() {
     let cluster = Cluster::new("shell-wire-recover");
     write_open_ledger(&cluster);
     let [leaving, stays, new] = [0, 1, 2].map(|bookie| cluster.id(bookie));

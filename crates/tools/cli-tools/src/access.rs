@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sent_without_the_protection_that_was_asked_for() {
+    fn unsupported_security_options_are_rejected() {
         for (option, expected) in [
             ("--encryption-key-name=key", "do not encrypt"),
             ("--proxy-url=pulsar+ssl://proxy:4443", "use the proxy's address as the service URL"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn options_count_more_than_the_file() {
+    fn options_override_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("client.conf");
         let lines = "brokerServiceUrl=pulsar+ssl://a\nauthPlugin=basic\nauthParams=userId:u,password:p4ss\ntlsAllowInsecureConnection=true\n";

@@ -40,7 +40,7 @@ impl Failure {
     /// Formats the error with its causes and, if there is one, a hint on how to fix it.
     pub(crate) fn explain(&self) -> String {
         let mut text = chain(self);
-        if let Some(way_out) = way_out(self) {
+        if let Some(way_out) = hint_for(self) {
             text.push('\n');
             text.push_str(&way_out);
         }
@@ -63,7 +63,7 @@ pub fn chain(error: &dyn Error) -> String {
     text
 }
 
-fn way_out(failure: &Failure) -> Option<String> {
+fn hint_for(failure: &Failure) -> Option<String> {
     let open = match failure {
         Failure::Open(open) => open,
         Failure::Send(SendError::Ended(open)) | Failure::Receive(ReceiveError::Ended(open)) => open,
@@ -89,16 +89,16 @@ fn way_out(failure: &Failure) -> Option<String> {
             "The binary protocol usually uses port 6650, not the HTTP port. A TLS port, usually 6651, needs a pulsar+ssl:// address."
                 .to_owned(),
         ),
-        RequestError::Connect(ConnectError::Tls { source, .. }) => Some(way_out_of_tls(&source.to_string())),
+        RequestError::Connect(ConnectError::Tls { source, .. }) => Some(tls_hint(&source.to_string())),
         RequestError::Refused { code, message } | RequestError::Connect(ConnectError::Refused { code, message, .. }) => {
-            way_out_of_refusal(*code, &message.to_lowercase(), topic)
+            server_error_hint(*code, &message.to_lowercase(), topic)
         }
         _ => None,
     }
 }
 
 /// Returns the hint for a TLS error. `reason` is the message of the TLS library.
-fn way_out_of_tls(reason: &str) -> String {
+fn tls_hint(reason: &str) -> String {
     let text = if reason.contains("UnknownIssuer") {
         "Specify the PEM file with the CA certificate that signed the server's certificate: --trust-cert-file FILE, or tlsTrustCertsFilePath in client.conf."
     } else if reason.contains("not valid for name") {
@@ -113,7 +113,7 @@ fn way_out_of_tls(reason: &str) -> String {
 
 /// Returns the hint for a server error. One code can have several causes that only `message` distinguishes; Hulse and
 /// Pulsar use the same messages. `topic` is the requested topic or namespace.
-fn way_out_of_refusal(code: ServerError, message: &str, topic: &str) -> Option<String> {
+fn server_error_hint(code: ServerError, message: &str, topic: &str) -> Option<String> {
     let create = |path: &str| format!("curl -X PUT http://HOST:8080/admin/v2/{path}");
     let name = TopicName::parse(topic).ok();
     let text = match code {
@@ -171,7 +171,7 @@ mod tests {
     use super::Failure;
 
     #[test]
-    fn causes_and_ways_out() {
+    fn errors_include_causes_and_hints() {
         let check = |source: RequestError, line: &str, way_out: &str| {
             let failure: Failure = OpenError::Request { doing: "find topic", topic: "t".to_owned(), source }.into();
             let text = failure.explain();

@@ -22,13 +22,13 @@ mod access;
 pub mod client;
 mod failure;
 mod options;
-mod pace;
 pub mod perf;
+mod rate_schedule;
 mod runtime;
 mod secret;
 mod terminal;
 pub mod tokens;
 
 pub use failure::chain;
-pub use options::{called_as, long_options};
-pub use terminal::{complain, say};
+pub use options::{expand_program_name, long_options};
+pub use terminal::{print_error, print_line};

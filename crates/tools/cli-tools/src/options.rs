@@ -82,7 +82,7 @@ const PROGRAMS: [(&str, &str); 3] = [("pulsar-admin", "admin"), ("pulsar-client"
 
 /// Inserts the subcommand that corresponds to the program name, if the binary was invoked under the name of a Pulsar
 /// tool.
-pub fn called_as(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub fn expand_program_name(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     let name = arguments.first().and_then(|path| Path::new(path).file_name());
     if let Some((_, command)) = PROGRAMS.iter().find(|(program, _)| name.is_some_and(|name| name == *program)) {
@@ -118,12 +118,12 @@ pub fn long_options(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsStri
 mod tests {
     use std::ffi::OsString;
 
-    use super::{called_as, long_options};
+    use super::{expand_program_name, long_options};
 
     #[test]
-    fn links_with_the_names_of_the_originals_programs() {
+    fn pulsar_program_names_select_a_subcommand() {
         let check = |given: &str, expected: &str| {
-            let got = called_as(given.split(' ').map(OsString::from));
+            let got = expand_program_name(given.split(' ').map(OsString::from));
             let expected: Vec<OsString> = expected.split(' ').map(OsString::from).collect();
             assert_eq!(got, expected);
         };

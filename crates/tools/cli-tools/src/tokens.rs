@@ -9,7 +9,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use authentication::signing::{self, CheckingKey, SigningKey};
+use authentication::signing::{self, SigningKey, VerifyingKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::builder::PossibleValuesParser;
@@ -17,7 +17,7 @@ use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
 use crate::secret::Secret;
-use crate::terminal::{complain, say};
+use crate::terminal::{print_error, print_line};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -131,11 +131,11 @@ pub fn run(command: &Command) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // Like `pulsar tokens`, print usage errors without a prefix.
         Err(Failure::Usage(text)) => {
-            complain(&text);
+            print_error(&text);
             ExitCode::FAILURE
         }
         Err(failure) => {
-            complain(&format!("hulse tokens: {}", failure.explain()));
+            print_error(&format!("hulse tokens: {}", failure.explain()));
             ExitCode::FAILURE
         }
     }
@@ -181,7 +181,7 @@ fn create(arguments: &Create) -> Result<(), Failure> {
         Some(time) => Some(now().checked_add(time).ok_or_else(|| usage("--expiry-time is too far away"))?),
         None => None,
     };
-    say(&key.sign(&arguments.subject, expires, &arguments.headers)?);
+    print_line(&key.sign(&arguments.subject, expires, &arguments.headers)?);
     Ok(())
 }
 
@@ -195,14 +195,14 @@ fn show(token: &Token) -> Result<(), Failure> {
         let bytes = signing::decoded(part).ok_or_else(|| usage("the token cannot be read: expected base64 text"))?;
         Ok::<_, Failure>(String::from_utf8_lossy(&bytes).into_owned())
     };
-    say(&format!("{}\n---\n{}", text(header)?, text(claims)?));
+    print_line(&format!("{}\n---\n{}", text(header)?, text(claims)?));
     Ok(())
 }
 
 fn validate(arguments: &Validate) -> Result<(), Failure> {
     let key = match (&arguments.secret_key, &arguments.public_key) {
-        (Some(Secret(key)), None) => CheckingKey::secret(key)?,
-        (None, Some(Secret(key))) => CheckingKey::public(key)?,
+        (Some(Secret(key)), None) => VerifyingKey::secret(key)?,
+        (None, Some(Secret(key))) => VerifyingKey::public(key)?,
         (None, None) => {
             return Err(usage("Either --secret-key or --public-key needs to be passed for signing a token"));
         }
@@ -217,7 +217,7 @@ fn validate(arguments: &Validate) -> Result<(), Failure> {
     }
     let claims =
         key.claims(&arguments.token.read()?, now()).map_err(|refused| usage(&format!("not valid: {refused}")))?;
-    say(&java::text(&claims).unwrap_or_else(|| String::from_utf8_lossy(&claims).into_owned()));
+    print_line(&java::text(&claims).unwrap_or_else(|| String::from_utf8_lossy(&claims).into_owned()));
     Ok(())
 }
 
@@ -299,7 +299,7 @@ mod tests {
     use super::relative_time;
 
     #[test]
-    fn times_as_the_original_reads_them() {
+    fn relative_times_are_parsed_like_pulsar() {
         for (text, seconds) in [
             ("90", Some(90)),
             ("90s", Some(90)),

@@ -73,7 +73,7 @@ pub(super) struct Patterns(Vec<Regex>);
 impl Patterns {
     fn new(policy: &str, texts: &[String]) -> Result<Patterns, BrokerError> {
         let read = |text: &String| {
-            whole(text).ok_or_else(|| {
+            compile_anchored(text).ok_or_else(|| {
                 let message =
                     format!("`{text}` in isolation policy `{policy}` is not a valid regular expression (RE2 syntax)");
                 BrokerError::new(BrokerErrorKind::InvalidArgument, message)
@@ -94,7 +94,7 @@ impl Patterns {
             UnloadScope::Changed if keeps_brokers => &before ^ &now,
             UnloadScope::Changed | UnloadScope::AllMatching => &before | &now,
         };
-        Patterns(moved.into_iter().filter_map(|text| whole(text)).collect())
+        Patterns(moved.into_iter().filter_map(|text| compile_anchored(text)).collect())
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -107,26 +107,26 @@ impl Patterns {
     }
 }
 
-fn whole(pattern: &str) -> Option<Regex> {
+fn compile_anchored(pattern: &str) -> Option<Regex> {
     Regex::new(pattern).and_then(|_| Regex::new(&format!("^(?:{pattern})$"))).ok()
 }
 
 /// The brokers that own the other namespaces of an anti-affinity group.
 #[derive(Default)]
-pub(super) struct Rivals {
+pub(super) struct AntiAffinityLoad {
     /// Lists each broker once for every such namespace of which it owns bundles.
-    pub(super) at: Vec<String>,
+    pub(super) owners: Vec<String>,
     /// The failure domains. Brokers that are in none count as one common domain.
     pub(super) domains: BTreeMap<String, FailureDomain>,
 }
 
-impl Rivals {
+impl AntiAffinityLoad {
     /// Returns how many of the namespaces are in the broker's failure domain, and how many on the broker itself. Lower
     /// is better.
-    pub(super) fn near(&self, broker: &str) -> (usize, usize) {
+    pub(super) fn count_near(&self, broker: &str) -> (usize, usize) {
         let domain = |broker: &str| self.domains.values().position(|domain| domain.brokers.contains(broker));
-        let in_domain = self.at.iter().filter(|other| domain(other) == domain(broker)).count();
-        (in_domain, self.at.iter().filter(|other| *other == broker).count())
+        let in_domain = self.owners.iter().filter(|other| domain(other) == domain(broker)).count();
+        (in_domain, self.owners.iter().filter(|other| *other == broker).count())
     }
 }
 
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scope_says_what_moves() {
+    fn the_unload_scope_selects_the_namespaces_to_unload() {
         let old = policy(&["a", "b"], "p", "none");
         for (primary, scope, expected) in
             [("p", "changed", "ac"), ("q", "changed", "abc"), ("p", "all_matching", "abc"), ("q", "none", "")]
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn domains_count_before_brokers() {
         let domains = serde_json::from_value(json!({"one": {"brokers": ["a", "b"]}})).unwrap();
-        let rivals = Rivals { at: ["a", "a", "c"].map(str::to_owned).into(), domains };
-        assert_eq!(["a", "b", "c", "d"].map(|broker| rivals.near(broker)), [(2, 2), (2, 0), (1, 1), (1, 0)]);
+        let load = AntiAffinityLoad { owners: ["a", "a", "c"].map(str::to_owned).into(), domains };
+        assert_eq!(["a", "b", "c", "d"].map(|broker| load.count_near(broker)), [(2, 2), (2, 0), (1, 1), (1, 0)]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaType};
 use bytes::Bytes;
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::Position;
 use policies::avro;
 use policies::events::{self, Event};
@@ -20,7 +20,7 @@ use pulsar_proto::proto::{self, MessageMetadata};
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{AccessMode, NewProducer, Outgoing, Peer, Publish};
 
-use crate::neighbours::asked_at;
+use crate::peer_brokers::peer_url;
 use crate::serving::Broker;
 
 /// Cache of the Avro schemas that events were written with, by version.
@@ -45,16 +45,16 @@ fn schema(avro: &'static str) -> Schema {
 impl Broker {
     /// Creates a client for topics that another broker serves.
     pub(crate) fn client_of(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
-        let neighbours = self.inner().neighbours.get();
-        let url = match neighbours {
-            Some(neighbours) => asked_at(&**neighbours, &owner.native_url, owner.native_url_tls.as_deref())?,
+        let peers = self.inner().peers.get();
+        let url = match peers {
+            Some(peers) => peer_url(&**peers, &owner.native_url, owner.native_url_tls.as_deref())?,
             None => &owner.native_url,
         };
         let url = url.parse().map_err(|error: client::UrlError| {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
-        let ours = neighbours.map(|neighbours| neighbours.client_options()).unwrap_or_default();
-        Ok(client::Client::new(url, client::ClientOptions { operation_timeout: super::READ_BACK, ..ours }))
+        let ours = peers.map(|neighbours| neighbours.client_options()).unwrap_or_default();
+        Ok(client::Client::new(url, client::ClientOptions { operation_timeout: super::READ_BACK_TIMEOUT, ..ours }))
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn position(id: MessageId) -> Position {
     Position::new(id.ledger_id, id.entry_id)
 }
 
-fn damaged(error: impl std::fmt::Display) -> BrokerError {
+fn corrupt_entry(error: impl std::fmt::Display) -> BrokerError {
     BrokerError::new(BrokerErrorKind::Metadata, format!("cannot decode an entry: {error}"))
 }
 
@@ -76,11 +76,11 @@ impl Broker {
     }
 
     fn messages_in(&self, entry: Bytes) -> Result<Vec<StoredEvent>, BrokerError> {
-        let block = PayloadBlock::parse(entry).map_err(damaged)?;
-        let metadata = MessageMetadata::decode(block.metadata().map_err(damaged)?).map_err(damaged)?;
-        let (stored, size) = (block.payload().map_err(damaged)?, metadata.uncompressed_size() as usize);
-        let payload =
-            decompress(metadata.compression(), &stored, size, self.config().max_message_bytes).map_err(damaged)?;
+        let block = PayloadBlock::parse(entry).map_err(corrupt_entry)?;
+        let metadata = MessageMetadata::decode(block.metadata().map_err(corrupt_entry)?).map_err(corrupt_entry)?;
+        let (stored, size) = (block.payload().map_err(corrupt_entry)?, metadata.uncompressed_size() as usize);
+        let payload = decompress(metadata.compression(), &stored, size, self.config().max_message_bytes)
+            .map_err(corrupt_entry)?;
         let version = metadata.schema_version.as_deref().and_then(|bytes| bytes.try_into().ok());
         let schema_version = version.map(i64::from_be_bytes);
         // A message without a key does not refer to any topic.
@@ -93,7 +93,7 @@ impl Broker {
         };
         let mut events = Vec::new();
         for message in BatchReader::new(payload, u32::try_from(count).unwrap_or(0)) {
-            let message = message.map_err(damaged)?;
+            let message = message.map_err(corrupt_entry)?;
             let is_null = message.metadata.null_value();
             events.extend(event(message.metadata.partition_key, is_null, message.body));
         }
@@ -134,12 +134,12 @@ impl Broker {
         event: Event,
     ) -> Result<Position, BrokerError> {
         match self.owner(topic).await? {
-            (_, Owner::Us { .. }) => self.publish_here(topic, avro, event).await,
-            (_, Owner::Other(other)) => self.publish_there(topic, avro, event, &other).await,
+            (_, Owner::Us { .. }) => self.publish_locally(topic, avro, event).await,
+            (_, Owner::Other(other)) => self.publish_remotely(topic, avro, event, &other).await,
         }
     }
 
-    async fn publish_there(
+    async fn publish_remotely(
         &self,
         topic: &TopicName,
         avro: &'static str,
@@ -147,7 +147,7 @@ impl Broker {
         owner: &NamespaceEphemeralData,
     ) -> Result<Position, BrokerError> {
         let cannot = |error: &dyn std::error::Error| {
-            let message = format!("cannot write to {topic} at {}: {}", owner.native_url, Chain(error));
+            let message = format!("cannot write to {topic} at {}: {}", owner.native_url, ErrorChain(error));
             BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
         };
         // Schema versions are the same on every broker, so the schema can be registered here.
@@ -163,7 +163,7 @@ impl Broker {
                     .map(|(key, value)| proto::KeyValue { key: key.to_owned(), value: value.to_owned() })
                     .into(),
             }),
-            send_timeout: Some(super::READ_BACK),
+            send_timeout: Some(super::READ_BACK_TIMEOUT),
             ..Default::default()
         };
         let producer = client.producer(topic.as_str(), options).await.map_err(|error| cannot(&error))?;
@@ -181,7 +181,12 @@ impl Broker {
         Ok(position(sent))
     }
 
-    async fn publish_here(&self, topic: &TopicName, avro: &'static str, event: Event) -> Result<Position, BrokerError> {
+    async fn publish_locally(
+        &self,
+        topic: &TopicName,
+        avro: &'static str,
+        event: Event,
+    ) -> Result<Position, BrokerError> {
         let outbox = self.new_outbox();
         let request = NewProducer {
             topic: topic.clone(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::Position;
 use policies::events::TopicPoliciesTable;
 use pulsar_proto::{NamespaceName, TopicName};
@@ -14,28 +14,28 @@ use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
 
 use super::events::{Schemas, StoredEvent, position};
-use super::{Followed, Progress, change_events};
+use super::{FollowedNamespace, Progress, change_events};
 use crate::serving::Broker;
 
 /// Base delay before reading again, which gives the topic's next owner time to take it over.
-const RETURN_AFTER: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// How often to check, while no message arrives from another broker, whether that broker still owns the topic.
-const LOOK_AROUND: Duration = Duration::from_secs(1);
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of messages in flight to the reader.
 const PERMITS: u32 = 100;
 
 impl Broker {
-    pub(super) async fn follow(self, name: NamespaceName, followed: Arc<Followed>) {
+    pub(super) async fn follow(self, name: NamespaceName, followed: Arc<FollowedNamespace>) {
         // Both branches may be cancelled at any time: the policies that were read stay in effect.
         tokio::select! {
             () = self.keep_following(&name, &followed) => {}
-            () = followed.over.notified() => {}
+            () = followed.deleted.notified() => {}
         }
     }
 
-    async fn keep_following(&self, name: &NamespaceName, followed: &Followed) {
+    async fn keep_following(&self, name: &NamespaceName, followed: &FollowedNamespace) {
         let Ok(topic) = change_events(name) else { return };
         let mut failures = 0;
         loop {
@@ -45,7 +45,7 @@ impl Broker {
                 Ok(true) => self.read_events(&topic, followed).await,
                 Ok(false) => {
                     // No topic-level policy was ever set in this namespace, which is the usual case.
-                    self.begin_anew(name, TopicPoliciesTable::default(), Position::EARLIEST, followed);
+                    self.replace_topic_policies(name, TopicPoliciesTable::default(), Position::EARLIEST, followed);
                     if changes.next().await.is_none() {
                         return;
                     }
@@ -58,28 +58,34 @@ impl Broker {
                 && failures % 10 == 3
             {
                 // Brief failures are normal when brokers restart, so only lasting ones are logged.
-                tracing::error!(%topic, error = %Chain(&error), "cannot read topic-level policies: the last known ones stay in effect");
+                tracing::error!(%topic, error = %ErrorChain(&error), "cannot read topic-level policies: the last known ones stay in effect");
             }
-            tokio::time::sleep(RETURN_AFTER * (failures + 1).min(20)).await;
+            tokio::time::sleep(RETRY_DELAY * (failures + 1).min(20)).await;
         }
     }
 
     /// Replaces all topic-level policies with `table`, which was read from the beginning up to `read_to`.
-    fn begin_anew(&self, name: &NamespaceName, table: TopicPoliciesTable, read_to: Position, followed: &Followed) {
-        let is_news = followed.in_force.set_topics(table);
+    fn replace_topic_policies(
+        &self,
+        name: &NamespaceName,
+        table: TopicPoliciesTable,
+        read_to: Position,
+        followed: &FollowedNamespace,
+    ) {
+        let has_changed = followed.in_force.set_topics(table);
         followed.progress.send_replace(Progress::ReadTo(read_to));
-        if is_news {
+        if has_changed {
             // Topics that opened without waiting for the policies are all notified at once.
-            let _ = self.inner().followed.news.send(name.clone());
+            let _ = self.inner().followed.refresh_requests.send(name.clone());
         }
     }
 
     /// Reads and applies events until the topic moves to another owner.
-    async fn read_events(&self, topic: &TopicName, followed: &Followed) -> Result<(), BrokerError> {
+    async fn read_events(&self, topic: &TopicName, followed: &FollowedNamespace) -> Result<(), BrokerError> {
         let name = topic.namespace();
         let mut source = match self.owner(topic).await? {
-            (_, Owner::Us { .. }) => Source::here(self, topic).await?,
-            (_, Owner::Other(owner)) => Source::there(self, topic, owner).await?,
+            (_, Owner::Us { .. }) => EventSource::local(self, topic).await?,
+            (_, Owner::Other(owner)) => EventSource::remote(self, topic, owner).await?,
         };
         let end = Some(source.end().await?).filter(|end| end.entry.0 >= 0).unwrap_or(Position::EARLIEST);
         let mut schemas = Schemas::default();
@@ -90,7 +96,7 @@ impl Broker {
             if read_to >= end
                 && let Some(table) = table.take()
             {
-                self.begin_anew(&name, table, read_to, followed);
+                self.replace_topic_policies(&name, table, read_to, followed);
             }
             let Some((position, messages)) = source.next(self, topic).await? else { return Ok(()) };
             for message in messages {
@@ -101,11 +107,11 @@ impl Broker {
                     None => followed.in_force.apply(key, value, &schema),
                 };
                 match applied {
-                    Ok(Some(changed)) if table.is_none() => self.tell_topic(&changed, followed),
+                    Ok(Some(changed)) if table.is_none() => self.push_topic_policies(&changed, followed),
                     Ok(_) => {}
                     // One bad event must not affect other topics. Its own topic keeps its previous policies.
                     Err(error) => {
-                        tracing::error!(%topic, %position, key, error = %Chain(&error), "cannot decode a topic-level policy event: skipping it");
+                        tracing::error!(%topic, %position, key, error = %ErrorChain(&error), "cannot decode a topic-level policy event: skipping it");
                     }
                 }
             }
@@ -118,34 +124,34 @@ impl Broker {
 }
 
 /// The source of the events: the topic on this broker, or a reader connected to its owner.
-enum Source {
-    Here { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
-    There { reader: client::Reader, owner: Arc<NamespaceEphemeralData> },
+enum EventSource {
+    Local { consumer: ConsumerHandle, outbox: Arc<Outbox>, arrived: VecDeque<Outgoing> },
+    Remote { reader: client::Reader, owner: Arc<NamespaceEphemeralData> },
 }
 
-impl Source {
-    async fn here(broker: &Broker, topic: &TopicName) -> Result<Self, BrokerError> {
+impl EventSource {
+    async fn local(broker: &Broker, topic: &TopicName) -> Result<Self, BrokerError> {
         let outbox = broker.new_outbox();
         let consumer = broker.subscribe(reader(topic, &outbox)).await?;
         consumer.flow(PERMITS);
-        Ok(Source::Here { consumer, outbox, arrived: VecDeque::new() })
+        Ok(EventSource::Local { consumer, outbox, arrived: VecDeque::new() })
     }
 
-    async fn there(
+    async fn remote(
         broker: &Broker,
         topic: &TopicName,
         owner: Arc<NamespaceEphemeralData>,
     ) -> Result<Self, BrokerError> {
         let options = client::ReaderOptions { receiver_queue: PERMITS, read_compacted: true, name: None };
         let opened = broker.client_of(&owner)?.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
-        Ok(Source::There { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
+        Ok(EventSource::Remote { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
     }
 
     /// Returns the position of the topic's current last message.
     async fn end(&self) -> Result<Position, BrokerError> {
         match self {
-            Source::Here { consumer, .. } => Ok(consumer.last_message_id().await?.position),
-            Source::There { reader, owner } => {
+            EventSource::Local { consumer, .. } => Ok(consumer.last_message_id().await?.position),
+            EventSource::Remote { reader, owner } => {
                 let last = reader.last_message_id().await;
                 Ok(position(last.map_err(|error| cannot_read(owner, &error))?))
             }
@@ -159,7 +165,7 @@ impl Source {
         topic: &TopicName,
     ) -> Result<Option<(Position, Vec<StoredEvent>)>, BrokerError> {
         match self {
-            Source::Here { consumer, outbox, arrived } => loop {
+            EventSource::Local { consumer, outbox, arrived } => loop {
                 match arrived.pop_front() {
                     Some(Outgoing::Message(message)) => {
                         consumer.flow(1);
@@ -178,8 +184,8 @@ impl Source {
                     }
                 }
             },
-            Source::There { reader, owner } => loop {
-                match tokio::time::timeout(LOOK_AROUND, reader.next()).await {
+            EventSource::Remote { reader, owner } => loop {
+                match tokio::time::timeout(OWNER_CHECK_INTERVAL, reader.next()).await {
                     Ok(message) => {
                         let message = message.map_err(|error| cannot_read(owner, &error))?;
                         let at = position(message.id().id());
@@ -199,7 +205,7 @@ impl Source {
 }
 
 fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) -> BrokerError {
-    let message = format!("cannot read the topic at {}: {}", owner.native_url, Chain(error));
+    let message = format!("cannot read the topic at {}: {}", owner.native_url, ErrorChain(error));
     BrokerError::new(BrokerErrorKind::Unknown, message)
 }
 

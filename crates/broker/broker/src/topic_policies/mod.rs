@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, InForce, Namespace, SharedLimits, is_system};
+use broker_types::{BrokerError, BrokerErrorKind, EffectivePolicies, Namespace, SharedLimits, is_system};
 use managed_ledger::Position;
 use parking_lot::Mutex;
 use policies::events::{CHANGE_EVENTS, Event};
@@ -25,44 +25,44 @@ use crate::serving::{Broker, HEARTBEAT_TENANT};
 
 /// How long the first topic of a namespace waits for the topic-level policies. Topics that are opened later do not wait
 /// again.
-const PATIENCE: Duration = Duration::from_secs(5);
+const INITIAL_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for reading back a written change, which normally takes milliseconds.
-const READ_BACK: Duration = Duration::from_secs(10);
+const READ_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The namespaces whose topic-level policies this broker follows.
 pub(crate) struct FollowedNamespaces {
-    all: Mutex<HashMap<NamespaceName, Arc<Followed>>>,
+    all: Mutex<HashMap<NamespaceName, Arc<FollowedNamespace>>>,
     /// Queue of the namespaces whose policies are to be read again and pushed to their topics.
-    news: mpsc::UnboundedSender<NamespaceName>,
+    refresh_requests: mpsc::UnboundedSender<NamespaceName>,
 }
 
 /// The policy state of a namespace that has topics on this broker.
-pub(crate) struct Followed {
-    pub(crate) in_force: Arc<InForce>,
+pub(crate) struct FollowedNamespace {
+    pub(crate) in_force: Arc<EffectivePolicies>,
     progress: watch::Sender<Progress>,
     /// Serializes policy changes, so that each one starts from the result of the previous one.
-    turn: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
     /// Notified when the namespace has been deleted.
-    over: Notify,
+    deleted: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     /// The policies are being loaded, and topics wait for them.
-    Beginning,
+    Loading,
     /// The policies are not loaded, but topics no longer wait for them.
-    Late,
+    NotWaiting,
     /// All events up to this position are in effect.
     ReadTo(Position),
 }
 
 impl FollowedNamespaces {
-    pub(crate) fn new(news: mpsc::UnboundedSender<NamespaceName>) -> Self {
-        Self { all: Mutex::default(), news }
+    pub(crate) fn new(refresh_requests: mpsc::UnboundedSender<NamespaceName>) -> Self {
+        Self { all: Mutex::default(), refresh_requests }
     }
 
-    pub(crate) fn get(&self, name: &NamespaceName) -> Option<Arc<Followed>> {
+    pub(crate) fn get(&self, name: &NamespaceName) -> Option<Arc<FollowedNamespace>> {
         self.all.lock().get(name).cloned()
     }
 
@@ -73,34 +73,34 @@ impl FollowedNamespaces {
     pub(crate) fn forget(&self, name: &NamespaceName) {
         let forgotten = self.all.lock().remove(name);
         if let Some(followed) = forgotten {
-            followed.over.notify_one();
+            followed.deleted.notify_one();
         }
     }
 }
 
-impl Followed {
+impl FollowedNamespace {
     fn new(of_namespace: Effective, group: SharedLimits) -> Self {
         Self {
-            in_force: Arc::new(InForce::new(of_namespace, group)),
-            progress: watch::Sender::new(Progress::Beginning),
-            turn: tokio::sync::Mutex::default(),
-            over: Notify::new(),
+            in_force: Arc::new(EffectivePolicies::new(of_namespace, group)),
+            progress: watch::Sender::new(Progress::Loading),
+            write_lock: tokio::sync::Mutex::default(),
+            deleted: Notify::new(),
         }
     }
 
     /// Waits until the policies of all topics are known, or until [`INITIAL_LOAD_TIMEOUT`] has passed.
-    async fn settled(&self, name: &NamespaceName) {
-        if *self.progress.borrow() != Progress::Beginning {
+    async fn wait_until_loaded(&self, name: &NamespaceName) {
+        if *self.progress.borrow() != Progress::Loading {
             return;
         }
         let mut progress = self.progress.subscribe();
         // The sender is part of `self`, so the channel cannot close during this wait.
-        let settled = progress.wait_for(|progress| *progress != Progress::Beginning);
-        if tokio::time::timeout(PATIENCE, settled).await.is_err() {
+        let settled = progress.wait_for(|progress| *progress != Progress::Loading);
+        if tokio::time::timeout(INITIAL_LOAD_TIMEOUT, settled).await.is_err() {
             let gives_up = self.progress.send_if_modified(|progress| {
-                let gives_up = *progress == Progress::Beginning;
+                let gives_up = *progress == Progress::Loading;
                 if gives_up {
-                    *progress = Progress::Late;
+                    *progress = Progress::NotWaiting;
                 }
                 gives_up
             });
@@ -118,12 +118,12 @@ fn change_events(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
 
 impl Broker {
     /// Returns the effective policies of a topic's namespace, including the topic-level ones.
-    pub(crate) async fn in_force(&self, topic: &TopicName, namespace: &Namespace) -> Arc<InForce> {
+    pub(crate) async fn in_force(&self, topic: &TopicName, namespace: &Namespace) -> Arc<EffectivePolicies> {
         let name = topic.namespace();
         let followed = self.followed(&name, namespace);
         // System topics do not wait, because the policies themselves are stored in one.
         if !is_system(topic) {
-            followed.settled(&name).await;
+            followed.wait_until_loaded(&name).await;
         }
         followed.in_force.clone()
     }
@@ -131,7 +131,7 @@ impl Broker {
     /// Returns the policies that are in effect for the topic.
     pub async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
-        Ok(self.in_force(topic, &namespace).await.of(topic))
+        Ok(self.in_force(topic, &namespace).await.for_topic(topic))
     }
 
     /// Returns whether topic-level policies apply in a namespace. The heartbeat namespace has none.
@@ -139,21 +139,23 @@ impl Broker {
         self.config().topic_policies && !self.is_heartbeat(name)
     }
 
-    fn followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<Followed> {
+    fn followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<FollowedNamespace> {
         let followed = {
             let mut all = self.inner().followed.all.lock();
             if let Some(followed) = all.get(name) {
                 return followed.clone();
             }
-            let followed =
-                Arc::new(Followed::new(namespace.in_force(&self.settings().policies()), namespace.group.clone()));
+            let followed = Arc::new(FollowedNamespace::new(
+                namespace.effective_policies(&self.settings().policies()),
+                namespace.group.clone(),
+            ));
             all.insert(name.clone(), followed.clone());
             followed
         };
         // The namespace's policies may have changed since they were read, while there was no entry here to update.
-        let _ = self.inner().followed.news.send(name.clone());
+        let _ = self.inner().followed.refresh_requests.send(name.clone());
         if !self.keeps_topic_policies(name) {
-            followed.progress.send_replace(Progress::Late);
+            followed.progress.send_replace(Progress::NotWaiting);
         } else {
             let (broker, name, follows) = (self.clone(), name.clone(), followed.clone());
             self.spawn_on(0, move || broker.follow(name, follows));
@@ -162,14 +164,14 @@ impl Broker {
     }
 
     /// Pushes the current policies of these namespaces to their open topics.
-    pub(crate) async fn tell_policies(&self, names: &[NamespaceName]) -> Result<(), BrokerError> {
+    pub(crate) async fn push_namespace_policies(&self, names: &[NamespaceName]) -> Result<(), BrokerError> {
         for name in names {
             self.give_up_split_bundles(name).await?;
             // If the namespace is not followed, none of its topics has been opened on this broker.
             let Some(followed) = self.inner().followed.get(name) else { continue };
             match self.inner().tenancy.namespace(name).await? {
                 Some(namespace) => {
-                    let policies = namespace.in_force(&self.settings().policies());
+                    let policies = namespace.effective_policies(&self.settings().policies());
                     followed.in_force.set_namespace(policies, namespace.group.clone());
                     for shard in self.all_shards() {
                         let (namespace, policies) = (namespace.clone(), followed.in_force.clone());
@@ -183,7 +185,7 @@ impl Broker {
         Ok(())
     }
 
-    fn tell_topic(&self, topic: &TopicName, followed: &Followed) {
+    fn push_topic_policies(&self, topic: &TopicName, followed: &FollowedNamespace) {
         for shard in self.all_shards() {
             shard.post(Command::TopicPolicies { topic: topic.clone(), policies: followed.in_force.clone() });
         }
@@ -197,7 +199,7 @@ impl Broker {
         scope: Scope,
     ) -> Result<Option<Arc<TopicPolicies>>, BrokerError> {
         let followed = self.known_policies(topic).await?;
-        Ok(followed.in_force.own(topic, scope))
+        Ok(followed.in_force.topic_policies(topic, scope))
     }
 
     /// Updates a topic's policies by read-modify-write. On return they are durable and in effect on this broker; other
@@ -212,20 +214,20 @@ impl Broker {
         change: impl FnOnce(&mut TopicPolicies) -> Result<(), E>,
     ) -> Result<(), E> {
         let followed = self.known_policies(topic).await?;
-        let _turn = followed.turn.lock().await;
-        let own = followed.in_force.own(topic, scope);
+        let _write_guard = followed.write_lock.lock().await;
+        let own = followed.in_force.topic_policies(topic, scope);
         let own = own.as_deref().cloned().unwrap_or_else(|| TopicPolicies::of(scope));
         let mut changed = own.clone();
         change(&mut changed)?;
         if changed != own {
             let event =
                 Event::set(topic, &changed, &self.config().cluster, policies::events::schema()).map_err(|error| {
-                    BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::Chain(&error).to_string())
+                    BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::ErrorChain(&error).to_string())
                 })?;
             self.write_event(&topic.namespace(), event, &followed).await?;
             // The first event of a namespace is loaded by the initial read, which notifies open topics slightly later.
             // Notify this one now.
-            self.tell_topic(&topic.partitioned_topic(), &followed);
+            self.push_topic_policies(&topic.partitioned_topic(), &followed);
         }
         Ok(())
     }
@@ -241,12 +243,16 @@ impl Broker {
             }
             let namespace = self.namespace_of(topic).await?;
             let followed = self.readable(topic, &namespace).await?;
-            let _turn = followed.turn.lock().await;
+            let _write_guard = followed.write_lock.lock().await;
             let (name, cluster) = (topic.namespace(), &self.config().cluster);
-            if followed.in_force.own(topic, Scope::Local).is_some() {
+            if followed.in_force.topic_policies(topic, Scope::Local).is_some() {
                 self.write_event(&name, Event::remove_local(topic, cluster), &followed).await?;
             }
-            if followed.in_force.own(topic, Scope::Global).is_some_and(|own| *own != TopicPolicies::of(Scope::Global)) {
+            if followed
+                .in_force
+                .topic_policies(topic, Scope::Global)
+                .is_some_and(|own| *own != TopicPolicies::of(Scope::Global))
+            {
                 let none = TopicPolicies::of(Scope::Global);
                 let event = Event::set(topic, &none, cluster, policies::events::schema());
                 let event = event.map_err(|error| BrokerError::new(BrokerErrorKind::Unknown, error.to_string()))?;
@@ -261,7 +267,7 @@ impl Broker {
 
     /// Returns the policy state of the topic's namespace, provided that this broker owns the topic and has read all
     /// stored policies.
-    async fn known_policies(&self, topic: &TopicName) -> Result<Arc<Followed>, BrokerError> {
+    async fn known_policies(&self, topic: &TopicName) -> Result<Arc<FollowedNamespace>, BrokerError> {
         if !self.config().topic_policies {
             let message = "Topic level policies is disabled, to enable the topic level policy and retry.";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
@@ -270,15 +276,15 @@ impl Broker {
         // each other.
         let (namespace, owner) = self.owner(topic).await?;
         if let Owner::Other(other) = owner {
-            return Err(crate::serving::elsewhere(topic, &other));
+            return Err(crate::serving::served_elsewhere_error(topic, &other));
         }
         self.readable(topic, &namespace).await
     }
 
-    async fn readable(&self, topic: &TopicName, namespace: &Namespace) -> Result<Arc<Followed>, BrokerError> {
+    async fn readable(&self, topic: &TopicName, namespace: &Namespace) -> Result<Arc<FollowedNamespace>, BrokerError> {
         let name = topic.namespace();
         let followed = self.followed(&name, namespace);
-        followed.settled(&name).await;
+        followed.wait_until_loaded(&name).await;
         if !matches!(*followed.progress.borrow(), Progress::ReadTo(_)) {
             let message = format!("the topic-level policies of {name} cannot be read at the moment");
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
@@ -287,12 +293,17 @@ impl Broker {
     }
 
     /// Publishes an event and waits until it has been read back, so that it is in effect on this broker.
-    async fn write_event(&self, name: &NamespaceName, event: Event, followed: &Followed) -> Result<(), BrokerError> {
+    async fn write_event(
+        &self,
+        name: &NamespaceName,
+        event: Event,
+        followed: &FollowedNamespace,
+    ) -> Result<(), BrokerError> {
         let topic = change_events(name)?;
         let position = self.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
         let mut progress = followed.progress.subscribe();
         let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));
-        match tokio::time::timeout(READ_BACK, read).await {
+        match tokio::time::timeout(READ_BACK_TIMEOUT, read).await {
             Ok(_) => Ok(()),
             Err(_) => {
                 let message = format!("the policies were written to {topic}, but are not in effect yet");

@@ -29,7 +29,7 @@ pub(super) struct RecordLog {
 }
 
 /// An opened log with the contents that recovery needs.
-pub(super) struct Found {
+pub(super) struct OpenedLog {
     pub(super) log: RecordLog,
     /// The entries that are still needed, oldest first.
     pub(super) needed: Vec<Unacked>,
@@ -39,7 +39,7 @@ pub(super) struct Found {
 
 impl RecordLog {
     /// Opens the log and reads it. From here on there is no other writer.
-    pub(super) async fn open(broker: &Broker, topic: &TopicName, cursor: &str) -> Result<Found, BrokerError> {
+    pub(super) async fn open(broker: &Broker, topic: &TopicName, cursor: &str) -> Result<OpenedLog, BrokerError> {
         let outbox = broker.new_outbox();
         // Create the cursor first: without one, no entry is retained.
         let ask = |reply| TopicRequest::Subscribe { request: Box::new(reader(topic, cursor, &outbox)), reply };
@@ -73,7 +73,7 @@ impl RecordLog {
         }
         let ask = |reply| TopicRequest::Entry { which: EntryChoice::NthFromEnd(1), reply };
         let last = broker.ask_topic(topic, Creation::Never, ask).await?;
-        Ok(Found { log, needed, last: last.map(|entry| entry.payload()) })
+        Ok(OpenedLog { log, needed, last: last.map(|entry| entry.payload()) })
     }
 
     /// Appends a record. [`Self::next`] reports the completions in the order of the writes.

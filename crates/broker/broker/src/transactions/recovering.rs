@@ -1,15 +1,15 @@
 //! Recovers a transaction coordinator from its log.
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::Position;
-use topics::{TopicRequest, Unacked, place, position_of};
+use topics::{TopicRequest, Unacked, from_txn_position, to_txn_position};
 use transactions::Coordinator;
 use transactions::coordinator::Record;
 use transactions::formats::transaction_log;
 
 use super::log_of;
-use super::record_log::{Found, RecordLog};
+use super::record_log::{OpenedLog, RecordLog};
 use crate::serving::{Broker, Creation};
 
 /// Returns the log, the recovered coordinator, and the entries that are no longer needed. On return each needed record
@@ -20,10 +20,10 @@ pub(super) async fn recover(
     max_active: Option<usize>,
 ) -> Result<(RecordLog, Coordinator, Vec<Position>), BrokerError> {
     let topic = log_of(id);
-    let Found { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
+    let OpenedLog { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
     let read = |entry: &[u8], at: &dyn std::fmt::Display| {
         transaction_log::read(entry).map_err(|error| {
-            let message = format!("cannot decode record {at} of {topic}: {}", Chain(&error));
+            let message = format!("cannot decode record {at} of {topic}: {}", ErrorChain(&error));
             BrokerError::new(BrokerErrorKind::Metadata, message)
         })
     };
@@ -63,8 +63,9 @@ pub(super) async fn recover(
 }
 
 /// Replays records into a coordinator. Returns it with the positions of the records that it does not need.
-fn replayed(mut core: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
-    let forgotten = records.iter().flat_map(|(position, record)| core.replay(record.clone(), place(*position)));
-    let forgotten = forgotten.map(position_of).collect();
-    (core, forgotten)
+fn replayed(mut coordinator: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
+    let forgotten =
+        records.iter().flat_map(|(position, record)| coordinator.replay(record.clone(), to_txn_position(*position)));
+    let forgotten = forgotten.map(from_txn_position).collect();
+    (coordinator, forgotten)
 }

@@ -1,13 +1,13 @@
 //! Producer access modes: exclusive producers, waiting and fencing.
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
-use broker::door::{
+use broker::api::{
     AccessMode, Broker, NewProducer, Outgoing, ProducerCreated, ProducerHandle, SHADOW_SOURCE, SubscriptionType,
 };
 use broker::{BrokerError, BrokerErrorKind};
 use tokio::sync::oneshot;
 
-use crate::world::{Client, World, send, topic};
+use crate::test_env::{Client, TestEnv, send, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
@@ -38,8 +38,8 @@ async fn stats(broker: &Broker) -> (Option<u64>, u32, Vec<String>) {
 
 #[tokio::test]
 async fn an_exclusive_producer_is_alone_and_has_a_durable_epoch() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let shared = create(&mut client, AccessMode::Shared, None).await;
     assert_eq!(epoch(&shared), None);
@@ -72,7 +72,7 @@ async fn an_exclusive_producer_is_alone_and_has_a_durable_epoch() {
     assert_eq!(epoch(&shared), Some(1));
     broker.shutdown().await;
 
-    let broker = world.start().await;
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let next = create(&mut client, AccessMode::ExclusiveWithFencing, None).await;
     assert_eq!(epoch(&next), Some(2), "the epoch outlives the broker");
@@ -91,9 +91,9 @@ async fn wait_in_line(client: &mut Client) -> tokio::task::JoinHandle<Created> {
 }
 
 #[tokio::test]
-async fn those_who_wait_have_their_turn_in_order() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn waiting_producers_get_exclusive_access_in_order() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let first = create(&mut client, AccessMode::WaitForExclusive, None).await;
     assert_eq!(epoch(&first), Some(0), "nobody is there, so there is nothing to wait for");
@@ -120,9 +120,9 @@ async fn those_who_wait_have_their_turn_in_order() {
 }
 
 #[tokio::test]
-async fn who_shares_is_waited_for() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn an_exclusive_producer_waits_for_shared_producers() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let (one, two) =
         (create(&mut client, AccessMode::Shared, None).await, create(&mut client, AccessMode::Shared, None).await);
@@ -135,9 +135,9 @@ async fn who_shares_is_waited_for() {
 }
 
 #[tokio::test]
-async fn fencing_sends_everybody_away() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn fencing_disconnects_all_other_producers() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut client, mut other) = (Client::new(&broker), Client::new(&broker));
     let first = create(&mut client, AccessMode::ExclusiveWithFencing, None).await;
     let waiting = wait_in_line(&mut client).await;
@@ -155,9 +155,9 @@ async fn fencing_sends_everybody_away() {
 }
 
 #[tokio::test]
-async fn a_topic_that_keeps_nothing_has_epochs_while_it_is_open() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_non_persistent_topic_has_epochs_while_it_is_open() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     for expected in 0..2 {
         let request = request(&mut client, "non-persistent://public/default/t", AccessMode::Exclusive, None);
@@ -170,8 +170,8 @@ async fn a_topic_that_keeps_nothing_has_epochs_while_it_is_open() {
 
 #[tokio::test]
 async fn a_shadow_of_another_topic_takes_no_messages() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     broker.create_topic(&topic(TOPIC)).await.unwrap();
     let change = |source: Option<&str>| vec![(SHADOW_SOURCE.to_owned(), source.map(str::to_owned))];

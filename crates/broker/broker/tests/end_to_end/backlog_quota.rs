@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use broker::door::{BacklogPolicy, BacklogQuota, Broker, Outgoing, SubscriptionType};
+use broker::api::{BacklogPolicy, BacklogQuota, Broker, Outgoing, SubscriptionType};
 use broker::{BrokerConfig, BrokerErrorKind};
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, publish, publish_at, send, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, publish_at, send, topic};
 
 /// Starts a broker that checks quotas only on request, and reads messages for their precise age if there is a time
 /// limit.
-async fn start(world: &World, limit_bytes: i64, limit_seconds: i64, policy: BacklogPolicy) -> Broker {
+async fn start(env: &TestEnv, limit_bytes: i64, limit_seconds: i64, policy: BacklogPolicy) -> Broker {
     let config = BrokerConfig {
         shards: Some(1),
         default_backlog_quota: BacklogQuota { limit_bytes, limit_seconds, policy },
@@ -19,26 +19,26 @@ async fn start(world: &World, limit_bytes: i64, limit_seconds: i64, policy: Back
         precise_backlog_age: limit_seconds > 0,
         ..BrokerConfig::default()
     };
-    world.start_with(config).await
+    env.start_with(config).await
 }
 
 #[tokio::test]
-async fn producers_hear_of_what_is_stored_before_they_go_and_come_back_when_there_is_room() {
-    let world = World::new();
-    let broker = start(&world, 1, -1, BacklogPolicy::ProducerException).await;
+async fn producers_get_their_receipts_before_being_closed_and_reconnect_below_the_quota() {
+    let env = TestEnv::new();
+    let broker = start(&env, 1, -1, BacklogPolicy::ProducerException).await;
     let (mut sender, mut reader) = (Client::new(&broker), Client::new(&broker));
     let consumer = reader.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = sender.produce_to(TOPIC).await.unwrap();
     broker.check_backlog_quotas().await;
     let first = send(&mut sender, &producer, "a").await[0];
 
-    *world.bookie.unanswered.lock() = Some(Vec::new());
+    *env.bookie.unanswered.lock() = Some(Vec::new());
     producer.send(publish(1, b"b", None));
     broker.check_backlog_quotas().await;
     producer.send(publish(2, b"too late", None));
     // This request is queued behind the message, so the message has reached the topic when it returns.
     broker.topic_stats(&topic(TOPIC)).await.unwrap();
-    world.bookie.answer();
+    env.bookie.answer();
     let (sequence_id, second) = sender.receipt().await;
     assert_eq!(sequence_id, 1);
     assert!(matches!(sender.next().await, Outgoing::CloseProducer { .. }));
@@ -58,7 +58,7 @@ async fn producers_hear_of_what_is_stored_before_they_go_and_come_back_when_ther
 }
 
 /// Publishes two very old messages and one whose publish time is far in the future.
-async fn send_old(client: &mut Client) -> Vec<broker::door::Position> {
+async fn send_old(client: &mut Client) -> Vec<broker::api::Position> {
     let producer = client.produce_to(TOPIC).await.unwrap();
     let mut positions = Vec::new();
     for (sequence_id, time_ms) in [(0, 1000), (1, 2000), (2, u64::MAX >> 2)] {
@@ -69,9 +69,9 @@ async fn send_old(client: &mut Client) -> Vec<broker::door::Position> {
 }
 
 #[tokio::test]
-async fn a_producer_is_refused_by_the_age_that_the_backlog_has_when_it_comes() {
-    let world = World::new();
-    let broker = start(&world, -1, 60, BacklogPolicy::ProducerRequestHold).await;
+async fn a_new_producer_is_refused_by_the_current_age_of_the_backlog() {
+    let env = TestEnv::new();
+    let broker = start(&env, -1, 60, BacklogPolicy::ProducerRequestHold).await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let positions = send_old(&mut client).await;
@@ -90,8 +90,8 @@ async fn a_producer_is_refused_by_the_age_that_the_backlog_has_when_it_comes() {
 }
 
 #[tokio::test]
-async fn without_a_look_for_each_producer_the_next_check_finds_the_age() {
-    let world = World::new();
+async fn without_precise_backlog_age_the_periodic_check_finds_the_age() {
+    let env = TestEnv::new();
     let config = BrokerConfig {
         shards: Some(1),
         default_backlog_quota: BacklogQuota {
@@ -103,7 +103,7 @@ async fn without_a_look_for_each_producer_the_next_check_finds_the_age() {
         precise_backlog_age: false,
         ..BrokerConfig::default()
     };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let _producer = client.produce_to(TOPIC).await.unwrap();
@@ -121,8 +121,8 @@ async fn without_a_look_for_each_producer_the_next_check_finds_the_age() {
 
 #[tokio::test]
 async fn only_what_is_too_old_is_evicted() {
-    let world = World::new();
-    let broker = start(&world, -1, 60, BacklogPolicy::ConsumerBacklogEviction).await;
+    let env = TestEnv::new();
+    let broker = start(&env, -1, 60, BacklogPolicy::ConsumerBacklogEviction).await;
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     send_old(&mut client).await;

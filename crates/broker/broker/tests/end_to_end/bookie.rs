@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ledger::BookieAccess;
 use parking_lot::Mutex;
 
-type Asked = (AddOp, Arc<dyn AddSink>);
+type PendingAdd = (AddOp, Arc<dyn AddSink>);
 
 #[derive(Default)]
 pub(crate) struct MemoryBookie {
@@ -19,9 +19,9 @@ pub(crate) struct MemoryBookie {
     /// Number of upcoming adds that fail.
     pub(crate) failing: AtomicU32,
     /// Adds that are held without an answer. With `None`, adds are answered immediately.
-    pub(crate) unanswered: Mutex<Option<Vec<Asked>>>,
+    pub(crate) unanswered: Mutex<Option<Vec<PendingAdd>>>,
     /// Number of reads that hit a corrupt entry.
-    pub(crate) damage_met: AtomicU32,
+    pub(crate) corrupt_reads: AtomicU32,
     /// Reads of this ledger block until the value changes.
     pub(crate) slow: tokio::sync::watch::Sender<Option<LedgerId>>,
     /// Number of reads that were answered.
@@ -35,8 +35,8 @@ impl MemoryBookie {
         unanswered.into_iter().flatten().for_each(|(op, sink)| self.add(op, &sink));
     }
 
-    pub(crate) fn damage(&self, ledger: LedgerId, entry: EntryId) {
-        self.state.lock().damaged.insert((ledger, entry));
+    pub(crate) fn corrupt(&self, ledger: LedgerId, entry: EntryId) {
+        self.state.lock().corrupt_entries.insert((ledger, entry));
     }
 }
 
@@ -44,7 +44,7 @@ impl MemoryBookie {
 struct Stored {
     entries: BTreeMap<(LedgerId, EntryId), Bytes>,
     fenced: HashSet<LedgerId>,
-    damaged: HashSet<(LedgerId, EntryId)>,
+    corrupt_entries: HashSet<(LedgerId, EntryId)>,
 }
 
 #[async_trait]
@@ -64,7 +64,7 @@ impl BookieAccess for MemoryBookie {
             stored.entries.insert((op.ledger, op.entry), bytes.clone());
             Ok(bytes)
         };
-        sink.added(vec![AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, seat: op.seat, result }]);
+        sink.added(vec![AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }]);
     }
 
     async fn read(
@@ -79,13 +79,13 @@ impl BookieAccess for MemoryBookie {
         let stored = self.state.lock();
         let mut entries: Vec<Bytes> = Vec::new();
         let mut bytes = 0;
-        if stored.damaged.contains(&(ledger, first)) {
-            self.damage_met.fetch_add(1, Ordering::SeqCst);
+        if stored.corrupt_entries.contains(&(ledger, first)) {
+            self.corrupt_reads.fetch_add(1, Ordering::SeqCst);
             let (file, detail) = ("1.seg".into(), "the test says so".into());
-            return Err(BookieError::Damaged { ledger, entry: first, file, offset: 0, detail });
+            return Err(BookieError::Corrupt { ledger, entry: first, file, offset: 0, detail });
         }
         for entry in first.0..=last.0 {
-            if stored.damaged.contains(&(ledger, EntryId(entry))) {
+            if stored.corrupt_entries.contains(&(ledger, EntryId(entry))) {
                 break;
             }
             let Some(found) = stored.entries.get(&(ledger, EntryId(entry))) else { break };
@@ -103,7 +103,7 @@ impl BookieAccess for MemoryBookie {
         stored.fenced.insert(ledger);
         let range = (ledger, EntryId(0))..=(ledger, EntryId(i64::MAX));
         let last = stored.entries.range(range.clone()).next_back();
-        let last_entry = last.filter(|(at, _)| !stored.damaged.contains(at)).map(|(_, bytes)| bytes.clone());
+        let last_entry = last.filter(|(at, _)| !stored.corrupt_entries.contains(at)).map(|(_, bytes)| bytes.clone());
         let lac = |(_, bytes): (_, &Bytes)| EntryHeader::decode(bytes).unwrap().last_add_confirmed;
         let last_add_confirmed = stored.entries.range(range).map(lac).max().unwrap_or(EntryId::NONE);
         Ok(Fenced { last_add_confirmed, last_entry })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::BookieId;
-use broker::door::{
+use broker::api::{
     Broker, CompactionStatus, ConsumerHandle, LastMessageId, OutgoingMessage, Policies, Position, ProducerHandle,
     SeekTo, SubscriptionType,
 };
@@ -26,14 +26,14 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, eventually, publish_with, text, topic};
+use crate::test_env::{Client, TestEnv, ack, eventually, publish_with, text, topic};
 
 /// Returns an environment whose ledgers roll over after three entries and are deleted as soon as they are not needed.
-fn small_ledgers() -> World {
-    let mut world = World::new();
-    world.ledger_config =
+fn small_ledgers() -> TestEnv {
+    let mut env = TestEnv::new();
+    env.ledger_config =
         ManagedLedgerConfig { max_entries_per_ledger: 3, min_rollover_time: Duration::ZERO, ..Default::default() };
-    world
+    env
 }
 
 fn config() -> BrokerConfig {
@@ -103,8 +103,8 @@ async fn read(client: &mut Client, start: Position) -> ConsumerHandle {
 
 #[tokio::test]
 async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     assert_eq!(
         broker.compaction_status(&topic(TOPIC)).await.unwrap_err().kind,
@@ -144,8 +144,8 @@ async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
 
 #[tokio::test]
 async fn what_is_trimmed_is_still_there_compacted() {
-    let world = small_ledgers();
-    let broker = world.start().await;
+    let env = small_ledgers();
+    let broker = env.start().await;
     broker.create_topic(&topic(TOPIC)).await.unwrap();
     // From now on nothing is trimmed before it is compacted. The topic is still empty.
     compact(&broker).await;
@@ -201,9 +201,9 @@ async fn what_is_trimmed_is_still_there_compacted() {
 }
 
 #[tokio::test]
-async fn a_reader_hears_of_removed_keys_whatever_is_compacted_meanwhile() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_reader_sees_removed_keys_despite_concurrent_compactions() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a=1 b=1 c=1").await;
@@ -233,8 +233,8 @@ async fn a_reader_hears_of_removed_keys_whatever_is_compacted_meanwhile() {
 
 #[tokio::test]
 async fn acknowledgements_and_seeks_work_in_a_compacted_topic() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     subscribe(&mut client, "s").await.close().await;
     let producer = client.produce_to(TOPIC).await.unwrap();
@@ -263,9 +263,9 @@ async fn acknowledgements_and_seeks_work_in_a_compacted_topic() {
         let consumer = if to == sent[3] { &consumer } else { &subscribe(&mut Client::new(&broker), "other").await };
         consumer.seek(SeekTo::Position { position: to, ack_set: None }).await.unwrap();
         let name = if to == sent[3] { "s" } else { "other" };
-        let mut anew = Client::new(&broker);
-        let consumer = subscribe(&mut anew, name).await;
-        assert_eq!(until(&mut anew, "e=1").await, expected);
+        let mut new_client = Client::new(&broker);
+        let consumer = subscribe(&mut new_client, name).await;
+        assert_eq!(until(&mut new_client, "e=1").await, expected);
         consumer.close().await;
     }
     broker.shutdown().await;
@@ -273,8 +273,8 @@ async fn acknowledgements_and_seeks_work_in_a_compacted_topic() {
 
 #[tokio::test]
 async fn the_last_message_is_the_last_that_a_reader_gets() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let last = async |client: &mut Client| {
@@ -303,9 +303,9 @@ async fn the_last_message_is_the_last_that_a_reader_gets() {
 
 #[tokio::test]
 async fn a_threshold_compacts_by_itself() {
-    let world = World::new();
+    let env = TestEnv::new();
     let compaction = TopicCompaction { check_interval: Duration::from_secs(1), ..TopicCompaction::default() };
-    let broker = world.start_with(BrokerConfig { compaction, ..config() }).await;
+    let broker = env.start_with(BrokerConfig { compaction, ..config() }).await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let threshold = |policies: &mut Policies| {
@@ -328,9 +328,9 @@ async fn a_threshold_compacts_by_itself() {
 
 #[tokio::test]
 async fn too_many_keys_are_an_error_and_no_loss() {
-    let world = World::new();
+    let env = TestEnv::new();
     let compaction = TopicCompaction { memory_bytes: 200, ..TopicCompaction::default() };
-    let broker = world.start_with(BrokerConfig { compaction, ..config() }).await;
+    let broker = env.start_with(BrokerConfig { compaction, ..config() }).await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let messages: Vec<String> = (0..150).map(|key| format!("{key}=1")).collect();
@@ -344,9 +344,9 @@ async fn too_many_keys_are_an_error_and_no_loss() {
 }
 
 /// Returns the ids of all compacted ledgers.
-async fn compacted_ledgers(world: &World) -> Vec<i64> {
-    let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), world.bookie.clone())];
-    let store = Arc::new(world.store.connect());
+async fn compacted_ledgers(env: &TestEnv) -> Vec<i64> {
+    let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), env.bookie.clone())];
+    let store = Arc::new(env.store.connect());
     let ledgers = Ledgers::new(store, bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
     let mut found = Vec::new();
     for ledger in ledgers.list().await.unwrap() {
@@ -358,13 +358,13 @@ async fn compacted_ledgers(world: &World) -> Vec<i64> {
 }
 
 /// A metadata store that fails all requests after a number of changes, which simulates a killed process.
-struct Mortal {
+struct CrashingStore {
     inner: MemoryStore,
     changes_left: AtomicI64,
 }
 
-impl Mortal {
-    fn live(&self, changes: i64) -> Result<(), MetadataError> {
+impl CrashingStore {
+    fn spend_changes(&self, changes: i64) -> Result<(), MetadataError> {
         if self.changes_left.fetch_sub(changes, Ordering::SeqCst) < changes.max(1) {
             self.changes_left.store(0, Ordering::SeqCst);
             return Err(MetadataError::SessionLost);
@@ -374,39 +374,39 @@ impl Mortal {
 }
 
 #[async_trait]
-impl MetadataStore for Mortal {
+impl MetadataStore for CrashingStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
-        self.live(0)?;
+        self.spend_changes(0)?;
         self.inner.get(path).await
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
-        self.live(1)?;
+        self.spend_changes(1)?;
         self.inner.put(path, value, expected).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
-        self.live(1)?;
+        self.spend_changes(1)?;
         self.inner.create(path, value, mode).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
-        self.live(1)?;
+        self.spend_changes(1)?;
         self.inner.delete(path, expected).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError> {
-        self.live(1)?;
+        self.spend_changes(1)?;
         self.inner.delete_recursive(path).await
     }
 
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError> {
-        self.live(0)?;
+        self.spend_changes(0)?;
         self.inner.children(path).await
     }
 
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
-        self.live(0)?;
+        self.spend_changes(0)?;
         self.inner.exists(path).await
     }
 
@@ -425,8 +425,8 @@ impl MetadataStore for Mortal {
 async fn killed_at_every_step() {
     let mut whole = false;
     for steps in 0.. {
-        let world = small_ledgers();
-        let broker = world.start_with(config()).await;
+        let env = small_ledgers();
+        let broker = env.start_with(config()).await;
         let mut client = Client::new(&broker);
         let producer = client.produce_to(TOPIC).await.unwrap();
         compact(&broker).await;
@@ -435,23 +435,23 @@ async fn killed_at_every_step() {
         send(&mut client, &producer, "b= c=2 d=1 c=3").await;
         broker.shutdown().await;
 
-        let mortal = Arc::new(Mortal { inner: world.store.connect(), changes_left: AtomicI64::new(i64::MAX) });
-        let broker = world.start_over(config(), mortal.clone()).await;
+        let crashing = Arc::new(CrashingStore { inner: env.store.connect(), changes_left: AtomicI64::new(i64::MAX) });
+        let broker = env.start_with_store(config(), crashing.clone()).await;
         broker.topic_stats(&topic(TOPIC)).await.unwrap();
-        mortal.changes_left.store(steps, Ordering::SeqCst);
+        crashing.changes_left.store(steps, Ordering::SeqCst);
         if broker.compact_topic(&topic(TOPIC)).await.is_ok() {
             eventually("it ends, or the broker does", async || {
                 let status = broker.compaction_status(&topic(TOPIC)).await;
-                let is_dead = mortal.changes_left.load(Ordering::SeqCst) <= 0;
+                let is_dead = crashing.changes_left.load(Ordering::SeqCst) <= 0;
                 whole = !is_dead && matches!(status, Ok(CompactionStatus::Succeeded));
                 (is_dead || whole).then_some(())
             })
             .await;
         }
-        mortal.changes_left.store(0, Ordering::SeqCst);
-        mortal.inner.lose_session();
+        crashing.changes_left.store(0, Ordering::SeqCst);
+        crashing.inner.lose_session();
 
-        let next = world.start_with(config()).await;
+        let next = env.start_with(config()).await;
         let mut client = Client::new(&next);
         let reader = read(&mut client, Position::EARLIEST).await;
         let last = reader.last_message_id().await.unwrap().position;
@@ -473,11 +473,11 @@ async fn killed_at_every_step() {
         next.unload_topic(&topic(TOPIC)).await.unwrap();
         eventually(&format!("only the compacted ledger is left after {steps} steps"), async || {
             let compacted = next.topic_internal_stats(&topic(TOPIC)).await.unwrap().compacted_ledger.ledger_id;
-            (compacted_ledgers(&world).await == [compacted]).then_some(())
+            (compacted_ledgers(&env).await == [compacted]).then_some(())
         })
         .await;
         next.delete_topic(&topic(TOPIC), true).await.unwrap();
-        assert_eq!(compacted_ledgers(&world).await, [0; 0], "it goes with its topic");
+        assert_eq!(compacted_ledgers(&env).await, [0; 0], "it goes with its topic");
         next.shutdown().await;
         if whole {
             assert!(steps > 5, "a compaction has more steps than {steps}");

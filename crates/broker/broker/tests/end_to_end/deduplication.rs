@@ -4,12 +4,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broker::door::{Broker, Outgoing, Policies, Position, ProducerHandle, SubscriptionType};
+use broker::api::{Broker, Outgoing, Policies, Position, ProducerHandle, SubscriptionType};
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, DeduplicationConfig};
 use metadata::{Expected, MetadataStore};
 
 use crate::TOPIC;
-use crate::world::{Client, World, publish, topic};
+use crate::test_env::{Client, TestEnv, publish, topic};
 
 const CURSOR: &str = "/managed-ledgers/public/default/persistent/t/pulsar.dedup";
 
@@ -30,7 +30,7 @@ async fn connect(client: &mut Client) -> Result<(ProducerHandle, i64), BrokerErr
     Ok((producer, created.last_sequence_id))
 }
 
-fn give(producer: &ProducerHandle, ids: impl IntoIterator<Item = u64>) {
+fn send_ids(producer: &ProducerHandle, ids: impl IntoIterator<Item = u64>) {
     ids.into_iter().for_each(|id| producer.send(publish(id, id.to_string().as_bytes(), None)));
 }
 
@@ -45,13 +45,13 @@ async fn receipts(client: &mut Client, count: usize) -> String {
 }
 
 /// Returns a producer that has stored its first message. Its next messages stay pending until the bookie answers again.
-async fn with_silent_bookie(world: &World) -> (Broker, Client, ProducerHandle) {
-    let broker = world.start_with(config()).await;
+async fn with_silent_bookie(env: &TestEnv) -> (Broker, Client, ProducerHandle) {
+    let broker = env.start_with(config()).await;
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
-    give(&producer, 0..1);
+    send_ids(&producer, 0..1);
     assert_eq!(receipts(&mut client, 1).await, "0");
-    *world.bookie.unanswered.lock() = Some(Vec::new());
+    *env.bookie.unanswered.lock() = Some(Vec::new());
     (broker, client, producer)
 }
 
@@ -87,39 +87,39 @@ async fn until_status(broker: &Broker, status: &str) {
 
 #[tokio::test]
 async fn what_is_stored_is_not_stored_again_whoever_owns_the_topic() {
-    let world = World::new();
+    let env = TestEnv::new();
     let mut next = 0;
     for round in 0..4 {
-        let broker = world.start_with(config()).await;
+        let broker = env.start_with(config()).await;
         let mut client = Client::new(&broker);
         let (producer, last) = connect(&mut client).await.unwrap();
         assert_eq!(last, next as i64 - 1, "round {round}");
-        give(&producer, 0..next + 5);
+        send_ids(&producer, 0..next + 5);
         let expected: Vec<String> =
             (0..next + 5).map(|id| if id < next { format!("{id}=") } else { id.to_string() }).collect();
         assert_eq!(receipts(&mut client, expected.len()).await, expected.join(" "));
         next += 5;
         broker.shutdown().await;
     }
-    let broker = world.start_with(config()).await;
+    let broker = env.start_with(config()).await;
     assert_eq!(consume(&broker, 20).await, (0..20).map(|id| id.to_string()).collect::<Vec<_>>().join(" "));
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn nobody_speaks_for_another_producer() {
-    let world = World::new();
-    let broker = world.start_with(config()).await;
+async fn a_producer_cannot_use_the_sequence_ids_of_another() {
+    let env = TestEnv::new();
+    let broker = env.start_with(config()).await;
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
     let mut other = Client::new(&broker);
-    let (stranger, _) = broker.create_producer(other.producer(TOPIC, Some("stranger"))).await.unwrap();
+    let (impostor, _) = broker.create_producer(other.producer(TOPIC, Some("stranger"))).await.unwrap();
     // Its messages carry the producer name `p` in their metadata, like all messages in these tests.
-    give(&stranger, [1 << 40]);
+    send_ids(&impostor, [1 << 40]);
     assert_eq!(receipts(&mut other, 1).await, (1u64 << 40).to_string());
-    give(&producer, [0, 1]);
+    send_ids(&producer, [0, 1]);
     assert_eq!(receipts(&mut client, 2).await, "0 1");
-    give(&producer, [1, 2]);
+    send_ids(&producer, [1, 2]);
     assert_eq!(receipts(&mut client, 2).await, "1= 2");
     let refused = broker.create_producer(other.producer(TOPIC, Some(&"n".repeat(1025)))).await.err();
     assert_eq!(refused.map(|error| error.kind), Some(BrokerErrorKind::NotAllowed));
@@ -127,45 +127,45 @@ async fn nobody_speaks_for_another_producer() {
 }
 
 /// Stores these sequence ids, and stops as if the broker had been killed before it took a snapshot.
-async fn store_and_crash(world: &World, ids: std::ops::Range<u64>) -> Vec<Position> {
+async fn store_and_crash(env: &TestEnv, ids: std::ops::Range<u64>) -> Vec<Position> {
     let never = DeduplicationConfig { snapshot_entries: u64::MAX, ..config().deduplication };
-    let broker = world.start_with(BrokerConfig { deduplication: never, ..config() }).await;
+    let broker = env.start_with(BrokerConfig { deduplication: never, ..config() }).await;
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
-    let node = world.store.get(CURSOR).await.unwrap().unwrap().value;
-    give(&producer, ids.clone());
+    let node = env.store.get(CURSOR).await.unwrap().unwrap().value;
+    send_ids(&producer, ids.clone());
     let mut positions = Vec::new();
     for _ in ids {
         positions.push(client.receipt().await.1);
     }
     broker.shutdown().await;
-    world.store.put(CURSOR, node, Expected::Any).await.unwrap();
+    env.store.put(CURSOR, node, Expected::Any).await.unwrap();
     positions
 }
 
 #[tokio::test]
-async fn what_no_snapshot_tells_of_is_read_again() {
-    let world = World::new();
-    store_and_crash(&world, 0..4).await;
-    let broker = world.start_with(config()).await;
+async fn entries_after_the_last_snapshot_are_replayed() {
+    let env = TestEnv::new();
+    store_and_crash(&env, 0..4).await;
+    let broker = env.start_with(config()).await;
     let mut client = Client::new(&broker);
     let (producer, last) = connect(&mut client).await.unwrap();
     assert_eq!(last, 3);
-    give(&producer, 2..6);
+    send_ids(&producer, 2..6);
     assert_eq!(receipts(&mut client, 4).await, "2= 3= 4 5");
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_failed_is_taken_when_it_comes_again() {
-    let world = World::new();
-    let broker = world.start_with(config()).await;
+async fn a_failed_message_is_accepted_when_it_is_resent() {
+    let env = TestEnv::new();
+    let broker = env.start_with(config()).await;
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
-    give(&producer, 0..2);
+    send_ids(&producer, 0..2);
     assert_eq!(receipts(&mut client, 2).await, "0 1");
-    world.bookie.failing.store(1, Ordering::SeqCst);
-    give(&producer, 2..4);
+    env.bookie.failing.store(1, Ordering::SeqCst);
+    send_ids(&producer, 2..4);
     let mut failed = 0;
     loop {
         match client.next().await {
@@ -186,43 +186,43 @@ async fn what_failed_is_taken_when_it_comes_again() {
     };
     let (producer, last) = tokio::time::timeout(Duration::from_secs(10), again).await.unwrap();
     assert_eq!(last, 1);
-    give(&producer, 1..5);
+    send_ids(&producer, 1..5);
     assert_eq!(receipts(&mut client, 4).await, "1= 2 3 4");
     assert_eq!(consume(&broker, 5).await, "0 1 2 3 4");
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_producer_that_comes_back_hears_what_became_of_its_messages() {
-    let world = World::new();
-    let (broker, _client, producer) = with_silent_bookie(&world).await;
+async fn a_reconnecting_producer_learns_the_outcome_of_its_messages() {
+    let env = TestEnv::new();
+    let (broker, _client, producer) = with_silent_bookie(&env).await;
     // The second 1 and the 0 are answered after the messages that were sent before them.
-    give(&producer, [1, 2, 0, 1]);
+    send_ids(&producer, [1, 2, 0, 1]);
     // The connection breaks.
     drop(producer);
     let mut other = Client::new(&broker);
     let (connected, ()) = tokio::join!(connect(&mut other), async {
         // This request is queued behind the producer's, so that one has reached the topic when it returns.
         broker.topic_stats(&topic(TOPIC)).await.unwrap();
-        world.bookie.answer();
+        env.bookie.answer();
     });
     let connected = connected.unwrap();
     assert_eq!(connected.1, 2);
-    give(&connected.0, 1..4);
+    send_ids(&connected.0, 1..4);
     assert_eq!(receipts(&mut other, 3).await, "1= 2= 3");
     assert_eq!(consume(&broker, 4).await, "0 1 2 3");
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn duplicates_are_answered_in_their_turn() {
-    let world = World::new();
-    let (broker, mut client, producer) = with_silent_bookie(&world).await;
-    give(&producer, [1, 0, 2, 2]);
+async fn duplicates_are_answered_in_order() {
+    let env = TestEnv::new();
+    let (broker, mut client, producer) = with_silent_bookie(&env).await;
+    send_ids(&producer, [1, 0, 2, 2]);
     let (_, seen) = tokio::join!(
         async {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            world.bookie.answer();
+            env.bookie.answer();
         },
         receipts(&mut client, 3)
     );
@@ -237,19 +237,19 @@ async fn duplicates_are_answered_in_their_turn() {
 
 #[tokio::test]
 async fn it_is_switched_while_the_topic_is_open() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let (producer, last) = connect(&mut client).await.unwrap();
     assert_eq!(last, -1);
-    give(&producer, [0, 1, 1]);
+    send_ids(&producer, [0, 1, 1]);
     assert_eq!(receipts(&mut client, 3).await, "0 1 1");
 
     switch(&broker, Some(true), "Enabled").await;
-    give(&producer, [2, 2]);
+    send_ids(&producer, [2, 2]);
     assert_eq!(receipts(&mut client, 1).await, "2");
     assert!(matches!(client.next().await, Outgoing::SendError { .. } | Outgoing::Receipt { .. }));
-    give(&producer, [2, 3]);
+    send_ids(&producer, [2, 3]);
     assert_eq!(receipts(&mut client, 2).await, "2= 3");
     let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
     assert!(stats.subscriptions.is_empty() && broker.subscriptions(&topic(TOPIC)).await.unwrap().is_empty());
@@ -257,7 +257,7 @@ async fn it_is_switched_while_the_topic_is_open() {
     assert_eq!(cursors.keys().collect::<Vec<_>>(), ["pulsar.dedup"], "Pulsar shows the cursor there");
 
     switch(&broker, None, "Disabled").await;
-    give(&producer, [2]);
+    send_ids(&producer, [2]);
     assert_eq!(receipts(&mut client, 1).await, "2");
     assert!(broker.topic_internal_stats(&topic(TOPIC)).await.unwrap().cursors.is_empty());
 
@@ -266,19 +266,19 @@ async fn it_is_switched_while_the_topic_is_open() {
     producer.close().await;
     let (producer, last) = connect(&mut client).await.unwrap();
     assert_eq!(last, -1);
-    give(&producer, [3]);
+    send_ids(&producer, [3]);
     assert_eq!(receipts(&mut client, 1).await, "3");
     broker.delete_topic(&topic(TOPIC), true).await.unwrap();
-    assert!(world.store.children("/managed-ledgers/public/default/persistent").await.unwrap().is_empty());
+    assert!(env.store.children("/managed-ledgers/public/default/persistent").await.unwrap().is_empty());
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn without_knowing_what_is_stored_no_producer_is_let_in() {
-    let world = World::new();
-    let positions = store_and_crash(&world, 0..1).await;
-    world.bookie.damage(positions[0].ledger, positions[0].entry);
-    let broker = world.start_with(config()).await;
+async fn producers_are_refused_while_the_sequence_ids_cannot_be_recovered() {
+    let env = TestEnv::new();
+    let positions = store_and_crash(&env, 0..1).await;
+    env.bookie.corrupt(positions[0].ledger, positions[0].entry);
+    let broker = env.start_with(config()).await;
     let mut client = Client::new(&broker);
     let refused = connect(&mut client).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::ServiceNotReady);
@@ -291,8 +291,8 @@ async fn without_knowing_what_is_stored_no_producer_is_let_in() {
 }
 
 #[tokio::test]
-async fn what_is_known_is_written_down_with_time_and_forgotten_with_more_time() {
-    let world = World::new();
+async fn sequence_ids_are_snapshotted_periodically_and_expire_later() {
+    let env = TestEnv::new();
     let second = Duration::from_secs(1);
     let by_time = DeduplicationConfig {
         snapshot_entries: u64::MAX,
@@ -302,7 +302,7 @@ async fn what_is_known_is_written_down_with_time_and_forgotten_with_more_time() 
         forget_producers_after: 2 * second,
         ..config().deduplication
     };
-    let broker = world.start_with(BrokerConfig { deduplication: by_time, ..config() }).await;
+    let broker = env.start_with(BrokerConfig { deduplication: by_time, ..config() }).await;
     let every_second = |policies: &mut Policies| {
         policies.deduplication_snapshot_interval_seconds = Some(1);
         Ok::<(), BrokerError>(())
@@ -324,7 +324,7 @@ async fn what_is_known_is_written_down_with_time_and_forgotten_with_more_time() 
     };
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
-    give(&producer, 0..3);
+    send_ids(&producer, 0..3);
     assert_eq!(receipts(&mut client, 3).await, "0 1 2");
     written(&[("p", 2)]).await;
     producer.close().await;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState};
 use broker::BrokerConfig;
-use broker::door::{Broker, ConsumerHandle, Position, SubscriptionType};
+use broker::api::{Broker, ConsumerHandle, Position, SubscriptionType};
 use bytes::Bytes;
 use delayed_delivery::Delay;
 use delayed_delivery::format::PROPERTY;
@@ -24,12 +24,12 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, eventually, publish_with, text, topic};
+use crate::test_env::{Client, TestEnv, ack, eventually, publish_with, text, topic};
 
 const FAR_MS: u64 = 1 << 43;
 
-struct Scene {
-    world: World,
+struct Fixture {
+    env: TestEnv,
     ledgers: Ledgers,
     broker: Broker,
     client: Client,
@@ -40,28 +40,28 @@ fn config() -> BrokerConfig {
     BrokerConfig { shards: Some(1), delay_bucket_entries: 4, ..BrokerConfig::default() }
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
-        let world = World::new();
-        let broker = world.start_with(config()).await;
-        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), world.bookie.clone())];
+        let env = TestEnv::new();
+        let broker = env.start_with(config()).await;
+        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("b:1".into(), env.bookie.clone())];
         let ledgers =
-            Ledgers::new(Arc::new(world.store.connect()), bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
-        let mut scene = Self { client: Client::new(&broker), world, ledgers, broker, sent: Vec::new() };
-        scene.consume(SubscriptionType::Shared).await.close().await;
-        scene
+            Ledgers::new(Arc::new(env.store.connect()), bookies, LedgersConfig::default(), StdRng::seed_from_u64(2));
+        let mut fixture = Self { client: Client::new(&broker), env, ledgers, broker, sent: Vec::new() };
+        fixture.consume(SubscriptionType::Shared).await.close().await;
+        fixture
     }
 
     /// Returns a fixture in which messages 0 to 7 wait in two buckets and no consumer is connected.
     async fn with_buckets() -> Self {
-        let mut scene = Self::new().await;
-        let consumer = scene.consume(SubscriptionType::Shared).await;
+        let mut fixture = Self::new().await;
+        let consumer = fixture.consume(SubscriptionType::Shared).await;
         for buckets in 1..=2 {
-            scene.publish([FAR_MS; 4]).await;
-            scene.until_buckets(buckets).await;
+            fixture.publish([FAR_MS; 4]).await;
+            fixture.until_buckets(buckets).await;
         }
         consumer.close().await;
-        scene
+        fixture
     }
 
     /// Publishes one message per delivery time, with its number as the payload. A time of 0 means no delay.
@@ -86,7 +86,7 @@ impl Scene {
     }
 
     async fn start_again(&mut self) {
-        self.broker = self.world.start_with(config()).await;
+        self.broker = self.env.start_with(config()).await;
         self.client = Client::new(&self.broker);
     }
 
@@ -113,7 +113,7 @@ impl Scene {
             ("pulsar/delayedIndexCursor", "s"),
         ];
         let custom = custom.map(|(name, value)| (name.to_owned(), Bytes::from(value))).into();
-        let ledger = self.ledgers.draw_id().await.unwrap();
+        let ledger = self.ledgers.allocate_id().await.unwrap();
         let mut open = self.ledgers.write_as(ledger, custom).await.unwrap();
         let mut delays: Vec<Delay> = numbers.into_iter().map(|number| self.sent[number]).collect();
         delays.sort_unstable();
@@ -124,9 +124,9 @@ impl Scene {
 
     async fn restart_with(&mut self, ledgers: &[LedgerId]) {
         self.broker.shutdown().await;
-        let (store, path) = (self.world.store.connect(), "/managed-ledgers/public/default/persistent/t/s");
+        let (store, path) = (self.env.store.connect(), "/managed-ledgers/public/default/persistent/t/s");
         let mut info = ManagedCursorInfo::decode(store.get(path).await.unwrap().unwrap().value).unwrap();
-        let value = delayed_delivery::format::write_names(&ledgers.iter().copied().collect()).unwrap();
+        let value = delayed_delivery::format::write_ledger_ids(&ledgers.iter().copied().collect()).unwrap();
         info.cursor_properties.push(StringProperty { name: PROPERTY.to_owned(), value });
         store.put(path, info.encode_to_vec().into(), Expected::Any).await.unwrap();
         self.start_again().await;
@@ -146,102 +146,104 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn what_waits_is_not_read_again_whatever_users_do_to_properties() {
-    let mut scene = Scene::with_buckets().await;
+async fn indexed_messages_are_not_read_again_whatever_users_do_to_properties() {
+    let mut fixture = Fixture::with_buckets().await;
     let properties =
         |names: &[&str]| BTreeMap::from_iter(names.iter().map(|name| ((*name).to_owned(), "1".to_owned())));
-    scene.broker.set_subscription_properties(&topic(TOPIC), "s", properties(&["team", PROPERTY])).await.unwrap();
-    scene.publish([0]).await;
-    scene.broker.shutdown().await;
-    for Delay { position: Position { ledger, entry }, .. } in &scene.sent[..8] {
-        scene.world.bookie.damage(*ledger, *entry);
+    fixture.broker.set_subscription_properties(&topic(TOPIC), "s", properties(&["team", PROPERTY])).await.unwrap();
+    fixture.publish([0]).await;
+    fixture.broker.shutdown().await;
+    for Delay { position: Position { ledger, entry }, .. } in &fixture.sent[..8] {
+        fixture.env.bookie.corrupt(*ledger, *entry);
     }
-    scene.start_again().await;
+    fixture.start_again().await;
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
-        let consumer = scene.consume(sub_type).await;
-        assert_eq!(scene.client.messages(1).await, "8");
+        let consumer = fixture.consume(sub_type).await;
+        assert_eq!(fixture.client.messages(1).await, "8");
         consumer.close().await;
     }
-    assert_eq!(scene.world.bookie.damage_met.load(Ordering::SeqCst), 0);
-    let stats = &scene.broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"];
+    assert_eq!(fixture.env.bookie.corrupt_reads.load(Ordering::SeqCst), 0);
+    let stats = &fixture.broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"];
     assert_eq!((stats.msg_delayed, &stats.subscription_properties), (8, &properties(&["team"])));
-    scene.broker.shutdown().await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
-        let mut scene = Scene::new().await;
-        scene.publish(1..=12).await;
+        let mut fixture = Fixture::new().await;
+        fixture.publish(1..=12).await;
         // The first message and the last two are only in the log, not in a bucket.
-        let buckets = [scene.write_bucket(1..6).await, scene.write_bucket(6..10).await];
-        scene.restart_with(&buckets).await;
-        let consumer = scene.consume(sub_type).await;
-        assert_eq!(scene.client.messages(12).await, "0 1 2 3 4 5 6 7 8 9 10 11");
-        [1, 2, 4, 6, 7, 8, 9].into_iter().for_each(|number| consumer.ack(ack(scene.sent[number].position, None, None)));
+        let buckets = [fixture.write_bucket(1..6).await, fixture.write_bucket(6..10).await];
+        fixture.restart_with(&buckets).await;
+        let consumer = fixture.consume(sub_type).await;
+        assert_eq!(fixture.client.messages(12).await, "0 1 2 3 4 5 6 7 8 9 10 11");
+        [1, 2, 4, 6, 7, 8, 9]
+            .into_iter()
+            .for_each(|number| consumer.ack(ack(fixture.sent[number].position, None, None)));
         consumer.close().await;
-        scene.until_buckets(1).await;
-        let _consumer = scene.consume(sub_type).await;
-        assert_eq!(scene.client.messages(5).await, "0 3 5 10 11");
-        scene.broker.shutdown().await;
+        fixture.until_buckets(1).await;
+        let _consumer = fixture.consume(sub_type).await;
+        assert_eq!(fixture.client.messages(5).await, "0 3 5 10 11");
+        fixture.broker.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn buckets_that_overlap_or_are_damaged_neither_hide_nor_repeat() {
+async fn overlapping_or_corrupt_buckets_neither_hide_nor_repeat_messages() {
     // The corrupt entry is: none, the first segment, a later segment, the summary.
-    for damaged in [99, 0, 2, 4] {
+    for corrupt_entry in [99, 0, 2, 4] {
         for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
-            let mut scene = Scene::new().await;
-            scene.publish((0..40).map(|number| number * 7 % 41)).await;
-            let buckets = [scene.write_bucket((1..40).step_by(5)).await, scene.write_bucket(20..40).await];
-            scene.world.bookie.damage(buckets[0], EntryId(damaged));
-            scene.restart_with(&buckets).await;
-            let _consumer = scene.consume(sub_type).await;
-            scene.each_comes_once().await;
-            scene.broker.shutdown().await;
+            let mut fixture = Fixture::new().await;
+            fixture.publish((0..40).map(|number| number * 7 % 41)).await;
+            let buckets = [fixture.write_bucket((1..40).step_by(5)).await, fixture.write_bucket(20..40).await];
+            fixture.env.bookie.corrupt(buckets[0], EntryId(corrupt_entry));
+            fixture.restart_with(&buckets).await;
+            let _consumer = fixture.consume(sub_type).await;
+            fixture.each_comes_once().await;
+            fixture.broker.shutdown().await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_ledger_of_somebody_else_is_not_deleted_for_being_named() {
-    let mut scene = Scene::new().await;
-    scene.publish([0]).await;
-    let foreign = scene.ledgers.draw_id().await.unwrap();
-    scene.ledgers.write_as(foreign, Vec::new()).await.unwrap().close().await.unwrap();
-    scene.restart_with(&[foreign, LedgerId(999_999)]).await;
-    let _consumer = scene.consume(SubscriptionType::Shared).await;
-    scene.each_comes_once().await;
-    scene.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
-    assert!(scene.ledgers.metadata(foreign).await.unwrap().is_some());
-    scene.broker.shutdown().await;
+async fn a_foreign_ledger_listed_as_a_bucket_is_not_deleted() {
+    let mut fixture = Fixture::new().await;
+    fixture.publish([0]).await;
+    let foreign = fixture.ledgers.allocate_id().await.unwrap();
+    fixture.ledgers.write_as(foreign, Vec::new()).await.unwrap().close().await.unwrap();
+    fixture.restart_with(&[foreign, LedgerId(999_999)]).await;
+    let _consumer = fixture.consume(SubscriptionType::Shared).await;
+    fixture.each_comes_once().await;
+    fixture.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    assert!(fixture.ledgers.metadata(foreign).await.unwrap().is_some());
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn ledgers_go_with_whatever_makes_them_useless() {
+async fn bucket_ledgers_are_deleted_when_they_become_useless() {
     for how in ["exclusive", "seek", "skip", "subscription", "topic"] {
         for is_unloaded in [false, true] {
-            let (mut scene, topic) = (Scene::with_buckets().await, &topic(TOPIC));
+            let (mut fixture, topic) = (Fixture::with_buckets().await, &topic(TOPIC));
             if is_unloaded {
-                scene.broker.unload_topic(topic).await.unwrap();
+                fixture.broker.unload_topic(topic).await.unwrap();
             }
             match how {
                 "exclusive" => {
-                    let _consumer = scene.consume(SubscriptionType::Exclusive).await;
-                    assert_eq!(scene.client.messages(8).await, "0 1 2 3 4 5 6 7");
+                    let _consumer = fixture.consume(SubscriptionType::Exclusive).await;
+                    assert_eq!(fixture.client.messages(8).await, "0 1 2 3 4 5 6 7");
                 }
-                "seek" => scene.broker.reset_cursor_to_time(topic, "s", 0).await.unwrap(),
-                "skip" => scene.broker.skip_all(topic, "s").await.unwrap(),
-                "subscription" => scene.broker.delete_subscription(topic, "s", false).await.unwrap(),
-                _ => scene.broker.delete_topic(topic, false).await.unwrap(),
+                "seek" => fixture.broker.reset_cursor_to_time(topic, "s", 0).await.unwrap(),
+                "skip" => fixture.broker.skip_all(topic, "s").await.unwrap(),
+                "subscription" => fixture.broker.delete_subscription(topic, "s", false).await.unwrap(),
+                _ => fixture.broker.delete_topic(topic, false).await.unwrap(),
             }
             assert!(
-                !["subscription", "topic"].contains(&how) || scene.buckets().await == 0,
+                !["subscription", "topic"].contains(&how) || fixture.buckets().await == 0,
                 "they go before the {how}"
             );
-            scene.until_buckets(0).await;
-            scene.broker.shutdown().await;
+            fixture.until_buckets(0).await;
+            fixture.broker.shutdown().await;
         }
     }
 }

@@ -7,11 +7,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use broker::door::{Outgoing, SubscriptionType};
+use broker::api::{Outgoing, SubscriptionType};
 use broker::{BrokerConfig, DelayLimits};
 use pulsar_proto::proto::MessageMetadata;
 
-use crate::world::{Client, World, publish_with, topic};
+use crate::test_env::{Client, TestEnv, publish_with, topic};
 
 const TOPIC: &str = "persistent://public/default/later";
 
@@ -46,8 +46,8 @@ async fn publish(client: &mut Client, at: &[(&str, i64)]) {
 #[tokio::test]
 async fn shared_consumers_get_messages_at_their_time_and_in_its_order() {
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
-        let world = World::new();
-        let broker = world.start_with(config(STRICT)).await;
+        let env = TestEnv::new();
+        let broker = env.start_with(config(STRICT)).await;
         let mut client = Client::new(&broker);
         let due_ms = now_ms() + 2500;
         publish(&mut client, &[("late", due_ms + 300), ("early", due_ms), ("now", 0), ("past", 5)]).await;
@@ -65,10 +65,10 @@ async fn shared_consumers_get_messages_at_their_time_and_in_its_order() {
 }
 
 #[tokio::test]
-async fn others_do_not_wait() {
+async fn delays_are_ignored_where_they_do_not_apply() {
     let in_an_hour = |limits: Option<DelayLimits>, sub_type| async move {
-        let world = World::new();
-        let broker = world.start_with(config(limits)).await;
+        let env = TestEnv::new();
+        let broker = env.start_with(config(limits)).await;
         let mut client = Client::new(&broker);
         publish(&mut client, &[("first", now_ms() + 3_600_000), ("second", 0)]).await;
         let consumer = client.subscribe(TOPIC, "s", sub_type).await.unwrap();
@@ -89,9 +89,9 @@ async fn others_do_not_wait() {
 }
 
 #[tokio::test]
-async fn who_comes_later_waits_for_the_same_messages() {
-    let world = World::new();
-    let broker = world.start_with(config(STRICT)).await;
+async fn a_later_consumer_waits_for_the_same_messages() {
+    let env = TestEnv::new();
+    let broker = env.start_with(config(STRICT)).await;
     let mut client = Client::new(&broker);
     let due_ms = now_ms() + 2500;
     publish(&mut client, &[("later", due_ms), ("now", 0)]).await;

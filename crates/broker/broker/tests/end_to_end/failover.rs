@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use broker::BrokerConfig;
-use broker::door::{Ack, AckId, AckRequest, Outgoing, Redeliver, SubscriptionType};
+use broker::api::{Ack, AckId, AckRequest, Outgoing, Redeliver, SubscriptionType};
 
-use crate::world::{Client, World, ack, send, topic};
+use crate::test_env::{Client, TestEnv, ack, send, topic};
 
 /// On this topic the consumer named "b" is active whenever it is connected.
 const TOPIC: &str = "persistent://public/default/t";
@@ -14,7 +14,7 @@ fn config(delay: Duration) -> BrokerConfig {
     BrokerConfig { shards: Some(2), active_consumer_failover_delay: delay, ..BrokerConfig::default() }
 }
 
-async fn told_active(client: &mut Client) -> bool {
+async fn next_is_active(client: &mut Client) -> bool {
     match client.next().await {
         Outgoing::ActiveConsumerChange { is_active, .. } => is_active,
         other => panic!("expected an active consumer change, got {other:?}"),
@@ -23,21 +23,21 @@ async fn told_active(client: &mut Client) -> bool {
 
 #[tokio::test]
 async fn another_consumer_takes_over_in_order_and_without_loss() {
-    let world = World::new();
-    let broker = world.start_with(config(Duration::from_millis(50))).await;
+    let env = TestEnv::new();
+    let broker = env.start_with(config(Duration::from_millis(50))).await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let mut request = one.consumer(TOPIC, "s", SubscriptionType::Failover);
     request.name = "a".to_owned();
     let a = broker.subscribe(request).await.unwrap();
-    assert!(told_active(&mut one).await);
+    assert!(next_is_active(&mut one).await);
     a.flow(100);
     let mut request = two.consumer(TOPIC, "s", SubscriptionType::Failover);
     request.name = "b".to_owned();
     let b = broker.subscribe(request).await.unwrap();
     b.flow(100);
-    assert!(!told_active(&mut one).await, "the other name is nearer to the topic's");
-    assert!(told_active(&mut two).await);
+    assert!(!next_is_active(&mut one).await, "the other name is nearer to the topic's");
+    assert!(next_is_active(&mut two).await);
 
     let sent = send(&mut sender, &producer, "a b c d e").await;
     assert_eq!(two.messages(5).await, "a b c d e");
@@ -56,7 +56,7 @@ async fn another_consumer_takes_over_in_order_and_without_loss() {
     a.ack(ack(sent[2], None, Some(3)));
     drop(b);
     assert_eq!(one.ack_response().await, 3);
-    assert!(told_active(&mut one).await);
+    assert!(next_is_active(&mut one).await);
     assert_eq!(one.messages(2).await, "d e");
     send(&mut sender, &producer, "f g").await;
     assert_eq!(one.messages(2).await, "f g");
@@ -65,10 +65,10 @@ async fn another_consumer_takes_over_in_order_and_without_loss() {
 
 #[tokio::test]
 async fn partitions_are_spread_over_the_consumers() {
-    let world = World::new();
-    let broker = world.start_with(config(Duration::ZERO)).await;
+    let env = TestEnv::new();
+    let broker = env.start_with(config(Duration::ZERO)).await;
     let parted = topic("persistent://public/default/parted");
-    let metadata = broker::door::PartitionedTopicMetadata { partitions: 4, ..Default::default() };
+    let metadata = broker::api::PartitionedTopicMetadata { partitions: 4, ..Default::default() };
     broker.create_partitioned_topic(&parted, metadata).await.unwrap();
     let mut clients = [Client::new(&broker), Client::new(&broker), Client::new(&broker)];
     let mut open = Vec::new();

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use broker::door::{Broker, InactiveTopicDeleteMode, InactiveTopicPolicies, Policies, SubscriptionType, TopicsMode};
+use broker::api::{Broker, InactiveTopicDeleteMode, InactiveTopicPolicies, Policies, SubscriptionType, TopicsMode};
 use broker::{BrokerConfig, InactiveMode, InactiveTopics};
 use tokio::time::Instant;
 
-use crate::world::{Client, World, ack, send, topic};
+use crate::test_env::{Client, TestEnv, ack, send, topic};
 
 fn config(mode: InactiveMode) -> BrokerConfig {
     let inactive_topics = InactiveTopics { mode, check_interval: Duration::from_secs(1), after: Duration::ZERO };
@@ -33,8 +33,8 @@ async fn left(broker: &Broker, expected: &[&str]) {
 
 #[tokio::test]
 async fn a_topic_without_subscriptions_is_deleted_when_its_last_client_has_left() {
-    let world = World::new();
-    let broker = world.start_with(config(InactiveMode::WithoutSubscriptions)).await;
+    let env = TestEnv::new();
+    let broker = env.start_with(config(InactiveMode::WithoutSubscriptions)).await;
     let mut client = Client::new(&broker);
     for name in ["persistent://public/default/unused", "non-persistent://public/default/unused"] {
         client.produce_to(name).await.unwrap().close().await;
@@ -64,8 +64,8 @@ async fn a_topic_without_subscriptions_is_deleted_when_its_last_client_has_left(
 
 #[tokio::test]
 async fn a_topic_with_subscriptions_is_deleted_when_they_have_caught_up_if_that_is_set() {
-    let world = World::new();
-    let broker = world.start_with(config(InactiveMode::CaughtUp)).await;
+    let env = TestEnv::new();
+    let broker = env.start_with(config(InactiveMode::CaughtUp)).await;
     let mut client = Client::new(&broker);
     let (behind, done) = ("persistent://public/default/behind", "persistent://public/default/done");
     for name in [behind, done] {
@@ -84,9 +84,9 @@ async fn a_topic_with_subscriptions_is_deleted_when_they_have_caught_up_if_that_
 }
 
 #[tokio::test]
-async fn a_namespace_may_say_otherwise() {
-    let world = World::new();
-    let broker = world.start_with(config(InactiveMode::WithoutSubscriptions)).await;
+async fn a_namespace_policy_overrides_the_broker_setting() {
+    let env = TestEnv::new();
+    let broker = env.start_with(config(InactiveMode::WithoutSubscriptions)).await;
     let mut client = Client::new(&broker);
     let (subscribed, unused) = ("persistent://public/default/subscribed", "persistent://public/keep/unused");
     let keep = topic(unused).namespace();
@@ -112,9 +112,9 @@ async fn a_namespace_may_say_otherwise() {
 
 #[tokio::test]
 async fn of_many_unused_topics_only_some_stay_open() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig { shards: Some(1), max_unused_topics: 2, ..BrokerConfig::default() };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let names: Vec<String> = (0..6).map(|index| format!("persistent://public/default/t{index}")).collect();
     for name in &names {
@@ -151,8 +151,8 @@ async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
 }
 
 #[tokio::test]
-async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
-    let world = World::new();
+async fn unused_subscriptions_are_deleted_if_that_is_set() {
+    let env = TestEnv::new();
     let soon = Duration::from_millis(1);
     let config = |expiration| BrokerConfig {
         shards: Some(1),
@@ -160,7 +160,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
         subscription_expiry_check_interval: soon,
         ..BrokerConfig::default()
     };
-    let broker = world.start_with(config(Duration::from_secs(3600))).await;
+    let broker = env.start_with(config(Duration::from_secs(3600))).await;
     let mut client = Client::new(&broker);
     let (name, kept) = ("persistent://public/default/t", "persistent://public/keep/t");
     let never = Policies { subscription_expiration_time_minutes: Some(0), ..Policies::default() };
@@ -192,7 +192,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
     // While no broker runs, the subscription cannot be used.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let opened = Instant::now();
-    let broker = world.start_with(config(Duration::from_secs(3600))).await;
+    let broker = env.start_with(config(Duration::from_secs(3600))).await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(name, "used", SubscriptionType::Shared).await.unwrap();
     until("one is used", async || !is_noted(&broker, "used").await).await;
@@ -204,7 +204,7 @@ async fn subscriptions_that_nobody_uses_are_deleted_if_that_is_set() {
     drop(consumer);
     broker.shutdown().await;
 
-    let broker = world.start_with(config(soon)).await;
+    let broker = env.start_with(config(soon)).await;
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(name, "used", SubscriptionType::Shared).await.unwrap();
     let _producer = client.produce_to(kept).await.unwrap();

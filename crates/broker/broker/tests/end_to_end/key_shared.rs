@@ -3,13 +3,13 @@
 
 use broker::BrokerConfig;
 use broker::BrokerErrorKind;
-use broker::door::{
+use broker::api::{
     ConsumerHandle, HashRange, KeySharedMode, KeySharedPolicy, Position, Publish, Redeliver, SubscriptionType,
 };
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 
-use crate::world::{Client, World, ack, topic};
+use crate::test_env::{Client, TestEnv, ack, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
@@ -57,9 +57,9 @@ async fn join(client: &mut Client, name: &str, keys: KeySharedPolicy) -> Result<
 }
 
 #[tokio::test]
-async fn keys_go_to_the_consumers_that_the_original_chooses() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn keys_go_to_the_consumers_that_pulsar_chooses() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut clients = [Client::new(&broker), Client::new(&broker), Client::new(&broker)];
     let mut consumers = Vec::new();
     for (index, client) in clients.iter_mut().enumerate() {
@@ -110,9 +110,9 @@ async fn keys_go_to_the_consumers_that_the_original_chooses() {
 
 #[tokio::test]
 async fn a_key_is_handed_over_when_its_messages_are_acknowledged() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig { shards: Some(2), key_shared_ring_points: None, ..BrokerConfig::default() };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let first = join(&mut one, "a", KeySharedPolicy::default()).await.unwrap();
     first.flow(100);
@@ -146,9 +146,9 @@ async fn a_key_is_handed_over_when_its_messages_are_acknowledged() {
 }
 
 #[tokio::test]
-async fn declared_ranges_must_not_meet() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn declared_ranges_must_not_overlap() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let sticky = |first, last| KeySharedPolicy {
         mode: KeySharedMode::Sticky,
@@ -178,11 +178,11 @@ async fn declared_ranges_must_not_meet() {
 }
 
 #[tokio::test]
-async fn where_nothing_is_kept_keys_have_their_consumers_and_nothing_drains() {
+async fn non_persistent_topics_route_by_key_without_draining() {
     let name = "non-persistent://public/default/t";
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig { shards: Some(2), key_shared_ring_points: None, ..BrokerConfig::default() };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let first = one.subscribe(name, "s", SubscriptionType::KeyShared).await.unwrap();
     first.flow(100);

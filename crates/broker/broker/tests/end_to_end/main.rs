@@ -5,7 +5,7 @@ mod access;
 mod backlog_quota;
 mod bookie;
 mod compaction;
-mod damage;
+mod corruption;
 mod deduplication;
 mod delay_index;
 mod delayed;
@@ -21,30 +21,30 @@ mod rates;
 mod retries;
 mod schemas;
 mod stats;
+mod test_env;
 mod time_to_live;
 mod topic_policies;
 mod transactions;
 mod two_brokers;
 mod unloading;
-mod world;
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::BrokerErrorKind;
-use broker::door::{
+use broker::api::{
     Ack, AckId, AckRequest, Broker, InitialPosition, Outgoing, Position, Redeliver, SeekTo, SubscriptionType,
     TopicsMode,
 };
 
-use world::{Client, World, ack, publish, send, text, topic};
+use test_env::{Client, TestEnv, ack, publish, send, text, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 #[tokio::test]
 async fn what_is_sent_is_received_in_order_and_survives_the_broker() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b c d").await;
@@ -72,7 +72,7 @@ async fn what_is_sent_is_received_in_order_and_survives_the_broker() {
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
 
-    let broker = world.start().await;
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     consumer.flow(10);
@@ -84,8 +84,8 @@ async fn what_is_sent_is_received_in_order_and_survives_the_broker() {
 
 #[tokio::test]
 async fn shared_consumers_take_turns_and_what_is_not_acknowledged_comes_again() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let first = one.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
@@ -123,8 +123,8 @@ async fn shared_consumers_take_turns_and_what_is_not_acknowledged_comes_again() 
 
 #[tokio::test]
 async fn a_consumer_that_goes_leaves_its_messages_to_the_others() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut one, mut two) = (Client::new(&broker), Client::new(&broker));
     let producer = one.produce_to(TOPIC).await.unwrap();
     send(&mut one, &producer, "a b c").await;
@@ -140,8 +140,8 @@ async fn a_consumer_that_goes_leaves_its_messages_to_the_others() {
 
 #[tokio::test]
 async fn part_of_a_batch_can_be_acknowledged() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     producer.send(publish(0, b"batch", Some(4)));
@@ -167,14 +167,14 @@ async fn part_of_a_batch_can_be_acknowledged() {
 
 #[tokio::test]
 async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     // Without a subscription nothing would hold the sealed ledger back from trimming.
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     send(&mut client, &producer, "a").await;
-    world.bookie.failing.store(1, Ordering::SeqCst);
+    env.bookie.failing.store(1, Ordering::SeqCst);
     producer.send(publish(1, b"b", None));
     match client.next().await {
         Outgoing::SendError { sequence_id: 1, kind: BrokerErrorKind::Persistence, .. } => {}
@@ -197,18 +197,18 @@ async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost(
 
 #[tokio::test]
 async fn a_lost_session_closes_the_topics() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a").await;
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
-    world.lose_session();
+    env.lose_session();
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
     let refused = client.produce_to(TOPIC).await.err().unwrap();
     assert!(matches!(refused.kind, BrokerErrorKind::ServiceNotReady | BrokerErrorKind::Metadata), "{refused:?}");
-    world.regain_session();
+    env.regain_session();
     let message = loop {
         let consumer = match client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await {
             Ok(consumer) => consumer,
@@ -232,8 +232,8 @@ async fn a_lost_session_closes_the_topics() {
 
 #[tokio::test]
 async fn a_slow_connection_stops_the_dispatch_until_it_has_drained() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut client, mut reader) = (Client::new(&broker), Client::new(&broker));
     let producer = client.produce_to(TOPIC).await.unwrap();
     let payload = vec![7; 1 << 20];
@@ -257,9 +257,9 @@ async fn a_slow_connection_stops_the_dispatch_until_it_has_drained() {
 }
 
 #[tokio::test]
-async fn topics_come_into_being_as_policies_allow() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn topics_are_created_as_policies_allow() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let kind = |result: Result<u32, broker::BrokerError>| result.map_err(|error| error.kind);
     let missing = "persistent://public/nowhere/t";
@@ -276,7 +276,7 @@ async fn topics_come_into_being_as_policies_allow() {
     assert_eq!(broker.topic_stats(&topic(TOPIC)).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
 
     let partitioned = topic("persistent://public/default/parted");
-    let metadata = broker::door::PartitionedTopicMetadata { partitions: 2, ..Default::default() };
+    let metadata = broker::api::PartitionedTopicMetadata { partitions: 2, ..Default::default() };
     broker.create_partitioned_topic(&partitioned, metadata.clone()).await.unwrap();
     let again = broker.create_partitioned_topic(&partitioned, metadata).await.err().unwrap();
     assert_eq!(again.kind, BrokerErrorKind::AlreadyExists);
@@ -300,8 +300,8 @@ async fn topics_come_into_being_as_policies_allow() {
 
 #[tokio::test]
 async fn producer_names_are_unique() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut one, mut two) = (Client::new(&broker), Client::new(&broker));
     let (_a, first) = one.produce_as(TOPIC, None).await.unwrap();
     let (_b, second) = one.produce_as(TOPIC, None).await.unwrap();
@@ -315,8 +315,8 @@ async fn producer_names_are_unique() {
 
 #[tokio::test]
 async fn readers_and_seeks_begin_where_they_are_told() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b c").await;
@@ -355,8 +355,8 @@ async fn readers_and_seeks_begin_where_they_are_told() {
 
 #[tokio::test]
 async fn a_subscription_keeps_the_properties_it_was_created_with() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let mut request = client.consumer(TOPIC, "s", SubscriptionType::Exclusive);
     request.subscription_properties.insert("team".to_owned(), "a".to_owned());
@@ -371,12 +371,12 @@ async fn a_subscription_keeps_the_properties_it_was_created_with() {
 
 #[tokio::test]
 async fn changed_policies_reach_topics_that_are_open() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     let namespace = topic(TOPIC).namespace();
-    let limit = |policies: &mut broker::door::Policies| {
+    let limit = |policies: &mut broker::api::Policies| {
         policies.max_consumers_per_topic = Some(1);
         Ok::<(), broker::BrokerError>(())
     };
@@ -395,9 +395,9 @@ async fn changed_policies_reach_topics_that_are_open() {
 }
 
 #[tokio::test]
-async fn a_producer_may_bring_a_subscription_that_keeps_what_it_sends() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_producer_can_create_an_initial_subscription() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let mut request = client.producer(TOPIC, None);
     request.initial_subscription = Some("dlq".to_owned());
@@ -411,8 +411,8 @@ async fn a_producer_may_bring_a_subscription_that_keeps_what_it_sends() {
 
 #[tokio::test]
 async fn a_stopped_broker_refuses() {
-    let world = World::new();
-    let broker: Broker = world.start().await;
+    let env = TestEnv::new();
+    let broker: Broker = env.start().await;
     broker.shutdown().await;
     let error = Client::new(&broker).produce_to(TOPIC).await.err().unwrap();
     assert_eq!(error.kind, BrokerErrorKind::ServiceNotReady);

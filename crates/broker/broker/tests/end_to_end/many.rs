@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 
 use broker::BrokerConfig;
-use broker::door::{SubscriptionType, TopicPattern};
+use broker::api::{SubscriptionType, TopicPattern};
 use metadata::{Expected, MetadataStore};
 use pulsar_proto::NamespaceName;
 
-use crate::world::{Client, World, publish};
+use crate::test_env::{Client, TestEnv, publish};
 
 #[tokio::test]
 async fn backlogs_of_many_topics_share_a_narrow_connection() {
     const TOPICS: usize = 100;
     const MESSAGES: i64 = 10;
-    let world = World::new();
-    let broker = world
+    let env = TestEnv::new();
+    let broker = env
         .start_with(BrokerConfig { shards: Some(1), max_outbound_bytes: 256 << 10, ..BrokerConfig::default() })
         .await;
     let (mut writer, mut reader, mut consumers) = (Client::new(&broker), Client::new(&broker), Vec::new());
@@ -42,11 +42,11 @@ async fn backlogs_of_many_topics_share_a_narrow_connection() {
 }
 
 #[tokio::test]
-async fn a_watcher_of_many_topics_hears_of_many_changes_at_once() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_watcher_of_many_topics_gets_changes_in_one_batch() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let path = |name: &str| format!("/managed-ledgers/public/default/persistent/{name}");
-    let create = async |name: &str| world.store.put(&path(name), "".into(), Expected::Absent).await.unwrap();
+    let create = async |name: &str| env.store.put(&path(name), "".into(), Expected::Absent).await.unwrap();
     for index in 0..5000 {
         create(&format!("t{index}")).await;
     }
@@ -56,7 +56,7 @@ async fn a_watcher_of_many_topics_hears_of_many_changes_at_once() {
         create(name).await;
     }
     for name in ["t7", "tb"] {
-        world.store.delete(&path(name), Expected::Any).await.unwrap();
+        env.store.delete(&path(name), Expected::Any).await.unwrap();
     }
     // Pause the clock, or on a busy machine the collection period could end early.
     tokio::time::pause();

@@ -1,16 +1,16 @@
 //! Non-persistent topics.
 
 use broker::BrokerErrorKind;
-use broker::door::{DroppedPublish, Outgoing, Position, Redeliver, SeekTo, SubscriptionType, TopicsMode};
+use broker::api::{DroppedPublish, Outgoing, Position, Redeliver, SeekTo, SubscriptionType, TopicsMode};
 
-use crate::world::{Client, World, ack, publish, send, text, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, send, text, topic};
 
 const TOPIC: &str = "non-persistent://public/default/t";
 
 #[tokio::test]
-async fn who_is_there_gets_what_it_can_take_and_nobody_gets_the_rest() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn connected_consumers_get_messages_up_to_their_permits_and_the_rest_is_dropped() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let producer = sender.produce_to(TOPIC).await.unwrap();
     assert_eq!(send(&mut sender, &producer, "early").await, [Position::new(0, 0)]);
@@ -49,8 +49,8 @@ async fn who_is_there_gets_what_it_can_take_and_nobody_gets_the_rest() {
 
 #[tokio::test]
 async fn shared_and_failover_consumers_share_and_take_over() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let first = one.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
@@ -84,8 +84,8 @@ async fn shared_and_failover_consumers_share_and_take_over() {
 
 #[tokio::test]
 async fn a_subscription_goes_with_its_last_consumer_and_a_topic_with_its_broker() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let namespace = topic(TOPIC).namespace();
     let list = async |broker: &broker::Broker, mode| broker.topics(&namespace, mode, false).await.unwrap();
@@ -112,9 +112,9 @@ async fn a_subscription_goes_with_its_last_consumer_and_a_topic_with_its_broker(
 }
 
 #[tokio::test]
-async fn what_the_door_drops_is_answered_in_its_turn() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_message_dropped_by_the_listener_is_answered_in_order() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     producer.send(publish(0, b"a", None));

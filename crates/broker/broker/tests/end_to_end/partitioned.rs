@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use broker::door::{Broker, Domain, Outgoing, PartitionedTopicMetadata, SubscriptionType, TopicName, TopicsMode};
+use broker::api::{Broker, Domain, Outgoing, PartitionedTopicMetadata, SubscriptionType, TopicName, TopicsMode};
 use broker::stats::StatsDetail;
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, TopicType};
 
-use crate::world::{Client, World, send, topic};
+use crate::test_env::{Client, TestEnv, send, topic};
 
 const TOPIC: &str = "persistent://public/default/p";
 
@@ -22,9 +22,9 @@ fn kind(result: Result<(), BrokerError>) -> BrokerErrorKind {
 
 #[tokio::test]
 async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig { max_partitions_per_topic: Some(5), shards: Some(2), ..BrokerConfig::default() };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let p = topic(TOPIC);
     assert_eq!(kind(create(&broker, &p, 0).await), BrokerErrorKind::InvalidArgument);
@@ -76,8 +76,8 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
 
 #[tokio::test]
 async fn statistics_are_those_of_all_partitions() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let p = topic(TOPIC);
     create(&broker, &p, 3).await.unwrap();
@@ -106,9 +106,9 @@ async fn statistics_are_those_of_all_partitions() {
 }
 
 #[tokio::test]
-async fn non_persistent_partitions_come_with_their_clients() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn non_persistent_partitions_are_created_by_their_clients() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let p = topic("non-persistent://public/default/p");
     create(&broker, &p, 2).await.unwrap();
@@ -130,15 +130,15 @@ async fn non_persistent_partitions_come_with_their_clients() {
 }
 
 #[tokio::test]
-async fn topics_come_into_being_with_as_many_partitions_as_is_set() {
-    let world = World::new();
+async fn topics_are_auto_created_with_the_configured_partitions() {
+    let env = TestEnv::new();
     let config = BrokerConfig {
         auto_topic_creation_type: TopicType::Partitioned,
         default_num_partitions: 4,
         shards: Some(2),
         ..BrokerConfig::default()
     };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     for name in [TOPIC, "non-persistent://public/default/p"] {
         let p = topic(name);
         assert_eq!(broker.partitions(&p, false).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
@@ -151,8 +151,8 @@ async fn topics_come_into_being_with_as_many_partitions_as_is_set() {
 
 #[tokio::test]
 async fn unloading_a_partitioned_topic_unloads_its_partitions() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let p = topic(TOPIC);
     create(&broker, &p, 2).await.unwrap();
@@ -168,9 +168,9 @@ async fn unloading_a_partitioned_topic_unloads_its_partitions() {
 }
 
 #[tokio::test]
-async fn what_is_noted_down_about_a_topic_stays() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn topic_properties_survive_a_restart() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let p = topic(TOPIC);
     let properties = BTreeMap::from([("a".to_owned(), "1".to_owned())]);
     let metadata = PartitionedTopicMetadata { partitions: 1, properties: Some(properties), ..Default::default() };
@@ -183,7 +183,7 @@ async fn what_is_noted_down_about_a_topic_stays() {
         broker.change_topic_properties(topic, changes).await.unwrap();
     }
     broker.shutdown().await;
-    let broker = world.start().await;
+    let broker = env.start().await;
     for topic in [&p, &t] {
         let expected = BTreeMap::from([("b".to_owned(), "2".to_owned())]);
         assert_eq!(broker.topic_properties(topic).await.unwrap(), expected, "{topic}");

@@ -7,16 +7,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
-use broker::door::SubscriptionType::{Exclusive, Failover, KeyShared, Shared};
-use broker::door::{
-    AckedEntry, Acks, Broker, ConsumerHandle, Outcome, Outgoing, Part, Position, SeekTo, SubscriptionType, TopicsMode,
-    TransactionalAck, TxnId,
+use broker::api::SubscriptionType::{Exclusive, Failover, KeyShared, Shared};
+use broker::api::{
+    AckedEntry, Acks, Broker, ConsumerHandle, EntryPart, Outcome, Outgoing, Position, SeekTo, SubscriptionType,
+    TopicsMode, TransactionalAck, TxnId,
 };
 use broker::{BrokerConfig, BrokerErrorKind, TransactionsConfig};
 use managed_ledger::ManagedLedger;
 
 use crate::TOPIC;
-use crate::world::{Client, World, eventually, send, text, topic};
+use crate::test_env::{Client, TestEnv, eventually, send, text, topic};
 
 fn config() -> BrokerConfig {
     BrokerConfig {
@@ -29,8 +29,8 @@ fn config() -> BrokerConfig {
 }
 
 /// A subscription `s` whose consumer has received `a`, `b` and `c`.
-struct Stage {
-    world: World,
+struct Fixture {
+    env: TestEnv,
     broker: Broker,
     sub_type: SubscriptionType,
     client: Client,
@@ -38,17 +38,17 @@ struct Stage {
     positions: Vec<Position>,
 }
 
-impl Stage {
-    async fn new(sub_type: SubscriptionType) -> Stage {
-        let world = World::new();
-        let broker = world.start_with(config()).await;
+impl Fixture {
+    async fn new(sub_type: SubscriptionType) -> Fixture {
+        let env = TestEnv::new();
+        let broker = env.start_with(config()).await;
         let client = Client::new(&broker);
-        let mut stage = Stage { world, broker, sub_type, client, consumer: None, positions: Vec::new() };
+        let mut fixture = Fixture { env, broker, sub_type, client, consumer: None, positions: Vec::new() };
         // This subscription keeps the topic from being trimmed.
-        stage.client.subscribe(TOPIC, "other", Exclusive).await.unwrap();
-        stage.positions = stage.send("a b c").await;
-        stage.play("join =abc").await;
-        stage
+        fixture.client.subscribe(TOPIC, "other", Exclusive).await.unwrap();
+        fixture.positions = fixture.send("a b c").await;
+        fixture.play("join =abc").await;
+        fixture
     }
 
     async fn send(&self, payloads: &str) -> Vec<Position> {
@@ -106,8 +106,8 @@ impl Stage {
         let mut named =
             what.bytes().filter(u8::is_ascii_lowercase).map(|letter| self.positions[usize::from(letter - b'a')]);
         let acks = match what.starts_with('<') {
-            true => Acks::Cumulative(entry(named.next().unwrap()), Part::Whole),
-            false => Acks::Individual(named.map(|position| (entry(position), Part::Whole)).collect()),
+            true => Acks::Cumulative(entry(named.next().unwrap()), EntryPart::Whole),
+            false => Acks::Individual(named.map(|position| (entry(position), EntryPart::Whole)).collect()),
         };
         acknowledge(&mut self.client, self.consumer.as_ref().unwrap(), sequence, acks).await
     }
@@ -122,7 +122,7 @@ impl Stage {
 
     async fn log(&self) -> Option<managed_ledger::StoredManagedLedger> {
         let name = format!("{}-s__transaction_pending_ack", topic(TOPIC).managed_ledger_name());
-        ManagedLedger::stored(&self.world.store, &name).await.unwrap()
+        ManagedLedger::stored(&self.env.store, &name).await.unwrap()
     }
 }
 
@@ -145,14 +145,14 @@ async fn acknowledge(
 
 async fn check(types: &[SubscriptionType], script: &str) {
     for sub_type in types {
-        let mut stage = Stage::new(*sub_type).await;
-        stage.play(script).await;
-        stage.broker.shutdown().await;
+        let mut fixture = Fixture::new(*sub_type).await;
+        fixture.play(script).await;
+        fixture.broker.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn one_by_one() {
+async fn individual_acknowledgements() {
     for script in [
         "1ac +1 +1 join =b.",
         "1b -1 -1 =b.",
@@ -171,7 +171,7 @@ async fn one_by_one() {
 }
 
 #[tokio::test]
-async fn cumulatively() {
+async fn cumulative_acknowledgements() {
     for script in [
         "1<a 1<b +1 join =c.",
         "1<b 1<a! 2<c! 2a! 2c",
@@ -186,119 +186,119 @@ async fn cumulatively() {
     ] {
         check(&[Exclusive, Failover], script).await;
     }
-    let mut stage = Stage::new(Shared).await;
-    assert_eq!(stage.ack(1, "<b").await, Some(BrokerErrorKind::NotAllowed));
-    stage.broker.shutdown().await;
+    let mut fixture = Fixture::new(Shared).await;
+    assert_eq!(fixture.ack(1, "<b").await, Some(BrokerErrorKind::NotAllowed));
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_is_held_counts_against_no_limit() {
-    let mut stage = Stage::new(Shared).await;
+async fn pending_acks_do_not_count_as_unacknowledged() {
+    let mut fixture = Fixture::new(Shared).await;
     for (script, unacked) in [("1a 2b", 1), ("+1", 1), ("-2 =b", 2)] {
-        stage.play(script).await;
-        let stats = stage.broker.topic_stats(&topic(TOPIC)).await.unwrap();
+        fixture.play(script).await;
+        let stats = fixture.broker.topic_stats(&topic(TOPIC)).await.unwrap();
         assert_eq!(stats.subscriptions["s"].unacked_messages, unacked, "{script}");
     }
-    stage.broker.shutdown().await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_subscription_holds_no_more_than_fits() {
-    let mut stage = Stage::new(Shared).await;
-    stage.play("1a").await;
+    let mut fixture = Fixture::new(Shared).await;
+    fixture.play("1a").await;
     // This many acknowledgements fit only if the one already pending is gone.
-    let many = Acks::Individual(vec![(entry(stage.positions[1]), Part::Whole); 1 << 19]);
+    let many = Acks::Individual(vec![(entry(fixture.positions[1]), EntryPart::Whole); 1 << 19]);
     for expected in [BrokerErrorKind::TooManyRequests, BrokerErrorKind::TransactionConflict] {
-        let refusal = acknowledge(&mut stage.client, stage.consumer.as_ref().unwrap(), 2, many.clone()).await;
+        let refusal = acknowledge(&mut fixture.client, fixture.consumer.as_ref().unwrap(), 2, many.clone()).await;
         assert_eq!(refusal, Some(expected));
-        stage.play("+1").await;
+        fixture.play("+1").await;
     }
-    stage.broker.shutdown().await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn records_go_with_their_transactions_but_the_last_one_only_with_all() {
-    let mut stage = Stage::new(Shared).await;
+async fn records_are_released_with_their_transactions_but_the_last_only_when_all_have_ended() {
+    let mut fixture = Fixture::new(Shared).await;
     for (script, needed) in [("1a 2b +2", 2), ("3c -3", 2), ("unload +2", 2), ("+1", 0)] {
-        stage.play(script).await;
-        let log = stage.broker.pending_ack_log_stats(&topic(TOPIC), "s").await.unwrap().managed_ledger_internal_stats;
+        fixture.play(script).await;
+        let log = fixture.broker.pending_ack_log_stats(&topic(TOPIC), "s").await.unwrap().managed_ledger_internal_stats;
         let cursor = &log.cursors["__pending_ack_state"];
         assert_eq!(cursor.number_of_entries_since_first_not_acked_message, needed, "{script}");
     }
-    stage.broker.shutdown().await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_its_coordinator_has_forgotten_comes_again() {
-    let mut stage = Stage::new(Shared).await;
-    stage.play("1a").await;
+async fn messages_of_a_transaction_forgotten_by_its_coordinator_are_redelivered() {
+    let mut fixture = Fixture::new(Shared).await;
+    fixture.play("1a").await;
     let (name, id) = (topic(TOPIC), TxnId::new(0, 5));
-    stage.broker.end_transaction_on_subscription(&name, "s", id, Outcome::Committed, Some(5)).await.unwrap();
-    stage.play("=a 4a!").await;
-    stage.broker.shutdown().await;
+    fixture.broker.end_transaction_on_subscription(&name, "s", id, Outcome::Committed, Some(5)).await.unwrap();
+    fixture.play("=a 4a!").await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn an_end_that_cannot_be_written_is_asked_for_again() {
-    let mut stage = Stage::new(Shared).await;
-    stage.play("1a").await;
-    stage.world.bookie.failing.store(u32::MAX, Ordering::SeqCst);
-    assert_eq!(stage.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
-    stage.world.bookie.failing.store(0, Ordering::SeqCst);
-    eventually("the commit", async || stage.end(1, Outcome::Committed).await.ok()).await;
-    stage.play("unload join =bc").await;
-    stage.broker.shutdown().await;
+async fn a_commit_that_cannot_be_written_can_be_retried() {
+    let mut fixture = Fixture::new(Shared).await;
+    fixture.play("1a").await;
+    fixture.env.bookie.failing.store(u32::MAX, Ordering::SeqCst);
+    assert_eq!(fixture.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
+    fixture.env.bookie.failing.store(0, Ordering::SeqCst);
+    eventually("the commit", async || fixture.end(1, Outcome::Committed).await.ok()).await;
+    fixture.play("unload join =bc").await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_lost_record_stops_its_subscription_unless_losses_are_skipped() {
-    let mut stage = Stage::new(Shared).await;
-    stage.play("1a 1b unload").await;
-    let ledger = LedgerId(stage.log().await.unwrap().info.ledger_info[0].ledger_id);
-    stage.world.bookie.damage(ledger, EntryId(0));
-    stage.join().await;
-    assert_eq!(stage.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
-    assert_eq!(stage.ack(2, "a").await, Some(BrokerErrorKind::Persistence), "and no message comes before");
-    assert_eq!(stage.broker.pending_ack_stats(&topic(TOPIC), "s").await.unwrap().state, "Error");
-    stage.broker.shutdown().await;
+    let mut fixture = Fixture::new(Shared).await;
+    fixture.play("1a 1b unload").await;
+    let ledger = LedgerId(fixture.log().await.unwrap().info.ledger_info[0].ledger_id);
+    fixture.env.bookie.corrupt(ledger, EntryId(0));
+    fixture.join().await;
+    assert_eq!(fixture.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
+    assert_eq!(fixture.ack(2, "a").await, Some(BrokerErrorKind::Persistence), "and no message comes before");
+    assert_eq!(fixture.broker.pending_ack_stats(&topic(TOPIC), "s").await.unwrap().state, "Error");
+    fixture.broker.shutdown().await;
 
-    stage.world.ledger_config.skips_lost_entries = true;
-    stage.broker = stage.world.start_with(config()).await;
-    stage.play("+1 join =ac.").await;
-    stage.broker.shutdown().await;
+    fixture.env.ledger_config.skips_lost_entries = true;
+    fixture.broker = fixture.env.start_with(config()).await;
+    fixture.play("+1 join =ac.").await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn the_log_is_no_topic_and_goes_with_its_subscription() {
-    let mut stage = Stage::new(Shared).await;
-    assert!(stage.log().await.is_none());
-    stage.play("1a").await;
-    let properties = stage.log().await.unwrap().info.properties;
+async fn the_log_is_not_a_topic_and_is_deleted_with_its_subscription() {
+    let mut fixture = Fixture::new(Shared).await;
+    assert!(fixture.log().await.is_none());
+    fixture.play("1a").await;
+    let properties = fixture.log().await.unwrap().info.properties;
     assert!(properties.iter().any(|one| (&*one.key, &*one.value) == ("hulse.topic", TOPIC)), "{properties:?}");
-    let listed = stage.broker.topics(&topic(TOPIC).namespace(), TopicsMode::All, true).await.unwrap();
+    let listed = fixture.broker.topics(&topic(TOPIC).namespace(), TopicsMode::All, true).await.unwrap();
     assert!(!listed.iter().any(|name| name.contains("pending_ack")), "{listed:?}");
     for log in [&*format!("{TOPIC}-s__transaction_pending_ack"), "persistent://pulsar/system/__transaction_log_0"] {
-        assert_eq!(stage.client.produce_to(log).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
+        assert_eq!(fixture.client.produce_to(log).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
     }
 
-    stage.consumer.as_ref().unwrap().unsubscribe(false).await.unwrap();
-    assert!(stage.log().await.is_none());
-    stage.play("+1 join =abc 2a").await;
-    stage.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
-    assert!(stage.log().await.is_none());
-    stage.play("+2").await;
-    stage.broker.shutdown().await;
+    fixture.consumer.as_ref().unwrap().unsubscribe(false).await.unwrap();
+    assert!(fixture.log().await.is_none());
+    fixture.play("+1 join =abc 2a").await;
+    fixture.broker.delete_topic(&topic(TOPIC), true).await.unwrap();
+    assert!(fixture.log().await.is_none());
+    fixture.play("+2").await;
+    fixture.broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn two_subscriptions_never_share_a_log() {
-    let world = World::new();
-    let broker = world.start_with(config()).await;
+    let env = TestEnv::new();
+    let broker = env.start_with(config()).await;
     for (name, subscription, expected) in [("x", "y-z", None), ("x-y", "z", Some(BrokerErrorKind::NotAllowed))] {
         let mut client = Client::new(&broker);
         let consumer = client.subscribe(name, subscription, Shared).await.unwrap();
         let producer = client.produce_to(name).await.unwrap();
-        let acks = Acks::Individual(vec![(entry(send(&mut client, &producer, "a").await[0]), Part::Whole)]);
+        let acks = Acks::Individual(vec![(entry(send(&mut client, &producer, "a").await[0]), EntryPart::Whole)]);
         assert_eq!(acknowledge(&mut client, &consumer, 1, acks).await, expected);
     }
     broker.delete_topic(&topic("x-y"), true).await.unwrap();

@@ -4,14 +4,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bookkeeper_proto::EntryId;
-use broker::door::{
-    Ack, AckId, AckRequest, Broker, Comeback, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ResetTo,
-    SeekTo, SubscriptionStart, SubscriptionType,
+use broker::api::{
+    Ack, AckId, AckRequest, Broker, ConsumerHandle, Expiry, InitialPosition, Outgoing, Position, ReconnectHint,
+    ResetTo, SeekTo, SubscriptionStart, SubscriptionType,
 };
 use broker::{BrokerError, BrokerErrorKind};
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, publish, publish_at, send, text, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, publish_at, send, text, topic};
 
 const EXCLUSIVE: SubscriptionType = SubscriptionType::Exclusive;
 
@@ -48,8 +48,8 @@ fn kind<T>(result: Result<T, BrokerError>) -> BrokerErrorKind {
 
 #[tokio::test]
 async fn a_seek_by_time_goes_to_the_first_message_published_then_or_later() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     published_at(&mut client, &[100, 200, 200, 300, 400]).await;
     for sub_type in [EXCLUSIVE, SubscriptionType::Shared, SubscriptionType::Failover] {
@@ -82,8 +82,8 @@ async fn a_seek_by_time_goes_to_the_first_message_published_then_or_later() {
 
 #[tokio::test]
 async fn seeks_land_somewhere_wherever_they_point_and_survive_the_broker() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b c").await;
@@ -106,7 +106,7 @@ async fn seeks_land_somewhere_wherever_they_point_and_survive_the_broker() {
         assert_eq!(stats.subscriptions["s"].msg_backlog, backlog, "{position}");
         // A seek that was confirmed is durable.
         broker.shutdown().await;
-        broker = world.start().await;
+        broker = env.start().await;
         client = Client::new(&broker);
         let stats = broker.topic_stats(&topic(TOPIC)).await.unwrap();
         assert_eq!(stats.subscriptions["s"].msg_backlog, backlog, "{position}, afterwards");
@@ -116,20 +116,20 @@ async fn seeks_land_somewhere_wherever_they_point_and_survive_the_broker() {
 }
 
 #[tokio::test]
-async fn two_seeks_at_once_are_one_too_many() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_second_concurrent_seek_is_refused() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b").await;
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     let name = topic(TOPIC);
     // The consumer's seek starts first and lasts until the bookie answers. The reset does not wait for it.
-    *world.bookie.unanswered.lock() = Some(Vec::new());
+    *env.bookie.unanswered.lock() = Some(Vec::new());
     let (seeking, resetting) = tokio::join!(consumer.seek(to(sent[1])), async {
         let first = ResetTo { position: sent[0], batch_index: -1, excluded: false };
         let resetting = broker.reset_cursor(&name, "s", first).await;
-        world.bookie.answer();
+        env.bookie.answer();
         resetting
     });
     seeking.unwrap();
@@ -154,8 +154,8 @@ async fn reader(client: &mut Client, name: &str, start: Option<Position>, initia
 #[tokio::test]
 async fn readers_begin_at_ends_and_beyond_them() {
     use InitialPosition::{Earliest, Latest};
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     type Start = fn(&[Position]) -> Option<Position>;
     // The C++ client cannot express the full largest entry id.
@@ -189,8 +189,8 @@ async fn readers_begin_at_ends_and_beyond_them() {
 
 #[tokio::test]
 async fn a_reader_that_seeks_comes_back_to_where_it_went() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let sent = published_at(&mut client, &[100, 200, 300, 400]).await;
     let mut one = reader(&mut client, TOPIC, None, InitialPosition::Earliest).await;
@@ -211,8 +211,8 @@ async fn a_reader_that_seeks_comes_back_to_where_it_went() {
 
 #[tokio::test]
 async fn a_consumer_may_begin_at_a_time() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let now = now_ms();
     published_at(&mut client, &[now - 500_000, now - 400_000, now - 300_000, now - 200_000]).await;
@@ -237,8 +237,8 @@ async fn a_consumer_may_begin_at_a_time() {
 
 #[tokio::test]
 async fn many_readers_of_one_topic_each_get_everything() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut sender = Client::new(&broker);
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let payloads: Vec<String> = (0..50).map(|n| n.to_string()).collect();
@@ -268,8 +268,8 @@ async fn many_readers_of_one_topic_each_get_everything() {
 
 #[tokio::test]
 async fn an_empty_topic_has_no_last_message_and_a_batch_has_a_last_index() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     let last = consumer.last_message_id().await.unwrap();
@@ -284,8 +284,8 @@ async fn an_empty_topic_has_no_last_message_and_a_batch_has_a_last_index() {
 
 #[tokio::test]
 async fn operators_skip_expire_and_reset() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
     let now = now_ms();
@@ -350,7 +350,7 @@ async fn operators_skip_expire_and_reset() {
 
     // All of this is durable, including the properties.
     broker.shutdown().await;
-    let broker = world.start().await;
+    let broker = env.start().await;
     assert_eq!(backlog(&broker).await, 0);
     let stats = broker.topic_stats(&name).await.unwrap();
     assert_eq!(stats.subscriptions["s"].subscription_properties["a"], "b");
@@ -358,9 +358,9 @@ async fn operators_skip_expire_and_reset() {
 }
 
 #[tokio::test]
-async fn what_is_connected_and_almost_caught_up_only_expires_what_is_old() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_connected_subscription_with_little_backlog_expires_only_old_messages() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let now = now_ms();
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
@@ -375,9 +375,9 @@ async fn what_is_connected_and_almost_caught_up_only_expires_what_is_old() {
 }
 
 #[tokio::test]
-async fn stored_messages_can_be_looked_at() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn stored_messages_can_be_examined() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
     let _hold = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
@@ -408,9 +408,9 @@ async fn stored_messages_can_be_looked_at() {
 }
 
 #[tokio::test]
-async fn a_batch_is_reset_into() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_cursor_can_be_reset_into_a_batch() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     producer.send(publish(0, b"batch", Some(3)));
@@ -439,11 +439,11 @@ async fn a_batch_is_reset_into() {
 }
 
 #[tokio::test]
-async fn who_has_a_part_of_a_ledger_s_first_batch_acknowledges_everything_before_the_ledger() {
-    let world = World::new();
+async fn a_cumulative_ack_of_entry_minus_one_acknowledges_all_earlier_ledgers() {
+    let env = TestEnv::new();
     // Each broker run writes its own ledger.
     for text in ["a b", "c"] {
-        let broker = world.start().await;
+        let broker = env.start().await;
         let mut client = Client::new(&broker);
         let producer = client.produce_to(TOPIC).await.unwrap();
         let last = *send(&mut client, &producer, text).await.last().unwrap();
@@ -465,8 +465,8 @@ async fn who_has_a_part_of_a_ledger_s_first_batch_acknowledges_everything_before
 
 #[tokio::test]
 async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_everything() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut sender, mut client, mut late) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut sender, &producer, "a b").await;
@@ -499,7 +499,7 @@ async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_eve
 
     // Termination is permanent, and also applies to clients that connect later.
     broker.shutdown().await;
-    let broker = world.start().await;
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     assert_eq!(broker.terminate_topic(&topic(TOPIC)).await.unwrap(), sent[1]);
     assert_eq!(kind(client.produce_to(TOPIC).await), BrokerErrorKind::TopicTerminated);
@@ -514,9 +514,9 @@ async fn a_topic_ends_for_producers_at_once_and_for_consumers_when_they_have_eve
 }
 
 #[tokio::test]
-async fn who_comes_while_a_subscription_moves_waits_for_that() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_consumer_that_subscribes_during_a_seek_waits_for_it() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let sent = send(&mut client, &producer, "a b c").await;
@@ -527,19 +527,19 @@ async fn who_comes_while_a_subscription_moves_waits_for_that() {
         let (moved, back) = tokio::join!(consumer.seek(to(target)), broker.subscribe(request));
         moved.unwrap();
         consumer = back.unwrap();
-        assert!(matches!(client.next().await, Outgoing::CloseConsumer { comeback: Comeback::AtOnce, .. }));
+        assert!(matches!(client.next().await, Outgoing::CloseConsumer { reconnect: ReconnectHint::AtOnce, .. }));
         consumer.flow(100);
         assert_eq!(client.messages(expected.split(' ').count()).await, expected);
     }
     broker.shutdown().await;
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
-    assert!(matches!(client.next().await, Outgoing::CloseConsumer { comeback: Comeback::LookUp, .. }));
+    assert!(matches!(client.next().await, Outgoing::CloseConsumer { reconnect: ReconnectHint::LookUp, .. }));
 }
 
 #[tokio::test]
-async fn what_is_inside_is_told_with_real_numbers() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn internal_stats_report_the_actual_state() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
     let producer = client.produce_to(TOPIC).await.unwrap();
@@ -584,11 +584,11 @@ async fn what_is_inside_is_told_with_real_numbers() {
 
 #[tokio::test]
 async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic("persistent://public/default/parted");
-    let metadata = broker::door::PartitionedTopicMetadata { partitions: 3, ..Default::default() };
+    let metadata = broker::api::PartitionedTopicMetadata { partitions: 3, ..Default::default() };
     broker.create_partitioned_topic(&name, metadata).await.unwrap();
     broker.create_subscription(&name, "s", Position::EARLIEST).await.unwrap();
     assert_eq!(kind(broker.create_subscription(&name, "s", Position::LATEST).await), BrokerErrorKind::AlreadyExists);
@@ -635,9 +635,9 @@ async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
 
 /// Clients would wait forever after a dedicated send error, whereas a closed producer reconnects and learns the reason.
 #[tokio::test]
-async fn who_sends_while_a_topic_ends_has_a_receipt_or_a_closed_producer() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_send_during_termination_gets_a_receipt_or_a_closed_producer() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     for number in 0..50 {
         let name = format!("{TOPIC}-ending-{number}");
         let mut client = Client::new(&broker);

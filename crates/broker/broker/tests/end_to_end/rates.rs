@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use broker::door::{
-    Ack, AckId, AckRequest, Broker, NamespaceName, Outgoing, Policies, ResourceGroup, SubscriptionType,
-};
+use broker::api::{Ack, AckId, AckRequest, Broker, NamespaceName, Outgoing, Policies, ResourceGroup, SubscriptionType};
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind, RatesConfig};
 use rate_limit::{Rate, Rates};
 use serde_json::{Value, json};
 
-use crate::world::{Client, World, eventually, publish, topic};
+use crate::test_env::{Client, TestEnv, eventually, publish, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
@@ -46,15 +44,15 @@ async fn send(client: &mut Client) {
 }
 
 /// Asserts that nothing arrives, although there is a backlog and the consumer has permits.
-async fn assert_held_up(client: &mut Client, what: &str) {
+async fn assert_throttled(client: &mut Client, what: &str) {
     let next = tokio::time::timeout(Duration::from_millis(100), client.next()).await;
     assert!(next.is_err(), "{what}: {next:?}");
 }
 
 #[tokio::test]
-async fn every_limit_holds_up_dispatching_and_nothing_else() {
+async fn every_limit_throttles_dispatching_and_nothing_else() {
     let unlimited = RatesConfig::default();
-    for (what, rates, is_held_up) in [
+    for (what, rates, is_throttled) in [
         ("the broker's", RatesConfig { dispatch: messages(1), ..unlimited }, true),
         ("a topic's", RatesConfig { dispatch_per_topic: messages(1), ..unlimited }, true),
         ("a subscription's", RatesConfig { dispatch_per_subscription: messages(1), ..unlimited }, true),
@@ -75,15 +73,15 @@ async fn every_limit_holds_up_dispatching_and_nothing_else() {
             false,
         ),
     ] {
-        let world = World::new();
-        let broker = world.start_with(config(rates)).await;
+        let env = TestEnv::new();
+        let broker = env.start_with(config(rates)).await;
         let mut client = Client::new(&broker);
         send(&mut client).await;
         let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
         consumer.flow(10_000);
         let batch = client.message().await;
-        if is_held_up {
-            assert_held_up(&mut client, what).await;
+        if is_throttled {
+            assert_throttled(&mut client, what).await;
         } else {
             assert_eq!(client.messages(2).await, "a b", "{what}");
         }
@@ -95,10 +93,10 @@ async fn every_limit_holds_up_dispatching_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn policies_come_before_settings_and_a_raised_limit_is_felt_at_once() {
-    let world = World::new();
+async fn policies_override_settings_and_a_raised_limit_applies_at_once() {
+    let env = TestEnv::new();
     let generous = RatesConfig { dispatch_per_topic: messages(1_000_000), ..Default::default() };
-    let broker = world.start_with(config(generous)).await;
+    let broker = env.start_with(config(generous)).await;
     let mut client = Client::new(&broker);
     client.subscribe(TOPIC, "keeps the messages", SubscriptionType::Shared).await.unwrap().close().await;
     send(&mut client).await;
@@ -124,7 +122,7 @@ async fn policies_come_before_settings_and_a_raised_limit_is_felt_at_once() {
         let consumer = client.subscribe(TOPIC, policy, SubscriptionType::Shared).await.unwrap();
         consumer.flow(10_000);
         assert_eq!(client.messages(1).await, "many");
-        assert_held_up(&mut client, policy).await;
+        assert_throttled(&mut client, policy).await;
         set(&broker, policy, json!({ "dispatchThrottlingRateInMsg": -1, "dispatchThrottlingRateInByte": -1 })).await;
         assert_eq!(client.messages(2).await, "a b", "{policy}");
         consumer.close().await;
@@ -133,9 +131,9 @@ async fn policies_come_before_settings_and_a_raised_limit_is_felt_at_once() {
 }
 
 #[tokio::test]
-async fn a_resource_group_holds_up_all_its_namespaces_together() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_resource_group_throttles_all_its_namespaces_together() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let group = |messages| ResourceGroup { dispatch_rate_in_msgs: Some(messages), ..Default::default() };
     broker.set_resource_group("g", group(1)).await.unwrap();
     let join = |policies: &mut Policies| {
@@ -150,7 +148,7 @@ async fn a_resource_group_holds_up_all_its_namespaces_together() {
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     consumer.flow(10_000);
     assert_eq!(client.messages(1).await, "many");
-    assert_held_up(&mut client, "the group's").await;
+    assert_throttled(&mut client, "the group's").await;
     broker.set_resource_group("g", group(1_000_000)).await.unwrap();
     assert_eq!(client.messages(2).await, "a b");
     broker.shutdown().await;
@@ -158,8 +156,8 @@ async fn a_resource_group_holds_up_all_its_namespaces_together() {
 
 #[tokio::test]
 async fn a_consumer_that_subscribes_too_often_is_refused() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     client.produce_to(TOPIC).await.unwrap();
     set(
@@ -192,10 +190,10 @@ async fn a_consumer_that_subscribes_too_often_is_refused() {
 }
 
 #[tokio::test]
-async fn doors_hear_of_the_limits_of_their_producers() {
-    let world = World::new();
+async fn listeners_are_notified_of_the_limits_of_their_producers() {
+    let env = TestEnv::new();
     let rates = RatesConfig { publish: messages(1), ..Default::default() };
-    let broker = world.start_with(config(rates)).await;
+    let broker = env.start_with(config(rates)).await;
     let mut client = Client::new(&broker);
     let _producer = client.produce_to(TOPIC).await.unwrap();
     let limits = async |client: &mut Client| match client.next().await {

@@ -4,34 +4,34 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::BrokerErrorKind;
-use broker::door::{SeekTo, SubscriptionType};
+use broker::api::{SeekTo, SubscriptionType};
 use bytes::Bytes;
 use metadata::{Expected, MetadataStore};
 use tokio::time::Instant;
 
 use super::TOPIC;
-use super::damage::damaged;
-use super::world::{Client, World, send, topic};
+use super::corruption::topic_with_corrupt_entry;
+use super::test_env::{Client, TestEnv, send, topic};
 
 const NODE: &str = "/managed-ledgers/public/default/persistent/t";
 
 #[tokio::test]
 async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_try_again() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a").await;
     broker.shutdown().await;
-    let good = world.store.get(NODE).await.unwrap().unwrap().value;
-    world.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
+    let good = env.store.get(NODE).await.unwrap().unwrap().value;
+    env.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
 
-    let broker = world.start().await;
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let first = client.produce_to(TOPIC).await.err().unwrap();
     assert_eq!(first.kind, BrokerErrorKind::Metadata);
     assert!(first.message.contains("cannot open topic") && first.message.contains(NODE), "{}", first.message);
-    world.store.put(NODE, good.clone(), Expected::Any).await.unwrap();
+    env.store.put(NODE, good.clone(), Expected::Any).await.unwrap();
     // The broker does not read the store again: it repeats the same error with its cause.
     let began = Instant::now();
     for _ in 0..100 {
@@ -49,9 +49,9 @@ async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_tr
 
     // Unloading the topic resets the backoff.
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
-    world.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
+    env.store.put(NODE, Bytes::from_static(b"noise"), Expected::Any).await.unwrap();
     client.produce_to(TOPIC).await.err().unwrap();
-    world.store.put(NODE, good, Expected::Any).await.unwrap();
+    env.store.put(NODE, good, Expected::Any).await.unwrap();
     client.produce_to(TOPIC).await.err().unwrap();
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     client.produce_to(TOPIC).await.unwrap();
@@ -59,11 +59,11 @@ async fn a_topic_that_cannot_be_opened_is_refused_at_once_until_it_is_time_to_tr
 }
 
 #[tokio::test]
-async fn a_damaged_entry_is_read_less_and_less_often_and_a_seek_goes_on_at_once() {
-    let world = World::new();
-    let sent = damaged(&world).await;
+async fn a_corrupt_entry_is_retried_with_backoff_and_a_seek_continues_at_once() {
+    let env = TestEnv::new();
+    let sent = topic_with_corrupt_entry(&env).await;
 
-    let broker = world.start().await;
+    let broker = env.start().await;
     let (mut client, mut sender) = (Client::new(&broker), Client::new(&broker));
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     consumer.flow(100);
@@ -77,7 +77,7 @@ async fn a_damaged_entry_is_read_less_and_less_often_and_a_seek_goes_on_at_once(
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The entry is read immediately and again after a second; the next attempt is two seconds after that.
-    let met = world.bookie.damage_met.load(Ordering::SeqCst);
+    let met = env.bookie.corrupt_reads.load(Ordering::SeqCst);
     assert!((1..=3).contains(&met), "{met}");
 
     consumer.seek(SeekTo::Position { position: sent[3], ack_set: None }).await.unwrap();

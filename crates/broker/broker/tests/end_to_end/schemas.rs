@@ -1,13 +1,13 @@
 //! Schemas through the broker's API: versions, which clients may register them, and persistence across restarts.
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
-use broker::door::{
+use broker::api::{
     Broker, ConsumerHandle, ProducerCreated, ProducerHandle, Schema, SchemaCompatibility, SchemaType, SubscriptionType,
 };
 use broker::{BrokerConfig, BrokerError, BrokerErrorKind};
 use serde_json::json;
 
-use crate::world::{Client, World, publish, topic};
+use crate::test_env::{Client, TestEnv, publish, topic};
 
 const TOPIC: &str = "persistent://public/default/typed";
 
@@ -32,7 +32,7 @@ async fn produce(
     name: &str,
     schema: Option<Schema>,
 ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
-    let request = broker::door::NewProducer { schema, ..client.producer(name, None) };
+    let request = broker::api::NewProducer { schema, ..client.producer(name, None) };
     client.broker.create_producer(request).await
 }
 
@@ -49,8 +49,8 @@ async fn numbers(broker: &Broker, name: &str) -> Vec<(i64, bool)> {
 
 #[tokio::test]
 async fn versions_are_given_once_and_outlive_the_broker() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let one = avro(&[("a", "int")]);
     for (schema, expected) in [
@@ -73,7 +73,7 @@ async fn versions_are_given_once_and_outlive_the_broker() {
     assert_eq!(produce(&mut client, TOPIC, Some(broken)).await.err().unwrap().kind, BrokerErrorKind::InvalidSchema);
     broker.shutdown().await;
 
-    let broker = world.start().await;
+    let broker = env.start().await;
     let name = topic(TOPIC);
     assert_eq!(numbers(&broker, TOPIC).await, [(0, false), (1, false)]);
     assert_eq!(broker.schema(&name, Some(0)).await.unwrap().unwrap().schema, one);
@@ -90,9 +90,9 @@ async fn versions_are_given_once_and_outlive_the_broker() {
 }
 
 #[tokio::test]
-async fn a_deleted_schema_begins_anew_with_the_next_number() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_deleted_schema_starts_again_with_the_next_version() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let name = topic(TOPIC);
     assert_eq!(broker.delete_schema(&name, false).await.unwrap(), None);
     assert_eq!(broker.register_schema(&name, &avro(&[("a", "int")])).await.unwrap(), 0);
@@ -112,9 +112,9 @@ async fn a_deleted_schema_begins_anew_with_the_next_number() {
 }
 
 #[tokio::test]
-async fn a_consumer_brings_a_schema_only_to_an_unused_topic() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_consumer_registers_a_schema_only_on_an_unused_topic() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let one = avro(&[("a", "int")]);
     // The first consumer registers the schema, the second is compatible with it, and the third is not.
@@ -161,8 +161,8 @@ async fn strategies_and_switches_decide() {
         (BrokerConfig { schema_validation_enforced: true, ..config() }, false, false),
     ] {
         let shown = format!("{config:?}");
-        let world = World::new();
-        let broker = world.start_with(config).await;
+        let env = TestEnv::new();
+        let broker = env.start_with(config).await;
         let mut client = Client::new(&broker);
         // An administrator may always register a schema.
         broker.register_schema(&topic(TOPIC), &one).await.unwrap();
@@ -175,9 +175,9 @@ async fn strategies_and_switches_decide() {
 }
 
 #[tokio::test]
-async fn everybody_who_brings_the_same_at_once_gets_the_same_version() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn concurrent_registrations_of_one_schema_get_the_same_version() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let name = topic(TOPIC);
     let all = (0..8).map(|index| {
         let (broker, name) = (broker.clone(), name.clone());
@@ -193,15 +193,15 @@ async fn everybody_who_brings_the_same_at_once_gets_the_same_version() {
     assert_eq!(found.len(), 2, "{found:?}");
     assert_eq!(numbers(&broker, TOPIC).await.len(), 2);
     // Requests that lost the race left no ledger behind: there are two schema ledgers.
-    let places = broker.schema_places(&name).await.unwrap();
+    let places = broker.schema_locations(&name).await.unwrap();
     assert_eq!(places.iter().map(|place| (place.version, place.entry)).collect::<Vec<_>>(), [(0, 0), (1, 0)]);
     broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_client_that_asks_for_a_version_needs_the_topic() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
     let error = broker.get_or_create_schema(&name, &string()).await.unwrap_err();

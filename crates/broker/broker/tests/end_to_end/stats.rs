@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use broker::BrokerConfig;
-use broker::door::SubscriptionType;
+use broker::api::SubscriptionType;
 use broker::stats::{StatsDetail, TopicStats};
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, publish_at, send, topic};
+use crate::test_env::{Client, TestEnv, ack, publish_at, send, topic};
 
 /// Polls the statistics until `ready` holds. The deadline only guards against hangs.
 async fn when(broker: &broker::Broker, what: &str, ready: impl Fn(&TopicStats) -> bool) -> TopicStats {
@@ -26,9 +26,9 @@ async fn when(broker: &broker::Broker, what: &str, ready: impl Fn(&TopicStats) -
 
 #[tokio::test]
 async fn rates_are_of_the_last_window_and_fall_to_zero() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig { shards: Some(1), stats_window: Duration::from_millis(200), ..BrokerConfig::default() };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     consumer.flow(1_000_000);
@@ -75,9 +75,9 @@ async fn rates_are_of_the_last_window_and_fall_to_zero() {
 }
 
 #[tokio::test]
-async fn a_backlog_counts_what_is_behind_the_mark_and_in_holes() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_backlog_counts_unacknowledged_entries_after_the_mark_delete_position() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     consumer.flow(100);
@@ -100,8 +100,8 @@ async fn a_backlog_counts_what_is_behind_the_mark_and_in_holes() {
 
 #[tokio::test]
 async fn as_much_detail_as_is_asked_for() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let _caught_up = client.subscribe(TOPIC, "t", SubscriptionType::Exclusive).await.unwrap();

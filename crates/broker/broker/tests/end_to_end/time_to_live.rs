@@ -3,21 +3,21 @@
 
 use std::time::Duration;
 
-use broker::door::{Policies, SubscriptionType};
+use broker::api::{Policies, SubscriptionType};
 use broker::{BrokerConfig, BrokerError};
 
 use crate::TOPIC;
-use crate::world::{Client, World, publish_at, topic};
+use crate::test_env::{Client, TestEnv, publish_at, topic};
 
 #[tokio::test]
 async fn what_is_older_than_the_time_to_live_expires_and_the_rest_stays() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = BrokerConfig {
         shards: Some(1),
         message_expiry_check_interval: Duration::from_millis(20),
         ..BrokerConfig::default()
     };
-    let broker = world.start_with(config).await;
+    let broker = env.start_with(config).await;
     let mut client = Client::new(&broker);
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();

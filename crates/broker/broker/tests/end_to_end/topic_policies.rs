@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broker::door::{
+use broker::api::{
     Broker, Outgoing, PartitionedTopicMetadata, Policies, Scope, SubscriptionType, TopicPolicies, TopicsMode,
 };
 use broker::{BrokerError, BrokerErrorKind};
@@ -11,7 +11,7 @@ use pulsar_proto::NamespaceName;
 use pulsar_proto::proto::MessageMetadata;
 
 use crate::TOPIC;
-use crate::world::{Client, World, publish_with, topic};
+use crate::test_env::{Client, TestEnv, publish_with, topic};
 
 const EVENTS: &str = "persistent://public/default/__change_events";
 
@@ -24,7 +24,7 @@ async fn set(broker: &Broker, name: &str, change: impl FnOnce(&mut TopicPolicies
 }
 
 /// Returns how many producers the topic accepts, by connecting up to 5.
-async fn room(broker: &Broker, name: &str) -> usize {
+async fn producer_capacity(broker: &Broker, name: &str) -> usize {
     let mut client = Client::new(broker);
     let mut producers = Vec::new();
     while producers.len() < 5 {
@@ -44,33 +44,33 @@ async fn room(broker: &Broker, name: &str) -> usize {
 }
 
 #[tokio::test]
-async fn they_count_at_once_and_survive_the_broker_but_not_the_topic() {
-    let world = World::new();
-    let broker = world.start().await;
-    assert_eq!(room(&broker, TOPIC).await, 5);
+async fn policies_apply_at_once_and_survive_the_broker_but_not_the_topic() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 5);
     set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
-    assert_eq!(room(&broker, TOPIC).await, 2, "an open topic applies the change");
-    assert_eq!(room(&broker, "persistent://public/default/other").await, 5);
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 2, "an open topic applies the change");
+    assert_eq!(producer_capacity(&broker, "persistent://public/default/other").await, 5);
     broker.shutdown().await;
 
-    let broker = world.start().await;
-    assert_eq!(room(&broker, TOPIC).await, 2, "the policies are loaded before the topic accepts a client");
+    let broker = env.start().await;
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 2, "the policies are loaded before the topic accepts a client");
     let own = broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap();
     assert_eq!(own.max_producer_per_topic, Some(2));
     assert!(broker.topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
 
     broker.delete_topic(&topic(TOPIC), false).await.unwrap();
-    assert_eq!(room(&broker, TOPIC).await, 5, "a new topic begins without them");
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 5, "a new topic begins without them");
     broker.shutdown().await;
-    let broker = world.start().await;
-    assert_eq!(room(&broker, TOPIC).await, 5);
+    let broker = env.start().await;
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 5);
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn partitions_have_those_of_their_topic_and_local_ones_hide_global_ones() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn partitions_have_the_policies_of_their_topic_and_local_ones_hide_global_ones() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let parts = topic("persistent://public/default/parts");
     let metadata = PartitionedTopicMetadata { partitions: 2, ..Default::default() };
     broker.create_partitioned_topic(&parts, metadata).await.unwrap();
@@ -80,19 +80,19 @@ async fn partitions_have_those_of_their_topic_and_local_ones_hide_global_ones() 
         Ok::<(), BrokerError>(())
     };
     broker.change_topic_policies(&parts, Scope::Global, change).await.unwrap();
-    assert_eq!(room(&broker, part).await, 3);
+    assert_eq!(producer_capacity(&broker, part).await, 3);
     set(&broker, parts.as_str(), |policies| policies.max_producer_per_topic = Some(1)).await;
-    assert_eq!(room(&broker, part).await, 1);
+    assert_eq!(producer_capacity(&broker, part).await, 1);
     broker.delete_partitioned_topic(&parts, true).await.unwrap();
     assert!(broker.topic_policies(&parts, Scope::Local).await.unwrap().is_none());
-    assert_eq!(room(&broker, "persistent://public/default/parts").await, 5);
+    assert_eq!(producer_capacity(&broker, "persistent://public/default/parts").await, 5);
     broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn changes_in_quick_succession_lose_none() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let steps: [fn(&mut TopicPolicies); 6] = [
         |policies| policies.max_producer_per_topic = Some(1),
         |policies| policies.max_consumer_per_topic = Some(2),
@@ -112,9 +112,9 @@ async fn changes_in_quick_succession_lose_none() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_understood_is_skipped() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn undecodable_events_are_skipped() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(EVENTS).await.unwrap();
@@ -131,16 +131,16 @@ async fn what_cannot_be_understood_is_skipped() {
     producer.close().await;
     set(&broker, "persistent://public/default/other", |policies| policies.max_producer_per_topic = Some(1)).await;
     broker.shutdown().await;
-    let broker = world.start().await;
-    assert_eq!(room(&broker, TOPIC).await, 2);
-    assert_eq!(room(&broker, "persistent://public/default/other").await, 1);
+    let broker = env.start().await;
+    assert_eq!(producer_capacity(&broker, TOPIC).await, 2);
+    assert_eq!(producer_capacity(&broker, "persistent://public/default/other").await, 1);
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_damaged_topic_of_policies_keeps_no_topic_from_opening() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_corrupt_policy_topic_keeps_no_topic_from_opening() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     set(&broker, TOPIC, |policies| policies.max_producer_per_topic = Some(2)).await;
     let last = {
         let mut client = Client::new(&broker);
@@ -150,10 +150,10 @@ async fn a_damaged_topic_of_policies_keeps_no_topic_from_opening() {
         consumer.last_message_id().await.unwrap().position
     };
     broker.shutdown().await;
-    world.bookie.damage(last.ledger, last.entry);
+    env.bookie.corrupt(last.ledger, last.entry);
 
-    let broker = world.start().await;
-    let opened = tokio::time::timeout(Duration::from_secs(20), room(&broker, TOPIC)).await.unwrap();
+    let broker = env.start().await;
+    let opened = tokio::time::timeout(Duration::from_secs(20), producer_capacity(&broker, TOPIC)).await.unwrap();
     assert_eq!(opened, 5, "without its own policies");
     // Policies that could not be read must not be overwritten.
     let refused = broker.change_topic_policies(&topic(TOPIC), Scope::Local, |_| Ok::<(), BrokerError>(())).await;
@@ -162,12 +162,12 @@ async fn a_damaged_topic_of_policies_keeps_no_topic_from_opening() {
 }
 
 #[tokio::test]
-async fn the_topic_of_policies_is_no_content_of_its_namespace() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn the_policy_topic_does_not_count_as_content_of_its_namespace() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let namespace = NamespaceName::parse("public/limited").unwrap();
     broker.create_namespace(&namespace, None).await.unwrap();
-    let limit = |policies: &mut broker::door::Policies| {
+    let limit = |policies: &mut broker::api::Policies| {
         policies.max_topics_per_namespace = Some(1);
         policies.message_ttl_in_seconds = Some(1);
         policies.encryption_required = true;
@@ -188,9 +188,9 @@ async fn the_topic_of_policies_is_no_content_of_its_namespace() {
 
 /// A policy change does not disturb connected consumers.
 #[tokio::test]
-async fn who_is_connected_stays() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn connected_clients_stay_connected() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
@@ -200,7 +200,7 @@ async fn who_is_connected_stays() {
         policies.delayed_delivery_enabled = Some(false);
     })
     .await;
-    producer.send(crate::world::publish(0, b"a", None));
+    producer.send(crate::test_env::publish(0, b"a", None));
     client.receipt().await;
     assert_eq!(client.messages(1).await, "a");
     let second = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.err().unwrap();
@@ -211,7 +211,7 @@ async fn who_is_connected_stays() {
 
 #[tokio::test]
 async fn a_reader_of_policies_that_comes_back_takes_no_bundle_of_a_namespace_that_is_being_deleted() {
-    let broker = World::new().start().await;
+    let broker = TestEnv::new().start().await;
     let mark = |policies: &mut Policies| {
         policies.deleted = true;
         Ok::<(), BrokerError>(())

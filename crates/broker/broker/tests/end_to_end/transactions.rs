@@ -5,9 +5,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broker::door::{
-    Broker, CompactionStatus, ConsumerHandle, CoordinatorError, CoordinatorRequest, InitialPosition, Outcome, Outgoing,
-    Participant, ProducerHandle, Publish, Refusal, SubscriptionType, TransactionOwner, TxnId,
+use broker::api::{
+    Broker, CompactionStatus, ConsumerHandle, CoordinatorError, CoordinatorRefusal, CoordinatorRequest,
+    InitialPosition, Outcome, Outgoing, Participant, ProducerHandle, Publish, SubscriptionType, TransactionOwner,
+    TxnId,
 };
 use broker::{BrokerConfig, BrokerErrorKind, TransactionsConfig};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use transactions::coordinator::{Record, Step};
 use transactions::formats::transaction_log;
 
 use crate::TOPIC;
-use crate::world::{Client, World, ack, eventually, publish, publish_with, text, topic};
+use crate::test_env::{Client, TestEnv, ack, eventually, publish, publish_with, text, topic};
 
 fn id(sequence: u64) -> TxnId {
     TxnId::new(0, sequence)
@@ -86,8 +87,8 @@ async fn committed_messages_are_seen_and_aborted_ones_are_not() {
         ("1a -1 2b -2", ""),
         ("+1 -2 a", "a"),
     ] {
-        let world = World::new();
-        let broker = world.start().await;
+        let env = TestEnv::new();
+        let broker = env.start().await;
         let mut writer = Client::new(&broker);
         let producer = writer.produce_to(TOPIC).await.unwrap();
         let mut client = Client::new(&broker);
@@ -101,7 +102,7 @@ async fn committed_messages_are_seen_and_aborted_ones_are_not() {
 
         // A consumer that arrives later sees the same, even after a restart has cleared the transaction buffer.
         broker.shutdown().await;
-        let broker = world.start().await;
+        let broker = env.start().await;
         let mut late = Client::new(&broker);
         let _late = consumer(&mut late, "first").await;
         assert_eq!(late.messages(count).await, expected, "{log}, after a restart");
@@ -111,8 +112,8 @@ async fn committed_messages_are_seen_and_aborted_ones_are_not() {
 
 #[tokio::test]
 async fn readers_wait_for_the_end_of_what_is_open() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut writer = Client::new(&broker);
     let producer = writer.produce_to(TOPIC).await.unwrap();
     let mut client = Client::new(&broker);
@@ -138,9 +139,9 @@ async fn readers_wait_for_the_end_of_what_is_open() {
 }
 
 #[tokio::test]
-async fn who_reads_far_back_holds_nobody_else_up() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_consumer_reading_old_entries_does_not_block_others() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut writer, name) = (Client::new(&broker), topic(TOPIC));
     writer.subscribe(TOPIC, "late", SubscriptionType::Exclusive).await.unwrap();
     // Write a transaction that the topic has no record of, with each entry in its own ledger.
@@ -158,9 +159,9 @@ async fn who_reads_far_back_holds_nobody_else_up() {
     request.initial_position = InitialPosition::Latest;
     let at_the_end = broker.subscribe(request).await.unwrap();
     at_the_end.flow(10);
-    world.bookie.slow.send_replace(last);
+    env.bookie.slow.send_replace(last);
     let _far_back = consumer(&mut late, "late").await;
-    eventually("the marker is being read", async || (world.bookie.slow.receiver_count() > 0).then_some(())).await;
+    eventually("the marker is being read", async || (env.bookie.slow.receiver_count() > 0).then_some(())).await;
 
     let producer = writer.produce_to(TOPIC).await.unwrap();
     write(&mut writer, &producer, "2c 3d").await;
@@ -169,7 +170,7 @@ async fn who_reads_far_back_holds_nobody_else_up() {
     let message = live.message().await;
     assert_eq!((&*text(&message), message.position), ("c", at_the_end.last_message_id().await.unwrap().position));
 
-    world.bookie.slow.send_replace(None);
+    env.bookie.slow.send_replace(None);
     write(&mut writer, &producer, ".").await;
     assert_eq!(late.messages(4).await, "a b c .");
     assert_eq!(end(&broker, 3, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
@@ -177,9 +178,9 @@ async fn who_reads_far_back_holds_nobody_else_up() {
 }
 
 #[tokio::test]
-async fn what_its_coordinator_has_forgotten_is_aborted() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn a_transaction_forgotten_by_its_coordinator_is_aborted() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     write(&mut client, &producer, "1a 3b c").await;
@@ -190,9 +191,9 @@ async fn what_its_coordinator_has_forgotten_is_aborted() {
 }
 
 #[tokio::test]
-async fn an_operator_can_step_over_an_open_one() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn an_operator_can_skip_an_open_transaction() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     write(&mut client, &producer, "a 7b c").await;
@@ -205,8 +206,8 @@ async fn an_operator_can_step_over_an_open_one() {
 
 #[tokio::test]
 async fn a_topic_that_ends_with_markers_is_at_its_end() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let consumer = consumer(&mut client, "s").await;
@@ -225,18 +226,18 @@ async fn a_topic_that_ends_with_markers_is_at_its_end() {
 }
 
 #[tokio::test]
-async fn ends_in_topics_that_are_gone_are_done() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn ending_a_transaction_in_a_missing_topic_succeeds() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     end(&broker, 1, Outcome::Committed, None).await.unwrap();
     assert!(broker.topic_stats(&topic(TOPIC)).await.is_err(), "the command does not create it");
     broker.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_is_open_is_known_although_nobody_reads() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn open_transactions_are_tracked_without_consumers() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut client, name) = (Client::new(&broker), topic(TOPIC));
     client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = client.produce_to(TOPIC).await.unwrap();
@@ -248,7 +249,7 @@ async fn what_is_open_is_known_although_nobody_reads() {
         assert!(broker.topic_properties(&name).await.unwrap().is_empty());
         assert_eq!(broker.terminate_topic(&name).await.unwrap_err().kind, BrokerErrorKind::PreconditionFailed);
         broker.unload_topic(&name).await.unwrap();
-        let stored = ManagedLedger::stored(&world.store, &name.managed_ledger_name()).await.unwrap().unwrap();
+        let stored = ManagedLedger::stored(&env.store, &name.managed_ledger_name()).await.unwrap().unwrap();
         let noted = stored.info.properties.iter().find(|one| one.key == "hulse.open-transactions-from");
         assert_eq!(noted.unwrap().value, format!("{}:1", last.ledger.0));
     }
@@ -257,8 +258,8 @@ async fn what_is_open_is_known_although_nobody_reads() {
 
 #[tokio::test]
 async fn the_last_message_is_found_behind_any_number_of_aborted_ones() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     write(&mut client, &producer, &format!("2a {} -1 +2", "1b ".repeat(2000))).await;
@@ -270,8 +271,8 @@ async fn the_last_message_is_found_behind_any_number_of_aborted_ones() {
 /// next compaction.
 #[tokio::test]
 async fn compaction_keeps_the_newest_that_is_committed() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let (mut writer, name) = (Client::new(&broker), topic(TOPIC));
     let producer = writer.produce_to(TOPIC).await.unwrap();
     for (log, seen) in
@@ -298,8 +299,8 @@ async fn compaction_keeps_the_newest_that_is_committed() {
 }
 
 /// Starts a broker with transactions enabled and coordinator 0 running.
-async fn coordinating(world: &World) -> Broker {
-    let broker = world.start_with(with_coordinators()).await;
+async fn start_with_coordinator(env: &TestEnv) -> Broker {
+    let broker = env.start_with(with_coordinators()).await;
     broker.connect_coordinator(0).await.unwrap();
     broker
 }
@@ -319,12 +320,12 @@ async fn begin(broker: &Broker) -> Result<TxnId, CoordinatorError> {
 
 async fn join(broker: &Broker, id: TxnId, topics: &[&str]) -> Result<TxnId, CoordinatorError> {
     let participants = topics.iter().map(|topic| Participant::Topic((*topic).into())).collect();
-    let what = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+    let what = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
     broker.ask_coordinator(0, what).await
 }
 
 async fn finish(broker: &Broker, id: TxnId, outcome: Outcome) -> Result<TxnId, CoordinatorError> {
-    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Anybody, outcome };
+    let what = CoordinatorRequest::End { id, caller: TransactionOwner::Unrestricted, outcome };
     broker.ask_coordinator(0, what).await
 }
 
@@ -332,8 +333,8 @@ const OTHER: &str = "persistent://public/default/other";
 
 #[tokio::test]
 async fn messages_to_several_topics_are_seen_together_or_never() {
-    let world = World::new();
-    let broker = coordinating(&world).await;
+    let env = TestEnv::new();
+    let broker = start_with_coordinator(&env).await;
     let mut writer = Client::new(&broker);
     let (one, two) = (writer.produce_to(TOPIC).await.unwrap(), writer.produce_to(OTHER).await.unwrap());
     for (payload, outcome) in [("a", Outcome::Committed), ("b", Outcome::Aborted), ("c", Outcome::Committed)] {
@@ -358,8 +359,8 @@ async fn messages_to_several_topics_are_seen_together_or_never() {
 
 #[tokio::test]
 async fn a_coordinator_goes_on_after_a_restart() {
-    let world = World::new();
-    let broker = coordinating(&world).await;
+    let env = TestEnv::new();
+    let broker = start_with_coordinator(&env).await;
     let mut writer = Client::new(&broker);
     let producer = writer.produce_to(TOPIC).await.unwrap();
     let done = begin(&broker).await.unwrap();
@@ -370,11 +371,14 @@ async fn a_coordinator_goes_on_after_a_restart() {
     writer.receipt().await;
     broker.shutdown().await;
 
-    let broker = coordinating(&world).await;
+    let broker = start_with_coordinator(&env).await;
     let next = begin(&broker).await.unwrap();
     assert!(next > open && open > done, "no id comes twice: {done} {open} {next}");
     let refused = begin(&broker).await;
-    assert!(matches!(refused, Err(CoordinatorError::Refused(Refusal::TooMany { .. }))), "two are open: {refused:?}");
+    assert!(
+        matches!(refused, Err(CoordinatorError::Refused(CoordinatorRefusal::TooMany { .. }))),
+        "two are open: {refused:?}"
+    );
     finish(&broker, open, Outcome::Committed).await.unwrap();
     let mut client = Client::new(&broker);
     let _consumer = consumer(&mut client, "s").await;
@@ -382,7 +386,7 @@ async fn a_coordinator_goes_on_after_a_restart() {
     // The whole log may be deleted now, and the ids must still not start again from zero.
     finish(&broker, next, Outcome::Aborted).await.unwrap();
     broker.shutdown().await;
-    let broker = coordinating(&world).await;
+    let broker = start_with_coordinator(&env).await;
     let after_all = begin(&broker).await.unwrap();
     assert!(after_all > next, "{after_all} {next}");
     broker.shutdown().await;
@@ -390,8 +394,8 @@ async fn a_coordinator_goes_on_after_a_restart() {
 
 #[tokio::test]
 async fn transactions_end_after_a_restart_although_no_client_comes_back() {
-    let world = World::new();
-    let broker = coordinating(&world).await;
+    let env = TestEnv::new();
+    let broker = start_with_coordinator(&env).await;
     let mut writer = Client::new(&broker);
     writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = writer.produce_to(TOPIC).await.unwrap();
@@ -400,7 +404,7 @@ async fn transactions_end_after_a_restart_although_no_client_comes_back() {
     write(&mut writer, &producer, "0a b").await;
     broker.shutdown().await;
 
-    let broker = world.start_with(with_coordinators()).await;
+    let broker = env.start_with(with_coordinators()).await;
     let mut client = Client::new(&broker);
     let _consumer = consumer(&mut client, "s").await;
     assert_eq!(client.messages(1).await, "b");
@@ -409,8 +413,8 @@ async fn transactions_end_after_a_restart_although_no_client_comes_back() {
 
 #[tokio::test]
 async fn the_last_record_of_a_transaction_is_written_although_no_other_follows() {
-    let world = World::new();
-    let broker = coordinating(&world).await;
+    let env = TestEnv::new();
+    let broker = start_with_coordinator(&env).await;
     let id = begin(&broker).await.unwrap();
     finish(&broker, id, Outcome::Committed).await.unwrap();
     let is_over = async || (broker.running_coordinators().await[&0].oldest > id.sequence).then_some(());
@@ -420,7 +424,7 @@ async fn the_last_record_of_a_transaction_is_written_although_no_other_follows()
 
 /// Leaves a log as Pulsar writes it with `transactionLogBatchedWriteEnabled`: transaction 0 is open, and 1 has ended
 /// but shares an entry with it.
-async fn leave_batched_log(world: &World, broker: Broker) {
+async fn leave_batched_log(env: &TestEnv, broker: Broker) {
     let begin = || Step::Begin { opened_ms: 0, ttl_ms: u64::MAX, owner: None };
     let join = || Step::JoinTopics(vec![TOPIC.into()]);
     let records = [(0, begin()), (0, join()), (1, begin()), (1, join())].map(|(sequence, what)| Record {
@@ -441,44 +445,44 @@ async fn leave_batched_log(world: &World, broker: Broker) {
     broker.shutdown().await;
     for node in ["", "/transaction.subscription"] {
         let path = |name: String| format!("/managed-ledgers/{name}{node}");
-        let written = world.store.get(&path(topic(OTHER).managed_ledger_name())).await.unwrap().unwrap();
-        world.store.put(&path(transaction_log::ledger_name(0)), written.value, Expected::Any).await.unwrap();
+        let written = env.store.get(&path(topic(OTHER).managed_ledger_name())).await.unwrap().unwrap();
+        env.store.put(&path(transaction_log::ledger_name(0)), written.value, Expected::Any).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_coordinator_goes_on_with_batched_records() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut writer = Client::new(&broker);
     writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = writer.produce_to(TOPIC).await.unwrap();
     write(&mut writer, &producer, "0a 1b +1").await;
-    leave_batched_log(&world, broker).await;
+    leave_batched_log(&env, broker).await;
 
     for _ in 0..2 {
-        let broker = coordinating(&world).await;
+        let broker = start_with_coordinator(&env).await;
         let stats = &broker.running_coordinators().await[&0];
         assert_eq!((stats.active, stats.oldest, stats.newest), (1, 0, Some(1)));
         broker.shutdown().await;
     }
-    let broker = coordinating(&world).await;
+    let broker = start_with_coordinator(&env).await;
     finish(&broker, id(0), Outcome::Committed).await.unwrap();
     let mut client = Client::new(&broker);
     let _consumer = consumer(&mut client, "s").await;
     assert_eq!(client.messages(2).await, "a b");
     eventually("it is forgotten", async || (broker.running_coordinators().await[&0].oldest == 2).then_some(())).await;
     broker.shutdown().await;
-    let broker = coordinating(&world).await;
+    let broker = start_with_coordinator(&env).await;
     assert_eq!(broker.running_coordinators().await[&0].active, 0);
     broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_coordinator_reads_its_log_in_large_parts() {
-    let world = World::new();
+    let env = TestEnv::new();
     let config = || BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..with_coordinators() };
-    let broker = world.start_with(config()).await;
+    let broker = env.start_with(config()).await;
     broker.connect_coordinator(0).await.unwrap();
     for index in 0..900 {
         let id = begin(&broker).await.unwrap();
@@ -487,10 +491,10 @@ async fn a_coordinator_reads_its_log_in_large_parts() {
         }
     }
     broker.shutdown().await;
-    world.bookie.reads.store(0, Ordering::SeqCst);
-    let broker = world.start_with(config()).await;
+    env.bookie.reads.store(0, Ordering::SeqCst);
+    let broker = env.start_with(config()).await;
     broker.connect_coordinator(0).await.unwrap();
     assert_eq!(broker.running_coordinators().await[&0].active, 600);
-    assert!(world.bookie.reads.load(Ordering::SeqCst) < 20, "{:?} reads", world.bookie.reads);
+    assert!(env.bookie.reads.load(Ordering::SeqCst) < 20, "{:?} reads", env.bookie.reads);
     broker.shutdown().await;
 }

@@ -2,23 +2,23 @@
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
 use broker::BrokerErrorKind;
-use broker::door::{Outgoing, SubscriptionType};
+use broker::api::{Outgoing, SubscriptionType};
 use metadata::MetadataStore;
 
-use crate::world::{Client, World, ack, publish, send, topic};
+use crate::test_env::{Client, TestEnv, ack, publish, send, topic};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 #[tokio::test]
-async fn an_unloaded_namespace_is_nobodys_until_a_client_comes() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn an_unloaded_namespace_has_no_owner_until_a_client_connects() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let namespace = topic(TOPIC).namespace();
-    let store = world.store.connect();
+    let store = env.store.connect();
     let owned = async || store.children("/namespace/public/default").await.unwrap().len();
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
-    let passing = client.produce_to("non-persistent://public/default/t").await.unwrap();
+    let non_persistent = client.produce_to("non-persistent://public/default/t").await.unwrap();
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     consumer.flow(10);
     let sent = send(&mut client, &producer, "a b").await;
@@ -38,7 +38,7 @@ async fn an_unloaded_namespace_is_nobodys_until_a_client_comes() {
         }
     }
     assert_eq!(closed, [2, 1]);
-    drop((producer, passing, consumer));
+    drop((producer, non_persistent, consumer));
 
     let producer = client.produce_to(TOPIC).await.unwrap();
     assert_eq!(owned().await, 1);
@@ -52,8 +52,8 @@ async fn an_unloaded_namespace_is_nobodys_until_a_client_comes() {
 
 #[tokio::test]
 async fn only_the_topics_of_the_bundle_are_closed() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let namespace = topic(TOPIC).namespace();
     let mut client = Client::new(&broker);
     let names: Vec<String> = (0..20).map(|index| format!("persistent://public/default/t{index}")).collect();
@@ -81,8 +81,8 @@ async fn only_the_topics_of_the_bundle_are_closed() {
 
 #[tokio::test]
 async fn clients_that_come_while_a_bundle_is_unloaded_wait_for_what_follows() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let namespace = topic(TOPIC).namespace();
     for round in 0..50 {
         let (mut one, mut two) = (Client::new(&broker), Client::new(&broker));
@@ -94,7 +94,7 @@ async fn clients_that_come_while_a_bundle_is_unloaded_wait_for_what_follows() {
         // topic.
         match again {
             Ok(producer) => {
-                producer.send(crate::world::publish(0, b"b", None));
+                producer.send(crate::test_env::publish(0, b"b", None));
                 assert!(
                     matches!(two.next().await, Outgoing::Receipt { .. } | Outgoing::CloseProducer { .. }),
                     "{round}"
@@ -107,26 +107,26 @@ async fn clients_that_come_while_a_bundle_is_unloaded_wait_for_what_follows() {
 }
 
 #[tokio::test]
-async fn producers_of_a_lost_topic_go_although_a_bookie_owes_answers() {
-    let world = World::new();
-    let broker = world.start().await;
+async fn producers_of_a_lost_topic_are_closed_despite_pending_adds() {
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a").await;
-    *world.bookie.unanswered.lock() = Some(Vec::new());
+    *env.bookie.unanswered.lock() = Some(Vec::new());
     producer.send(publish(1, b"b", None));
-    world.lose_session();
+    env.lose_session();
     // Otherwise producers would wait for as long as the bookie takes, although the next owner is ready for them.
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
-    world.bookie.answer();
-    world.regain_session();
+    env.bookie.answer();
+    env.regain_session();
     broker.shutdown().await;
 }
 
 #[tokio::test]
 async fn acknowledgements_are_answered_although_the_topic_closes() {
-    let world = World::new();
-    let broker = world.start().await;
+    let env = TestEnv::new();
+    let broker = env.start().await;
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
@@ -136,12 +136,12 @@ async fn acknowledgements_are_answered_although_the_topic_closes() {
     consumer.ack(ack(sent[0], None, Some(1)));
     assert_eq!(client.ack_response().await, 1);
 
-    *world.bookie.unanswered.lock() = Some(Vec::new());
+    *env.bookie.unanswered.lock() = Some(Vec::new());
     consumer.ack(ack(sent[1], None, Some(2)));
-    let heard = async {
-        let mut heard = Vec::new();
+    let received = async {
+        let mut received = Vec::new();
         for _ in 0..4 {
-            heard.push(match client.next().await {
+            received.push(match client.next().await {
                 Outgoing::CloseProducer { .. } => "producer closed".to_owned(),
                 Outgoing::CloseConsumer { .. } => {
                     consumer.ack(ack(sent[2], None, Some(3)));
@@ -149,18 +149,18 @@ async fn acknowledgements_are_answered_although_the_topic_closes() {
                 }
                 Outgoing::AckResponse { request_id, error, .. } => {
                     // Acknowledgement 3 is answered without waiting for the bookie; acknowledgement 2 waits for it.
-                    world.bookie.answer();
+                    env.bookie.answer();
                     format!("{request_id} {}", if error.is_none() { "stored" } else { "not stored" })
                 }
                 other => panic!("unexpected {other:?}"),
             });
         }
-        heard.join(", ")
+        received.join(", ")
     };
     let name = topic(TOPIC);
-    let (unloaded, heard) = tokio::join!(broker.unload_topic(&name), heard);
+    let (unloaded, received) = tokio::join!(broker.unload_topic(&name), received);
     unloaded.unwrap();
-    assert_eq!(heard, "producer closed, consumer closed, 3 not stored, 2 stored");
+    assert_eq!(received, "producer closed, consumer closed, 3 not stored, 2 stored");
 
     let again = client.subscribe(TOPIC, "s", SubscriptionType::Shared).await.unwrap();
     again.flow(10);

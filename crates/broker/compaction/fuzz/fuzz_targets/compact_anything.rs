@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes};
 
-use compaction::{FirstPass, Next, Rules, entry};
+use compaction::{CompactionRules, FirstPass, NextPass, entry};
 use pulsar_proto::MessageId;
 
 /// Interprets the input both as one entry of a compacted ledger and as topic entries, each prefixed with a one-byte
@@ -17,21 +17,21 @@ pub(crate) fn compact_anything(input: &[u8]) {
     while let Ok(len) = rest.try_get_u8() {
         entries.push(rest.split_to(usize::from(len).min(rest.len())));
     }
-    let rules = Rules { retain_keyless: entries.len() % 2 == 0, keys_per_pass: 3, max_batch_bytes: 1 << 16 };
+    let rules = CompactionRules { retain_keyless: entries.len() % 2 == 0, keys_per_pass: 3, max_batch_bytes: 1 << 16 };
     let mut first = FirstPass::new(rules);
     let mut second = loop {
         for (entry, number) in entries.iter().zip(0..) {
-            if first.see(MessageId::new(1, number, -1), entry).is_err() {
+            if first.process(MessageId::new(1, number, -1), entry).is_err() {
                 return;
             }
         }
         match first.finish().expect("every pass saw the same entries") {
-            Next::Again(next) => first = next,
-            Next::Second(second) => break second,
+            NextPass::Again(next) => first = next,
+            NextPass::Second(second) => break second,
         }
     };
     for (entry, number) in entries.iter().zip(0..) {
-        second.see(MessageId::new(1, number, -1), entry).expect("the first pass took the same entries");
+        second.process(MessageId::new(1, number, -1), entry).expect("the first pass took the same entries");
     }
     second.finish().expect("both passes saw the same entries");
 }

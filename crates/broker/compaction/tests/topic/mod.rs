@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use compaction::{CompactionError, FirstPass, Next, Rules, Summary, entry};
+use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, Summary, entry};
 use prost::Message as _;
 use pulsar_proto::batch::{BatchBuilder, BatchReader};
 use pulsar_proto::compression::{compress, decompress};
 use pulsar_proto::proto::{CompressionType, EncryptionKeys, MessageMetadata, SingleMessageMetadata};
 use pulsar_proto::{MessageId, PayloadBlock};
 
-pub(crate) const RULES: Rules = Rules { retain_keyless: false, keys_per_pass: 1000, max_batch_bytes: 1 << 20 };
+pub(crate) const RULES: CompactionRules =
+    CompactionRules { retain_keyless: false, keys_per_pass: 1000, max_batch_bytes: 1 << 20 };
 
 /// A key and its value. An empty value is a tombstone.
 pub(crate) type Message = (Option<String>, String);
@@ -55,7 +56,7 @@ pub(crate) fn batch(messages: &[Message], codec: CompressionType, metadata: Mess
 }
 
 /// Builds a batch marked as encrypted. The payload is not really encrypted; it only has the length it would have.
-pub(crate) fn sealed(messages: &[Message]) -> Bytes {
+pub(crate) fn encrypted_batch(messages: &[Message]) -> Bytes {
     let encryption_keys = vec![EncryptionKeys { key: "k".to_owned(), ..EncryptionKeys::default() }];
     let partition_key = messages[0].0.clone();
     batch(messages, CompressionType::None, MessageMetadata { encryption_keys, partition_key, ..metadata() })
@@ -87,8 +88,8 @@ pub(crate) fn messages(block: &Bytes) -> Vec<(usize, Message)> {
         return vec![(0, (metadata.partition_key, text(&payload)))];
     };
     let messages = BatchReader::new(payload, count as u32).map(Result::unwrap).enumerate();
-    let living = messages.filter(|(_, message)| !message.metadata.compacted_out());
-    living.map(|(index, message)| (index, (message.metadata.partition_key, text(&message.body)))).collect()
+    let retained = messages.filter(|(_, message)| !message.metadata.compacted_out());
+    retained.map(|(index, message)| (index, (message.metadata.partition_key, text(&message.body)))).collect()
 }
 
 /// The newest value of each key for a client that reads the entries.
@@ -126,20 +127,20 @@ pub(crate) fn view<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> BTreeMap
 }
 
 /// Runs both passes over `entries`, and decodes the result from the compacted ledger format.
-pub(crate) fn compact(rules: Rules, entries: &[Entry]) -> Result<(Vec<Entry>, Summary), CompactionError> {
+pub(crate) fn compact(rules: CompactionRules, entries: &[Entry]) -> Result<(Vec<Entry>, Summary), CompactionError> {
     let mut first = FirstPass::new(rules);
     let mut second = loop {
         for (at, block) in entries {
-            first.see(*at, block)?;
+            first.process(*at, block)?;
         }
         match first.finish()? {
-            Next::Again(next) => first = next,
-            Next::Second(second) => break second,
+            NextPass::Again(next) => first = next,
+            NextPass::Second(second) => break second,
         }
     };
     let mut compacted = Vec::new();
     for (at, block) in entries {
-        compacted.extend(second.see(*at, block)?.map(|entry| entry::decode(entry).unwrap()));
+        compacted.extend(second.process(*at, block)?.map(|entry| entry::decode(entry).unwrap()));
     }
     Ok((compacted, second.finish()?))
 }

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bookkeeper_proto::LedgerId;
 use bytes::Bytes;
 
-use super::{Index, MAX_OPEN, Number};
-use crate::bucket::{Bucket, Home};
+use super::{BucketId, Index, MAX_OPEN};
+use crate::bucket::{Bucket, BucketLocation};
 use crate::format::{self, MAX_ENTRIES, Summary};
 use crate::{Cursor, Delay};
 
@@ -37,11 +37,11 @@ const PAUSE_TICKS: u32 = 5;
 /// I/O that the index requests. Each job except `UnregisterLedgers` is answered by one [`JobResult`].
 #[derive(Clone, Debug)]
 pub enum Job {
-    DrawId,
+    AllocateLedgerId,
     /// Stores [`Index::ledgers`] durably in the cursor, after a ledger was added.
-    Name,
+    RegisterLedger,
     /// Stores [`Index::ledgers`] in the cursor, after ledgers were removed.
-    Unname,
+    UnregisterLedgers,
     /// Creates, writes and closes a bucket's ledger.
     Write {
         ledger: LedgerId,
@@ -58,9 +58,9 @@ pub enum Job {
 
 /// The result of a [`Job`].
 #[derive(Debug)]
-pub enum Done {
-    IdDrawn(Result<LedgerId, Failure>),
-    Named(Result<(), Failure>),
+pub enum JobResult {
+    LedgerIdAllocated(Result<LedgerId, Failure>),
+    Registered(Result<(), Failure>),
     Written(Result<(), Failure>),
     Opened { ledger: LedgerId, result: Result<Summary, Failure> },
     Loaded { ledger: LedgerId, segment: usize, result: Result<Vec<Delay>, Failure> },
@@ -71,47 +71,47 @@ pub enum Done {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// A retry may succeed.
-    Passing,
+    Transient,
     /// The ledger is corrupt, missing, or in an unknown format.
-    Lasting,
+    Permanent,
 }
 
 #[derive(Default)]
 pub(super) struct Storage {
     /// All ledgers of the index that may exist.
-    named: BTreeSet<LedgerId>,
+    registered: BTreeSet<LedgerId>,
     /// The cursor still lists ledgers that are no longer in `registered`.
-    has_stale_names: bool,
+    has_stale_ids: bool,
     unopened: BTreeSet<LedgerId>,
     opening_ticks: u32,
-    stored: BTreeMap<LedgerId, Number>,
+    stored: BTreeMap<LedgerId, BucketId>,
     /// The ledgers to delete.
     obsolete: Vec<LedgerId>,
     deleting: usize,
     /// The bucket being written to a ledger. It may have been removed from the index meanwhile.
-    storing: Option<(Number, Step)>,
+    storing: Option<(BucketId, Step)>,
     reading: BTreeSet<LedgerId>,
     /// The number of consecutive failed reads of each ledger. Those in `backing_off` are not retried before the next
     /// tick.
     failed_reads: BTreeMap<LedgerId, u32>,
-    resting: BTreeSet<LedgerId>,
+    backing_off: BTreeSet<LedgerId>,
     pause_ticks: u32,
 }
 
 #[derive(Clone, Copy)]
 enum Step {
     Sealed,
-    Drawing,
-    Drawn(LedgerId),
-    Naming(LedgerId),
-    Named(LedgerId),
+    AllocatingId,
+    IdAllocated(LedgerId),
+    Registering(LedgerId),
+    Registered(LedgerId),
     Writing(LedgerId),
 }
 
 impl Index {
     /// The ledgers that the cursor must list whenever its properties are written.
     pub fn ledgers(&self) -> &BTreeSet<LedgerId> {
-        &self.storage.named
+        &self.storage.registered
     }
 
     /// Whether the summaries of stored buckets are still being read.
@@ -127,8 +127,8 @@ impl Index {
 
     /// Whether the index is equivalent to a new, empty one.
     pub fn is_unused(&self) -> bool {
-        let Storage { named, has_stale_names, storing, .. } = &self.storage;
-        self.is_empty() && named.is_empty() && !has_stale_names && storing.is_none()
+        let Storage { registered, has_stale_ids, storing, .. } = &self.storage;
+        self.is_empty() && registered.is_empty() && !has_stale_ids && storing.is_none()
     }
 
     /// Returns the jobs that can start now; call this after every change. The open bucket is sealed when it has
@@ -137,14 +137,16 @@ impl Index {
         let mut jobs = Vec::new();
         self.store(bucket_entries, &mut jobs);
         let unopened =
-            self.storage.unopened.difference(&self.storage.resting).map(|ledger| (*ledger, Job::Open(*ledger)));
+            self.storage.unopened.difference(&self.storage.backing_off).map(|ledger| (*ledger, Job::Open(*ledger)));
         let due = self.heads.iter().take(MAX_READS).take_while(|((at_ms, _), _)| *at_ms <= self.until_ms);
         let wanted = due.filter_map(|(_, number)| self.wanted_segment(*number));
         let loads = wanted.map(|(ledger, segment)| (ledger, Job::Load { ledger, segment }));
         let reads = Vec::from_iter(unopened.take(MAX_READS).chain(loads));
         let storage = &mut self.storage;
         for (ledger, job) in reads {
-            if storage.reading.len() < MAX_READS && !storage.resting.contains(&ledger) && storage.reading.insert(ledger)
+            if storage.reading.len() < MAX_READS
+                && !storage.backing_off.contains(&ledger)
+                && storage.reading.insert(ledger)
             {
                 jobs.push(job);
             }
@@ -153,8 +155,8 @@ impl Index {
             storage.deleting += storage.obsolete.len();
             jobs.extend(storage.obsolete.drain(..).map(Job::Delete));
         }
-        if storage.deleting == 0 && std::mem::take(&mut storage.has_stale_names) {
-            jobs.push(Job::Unname);
+        if storage.deleting == 0 && std::mem::take(&mut storage.has_stale_ids) {
+            jobs.push(Job::UnregisterLedgers);
         }
         jobs
     }
@@ -162,28 +164,28 @@ impl Index {
     fn store(&mut self, bucket_entries: usize, jobs: &mut Vec<Job>) {
         if self.storage.storing.is_none()
             && self.open.len() >= bucket_entries.clamp(1, MAX_OPEN)
-            && self.storage.named.len() < MAX_BUCKETS
+            && self.storage.registered.len() < MAX_BUCKETS
         {
             self.seal();
         }
         let storage = &mut self.storage;
         let Some((number, step)) = storage.storing else { return };
-        let next = match (step, self.buckets.get(&number).map(|bucket| &bucket.home)) {
-            (Step::Drawing | Step::Naming(_) | Step::Writing(_), _) => return,
+        let next = match (step, self.buckets.get(&number).map(|bucket| &bucket.location)) {
+            (Step::AllocatingId | Step::Registering(_) | Step::Writing(_), _) => return,
             (Step::Sealed, Some(_)) if storage.pause_ticks > 0 => return,
-            (Step::Sealed, Some(_)) => Some((Step::Drawing, Job::DrawId)),
-            (Step::Drawn(ledger), Some(_)) => {
-                storage.named.insert(ledger);
-                Some((Step::Naming(ledger), Job::Name))
+            (Step::Sealed, Some(_)) => Some((Step::AllocatingId, Job::AllocateLedgerId)),
+            (Step::IdAllocated(ledger), Some(_)) => {
+                storage.registered.insert(ledger);
+                Some((Step::Registering(ledger), Job::RegisterLedger))
             }
-            (Step::Named(ledger), Some(Home::Memory(entries))) => {
+            (Step::Registered(ledger), Some(BucketLocation::Memory(entries))) => {
                 Some((Step::Writing(ledger), Job::Write { ledger, entries: entries.clone() }))
             }
-            (Step::Named(ledger), None | Some(Home::Ledger(_))) => {
-                storage.let_go(ledger);
+            (Step::Registered(ledger), None | Some(BucketLocation::Ledger(_))) => {
+                storage.schedule_deletion(ledger);
                 None
             }
-            (Step::Sealed | Step::Drawn(_), None) => None,
+            (Step::Sealed | Step::IdAllocated(_), None) => None,
         };
         storage.storing = next.as_ref().map(|(step, _)| (number, *step));
         jobs.extend(next.map(|(_, job)| job));
@@ -195,7 +197,7 @@ impl Index {
         self.open.extend(open);
         let entries = format::write(&delays, delays.len().div_ceil(SEGMENTS).max(2));
         let summary = Summary::read(&entries[entries.len() - 1]).expect("the summary has just been encoded");
-        let bucket = Bucket::new(summary, Home::Memory(entries));
+        let bucket = Bucket::new(summary, BucketLocation::Memory(entries));
         self.last_number += 1;
         self.heads.extend(bucket.head().map(|head| (head, self.last_number)));
         self.buckets.insert(self.last_number, bucket);
@@ -205,40 +207,43 @@ impl Index {
     /// Applies the result of a job. Returns false if the index has lost entries and has been
     /// [discarded](Self::discard).
     #[must_use]
-    pub fn done(&mut self, done: Done, cursor: &impl Cursor) -> bool {
+    pub fn on_job_result(&mut self, done: JobResult, cursor: &impl Cursor) -> bool {
         let storage = &mut self.storage;
         match (done, &mut storage.storing) {
-            (Done::IdDrawn(Ok(ledger)), Some((_, step))) => *step = Step::Drawn(ledger),
-            (Done::Named(Ok(())), &mut Some((number, Step::Naming(ledger)))) => {
-                storage.storing = Some((number, Step::Named(ledger)));
+            (JobResult::LedgerIdAllocated(Ok(ledger)), Some((_, step))) => *step = Step::IdAllocated(ledger),
+            (JobResult::Registered(Ok(())), &mut Some((number, Step::Registering(ledger)))) => {
+                storage.storing = Some((number, Step::Registered(ledger)));
             }
-            (Done::Written(result), &mut Some((number, Step::Writing(ledger))))
+            (JobResult::Written(result), &mut Some((number, Step::Writing(ledger))))
                 if result.is_ok() || !self.buckets.contains_key(&number) =>
             {
                 storage.storing = None;
                 match self.buckets.get_mut(&number) {
                     Some(bucket) => {
-                        bucket.home = Home::Ledger(ledger);
+                        bucket.location = BucketLocation::Ledger(ledger);
                         storage.stored.insert(ledger, number);
                     }
-                    None => storage.let_go(ledger),
+                    None => storage.schedule_deletion(ledger),
                 }
             }
-            (Done::IdDrawn(Err(_)) | Done::Named(Err(_)) | Done::Written(Err(_)), Some((_, step))) => {
-                if let Step::Naming(ledger) | Step::Writing(ledger) = std::mem::replace(step, Step::Sealed) {
-                    storage.let_go(ledger);
+            (
+                JobResult::LedgerIdAllocated(Err(_)) | JobResult::Registered(Err(_)) | JobResult::Written(Err(_)),
+                Some((_, step)),
+            ) => {
+                if let Step::Registering(ledger) | Step::Writing(ledger) = std::mem::replace(step, Step::Sealed) {
+                    storage.schedule_deletion(ledger);
                 }
                 storage.pause_ticks = PAUSE_TICKS;
             }
             // No such job is in flight.
-            (Done::IdDrawn(_) | Done::Named(_) | Done::Written(_), _) => {}
-            (Done::Opened { ledger, result }, _) => self.opened(ledger, result),
-            (Done::Loaded { ledger, segment, result }, _) => return self.loaded(ledger, segment, result, cursor),
-            (Done::Deleted { ledger, result: Ok(()) }, _) => {
+            (JobResult::LedgerIdAllocated(_) | JobResult::Registered(_) | JobResult::Written(_), _) => {}
+            (JobResult::Opened { ledger, result }, _) => self.opened(ledger, result),
+            (JobResult::Loaded { ledger, segment, result }, _) => return self.loaded(ledger, segment, result, cursor),
+            (JobResult::Deleted { ledger, result: Ok(()) }, _) => {
                 storage.deleting -= 1;
-                storage.has_stale_names |= storage.named.remove(&ledger);
+                storage.has_stale_ids |= storage.registered.remove(&ledger);
             }
-            (Done::Deleted { ledger, result: Err(_) }, _) => {
+            (JobResult::Deleted { ledger, result: Err(_) }, _) => {
                 storage.deleting -= 1;
                 storage.obsolete.push(ledger);
                 storage.pause_ticks = PAUSE_TICKS;
@@ -250,16 +255,16 @@ impl Index {
     fn opened(&mut self, ledger: LedgerId, result: Result<Summary, Failure>) {
         let storage = &mut self.storage;
         storage.reading.remove(&ledger);
-        if !storage.unopened.contains(&ledger) || storage.tries_again(ledger, &result) {
+        if !storage.unopened.contains(&ledger) || storage.should_retry(ledger, &result) {
             return;
         }
         storage.unopened.remove(&ledger);
         // The reader has not started yet and will find the bucket's entries in the log.
-        let Ok(summary) = result else { return storage.let_go(ledger) };
+        let Ok(summary) = result else { return storage.schedule_deletion(ledger) };
         self.last_number += 1;
         storage.stored.insert(ledger, self.last_number);
         self.ahead.insert((summary.first, self.last_number));
-        self.buckets.insert(self.last_number, Bucket::new(summary, Home::Ledger(ledger)));
+        self.buckets.insert(self.last_number, Bucket::new(summary, BucketLocation::Ledger(ledger)));
     }
 
     fn loaded(
@@ -273,7 +278,7 @@ impl Index {
         // The bucket may have been removed or rewound since.
         let Some(&number) = self.storage.stored.get(&ledger) else { return true };
         let bucket = &self.buckets[&number];
-        if bucket.lacks() != Some(segment) || self.storage.tries_again(ledger, &result) {
+        if bucket.missing_segment() != Some(segment) || self.storage.should_retry(ledger, &result) {
             return true;
         }
         let Some(delays) = result.ok().filter(|delays| bucket.summary.agrees_with(segment, delays)) else {
@@ -286,11 +291,11 @@ impl Index {
 }
 
 impl Storage {
-    pub(super) fn new(named: BTreeSet<LedgerId>) -> Self {
-        Self { unopened: named.clone(), named, ..Self::default() }
+    pub(super) fn new(registered: BTreeSet<LedgerId>) -> Self {
+        Self { unopened: registered.clone(), registered, ..Self::default() }
     }
 
-    pub(super) fn let_go(&mut self, ledger: LedgerId) {
+    pub(super) fn schedule_deletion(&mut self, ledger: LedgerId) {
         self.stored.remove(&ledger);
         self.failed_reads.remove(&ledger);
         self.obsolete.push(ledger);
@@ -303,7 +308,7 @@ impl Storage {
     }
 
     pub(super) fn tick(&mut self) {
-        self.resting.clear();
+        self.backing_off.clear();
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
         self.opening_ticks += u32::from(!self.unopened.is_empty());
         if self.opening_ticks >= OPENING_TICKS {
@@ -312,15 +317,15 @@ impl Storage {
     }
 
     fn give_up_opening(&mut self) {
-        std::mem::take(&mut self.unopened).into_iter().for_each(|ledger| self.let_go(ledger));
+        std::mem::take(&mut self.unopened).into_iter().for_each(|ledger| self.schedule_deletion(ledger));
     }
 
-    fn tries_again<T>(&mut self, ledger: LedgerId, result: &Result<T, Failure>) -> bool {
+    fn should_retry<T>(&mut self, ledger: LedgerId, result: &Result<T, Failure>) -> bool {
         let failures = self.failed_reads.remove(&ledger).unwrap_or(0) + 1;
-        let tries_again = matches!(result, Err(Failure::Passing)) && failures < READ_ATTEMPTS;
+        let tries_again = matches!(result, Err(Failure::Transient)) && failures < READ_ATTEMPTS;
         if tries_again {
             self.failed_reads.insert(ledger, failures);
-            self.resting.insert(ledger);
+            self.backing_off.insert(ledger);
         }
         tries_again
     }

@@ -18,19 +18,19 @@ pub struct OutboundBudget {
     waiting: AtomicU64,
     /// Waiting shards are notified when usage falls to this many bytes. Notifying them on every release would wake them
     /// for nothing.
-    tell_at: AtomicUsize,
+    notify_at: AtomicUsize,
     shards: Arc<[Arc<Mailbox>]>,
 }
 
 /// The most one connection may queue, in bytes; more does not make a socket faster.
-const MOST: usize = 4 << 20;
+const MAX_CONNECTION_BYTES: usize = 4 << 20;
 /// One connection may queue 1/`SHARE` of the free memory. Twenty connections that stall one after another leave a third
 /// of it.
 const SHARE: usize = 16;
 /// 1/`RESERVE` of the limit is reserved for connections that are known to read.
 const RESERVE: usize = 4;
 /// Waiting shards are notified when 1/`NOTIFY_DIVISOR` of the limit has been freed.
-const WORTH_TELLING: usize = 16;
+const NOTIFY_DIVISOR: usize = 16;
 
 impl OutboundBudget {
     /// Creates a budget that notifies the given shards, of which there may be at most 64.
@@ -40,7 +40,7 @@ impl OutboundBudget {
             limit: limit_bytes,
             used: AtomicUsize::new(0),
             waiting: AtomicU64::new(0),
-            tell_at: AtomicUsize::new(0),
+            notify_at: AtomicUsize::new(0),
             shards,
         }
     }
@@ -56,14 +56,14 @@ impl OutboundBudget {
 
     /// The free bytes available to a connection, given `elsewhere` bytes that are about to be queued but are not
     /// charged yet.
-    pub(crate) fn free(&self, is_proven: bool, elsewhere: usize) -> usize {
-        let limit = if is_proven { self.limit } else { self.limit - self.limit / RESERVE };
+    pub(crate) fn free(&self, peer_reads: bool, elsewhere: usize) -> usize {
+        let limit = if peer_reads { self.limit } else { self.limit - self.limit / RESERVE };
         limit.saturating_sub(self.used_bytes() + elsewhere)
     }
 
     /// The bytes that one connection may queue while `free` bytes are free.
-    pub(crate) fn mark(free: usize) -> usize {
-        (free / SHARE).min(MOST)
+    pub(crate) fn connection_limit(free: usize) -> usize {
+        (free / SHARE).min(MAX_CONNECTION_BYTES)
     }
 
     pub(super) fn charge(&self, bytes: usize) {
@@ -75,10 +75,10 @@ impl OutboundBudget {
             return;
         }
         let used = self.used.fetch_sub(bytes, SeqCst) - bytes;
-        if self.waiting.load(SeqCst) != 0 && used <= self.tell_at.load(SeqCst) {
-            let told = self.waiting.swap(0, SeqCst);
-            self.tell_at.store(0, SeqCst);
-            self.post(told, || Command::Room);
+        if self.waiting.load(SeqCst) != 0 && used <= self.notify_at.load(SeqCst) {
+            let waiting_shards = self.waiting.swap(0, SeqCst);
+            self.notify_at.store(0, SeqCst);
+            self.post(waiting_shards, || Command::BudgetAvailable);
         }
     }
 
@@ -97,13 +97,13 @@ impl OutboundBudget {
 
     /// Requests a [`Command::BudgetAvailable`] to `shard` once enough memory is free to retry. The shard also retries
     /// periodically: if only connections that do not read remain, nothing is released and no notification is sent.
-    pub(crate) fn await_room(&self, shard: usize) {
-        self.tell_at.fetch_max(self.used_bytes().saturating_sub(self.limit / WORTH_TELLING), SeqCst);
+    pub(crate) fn await_budget(&self, shard: usize) {
+        self.notify_at.fetch_max(self.used_bytes().saturating_sub(self.limit / NOTIFY_DIVISOR), SeqCst);
         self.waiting.fetch_or(1 << shard, SeqCst);
     }
 
     /// Withdraws the request of `shard` for a notification.
-    pub fn give_up(&self, shard: usize) {
+    pub fn stop_waiting(&self, shard: usize) {
         self.waiting.fetch_and(!(1 << shard), SeqCst);
     }
 }
@@ -115,13 +115,13 @@ mod tests {
 
     const LIMIT: usize = 32 << 20;
 
-    struct Door {
+    struct Fixture {
         budget: Arc<OutboundBudget>,
         mailbox: Arc<Mailbox>,
         next: u64,
     }
 
-    impl Door {
+    impl Fixture {
         fn new() -> Self {
             let mailbox = Arc::new(Mailbox::default());
             Self { budget: Arc::new(OutboundBudget::new(LIMIT, Arc::from([mailbox.clone()]))), mailbox, next: 0 }
@@ -132,11 +132,11 @@ mod tests {
             Outbox::new(self.next, self.budget.clone())
         }
 
-        fn told(&self) -> String {
+        fn notifications(&self) -> String {
             let mut commands = Vec::new();
             self.mailbox.take(&mut commands);
             let name = |command: &Command| match command {
-                Command::Room => "budget available".to_owned(),
+                Command::BudgetAvailable => "budget available".to_owned(),
                 Command::Resume { outbox } => format!("resume {outbox}"),
                 _ => "something else".to_owned(),
             };
@@ -168,73 +168,73 @@ mod tests {
     }
 
     #[test]
-    fn many_who_do_not_read_leave_room_for_one_who_does() {
-        let mut door = Door::new();
-        let stalled: Vec<Outbox> = (0..100).map(|_| door.connection()).collect();
+    fn stalled_connections_leave_memory_for_one_that_reads() {
+        let mut fixture = Fixture::new();
+        let stalled: Vec<Outbox> = (0..100).map(|_| fixture.connection()).collect();
         let taken: Vec<usize> = stalled.iter().map(|outbox| fill(outbox, 1024)).collect();
-        assert!(taken[0] <= MOST && taken[0] > 1 << 20, "a single one gets much: {}", taken[0]);
+        assert!(taken[0] <= MAX_CONNECTION_BYTES && taken[0] > 1 << 20, "a single one gets much: {}", taken[0]);
         assert!(taken.is_sorted_by(|a, b| a >= b) && taken[99] > 0, "{taken:?}");
-        assert!(door.budget.used_bytes() <= LIMIT - LIMIT / RESERVE);
-        let reader = door.connection();
-        reader.prove();
+        assert!(fixture.budget.used_bytes() <= LIMIT - LIMIT / RESERVE);
+        let reader = fixture.connection();
+        reader.mark_reading();
         assert!(fill(&reader, 1024) > 256 << 10);
-        reader.doubt();
+        reader.mark_not_reading();
         assert_eq!(fill(&reader, 1024), 0);
         drop(stalled);
         drop(reader);
-        assert_eq!(door.budget.used_bytes(), 0);
+        assert_eq!(fixture.budget.used_bytes(), 0);
     }
 
     #[test]
     fn large_messages_stay_below_the_limit_and_readers_get_theirs() {
-        let mut door = Door::new();
+        let mut fixture = Fixture::new();
         let large = 5 << 20;
-        let stalled: Vec<Outbox> = (0..20).map(|_| door.connection()).collect();
+        let stalled: Vec<Outbox> = (0..20).map(|_| fixture.connection()).collect();
         let taken: usize = stalled.iter().map(|outbox| fill(outbox, large)).sum();
         assert_eq!(taken, 4 * large);
-        assert_eq!(stalled[19].admits(large, 0, 0), Admission::Room);
-        let reader = door.connection();
-        reader.prove();
+        assert_eq!(stalled[19].admits(large, 0, 0), Admission::WaitForBudget);
+        let reader = fixture.connection();
+        reader.mark_reading();
         assert_eq!(fill(&reader, large), large);
-        assert_eq!(reader.admits(large, 0, 0), Admission::Drained(0));
+        assert_eq!(reader.admits(large, 0, 0), Admission::WaitForDrain(0));
         // A message larger than the whole budget is admitted when nothing else is queued.
-        assert_eq!(reader.admits(2 * LIMIT, 0, 0), Admission::Drained(0));
+        assert_eq!(reader.admits(2 * LIMIT, 0, 0), Admission::WaitForDrain(0));
         drop(stalled);
         reader.written(large);
         assert_eq!(reader.admits(2 * LIMIT, 0, 0), Admission::Yes);
     }
 
     #[test]
-    fn who_waits_is_told_once_it_is_worth_it() {
-        let mut door = Door::new();
-        let (a, b) = (door.connection(), door.connection());
+    fn waiting_shard_is_notified_once_enough_is_freed() {
+        let mut fixture = Fixture::new();
+        let (a, b) = (fixture.connection(), fixture.connection());
         push(&a, 8 << 20);
         push(&b, 8 << 20);
-        door.budget.await_room(0);
-        assert!(door.budget.is_contended() && a.is_in_the_way());
+        fixture.budget.await_budget(0);
+        assert!(fixture.budget.is_contended() && a.holds_contended_memory());
         a.written(1 << 20);
-        assert_eq!(door.told(), "");
+        assert_eq!(fixture.notifications(), "");
         a.written(1 << 20);
-        assert_eq!(door.told(), "budget available");
-        assert!(!door.budget.is_contended());
+        assert_eq!(fixture.notifications(), "budget available");
+        assert!(!fixture.budget.is_contended());
 
         assert!(a.await_drained(0, 100));
         a.written((6 << 20) - 101);
-        assert_eq!(door.told(), "");
+        assert_eq!(fixture.notifications(), "");
         a.written(1);
-        assert_eq!(door.told(), "resume 1");
+        assert_eq!(fixture.notifications(), "resume 1");
         assert!(!a.await_drained(0, 100));
 
-        door.budget.await_room(0);
+        fixture.budget.await_budget(0);
         b.close();
-        assert_eq!(door.told(), "budget available");
-        assert_eq!(door.budget.used_bytes(), 100);
+        assert_eq!(fixture.notifications(), "budget available");
+        assert_eq!(fixture.budget.used_bytes(), 100);
     }
 
     #[test]
-    fn what_waits_long_lets_its_block_go() {
-        let mut door = Door::new();
-        let outbox = door.connection();
+    fn slow_outbox_copies_messages_out_of_shared_blocks() {
+        let mut fixture = Fixture::new();
+        let outbox = fixture.connection();
         let block = bytes::Bytes::from(vec![7; 1 << 20]);
         let mut items = vec![Outgoing::Message(crate::outbound::OutgoingMessage {
             consumer_id: 1,

@@ -46,7 +46,7 @@ pub enum Outgoing {
     /// The broker closes the consumer on its own initiative.
     CloseConsumer {
         consumer_id: u64,
-        comeback: Comeback,
+        reconnect: ReconnectHint,
     },
     ActiveConsumerChange {
         consumer_id: u64,
@@ -65,7 +65,7 @@ pub enum Outgoing {
 
 /// How the client of a closed consumer should reconnect to its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comeback {
+pub enum ReconnectHint {
     /// The client waits briefly and looks the topic up.
     LookUp,
     /// The topic stays on this broker. A client that understands this reconnects immediately (most wait 100 ms).
@@ -93,18 +93,18 @@ impl Outgoing {
     pub fn weight(&self) -> usize {
         match self {
             Outgoing::Message(message) => Self::message_weight(message.entry.len()),
-            _ => ITEM,
+            _ => ITEM_OVERHEAD_BYTES,
         }
     }
 
     /// The weight of a message with an entry of `entry_bytes`.
     pub(crate) fn message_weight(entry_bytes: usize) -> usize {
-        ITEM + entry_bytes
+        ITEM_OVERHEAD_BYTES + entry_bytes
     }
 }
 
 /// The fixed overhead of an item in bytes, in the queue and when encoded.
-const ITEM: usize = 192;
+const ITEM_OVERHEAD_BYTES: usize = 192;
 
 /// Maximum size of a block that holds several entries. A slice keeps its whole block alive, but a larger entry has a
 /// block of its own, so copying it gains nothing.
@@ -127,7 +127,7 @@ pub struct Outbox {
     /// Bytes queued, or taken and not yet written.
     bytes: AtomicUsize,
     /// The peer has acknowledged a message, which proves that it reads.
-    proven: AtomicBool,
+    peer_reads: AtomicBool,
     notify: Notify,
     closed: AtomicBool,
     /// Queued messages are expected to wait long, so they are copied out of their shared blocks.
@@ -135,7 +135,7 @@ pub struct Outbox {
     /// Bit n is set if shard n found this outbox congested and waits for it to drain.
     waiting: AtomicU64,
     /// Waiting shards are notified when at most this many bytes are left.
-    tell_at: AtomicUsize,
+    notify_at: AtomicUsize,
     budget: Arc<OutboundBudget>,
     /// Pending liveness checks of the peer; see [`Self::is_alive`].
     probes: Mutex<Vec<oneshot::Sender<()>>>,
@@ -146,9 +146,9 @@ pub struct Outbox {
 pub(crate) enum Admission {
     Yes,
     /// Retry when the connection's queue has drained to this many bytes.
-    Drained(usize),
+    WaitForDrain(usize),
     /// Retry when other connections have released memory.
-    Room,
+    WaitForBudget,
 }
 
 impl Outbox {
@@ -158,12 +158,12 @@ impl Outbox {
             id,
             queue: Mutex::default(),
             bytes: AtomicUsize::new(0),
-            proven: AtomicBool::new(false),
+            peer_reads: AtomicBool::new(false),
             notify: Notify::new(),
             closed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             waiting: AtomicU64::new(0),
-            tell_at: AtomicUsize::new(usize::MAX),
+            notify_at: AtomicUsize::new(usize::MAX),
             budget,
             probes: Mutex::default(),
         }
@@ -198,11 +198,11 @@ impl Outbox {
     pub fn written(&self, weight: usize) {
         let left = self.bytes.fetch_sub(weight, Ordering::SeqCst) - weight;
         self.budget.release(weight);
-        if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.tell_at.load(Ordering::SeqCst) {
+        if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.notify_at.load(Ordering::SeqCst) {
             let shards = self.waiting.swap(0, Ordering::SeqCst);
             // A shard that registers between the swap and this store is notified too early, which only costs it one
             // check.
-            self.tell_at.store(usize::MAX, Ordering::SeqCst);
+            self.notify_at.store(usize::MAX, Ordering::SeqCst);
             self.budget.post(shards, || Command::Resume { outbox: self.id });
         }
     }
@@ -215,31 +215,31 @@ impl Outbox {
     /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
     /// `elsewhere` bytes for all connections including this one.
     pub(crate) fn admits(&self, weight: usize, pending: usize, elsewhere: usize) -> Admission {
-        let free = self.budget.free(self.proven.load(Ordering::Relaxed), elsewhere);
-        let mark = OutboundBudget::mark(free);
+        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), elsewhere);
+        let limit = OutboundBudget::connection_limit(free);
         let queued = self.bytes() + pending;
-        if queued + weight <= mark {
+        if queued + weight <= limit {
             return Admission::Yes;
         }
         if queued > 0 {
             // A message that is large relative to the connection's share waits until the queue is empty.
-            return Admission::Drained(if weight <= mark / 2 { mark / 4 } else { 0 });
+            return Admission::WaitForDrain(if weight <= limit / 2 { limit / 4 } else { 0 });
         }
         // A message larger than the whole budget is admitted when nothing else is queued.
         let is_alone = self.budget.used_bytes() + elsewhere == 0;
-        if weight <= free || is_alone { Admission::Yes } else { Admission::Room }
+        if weight <= free || is_alone { Admission::Yes } else { Admission::WaitForBudget }
     }
 
     /// Records that the peer has acknowledged a message, which lets this connection use the budget's reserve.
-    pub fn prove(&self) {
-        if !self.proven.load(Ordering::Relaxed) {
-            self.proven.store(true, Ordering::Relaxed);
+    pub fn mark_reading(&self) {
+        if !self.peer_reads.load(Ordering::Relaxed) {
+            self.peer_reads.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records that the peer has stopped reading, which withdraws its access to the budget's reserve.
-    pub fn doubt(&self) {
-        self.proven.store(false, Ordering::Relaxed);
+    pub fn mark_not_reading(&self) {
+        self.peer_reads.store(false, Ordering::Relaxed);
     }
 
     /// Sets whether the connection is slow. Messages for a slow connection are copied out of their shared blocks.
@@ -248,7 +248,7 @@ impl Outbox {
     }
 
     /// Whether this connection holds memory while topics are waiting for the budget.
-    pub fn is_in_the_way(&self) -> bool {
+    pub fn holds_contended_memory(&self) -> bool {
         self.bytes() > 0 && self.budget.is_contended()
     }
 
@@ -272,11 +272,11 @@ impl Outbox {
         if self.is_closed() || limit.is_zero() {
             return !self.is_closed();
         }
-        let (answer, heard) = oneshot::channel();
+        let (answer, response) = oneshot::channel();
         self.probes.lock().push(answer);
         self.wake();
         // The connection enforces `limit`. The longer timeout fires only if no task serves the outbox.
-        match tokio::time::timeout(limit * 2, heard).await {
+        match tokio::time::timeout(limit * 2, response).await {
             Ok(Ok(())) => true,
             Ok(Err(_)) => false,
             Err(_) => !self.is_closed(),
@@ -318,7 +318,7 @@ impl Outbox {
     /// Requests a [`Command::Resume`] to `shard` once at most `left` bytes are queued. Returns false if that is already
     /// the case.
     pub(crate) fn await_drained(&self, shard: usize, left: usize) -> bool {
-        self.tell_at.fetch_min(left, Ordering::SeqCst);
+        self.notify_at.fetch_min(left, Ordering::SeqCst);
         self.waiting.fetch_or(1 << shard, Ordering::SeqCst);
         // The connection may have drained between the admission check and this registration; then no notification would
         // follow.

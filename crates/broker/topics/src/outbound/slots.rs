@@ -72,7 +72,7 @@ pub(crate) struct Outboxes {
     /// Topics that wait for memory that other connections hold.
     starved: FxHashSet<u64>,
     /// A topic was added to `starved` in this loop iteration.
-    asks_for_room: bool,
+    needs_budget: bool,
 }
 
 impl Outboxes {
@@ -88,7 +88,7 @@ impl Outboxes {
             budget,
             bytes: 0,
             starved: FxHashSet::default(),
-            asks_for_room: false,
+            needs_budget: false,
         }
     }
 
@@ -144,7 +144,7 @@ impl Outboxes {
     }
 
     /// Pushes an item to a connection that may have no producer or consumer on this shard.
-    pub(crate) fn say(&mut self, outbox: &Arc<Outbox>, item: Outgoing) {
+    pub(crate) fn push_to_outbox(&mut self, outbox: &Arc<Outbox>, item: Outgoing) {
         let slot = self.register(outbox);
         self.push(slot, item);
         self.release(slot);
@@ -152,7 +152,7 @@ impl Outboxes {
 
     /// Hands over the slot's items before the loop iteration ends, so that a reply sent in this iteration cannot
     /// overtake them.
-    pub(crate) fn say_now(&mut self, slot: OutSlot) {
+    pub(crate) fn flush_slot(&mut self, slot: OutSlot) {
         self.hand_over(slot.0);
     }
 
@@ -162,15 +162,15 @@ impl Outboxes {
         let data = self.slot(slot);
         match data.outbox.admits(weight, data.bytes, elsewhere) {
             Admission::Yes => true,
-            Admission::Drained(left) => {
+            Admission::WaitForDrain(left) => {
                 if data.stalled.insert(topic) {
                     self.congested.push((slot.0, left));
                 }
                 false
             }
-            Admission::Room => {
+            Admission::WaitForBudget => {
                 self.starved.insert(topic);
-                self.asks_for_room = true;
+                self.needs_budget = true;
                 false
             }
         }
@@ -200,7 +200,9 @@ impl Outboxes {
     pub(crate) fn next_resumed(&mut self) -> Option<u64> {
         while let Some(index) = self.resuming.pop_front() {
             let Some(slot) = self.slots[index].as_mut().filter(|slot| slot.stalled.due > 0) else { continue };
-            if let Admission::Drained(left) = slot.outbox.admits(Outgoing::message_weight(0), slot.bytes, self.bytes) {
+            if let Admission::WaitForDrain(left) =
+                slot.outbox.admits(Outgoing::message_weight(0), slot.bytes, self.bytes)
+            {
                 self.congested.push((index, left));
                 continue;
             }
@@ -216,7 +218,7 @@ impl Outboxes {
             return Vec::new();
         }
         // A topic that is denied again registers again.
-        self.budget.give_up(self.shard);
+        self.budget.stop_waiting(self.shard);
         self.starved.drain().collect()
     }
 
@@ -232,16 +234,16 @@ impl Outboxes {
             self.hand_over(self.dirty[at]);
         }
         self.dirty.clear();
-        if std::mem::take(&mut self.asks_for_room) {
-            self.budget.await_room(self.shard);
+        if std::mem::take(&mut self.needs_budget) {
+            self.budget.await_budget(self.shard);
         }
-        let mut go_on = Vec::new();
+        let mut resumed = Vec::new();
         for (index, left) in std::mem::take(&mut self.congested) {
             if self.slots[index].as_ref().is_some_and(|slot| !slot.outbox.await_drained(self.shard, left)) {
-                go_on.extend(self.resume(index));
+                resumed.extend(self.resume(index));
             }
         }
-        go_on
+        resumed
     }
 
     fn hand_over(&mut self, index: usize) {
@@ -258,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_go_on_in_the_order_in_which_they_were_stalled() {
+    fn topics_resume_in_the_order_in_which_they_stalled() {
         let mut stalled = Stalled::default();
         assert_eq!([9, 2, 9, 5, 1].map(|topic| stalled.insert(topic)), [true, true, false, true, true]);
         stalled.due = 4;

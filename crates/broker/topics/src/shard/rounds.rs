@@ -10,14 +10,14 @@ use pulsar_proto::TxnId;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
-use super::{Ground, Shard, shrink};
+use super::{Shard, ShardRuntime, shrink};
 use crate::topic::{MAX_TICKS_APART, Topic};
 
 /// Topics visited per loop iteration, which is about 100 µs of work.
-const VISITS_PER_TURN: usize = 128;
+const VISITS_PER_ITERATION: usize = 128;
 
 /// How many idle topics are ticked per second, provided that each is ticked within [`MAX_TICKS_APART`] seconds.
-const QUIET_PER_TICK: usize = 1024;
+const IDLE_TOPICS_PER_TICK: usize = 1024;
 
 /// The operation that a round performs on each topic.
 pub(super) enum Visit {
@@ -39,7 +39,7 @@ pub(super) struct Rounds {
     queue: VecDeque<Round>,
     ticks: u64,
     /// Active topics, which are included in the next tick regardless of the rotation.
-    lively: Vec<u64>,
+    active: Vec<u64>,
     /// Unused topics, each with the monotonic time since which it is unused, as of its last tick.
     unused: FxHashMap<u64, u64>,
 }
@@ -49,8 +49,8 @@ impl Rounds {
         !self.queue.is_empty()
     }
 
-    pub(super) fn woke(&mut self, topic: u64) {
-        self.lively.push(topic);
+    pub(super) fn mark_active(&mut self, topic: u64) {
+        self.active.push(topic);
     }
 
     pub(super) fn closed(&mut self, topic: u64) {
@@ -65,9 +65,9 @@ impl Rounds {
     /// Selects the topics to tick in this second.
     fn next_to_tick(&mut self, all: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
         self.ticks += 1;
-        let mask = all.len().div_ceil(QUIET_PER_TICK).next_power_of_two().min(MAX_TICKS_APART) as u64 - 1;
+        let mask = all.len().div_ceil(IDLE_TOPICS_PER_TICK).next_power_of_two().min(MAX_TICKS_APART) as u64 - 1;
         let has_turn = |topic: &u64| (topic ^ self.ticks) & mask == 0;
-        let mut due = std::mem::take(&mut self.lively);
+        let mut due = std::mem::take(&mut self.active);
         due.retain(|topic| !has_turn(topic));
         due.extend(all.filter(has_turn));
         due
@@ -82,7 +82,7 @@ impl Rounds {
     }
 }
 
-impl<G: Ground> Shard<G> {
+impl<G: ShardRuntime> Shard<G> {
     pub(super) fn visit_all(&mut self, visit: Visit) {
         self.rounds.begin(visit, self.topics.keys().copied().collect());
     }
@@ -96,15 +96,15 @@ impl<G: Ground> Shard<G> {
 
     /// Performs this loop iteration's share of the rounds. The share grows with `work`, the number of commands in the
     /// iteration: long iterations are infrequent, and rounds must not fall behind.
-    pub(super) fn go_round(&mut self, work: usize, now: Now) {
-        let mut visits = VISITS_PER_TURN.max(work) * self.rounds.queue.len();
+    pub(super) fn advance_rounds(&mut self, work: usize, now: Now) {
+        let mut visits = VISITS_PER_ITERATION.max(work) * self.rounds.queue.len();
         while let Some(mut round) = self.rounds.queue.pop_front() {
             for key in round.left.by_ref().take(visits) {
                 visits -= 1;
                 match &round.visit {
                     Visit::Tick => self.tick_topic(key, now),
                     Visit::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
-                    Visit::CloseIfUnused => self.with(key, now, Topic::close_if_unused),
+                    Visit::CloseIfUnused => self.with_topic(key, now, Topic::close_if_unused),
                     Visit::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
                     Visit::OldestTransactions(oldest) => {
                         self.visit(key, now, |topic, turn| topic.end_transactions_before(oldest, turn));
@@ -124,8 +124,8 @@ impl<G: Ground> Shard<G> {
     fn tick_topic(&mut self, key: u64, now: Now) {
         self.visit(key, now, Topic::tick);
         let Some(topic) = self.topics.get_mut(&key) else { return };
-        if topic.liveliness.fade() {
-            self.rounds.woke(key);
+        if topic.activity.tick() {
+            self.rounds.mark_active(key);
         } else {
             topic.shrink();
         }
@@ -141,11 +141,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quiet_topics_of_a_full_shard_take_turns() {
+    fn idle_topics_of_a_full_shard_are_ticked_in_rotation() {
         for (topics, quiet_ticks) in [(2, 32), (1024, 32), (1025, 16), (5000, 4), (50_000, 2)] {
             let (mut rounds, mut ticks) = (Rounds::default(), vec![0; topics]);
             for _ in 0..32 {
-                rounds.woke(0);
+                rounds.mark_active(0);
                 for topic in rounds.next_to_tick((0..topics).map(|topic| topic as u64)) {
                     ticks[topic as usize] += 1;
                 }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_unused_for_longest_goes_first() {
+    fn longest_unused_topic_is_closed_first() {
         let rounds = Rounds { unused: FxHashMap::from_iter([(1, 30), (2, 10), (3, 20)]), ..Rounds::default() };
         for (max, expected) in [(usize::MAX, &[][..]), (3, &[]), (2, &[2]), (1, &[2, 3])] {
             assert_eq!(rounds.surplus(max), expected);

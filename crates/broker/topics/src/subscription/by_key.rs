@@ -6,12 +6,12 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 
 use super::consumer::Pending;
-use super::delayed::PORTION;
-use super::keyed::{Keyed, Receiver};
+use super::delayed::RELEASE_BATCH;
+use super::keyed::{KeySharedState, Receiver};
 use super::selector::{AssignError, Selector, Slot};
 use super::splits::Exhausted;
 use super::sticky::Refusal;
-use super::{Consumer, Deliverable, Mode, ReadKind, Subscription, Wish};
+use super::{Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
 use crate::consuming::{KeySharedMode, KeySharedPolicy, SubscriptionType};
 use crate::outbound::{Outboxes, Outgoing};
 use crate::stats::DrainingHash;
@@ -20,14 +20,14 @@ use crate::stats::DrainingHash;
 const MAX_UNCLAIMED: usize = 100_000;
 
 /// A Key_Shared subscription's key assignment, for statistics.
-pub(crate) struct KeyShares<'a> {
-    keyed: &'a Keyed,
+pub(crate) struct KeyAssignment<'a> {
+    keyed: &'a KeySharedState,
     /// Inclusive hash ranges, indexed by the consumer's key in the shard.
     pub ranges: BTreeMap<u64, Vec<(u32, u32)>>,
     draining: BTreeMap<u64, Vec<DrainingHash>>,
 }
 
-impl KeyShares<'_> {
+impl KeyAssignment<'_> {
     pub(crate) fn mode(&self) -> KeySharedMode {
         self.keyed.policy.mode
     }
@@ -48,11 +48,11 @@ impl KeyShares<'_> {
 }
 
 impl Subscription {
-    pub(crate) fn key_shares(&self) -> Option<KeyShares<'_>> {
+    pub(crate) fn key_assignment(&self) -> Option<KeyAssignment<'_>> {
         match &self.mode {
             Some(Mode::KeyShared(keyed)) => {
                 let ranges = keyed.ranges(self.consumers.iter().map(|consumer| consumer.key));
-                Some(KeyShares { keyed, ranges, draining: keyed.draining() })
+                Some(KeyAssignment { keyed, ranges, draining: keyed.draining() })
             }
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => None,
         }
@@ -98,7 +98,11 @@ impl Subscription {
     }
 
     /// The consumer that prevents a consumer with this type and key policy from joining.
-    pub(crate) fn rival(&self, sub_type: SubscriptionType, wanted: &KeySharedPolicy) -> Option<&Consumer> {
+    pub(crate) fn conflicting_consumer(
+        &self,
+        sub_type: SubscriptionType,
+        wanted: &KeySharedPolicy,
+    ) -> Option<&Consumer> {
         match (sub_type, &self.mode) {
             (SubscriptionType::Exclusive, Some(Mode::Exclusive(_))) => self.active_consumer(),
             (SubscriptionType::KeyShared, Some(Mode::KeyShared(keyed))) => {
@@ -137,7 +141,7 @@ impl Subscription {
     }
 
     /// Queues an entry that was taken from its consumer for redelivery.
-    pub(super) fn give_back(&mut self, position: Position, pending: Pending) {
+    pub(super) fn queue_for_replay(&mut self, position: Position, pending: Pending) {
         self.replay.insert(position, pending.key_slot);
         self.release(pending.consumer, pending.key_slot);
         self.offer(pending.key_slot);
@@ -172,7 +176,7 @@ impl Subscription {
     }
 
     /// Offers the waiting entries of these slots to their new consumers.
-    pub(super) fn offer_anew(&mut self, slots: Vec<Slot>) {
+    pub(super) fn reassign_slots(&mut self, slots: Vec<Slot>) {
         slots.into_iter().for_each(|slot| self.offer(Some(slot)));
     }
 
@@ -188,8 +192,8 @@ impl Subscription {
         let mut from = Position::EARLIEST;
         while let Some((position, key)) = self.replay.next_awake(from) {
             match self.consumers.get(key) {
-                Some(consumer) if consumer.is_able(0, self.topic, out) => return Some(position),
-                Some(consumer) if consumer.is_willing() => {}
+                Some(consumer) if consumer.can_receive(0, self.topic, out) => return Some(position),
+                Some(consumer) if consumer.is_ready() => {}
                 Some(_) | None => self.replay.let_sleep(position),
             }
             from = position.next_entry();
@@ -198,9 +202,9 @@ impl Subscription {
     }
 
     /// Whether the slot's waiting entries are offered to a consumer that can take them.
-    pub(super) fn is_taken(&self, slot: Slot, out: &mut Outboxes) -> bool {
+    pub(super) fn is_deliverable(&self, slot: Slot, out: &mut Outboxes) -> bool {
         let consumer = self.replay.offered_to(slot).and_then(|key| self.consumers.get(key));
-        consumer.is_some_and(|consumer| consumer.is_able(0, self.topic, out))
+        consumer.is_some_and(|consumer| consumer.can_receive(0, self.topic, out))
     }
 
     /// The maximum number of entries that may be set aside in the replay queue.
@@ -219,7 +223,7 @@ impl Subscription {
     }
 
     /// The number of entries set aside because their consumer cannot take them.
-    fn passed_over(&self) -> usize {
+    fn set_aside_count(&self) -> usize {
         // Keys that no consumer has declared are not counted, because they would block all other keys forever.
         self.replay.len() - self.replay.unclaimed().min(MAX_UNCLAIMED)
     }
@@ -227,14 +231,14 @@ impl Subscription {
     /// Whether a consumer has permits but can take none of the waiting entries, and more entries may still be set
     /// aside.
     pub(super) fn lacks_other_keys(&mut self, out: &mut Outboxes) -> bool {
-        self.passed_over() < self.look_ahead().saturating_add(PORTION)
+        self.set_aside_count() < self.look_ahead().saturating_add(RELEASE_BATCH)
             && self.consumers.permits(1, 0, self.topic, out) > 0
             && self.first_to_take(out).is_none()
     }
 
     /// Chooses the next read. Waiting entries go before new ones, and entries that cannot be delivered yet are not
     /// read.
-    pub(super) fn wish_for_keys(&mut self, out: &mut Outboxes) -> Option<Wish> {
+    pub(super) fn next_key_shared_read(&mut self, out: &mut Outboxes) -> Option<ReadRequest> {
         let most = self.consumers.permits(self.limits.read_entries, 0, self.topic, out);
         if most == 0 {
             return None;
@@ -247,16 +251,20 @@ impl Subscription {
                 position.ledger == from.ledger && position.entry.0 - from.entry.0 < self.limits.read_entries as i64
             };
             let near = self.replay.from(from).take_while(|(position, _)| is_near(position));
-            let wanted = near.filter(|(_, slot)| slot.is_some_and(|slot| self.is_taken(slot, out))).take(most);
+            let wanted = near.filter(|(_, slot)| slot.is_some_and(|slot| self.is_deliverable(slot, out))).take(most);
             let last = wanted.last().map_or(from, |(position, _)| position);
             let entries = (last.entry.0 - from.entry.0) as usize + 1;
-            return Some(Wish { kind: ReadKind::Replay, from, entries });
+            return Some(ReadRequest { kind: ReadKind::Replay, from, entries });
         }
         if self.failed_next.waits || self.waits_for_index() {
             return None;
         }
-        let room = self.look_ahead().saturating_sub(self.passed_over());
-        (room > 0).then_some(Wish { kind: ReadKind::Next, from: self.read_position, entries: most.min(room) })
+        let capacity = self.look_ahead().saturating_sub(self.set_aside_count());
+        (capacity > 0).then_some(ReadRequest {
+            kind: ReadKind::Next,
+            from: self.read_position,
+            entries: most.min(capacity),
+        })
     }
 
     /// Sends the entry to the consumer that owns its key, or sets it aside. Returns false if dispatch must stop at this
@@ -279,7 +287,7 @@ impl Subscription {
         };
         let receiver = keyed.receiver(slot);
         if receiver == Receiver::Draining && kind == ReadKind::Next {
-            keyed.turn_away(slot);
+            keyed.count_blocked_attempt(slot);
         }
         if let Some(key) = receiver.consumer().filter(|_| in_order)
             && self.can_take(key, &entry, out)
@@ -294,7 +302,7 @@ impl Subscription {
         match kind {
             // The entry stays in the replay queue, and other entries of the same read may still be sent.
             ReadKind::Replay => true,
-            ReadKind::Next if self.passed_over() >= self.look_ahead() => false,
+            ReadKind::Next if self.set_aside_count() >= self.look_ahead() => false,
             // Set the entry aside so that other consumers can proceed. That is pointless if none of them has permits.
             ReadKind::Next => {
                 let helps = self.consumers.permits(1, 0, self.topic, out) > 0;
@@ -313,7 +321,7 @@ impl Subscription {
     fn can_take(&mut self, key: u64, entry: &Deliverable, out: &mut Outboxes) -> bool {
         let weight = Outgoing::message_weight(entry.payload.len());
         let asked = self.consumers.change(key, |consumer| {
-            if !consumer.is_willing() {
+            if !consumer.is_ready() {
                 return false;
             }
             let admitted = out.admits(consumer.slot, weight, self.topic);

@@ -7,39 +7,39 @@ use pulsar_proto::entry_facts::Chunk;
 
 /// Maximum number of incomplete messages tracked. Beyond it the oldest is forgotten, and its remaining chunks may go to
 /// any consumer.
-const MOST: usize = 1000;
+const MAX_INCOMPLETE: usize = 1000;
 
 /// The partly sent chunked messages, each with the key of its consumer.
 #[derive(Default)]
 pub(super) struct Chunks {
-    under_way: VecDeque<(u64, u64)>,
+    incomplete: VecDeque<(u64, u64)>,
 }
 
 impl Chunks {
     /// The consumer that received the earlier chunks of this message.
     pub(super) fn consumer(&self, chunk: Chunk) -> Option<u64> {
-        self.under_way.iter().find(|(message, _)| *message == chunk.message).map(|(_, consumer)| *consumer)
+        self.incomplete.iter().find(|(message, _)| *message == chunk.message).map(|(_, consumer)| *consumer)
     }
 
     pub(super) fn sent(&mut self, chunk: Chunk, consumer: u64) {
-        let place = self.under_way.iter().position(|(message, _)| *message == chunk.message);
+        let place = self.incomplete.iter().position(|(message, _)| *message == chunk.message);
         match (place, chunk.is_last) {
-            (Some(place), true) => _ = self.under_way.remove(place),
-            (Some(place), false) => self.under_way[place].1 = consumer,
+            (Some(place), true) => _ = self.incomplete.remove(place),
+            (Some(place), false) => self.incomplete[place].1 = consumer,
             // The last chunk of a message whose earlier chunks are not tracked.
             (None, true) => {}
             (None, false) => {
-                if self.under_way.len() >= MOST {
-                    self.under_way.pop_front();
+                if self.incomplete.len() >= MAX_INCOMPLETE {
+                    self.incomplete.pop_front();
                 }
-                self.under_way.push_back((chunk.message, consumer));
+                self.incomplete.push_back((chunk.message, consumer));
             }
         }
     }
 
     /// Forgets the consumer's messages; their chunks are redelivered to any consumer.
     pub(super) fn forget(&mut self, consumer: u64) {
-        self.under_way.retain(|(_, other)| *other != consumer);
+        self.incomplete.retain(|(_, other)| *other != consumer);
     }
 }
 
@@ -48,16 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_never_ends_is_forgotten_at_last() {
+    fn oldest_incomplete_message_is_forgotten_at_the_limit() {
         let mut chunks = Chunks::default();
         let first_of = |message: usize| Chunk::new(&format!("p-{message}"), 0, 2);
-        for message in 0..=MOST {
+        for message in 0..=MAX_INCOMPLETE {
             chunks.sent(first_of(message), 7);
         }
         assert_eq!((chunks.consumer(first_of(0)), chunks.consumer(first_of(1))), (None, Some(7)));
         chunks.sent(Chunk::new("p-1", 1, 2), 7);
         assert_eq!(chunks.consumer(first_of(1)), None);
         chunks.forget(7);
-        assert!(chunks.under_way.is_empty());
+        assert!(chunks.incomplete.is_empty());
     }
 }

@@ -114,15 +114,15 @@ impl Consumer {
     }
 
     /// Whether the consumer has permits and is not blocked.
-    pub(super) fn is_willing(&self) -> bool {
+    pub(super) fn is_ready(&self) -> bool {
         self.permits > 0 && !self.blocked
     }
 
     /// Whether the consumer is ready and its connection has capacity for a message of this weight, and for the last one
     /// that did not fit.
-    pub(super) fn is_able(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
+    pub(super) fn can_receive(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
         #[cfg(test)]
-        super::tests::LOOKS.with(|looks| looks.set(looks.get() + 1));
-        self.is_willing() && out.admits(self.slot, weight.max(self.refused), topic)
+        super::tests::CONSUMER_CHECKS.with(|looks| looks.set(looks.get() + 1));
+        self.is_ready() && out.admits(self.slot, weight.max(self.refused), topic)
     }
 }

@@ -11,13 +11,13 @@ use std::sync::LazyLock;
 
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
-use small_collections::{FewMap, Unused};
+use small_collections::{SmallMap, StaticDefault};
 
 use super::consumer::{Consumer, Pending, Rank};
 use crate::outbound::{OutSlot, Outboxes};
 
 /// How many consumers' permits are summed to size a read.
-const ASKED: usize = 4;
+const PERMIT_SAMPLE: usize = 4;
 
 /// The consumers of one subscription.
 ///
@@ -25,12 +25,12 @@ const ASKED: usize = 4;
 /// `pending` entry exists and has the entry's position in its `sent`.
 #[derive(Default)]
 pub(crate) struct Consumers {
-    by_key: FewMap<u64, Box<Consumer>>,
+    by_key: SmallMap<u64, Box<Consumer>>,
     /// Consumer keys, highest priority first.
     order: Vec<u64>,
-    willing: BTreeSet<Rank>,
+    ready: BTreeSet<Rank>,
     /// How many consumers each connection has.
-    connections: FewMap<OutSlot, usize>,
+    connections: SmallMap<OutSlot, usize>,
     /// The entries sent and not acknowledged. Only for Shared and Key_Shared subscriptions.
     pending: FxHashMap<Position, Pending>,
     /// The number of unacknowledged messages in `pending`.
@@ -41,14 +41,14 @@ pub(crate) struct Consumers {
     turn_entries: usize,
     /// The consumers that joined after the others were notified of the end of the topic; `None` if none has been
     /// notified.
-    untold: Option<Vec<u64>>,
+    not_notified: Option<Vec<u64>>,
 }
 
 /// A total order of consumers in which no two are equal.
-pub(super) type Order = fn(&Consumer, &Consumer) -> Ordering;
+pub(super) type ConsumerOrder = fn(&Consumer, &Consumer) -> Ordering;
 
-impl Unused for Consumers {
-    fn unused() -> &'static Self {
+impl StaticDefault for Consumers {
+    fn static_default() -> &'static Self {
         static UNUSED: LazyLock<Consumers> = LazyLock::new(Consumers::default);
         &UNUSED
     }
@@ -86,74 +86,74 @@ impl Consumers {
     /// consumer does not exist.
     pub(super) fn change<R>(&mut self, key: u64, change: impl FnOnce(&mut Consumer) -> R) -> Option<R> {
         let consumer = self.by_key.get_mut(&key)?;
-        let was_willing = consumer.is_willing();
+        let was_ready = consumer.is_ready();
         let result = change(consumer);
-        match (was_willing, consumer.is_willing()) {
-            (false, true) => _ = self.willing.insert(consumer.rank()),
-            (true, false) => _ = self.willing.remove(&consumer.rank()),
+        match (was_ready, consumer.is_ready()) {
+            (false, true) => _ = self.ready.insert(consumer.rank()),
+            (true, false) => _ = self.ready.remove(&consumer.rank()),
             (false, false) | (true, true) => {}
         }
         Some(result)
     }
 
     /// Adds a consumer that has no permits yet.
-    pub(super) fn insert(&mut self, consumer: Consumer, order: Order) {
+    pub(super) fn insert(&mut self, consumer: Consumer, order: ConsumerOrder) {
         if self.is_empty() {
             self.turn = consumer.rank();
         }
-        self.order.insert(self.place(&consumer, order), consumer.key);
+        self.order.insert(self.index_of(&consumer, order), consumer.key);
         let others = self.connections.get(&consumer.slot).copied().unwrap_or(0);
         self.connections.insert(consumer.slot, others + 1);
-        if let Some(untold) = &mut self.untold {
+        if let Some(untold) = &mut self.not_notified {
             untold.push(consumer.key);
         }
         self.by_key.insert(consumer.key, Box::new(consumer));
     }
 
     /// Removes a consumer that holds no unacknowledged entries.
-    pub(super) fn remove(&mut self, key: u64, order: Order) -> Option<Box<Consumer>> {
-        self.order.remove(self.place(self.get(key)?, order));
+    pub(super) fn remove(&mut self, key: u64, order: ConsumerOrder) -> Option<Box<Consumer>> {
+        self.order.remove(self.index_of(self.get(key)?, order));
         let consumer = self.by_key.remove(&key)?;
-        self.willing.remove(&consumer.rank());
+        self.ready.remove(&consumer.rank());
         if let Some(users @ 2..) = self.connections.remove(&consumer.slot) {
             self.connections.insert(consumer.slot, users - 1);
         }
         Some(consumer)
     }
 
-    fn place(&self, consumer: &Consumer, order: Order) -> usize {
+    fn index_of(&self, consumer: &Consumer, order: ConsumerOrder) -> usize {
         self.order.partition_point(|other| order(&self.by_key[other], consumer).is_lt())
     }
 
     /// Returns the consumers that have not been notified of the end of the topic, and marks them as notified.
-    pub(super) fn take_untold(&mut self) -> Vec<u64> {
-        self.untold.replace(Vec::new()).unwrap_or_else(|| self.order.clone())
+    pub(super) fn take_not_notified(&mut self) -> Vec<u64> {
+        self.not_notified.replace(Vec::new()).unwrap_or_else(|| self.order.clone())
     }
 
     /// Estimates how many messages of this weight could be sent, up to `most`. A result of 0 is exact, and `topic` is
     /// resumed when full connections have drained.
     pub(super) fn permits(&self, most: usize, weight: usize, topic: u64, out: &mut Outboxes) -> usize {
         // Check the connections first, because thousands of consumers may share one that is full.
-        if self.willing.len() > self.connections.len()
+        if self.ready.len() > self.connections.len()
             && !self.connections.keys().any(|slot| out.admits(*slot, weight, topic))
         {
             return 0;
         }
-        let willing = self.willing.range(self.turn..).chain(self.willing.range(..self.turn));
-        let able = willing.map(|rank| &self.by_key[&rank.key]).filter(|one| one.is_able(weight, topic, out));
+        let ready = self.ready.range(self.turn..).chain(self.ready.range(..self.turn));
+        let able = ready.map(|rank| &self.by_key[&rank.key]).filter(|one| one.can_receive(weight, topic, out));
         let mut permits = 0usize;
         for (consumer, asked) in able.zip(1..) {
             permits = permits.saturating_add(usize::try_from(consumer.permits).unwrap_or(usize::MAX));
-            if permits >= most || asked == ASKED {
+            if permits >= most || asked == PERMIT_SAMPLE {
                 // Each remaining ready consumer has at least one permit.
-                return permits.saturating_add(self.willing.len() - asked).min(most);
+                return permits.saturating_add(self.ready.len() - asked).min(most);
             }
         }
         permits
     }
 
     pub(super) fn pass_turn(&mut self) {
-        let next = self.willing.range((Excluded(self.turn), Unbounded)).next().or(self.willing.first());
+        let next = self.ready.range((Excluded(self.turn), Unbounded)).next().or(self.ready.first());
         self.turn = next.copied().unwrap_or(self.turn);
         self.turn_entries = 0;
     }
@@ -162,7 +162,7 @@ impl Consumers {
     /// that has a consumer for which `is_able` is true.
     pub(super) fn take_turn(&mut self, each: usize, mut is_able: impl FnMut(&Consumer) -> bool) -> Option<u64> {
         let mut is_able = |rank: &Rank| self.by_key.get(&rank.key).is_some_and(|consumer| is_able(consumer));
-        let mut first = *self.willing.first()?;
+        let mut first = *self.ready.first()?;
         loop {
             let last = Rank { key: u64::MAX, ..first };
             let is_in_level = (first..=last).contains(&self.turn);
@@ -171,13 +171,12 @@ impl Consumers {
                 return Some(self.turn.key);
             }
             let behind = if is_in_level { self.turn } else { last };
-            let level =
-                self.willing.range((Excluded(behind), Included(last))).chain(self.willing.range(first..=behind));
+            let level = self.ready.range((Excluded(behind), Included(last))).chain(self.ready.range(first..=behind));
             if let Some(chosen) = level.copied().find(&mut is_able) {
                 (self.turn, self.turn_entries) = (chosen, 1);
                 return Some(chosen.key);
             }
-            first = *self.willing.range((Excluded(last), Unbounded)).next()?;
+            first = *self.ready.range((Excluded(last), Unbounded)).next()?;
         }
     }
 

@@ -9,10 +9,10 @@ use super::{Deliverable, Mode, ReadKind, Subscription};
 use crate::outbound::Outboxes;
 
 /// How many due entries are released at once. The next batch follows when consumers have taken them.
-pub(super) const PORTION: usize = 4096;
+pub(super) const RELEASE_BATCH: usize = 4096;
 
 /// How many entries of the replay queue are scanned to plan one read.
-const LOOKED_THROUGH: usize = 1000;
+const MAX_SCANNED: usize = 1000;
 
 /// The delayed-delivery state of a subscription that has seen a delayed message.
 #[derive(Default)]
@@ -68,22 +68,22 @@ impl Subscription {
 
     /// The number of backlog entries whose delivery time has not come. It is capped at `backlog` because the index
     /// still counts some acknowledged entries.
-    pub(crate) fn delayed_of(&self, backlog: u64, now_ms: u64) -> u64 {
+    pub(crate) fn delayed_count(&self, backlog: u64, now_ms: u64) -> u64 {
         self.delays.as_ref().map_or(0, |delayed| backlog.min(delayed.index.waiting(now_ms) as u64))
     }
 
     pub(super) fn waits_for_index(&self) -> bool {
-        self.delays.as_ref().is_some_and(|delayed| delayed.index.holds_reader_up())
+        self.delays.as_ref().is_some_and(|delayed| delayed.index.blocks_reader())
     }
 
     /// Whether the reader skips this entry because the index covers it or it is already in flight.
-    pub(crate) fn leaves_out(&mut self, position: Position) -> bool {
+    pub(crate) fn skips_delayed(&mut self, position: Position) -> bool {
         let Some(delayed) = &mut self.delays else { return false };
         delayed.index.pass(position);
-        delayed.index.covers(position) || Some(position) < delayed.read_before && self.is_under_way(position)
+        delayed.index.covers(position) || Some(position) < delayed.read_before && self.is_in_flight(position)
     }
 
-    fn is_under_way(&self, position: Position) -> bool {
+    fn is_in_flight(&self, position: Position) -> bool {
         self.consumers.holder(position).is_some()
             || self.replay.contains(position)
             || self.withheld.contains_key(&position)
@@ -117,13 +117,13 @@ impl Subscription {
         }
     }
 
-    fn has_room_for_due(&mut self, out: &mut Outboxes) -> bool {
+    fn can_release_due(&mut self, out: &mut Outboxes) -> bool {
         self.replay.len() == 0 || matches!(self.mode, Some(Mode::KeyShared(_))) && self.lacks_other_keys(out)
     }
 
     /// Moves a batch of due entries to the replay queue.
     pub(crate) fn release_due(&mut self, now_ms: u64, cursor: &impl Cursor, out: &mut Outboxes) {
-        if !self.has_room_for_due(out) {
+        if !self.can_release_due(out) {
             return;
         }
         let (Some(delayed), Some(limits)) = (&mut self.delays, self.limits.delays) else { return };
@@ -136,8 +136,8 @@ impl Subscription {
         };
         delayed.round_ms = Some(round_ms);
         let due = std::iter::from_fn(|| delayed.index.take_due(round_ms + limits.early_ms, cursor));
-        for Delay { position, key_hash, .. } in Vec::from_iter(due.take(PORTION)) {
-            if cursor.is_acked(position) || self.is_under_way(position) {
+        for Delay { position, key_hash, .. } in Vec::from_iter(due.take(RELEASE_BATCH)) {
+            if cursor.is_acked(position) || self.is_in_flight(position) {
                 continue;
             }
             let slot = match &self.mode {
@@ -152,9 +152,9 @@ impl Subscription {
     /// Computes when [`Self::release_due`] next has work. Events that free capacity or load a segment trigger a
     /// dispatch themselves.
     pub(crate) fn plan_release(&mut self, out: &mut Outboxes) {
-        let has_room = self.has_room_for_due(out);
+        let can_release = self.can_release_due(out);
         let Some(delayed) = &mut self.delays else { return };
-        let first_ms = delayed.index.first_ms().filter(|_| has_room && !delayed.index.waits_for_segment());
+        let first_ms = delayed.index.first_ms().filter(|_| can_release && !delayed.index.waits_for_segment());
         delayed.wake_ms = first_ms.zip(self.limits.delays).map(|(first_ms, limits)| match delayed.round_ms {
             Some(round_ms) if first_ms <= round_ms + limits.early_ms => 0,
             Some(round_ms) => first_ms.max(round_ms + limits.tick_ms),
@@ -180,8 +180,8 @@ impl Subscription {
             return None;
         }
         let most = self.consumers.permits(self.limits.read_entries, self.refused, self.topic, out);
-        let behind = self.replay.from(from.next_entry()).take(LOOKED_THROUGH);
-        let taken = behind.filter(|(_, slot)| slot.is_none_or(|slot| self.is_taken(slot, out)));
+        let behind = self.replay.from(from.next_entry()).take(MAX_SCANNED);
+        let taken = behind.filter(|(_, slot)| slot.is_none_or(|slot| self.is_deliverable(slot, out)));
         Some([from].into_iter().chain(taken.map(|(position, _)| position)).take(most.max(1)).collect())
     }
 }

@@ -13,7 +13,7 @@ const POINTS: u32 = 100;
 
 /// With up to this many consumers, all are notified of each change, as in Pulsar. With more, only the affected
 /// consumers are.
-const ALL_TOLD: usize = 100;
+const NOTIFY_ALL_LIMIT: usize = 100;
 
 /// The order of Failover consumers: by priority, then by name as Java compares strings.
 pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i32, &str)) -> Ordering {
@@ -52,7 +52,7 @@ pub(super) struct Failover {
     pub due_ms: Option<u64>,
     claims: BTreeSet<Claim>,
     /// The consumers that need an active-consumer notification.
-    concerned: BTreeSet<u64>,
+    to_notify: BTreeSet<u64>,
 }
 
 impl Failover {
@@ -88,7 +88,7 @@ impl Subscription {
 
     /// Activates the chosen consumer if the failover delay has elapsed. Returns true if there may be something to
     /// dispatch.
-    pub(crate) fn time_came(&mut self, now_ms: u64, out: &mut Outboxes) -> bool {
+    pub(crate) fn on_timer(&mut self, now_ms: u64, out: &mut Outboxes) -> bool {
         let due = self.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
         if due {
             self.activate(out);
@@ -105,7 +105,7 @@ impl Subscription {
         if before == chosen {
             return false;
         }
-        failover.concerned.extend([before, chosen, newcomer].into_iter().flatten());
+        failover.to_notify.extend([before, chosen, newcomer].into_iter().flatten());
         // Discard the read in flight for the previous consumer: the new one starts at an earlier position.
         self.reading = None;
         match self.limits.failover_delay_ms {
@@ -118,9 +118,9 @@ impl Subscription {
 
     /// Tells a new consumer that did not change the active consumer that it is inactive. The others need no
     /// notification.
-    pub(super) fn tell_newcomer(&self, key: u64, out: &mut Outboxes) {
+    pub(super) fn notify_new_consumer(&self, key: u64, out: &mut Outboxes) {
         if let Some(Mode::Failover(failover)) = &self.mode {
-            self.consumer(key).into_iter().for_each(|consumer| tell_active(consumer, failover.active, out));
+            self.consumer(key).into_iter().for_each(|consumer| notify_active(consumer, failover.active, out));
         }
     }
 
@@ -129,14 +129,17 @@ impl Subscription {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return };
         failover.due_ms = None;
         let active = failover.active;
-        let concerned = Vec::from_iter(std::mem::take(&mut failover.concerned));
+        let concerned = Vec::from_iter(std::mem::take(&mut failover.to_notify));
         self.rewind();
-        let told = if self.consumers.len() <= ALL_TOLD { self.consumers.keys() } else { &concerned };
-        told.iter().filter_map(|key| self.consumer(*key)).for_each(|consumer| tell_active(consumer, active, out));
+        let recipients = if self.consumers.len() <= NOTIFY_ALL_LIMIT { self.consumers.keys() } else { &concerned };
+        recipients
+            .iter()
+            .filter_map(|key| self.consumer(*key))
+            .for_each(|consumer| notify_active(consumer, active, out));
     }
 }
 
-fn tell_active(consumer: &Consumer, active: Option<u64>, out: &mut Outboxes) {
+fn notify_active(consumer: &Consumer, active: Option<u64>, out: &mut Outboxes) {
     let is_active = active == Some(consumer.key);
     out.push(consumer.slot, Outgoing::ActiveConsumerChange { consumer_id: consumer.consumer_id, is_active });
 }
@@ -156,7 +159,7 @@ mod tests {
 
     /// Computed with `AbstractDispatcherSingleActiveConsumer` of Pulsar 4.0.1.
     #[test]
-    fn the_active_consumer_is_that_of_the_original() {
+    fn active_consumer_matches_pulsar() {
         let five = "c1 c2 c3 c4 c5";
         for (topic, abc, ab, of_five, of_two) in [
             ("persistent://public/default/t", "b", "b", "c1", "consumer-1"),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 
-use super::selector::{Owned, Selector, Slot, ranges_of};
+use super::selector::{OwnedRange, Selector, Slot, ranges_of};
 use crate::consuming::KeySharedPolicy;
 use crate::stats::DrainingHash;
 
@@ -13,7 +13,7 @@ use crate::stats::DrainingHash;
 /// Invariant: at most one consumer holds entries of a slot, unless out-of-order delivery is allowed, in which case
 /// nothing is tracked. When a slot moves to another consumer, it *drains*: its entries wait until the holder has
 /// acknowledged or given up all that it holds. This follows Pulsar's PIP-379.
-pub(super) struct Keyed {
+pub(super) struct KeySharedState {
     pub policy: KeySharedPolicy,
     pub selector: Selector,
     holders: FxHashMap<Slot, Holder>,
@@ -25,7 +25,7 @@ struct Holder {
     consumer: u64,
     entries: u32,
     /// How often an entry could not be sent to the slot's new consumer because of this holder.
-    turned_away: u32,
+    blocked_attempts: u32,
 }
 
 /// The consumer that may be sent a slot's entries.
@@ -35,19 +35,19 @@ pub(super) enum Receiver {
     /// The slot's previous consumer still holds entries of it.
     Draining,
     /// No consumer owns the slot.
-    Nobody,
+    Unassigned,
 }
 
 impl Receiver {
     pub(super) fn consumer(self) -> Option<u64> {
         match self {
             Receiver::Consumer(consumer) => Some(consumer),
-            Receiver::Draining | Receiver::Nobody => None,
+            Receiver::Draining | Receiver::Unassigned => None,
         }
     }
 }
 
-impl Keyed {
+impl KeySharedState {
     pub(super) fn new(policy: &KeySharedPolicy, ring_points: Option<u32>) -> Self {
         Self {
             policy: KeySharedPolicy { ranges: Vec::new(), ..policy.clone() },
@@ -59,7 +59,7 @@ impl Keyed {
 
     pub(super) fn receiver(&self, slot: Slot) -> Receiver {
         match (self.selector.select(slot), self.holders.get(&slot)) {
-            (None, _) => Receiver::Nobody,
+            (None, _) => Receiver::Unassigned,
             (Some(consumer), Some(holder)) if holder.consumer != consumer => Receiver::Draining,
             (Some(consumer), _) => Receiver::Consumer(consumer),
         }
@@ -70,14 +70,14 @@ impl Keyed {
         if self.policy.allow_out_of_order_delivery {
             return;
         }
-        let holder = self.holders.entry(slot).or_insert(Holder { consumer, entries: 0, turned_away: 0 });
+        let holder = self.holders.entry(slot).or_insert(Holder { consumer, entries: 0, blocked_attempts: 0 });
         holder.entries += 1;
     }
 
     /// Counts an entry that could not be sent because its slot is draining.
-    pub(super) fn turn_away(&mut self, slot: Slot) {
+    pub(super) fn count_blocked_attempt(&mut self, slot: Slot) {
         if let Some(holder) = self.holders.get_mut(&slot) {
-            holder.turned_away = holder.turned_away.saturating_add(1);
+            holder.blocked_attempts = holder.blocked_attempts.saturating_add(1);
         }
     }
 
@@ -110,7 +110,7 @@ impl Keyed {
 
     /// Inclusive ranges of slots by consumer.
     pub(super) fn ranges(&self, consumers: impl Iterator<Item = u64>) -> BTreeMap<u64, Vec<(u32, u32)>> {
-        let mut owned: BTreeMap<u64, Vec<Owned>> = consumers.map(|consumer| (consumer, Vec::new())).collect();
+        let mut owned: BTreeMap<u64, Vec<OwnedRange>> = consumers.map(|consumer| (consumer, Vec::new())).collect();
         for one in self.selector.owned() {
             owned.entry(one.consumer).or_default().push(one);
         }
@@ -125,7 +125,7 @@ impl Keyed {
             draining.entry(holder.consumer).or_default().push(DrainingHash {
                 hash: u32::from(slot.number()),
                 unack_msgs: holder.entries,
-                blocked_attempts: holder.turned_away,
+                blocked_attempts: holder.blocked_attempts,
             });
         }
         draining.values_mut().for_each(|hashes| hashes.sort_unstable_by_key(|one| one.hash));

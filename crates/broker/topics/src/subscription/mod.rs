@@ -4,24 +4,24 @@
 //! them to [`Subscription::deliver`], and maintains the cursor. It also reports acknowledgements here, so that those
 //! entries are not redelivered.
 
+mod acks;
 mod by_key;
 mod chunks;
 mod consumer;
 mod consumers;
 mod delayed;
 mod failover;
-mod holding;
 mod keyed;
 mod replay;
 mod ring;
 mod selector;
 mod sending;
-mod settling;
 mod splits;
 mod sticky;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod transactional_acks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,18 +34,18 @@ use rustc_hash::FxHashMap;
 use small_collections::OnDemand;
 
 use self::chunks::Chunks;
-use self::consumers::{Consumers, Order};
+use self::consumers::{ConsumerOrder, Consumers};
 use self::failover::Failover;
-use self::keyed::Keyed;
+use self::keyed::KeySharedState;
 use self::replay::Replay;
 use self::sticky::Sticky;
 use self::throttle::Throttle;
 use crate::backoff::Backoff;
 use crate::consuming::{KeySharedPolicy, SubscriptionType};
 use crate::outbound::{OutSlot, Outboxes, Outgoing};
-use crate::topic::{DropRate, Holds, Rates, ReadsCompacted, Use};
+use crate::topic::{CompactedReader, DropRate, PendingAckState, Rates, Usage};
 
-pub(crate) use self::by_key::KeyShares;
+pub(crate) use self::by_key::KeyAssignment;
 pub(crate) use self::consumer::Consumer;
 pub(crate) use self::delayed::Delayed;
 
@@ -91,7 +91,7 @@ enum Mode {
     Exclusive(Option<Box<Sticky>>),
     Shared,
     Failover(Box<Failover>),
-    KeyShared(Box<Keyed>),
+    KeyShared(Box<KeySharedState>),
 }
 
 impl Mode {
@@ -100,7 +100,9 @@ impl Mode {
             SubscriptionType::Exclusive => Mode::Exclusive((!join.key_shared.ranges.is_empty()).then(Box::default)),
             SubscriptionType::Shared => Mode::Shared,
             SubscriptionType::Failover => Mode::Failover(Box::default()),
-            SubscriptionType::KeyShared => Mode::KeyShared(Box::new(Keyed::new(join.key_shared, limits.ring_points))),
+            SubscriptionType::KeyShared => {
+                Mode::KeyShared(Box::new(KeySharedState::new(join.key_shared, limits.ring_points)))
+            }
         }
     }
 }
@@ -131,7 +133,7 @@ pub(crate) struct Deliverable {
 
 /// The entries that the subscription wants read next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct ReadRequest {
     pub kind: ReadKind,
     pub from: Position,
     pub entries: usize,
@@ -171,9 +173,9 @@ pub(crate) struct Subscription {
     failed_next: FailedRead,
     failed_replay: FailedRead,
     /// Dispatch is paused at an entry that an unresolved transaction makes undeliverable for now.
-    held: bool,
+    paused_by_transaction: bool,
     /// `None` if the subscription has not taken part in a transaction.
-    pub holds: Option<Box<Holds>>,
+    pub pending_acks: Option<Box<PendingAckState>>,
     /// Entries skipped because open transactions have acknowledged them, with their key hashes.
     withheld: BTreeMap<Position, u32>,
     /// A lost entry at which dispatch has stopped.
@@ -184,18 +186,18 @@ pub(crate) struct Subscription {
     pub resetting: bool,
     /// The number of consumers that will join once the cursor has been moved. They keep even a non-durable subscription
     /// alive.
-    pub expected: usize,
+    pub pending_joins: usize,
     /// Messages are being expired.
     pub expiring: bool,
     /// Since when a non-durable subscription has been waiting for its reader to reconnect after a seek, in monotonic
     /// milliseconds.
     pub abandoned_ms: Option<u64>,
-    pub in_use: Use,
+    pub in_use: Usage,
     pub properties: BTreeMap<String, String>,
     /// Set if the consumers read the compacted topic.
-    pub compacted: Option<Box<ReadsCompacted>>,
+    pub compacted: Option<Box<CompactedReader>>,
     /// The target of the last seek. It is kept here because the cursor cannot represent trimmed positions.
-    pub sought: Option<Position>,
+    pub seek_target: Option<Position>,
     /// On a non-persistent topic, the message id that consumers see instead of the entry's position.
     pub shown_as: Option<Position>,
     topic: u64,
@@ -271,19 +273,19 @@ impl Subscription {
             reading: None,
             failed_next: FailedRead::default(),
             failed_replay: FailedRead::default(),
-            held: false,
-            holds: None,
+            paused_by_transaction: false,
+            pending_acks: None,
             withheld: BTreeMap::new(),
             unreadable: None,
             deleting: false,
             resetting: false,
-            expected: 0,
+            pending_joins: 0,
             expiring: false,
             abandoned_ms: None,
-            in_use: Use::default(),
+            in_use: Usage::default(),
             properties: BTreeMap::new(),
             compacted: None,
-            sought: None,
+            seek_target: None,
             shown_as: None,
             topic,
             partition,
@@ -400,14 +402,14 @@ impl Subscription {
         }
         let order = self.order();
         self.consumers.insert(consumer, order);
-        self.offer_anew(self.waiting_slots_of(key));
+        self.reassign_slots(self.waiting_slots_of(key));
         let has_changed = self.choose_active(join.now_ms, Some(key), out);
         if !has_changed {
-            self.tell_newcomer(key, out);
+            self.notify_new_consumer(key, out);
         }
     }
 
-    fn order(&self) -> Order {
+    fn order(&self) -> ConsumerOrder {
         match self.mode {
             Some(Mode::Failover(_)) => {
                 |a, b| failover::order((a.priority, &a.name), (b.priority, &b.name)).then(a.key.cmp(&b.key))
@@ -427,7 +429,7 @@ impl Subscription {
         // The redelivery count is not incremented: a consumer leaving (a restart, a rebalance) says nothing about its
         // messages, and clients move messages with too high a count to a dead letter topic.
         for (position, pending) in self.consumers.take_from(key, None) {
-            self.give_back(position, pending);
+            self.queue_for_replay(position, pending);
         }
         self.chunks.forget(key);
         let (order, moving) = (self.order(), self.waiting_slots_of(key));
@@ -437,7 +439,7 @@ impl Subscription {
             Some(Mode::Failover(failover)) => failover.remove(&consumer, topic),
             None | Some(Mode::Exclusive(_) | Mode::Shared) => {}
         }
-        self.offer_anew(moving);
+        self.reassign_slots(moving);
         self.choose_active(now_ms, None, out);
         self.unblock(key);
         Some(slot)
@@ -450,7 +452,7 @@ impl Subscription {
         self.redeliveries = FxHashMap::default();
         self.blocked = false;
         match &mut self.mode {
-            Some(Mode::KeyShared(keyed)) => **keyed = Keyed::new(&keyed.policy, self.limits.ring_points),
+            Some(Mode::KeyShared(keyed)) => **keyed = KeySharedState::new(&keyed.policy, self.limits.ring_points),
             Some(Mode::Failover(failover)) => **failover = Failover::default(),
             None | Some(Mode::Exclusive(_) | Mode::Shared) => {}
         }
@@ -458,11 +460,11 @@ impl Subscription {
     }
 
     /// Notifies each consumer once that it has reached the end of the terminated topic.
-    pub(crate) fn tell_end(&mut self, out: &mut Outboxes) {
+    pub(crate) fn notify_end_of_topic(&mut self, out: &mut Outboxes) {
         if self.consumers.is_empty() {
             return;
         }
-        for consumer in self.consumers.take_untold().into_iter().filter_map(|key| self.consumers.get(key)) {
+        for consumer in self.consumers.take_not_notified().into_iter().filter_map(|key| self.consumers.get(key)) {
             out.push(consumer.slot, Outgoing::ReachedEnd { consumer_id: consumer.consumer_id });
         }
     }
@@ -491,7 +493,7 @@ impl Subscription {
         }
         self.reading = None;
         self.refused = 0;
-        self.read_anew();
+        self.reset_read_backoff();
     }
 
     /// Resets the backoff for this kind of read.
@@ -508,22 +510,22 @@ impl Subscription {
 
     /// Pauses dispatch because a transaction keeps an entry from being sent yet. As a safeguard, the read is retried
     /// with backoff, as after a failure.
-    pub(crate) fn hold(&mut self, kind: ReadKind, now_ms: u64) {
-        self.held = true;
+    pub(crate) fn pause_for_transaction(&mut self, kind: ReadKind, now_ms: u64) {
+        self.paused_by_transaction = true;
         self.read_failed(kind, now_ms);
     }
 
     /// Undoes [`Self::pause_for_transaction`]. Returns true if dispatch was paused.
-    pub(crate) fn let_go_on(&mut self) -> bool {
-        let was_held = std::mem::take(&mut self.held);
+    pub(crate) fn resume_after_transaction(&mut self) -> bool {
+        let was_held = std::mem::take(&mut self.paused_by_transaction);
         if was_held {
-            self.read_anew();
+            self.reset_read_backoff();
         }
         was_held
     }
 
     /// Clears the backoff of failed reads, because the entries are no longer needed or may be readable now.
-    pub(crate) fn read_anew(&mut self) {
+    pub(crate) fn reset_read_backoff(&mut self) {
         self.failed_next = FailedRead::default();
         self.failed_replay = FailedRead::default();
     }
@@ -549,7 +551,7 @@ impl Subscription {
 
     /// Forgets all entries read so far, so that none is awaited or redelivered. `dropped` is the number of messages
     /// that no consumer received.
-    pub(crate) fn let_go(&mut self, dropped: u64) {
+    pub(crate) fn discard_read_entries(&mut self, dropped: u64) {
         self.dropped.total += dropped;
         self.forget_through(Position::LATEST);
         self.refused = 0;

@@ -5,10 +5,10 @@ use std::sync::LazyLock;
 
 use managed_ledger::Position;
 use rustc_hash::FxHashMap;
-use small_collections::Unused;
+use small_collections::StaticDefault;
 
 use super::keyed::Receiver;
-use super::selector::{Owned, Slot};
+use super::selector::{OwnedRange, Slot};
 
 /// The entries to replay, ordered by position. On Key_Shared subscriptions each slot also has its own queue, which is
 /// *offered* to the consumer that may receive its first entry. Dispatch therefore never scans entries that have to
@@ -31,8 +31,8 @@ struct Offers {
     awake: BTreeMap<Position, u64>,
 }
 
-impl Unused for Replay {
-    fn unused() -> &'static Self {
+impl StaticDefault for Replay {
+    fn static_default() -> &'static Self {
         static UNUSED: LazyLock<Replay> = LazyLock::new(Replay::default);
         &UNUSED
     }
@@ -46,7 +46,7 @@ struct Queue {
 
 impl Queue {
     fn is_unclaimed(&self) -> bool {
-        self.receiver == Receiver::Nobody
+        self.receiver == Receiver::Unassigned
     }
 }
 
@@ -79,7 +79,7 @@ impl Replay {
     }
 
     /// The slots in the range that have waiting entries.
-    pub(super) fn slots_in(&self, owned: Owned) -> impl Iterator<Item = Slot> {
+    pub(super) fn slots_in(&self, owned: OwnedRange) -> impl Iterator<Item = Slot> {
         let first = Slot::at_least_one(u16::try_from(owned.first).unwrap_or(u16::MAX));
         self.queues.range(first..).map(|(slot, _)| *slot).take_while(move |slot| u32::from(slot.number()) <= owned.last)
     }
@@ -198,7 +198,7 @@ mod tests {
         prop_oneof![
             3 => (1u64..4).prop_map(Receiver::Consumer),
             1 => Just(Receiver::Draining),
-            1 => Just(Receiver::Nobody),
+            1 => Just(Receiver::Unassigned),
         ]
     }
 
@@ -226,7 +226,7 @@ mod tests {
                 }
                 offered.retain(|group, _| entries.iter().any(|entry| entry % 4 == *group));
                 prop_assert_eq!(replay.len(), entries.len());
-                let is_unclaimed = |entry: &&i64| offered.get(&(**entry % 4)) == Some(&Receiver::Nobody);
+                let is_unclaimed = |entry: &&i64| offered.get(&(**entry % 4)) == Some(&Receiver::Unassigned);
                 prop_assert_eq!(replay.unclaimed(), entries.iter().filter(is_unclaimed).count());
                 for consumer in 1..4 {
                     let groups = offered.iter().filter(|(_, to)| to.consumer() == Some(consumer)).map(|(group, _)| *group);

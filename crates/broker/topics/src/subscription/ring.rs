@@ -6,7 +6,7 @@ use std::sync::Arc;
 use pulsar_proto::hash::murmur3;
 use rustc_hash::FxHashMap;
 
-use super::selector::{Owned, Slot};
+use super::selector::{OwnedRange, Slot};
 
 /// Points lie on the slots 1 to 65535.
 const SLOTS: u32 = 65_535;
@@ -79,30 +79,38 @@ impl Ring {
         next.and_then(|(_, here)| here.first().copied())
     }
 
-    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<OwnedRange> {
         let points = self.members.get(&consumer).into_iter().flat_map(|member| member.points(self.points_per_consumer));
         let behind = |point: Option<(&u16, _)>| point.map_or(1, |(point, _)| u32::from(*point) + 1);
-        let up_to =
-            |point: u16| Owned { first: behind(self.points.range(..point).next_back()), last: point.into(), consumer };
-        let rest = Owned { first: behind(self.points.last_key_value()), last: SLOTS, consumer };
-        let is_own =
-            |one: &Owned| one.first <= one.last && self.select(Slot::at_least_one(one.last as u16)) == Some(consumer);
+        let up_to = |point: u16| OwnedRange {
+            first: behind(self.points.range(..point).next_back()),
+            last: point.into(),
+            consumer,
+        };
+        let rest = OwnedRange { first: behind(self.points.last_key_value()), last: SLOTS, consumer };
+        let is_own = |one: &OwnedRange| {
+            one.first <= one.last && self.select(Slot::at_least_one(one.last as u16)) == Some(consumer)
+        };
         points.map(up_to).chain([rest]).filter(is_own).collect()
     }
 
     /// The slot ranges of all consumers, in ascending order.
-    pub(super) fn owned(&self) -> Vec<Owned> {
+    pub(super) fn owned(&self) -> Vec<OwnedRange> {
         let mut first = 1;
         let mut owned = Vec::new();
         for (point, here) in &self.points {
-            owned.extend(here.first().map(|consumer| Owned { first, last: u32::from(*point), consumer: *consumer }));
+            owned.extend(here.first().map(|consumer| OwnedRange {
+                first,
+                last: u32::from(*point),
+                consumer: *consumer,
+            }));
             first = u32::from(*point) + 1;
         }
         // The ring wraps around after the last point.
         if let Some(here) = self.points.first_key_value().map(|(_, here)| here)
             && first <= SLOTS
         {
-            owned.extend(here.first().map(|consumer| Owned { first, last: SLOTS, consumer: *consumer }));
+            owned.extend(here.first().map(|consumer| OwnedRange { first, last: SLOTS, consumer: *consumer }));
         }
         owned
     }
@@ -132,7 +140,7 @@ mod tests {
     /// Expected values are from `ConsistentHashingStickyKeyConsumerSelector` of Pulsar 4.0.1, with three points per
     /// consumer.
     #[test]
-    fn the_ring_is_that_of_the_original() {
+    fn ring_matches_pulsar() {
         let mut ring = Ring::new(3);
         let [a, b, c]: [Arc<str>; 3] = ["a".into(), "b".into(), "c".into()];
         ring.add(1, &a);
@@ -169,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_where_the_original_sends_them() {
+    fn key_assignment_matches_pulsar() {
         let mut ring = Ring::new(100);
         for consumer in 1..=3 {
             ring.add(consumer, &format!("consumer-{consumer}").into());
@@ -185,7 +193,7 @@ mod tests {
 
     /// Removes 100 of 200 consumers, many of whose points collided. The expected digest is from Pulsar 4.0.1.
     #[test]
-    fn points_that_meet_are_resolved_as_in_the_original() {
+    fn colliding_points_are_resolved_as_in_pulsar() {
         let mut ring = Ring::new(100);
         for consumer in 0..200 {
             ring.add(consumer, &format!("x{consumer}").into());

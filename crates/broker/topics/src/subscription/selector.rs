@@ -32,14 +32,14 @@ pub(super) fn range_slot(hash: u32) -> Slot {
 
 /// The slots `first..=last` belong to `consumer`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Owned {
+pub(super) struct OwnedRange {
     pub first: u32,
     pub last: u32,
     pub consumer: u64,
 }
 
 /// Returns the consumer's ranges from the sorted list `owned`, with adjacent ranges merged.
-pub(super) fn ranges_of(owned: &[Owned], consumer: u64) -> Vec<(u32, u32)> {
+pub(super) fn ranges_of(owned: &[OwnedRange], consumer: u64) -> Vec<(u32, u32)> {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for one in owned.iter().filter(|one| one.consumer == consumer) {
         match ranges.last_mut() {
@@ -115,7 +115,7 @@ impl Selector {
     }
 
     /// The slot ranges of one consumer, in arbitrary order.
-    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<OwnedRange> {
         match self {
             Selector::Ring(ring) => ring.owned_by(consumer),
             Selector::Splits(splits) => splits.owned_by(consumer).into_iter().collect(),
@@ -124,7 +124,7 @@ impl Selector {
     }
 
     /// The slot ranges of all consumers, in ascending order.
-    pub(super) fn owned(&self) -> Vec<Owned> {
+    pub(super) fn owned(&self) -> Vec<OwnedRange> {
         match self {
             Selector::Ring(ring) => ring.owned(),
             Selector::Splits(splits) => splits.owned(),
@@ -154,7 +154,7 @@ mod tests {
                     present.insert(consumer);
                     selector.add(consumer, &format!("c{}", consumer % 3).into(), &ranges);
                 }
-                let mut owned: Vec<Owned> = (0..12).flat_map(|consumer| selector.owned_by(consumer)).collect();
+                let mut owned: Vec<OwnedRange> = (0..12).flat_map(|consumer| selector.owned_by(consumer)).collect();
                 owned.sort_unstable_by_key(|one| one.first);
                 assert_eq!(owned, selector.owned());
             }
@@ -163,7 +163,7 @@ mod tests {
 
     /// Expected slots for the range-based selectors are from Pulsar 4.0.1. Those for the ring are tested in `ring.rs`.
     #[test]
-    fn keys_have_the_slots_of_the_original() {
+    fn key_slots_match_pulsar() {
         for (key, slot) in [("", 1), ("a", 27_058), ("key", 27_204), ("NONE_KEY", 48_803), ("äö", 328), ("p-0", 38_793)]
         {
             assert_eq!(range_slot(murmur3(key.as_bytes())).number(), slot, "{key}");

@@ -5,23 +5,23 @@ use managed_ledger::Position;
 use super::consumer::Pending;
 use super::selector::Slot;
 use super::sticky::Sticky;
-use super::{Chunk, Consumer, Deliverable, Mode, ReadKind, Subscription, Wish};
+use super::{Chunk, Consumer, Deliverable, Mode, ReadKind, ReadRequest, Subscription};
 use crate::outbound::{Outboxes, Outgoing, OutgoingMessage};
 
 impl Subscription {
     /// Returns the next read, or `None` while a read is in flight or no consumer can take a message.
-    pub(crate) fn wish(&mut self, out: &mut Outboxes) -> Option<Wish> {
+    pub(crate) fn next_read(&mut self, out: &mut Outboxes) -> Option<ReadRequest> {
         if self.reading.is_some() || self.blocked || self.due_ms().is_some() {
             return None;
         }
         if let Some(Mode::KeyShared(_)) = self.mode {
-            return self.wish_for_keys(out);
+            return self.next_key_shared_read(out);
         }
         let (topic, weight) = (self.topic, self.refused);
         let most = self.limits.read_entries;
         // Check the connections too; otherwise entries would be read repeatedly without being sent.
         let entries = match self.active_consumer() {
-            Some(active) if active.is_able(weight, topic, out) => {
+            Some(active) if active.can_receive(weight, topic, out) => {
                 most.min(usize::try_from(active.permits).unwrap_or(most))
             }
             Some(_) => 0,
@@ -31,7 +31,7 @@ impl Subscription {
             return None;
         }
         let Some(first) = self.replay.first().filter(|_| !self.failed_replay.waits) else {
-            let next = Wish { kind: ReadKind::Next, from: self.read_position, entries };
+            let next = ReadRequest { kind: ReadKind::Next, from: self.read_position, entries };
             return (!self.failed_next.waits && !self.waits_for_index()).then_some(next);
         };
         // Consecutive entries are read together; a gap ends the read.
@@ -41,7 +41,7 @@ impl Subscription {
             expected = position.next_entry();
             fits
         });
-        Some(Wish { kind: ReadKind::Replay, from: first, entries: run.count() })
+        Some(ReadRequest { kind: ReadKind::Replay, from: first, entries: run.count() })
     }
 
     /// Says whether an entry that was read is still wanted.
@@ -71,7 +71,7 @@ impl Subscription {
     }
 
     /// Advances past the entries `from..behind`, which will never be read.
-    pub(crate) fn pass_over(&mut self, kind: ReadKind, from: Position, behind: Position) {
+    pub(crate) fn skip_range(&mut self, kind: ReadKind, from: Position, behind: Position) {
         match kind {
             ReadKind::Next => self.read_position = behind,
             ReadKind::Replay => self.forget_replay(from, behind),
@@ -164,7 +164,7 @@ impl Subscription {
             return None;
         }
         let topic = self.topic;
-        let mut is_able = |consumer: &Consumer| consumer.is_able(weight, topic, out);
+        let mut is_able = |consumer: &Consumer| consumer.can_receive(weight, topic, out);
         let bound = self.active_key().or_else(|| self.chunks.consumer(chunk?));
         match bound.and_then(|key| self.consumers.get(key)) {
             Some(consumer) => is_able(consumer).then_some(consumer.key),

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::selector::{Owned, Slot};
+use super::selector::{OwnedRange, Slot};
 
 /// The hash ranges of an auto-split Key_Shared subscription.
 ///
@@ -82,19 +82,19 @@ impl Splits {
         self.ranges.range(..last).next_back().map(|(below, _)| *below)
     }
 
-    pub(super) fn owned_by(&self, consumer: u64) -> Option<Owned> {
+    pub(super) fn owned_by(&self, consumer: u64) -> Option<OwnedRange> {
         let last = *self.lasts.get(&consumer)?;
-        Some(Owned { first: self.below(last).map_or(0, |below| below + 1), last, consumer })
+        Some(OwnedRange { first: self.below(last).map_or(0, |below| below + 1), last, consumer })
     }
 
     pub(super) fn select(&self, slot: Slot) -> Option<u64> {
         self.ranges.range(u32::from(slot.number())..).next().map(|(_, consumer)| *consumer)
     }
 
-    pub(super) fn owned(&self) -> Vec<Owned> {
+    pub(super) fn owned(&self) -> Vec<OwnedRange> {
         let mut first = 0;
         let range = |(last, consumer): (&u32, &u64)| {
-            let owned = Owned { first, last: *last, consumer: *consumer };
+            let owned = OwnedRange { first, last: *last, consumer: *consumer };
             first = last + 1;
             owned
         };
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ranges_are_those_of_the_original() {
+    fn ranges_match_pulsar() {
         let mut splits = Splits::new(65_536);
         splits.add(1);
         check(&splits, "1:0-65536");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_halving() {
+    fn splitting_fails_when_ranges_are_exhausted() {
         let mut splits = Splits::new(8);
         for consumer in 0..8 {
             assert_eq!(splits.check_add(), Ok(()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::selector::{Owned, Slot, range_slot};
+use super::selector::{OwnedRange, Slot, range_slot};
 use crate::consuming::HashRange;
 
 /// The declared hash ranges of a subscription's consumers.
@@ -78,19 +78,19 @@ impl Sticky {
     }
 
     /// The ranges of all consumers, in ascending order.
-    pub(super) fn owned(&self) -> Vec<Owned> {
+    pub(super) fn owned(&self) -> Vec<OwnedRange> {
         self.ranges.iter().map(owned).collect()
     }
 
-    pub(super) fn owned_by(&self, consumer: u64) -> Vec<Owned> {
+    pub(super) fn owned_by(&self, consumer: u64) -> Vec<OwnedRange> {
         let firsts = self.firsts.get(&consumer).into_iter().flatten();
         firsts.filter_map(|first| self.ranges.get_key_value(first)).map(owned).collect()
     }
 }
 
-fn owned((first, (last, consumer)): (&i32, &(i32, u64))) -> Owned {
+fn owned((first, (last, consumer)): (&i32, &(i32, u64))) -> OwnedRange {
     let slot = |number: i32| u32::try_from(number).unwrap_or(0);
-    Owned { first: slot(*first), last: slot(*last), consumer: *consumer }
+    OwnedRange { first: slot(*first), last: slot(*last), consumer: *consumer }
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_are_refused() {
+    fn overlapping_ranges_are_refused() {
         let mut sticky = Sticky::default();
         assert_eq!(sticky.check_add(&[]), Err(Refusal::NoRanges));
         assert_eq!(sticky.check_add(&ranges("5-4")), Err(Refusal::Backwards));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_belongs_to_who_declared_it() {
+    fn a_slot_belongs_to_the_consumer_that_declared_it() {
         let mut sticky = Sticky::default();
         let select = |sticky: &Sticky, slot| sticky.select(Slot::at_least_one(slot));
         assert_eq!(select(&sticky, 5), None);

@@ -1,7 +1,7 @@
 //! Scripted tests of the subscription state machine, and the fixture that the submodules share.
 
 mod by_key;
-mod crowds;
+mod many_consumers;
 mod takeover;
 
 use std::cell::Cell;
@@ -15,7 +15,7 @@ use crate::outbound::{OutboundBudget, Outbox, Outgoing};
 
 thread_local! {
     /// How often a consumer was checked for whether it can take a message.
-    pub(super) static LOOKS: Cell<usize> = const { Cell::new(0) };
+    pub(super) static CONSUMER_CHECKS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Runs a script against a subscription whose entries hold one message each.
@@ -35,7 +35,7 @@ thread_local! {
 ///
 /// In the output, `1=4` means that entry 4 went to consumer 1, and `1=4+2` that it did so with redelivery count 2. `1!`
 /// means that consumer 1 was told it is active, and `1?` that it is inactive.
-struct Play {
+struct Fixture {
     subscription: Subscription,
     out: Outboxes,
     outboxes: Vec<Arc<Outbox>>,
@@ -45,7 +45,7 @@ struct Play {
     sub_type: SubscriptionType,
     keys: KeySharedPolicy,
     /// The read in flight, and the entries it will return.
-    waiting: Option<(Wish, std::ops::Range<i64>)>,
+    waiting: Option<(ReadRequest, std::ops::Range<i64>)>,
     acked: Vec<i64>,
     now_ms: u64,
 }
@@ -69,7 +69,7 @@ fn limits() -> DispatchLimits {
     }
 }
 
-impl Play {
+impl Fixture {
     fn new(sub_type: SubscriptionType, limits: DispatchLimits) -> Self {
         let budget = Arc::new(OutboundBudget::new(1 << 20, Arc::from([])));
         let outboxes = (0..4).map(|id| Arc::new(Outbox::new(id, budget.clone()))).collect();
@@ -88,7 +88,7 @@ impl Play {
         }
     }
 
-    fn word(&mut self, word: &str) {
+    fn run_step(&mut self, word: &str) {
         let (kind, rest) = word.split_at(1);
         let number = |text: &str| text.parse::<i64>().unwrap();
         match kind {
@@ -111,7 +111,7 @@ impl Play {
             "-" => drop(self.subscription.leave(number(rest) as u64, TOPIC, self.now_ms, &mut self.out)),
             "t" => {
                 self.now_ms = number(rest) as u64;
-                self.subscription.time_came(self.now_ms, &mut self.out);
+                self.subscription.on_timer(self.now_ms, &mut self.out);
             }
             "f" => {
                 let (id, permits) = rest.split_once('*').unwrap();
@@ -145,7 +145,7 @@ impl Play {
             "d" => self.dispatch(),
             "w" => {
                 if self.waiting.is_none()
-                    && let Some(wish) = self.subscription.wish(&mut self.out)
+                    && let Some(wish) = self.subscription.next_read(&mut self.out)
                     && let Some(entries) = self.read(wish)
                 {
                     self.subscription.reading = Some((wish.from, wish.kind));
@@ -157,7 +157,7 @@ impl Play {
     }
 
     /// The entries that a read returns; `None` at the end of the log.
-    fn read(&self, wish: Wish) -> Option<std::ops::Range<i64>> {
+    fn read(&self, wish: ReadRequest) -> Option<std::ops::Range<i64>> {
         let end = self.entries.len() as i64;
         let mut first = wish.from.entry.0.max(0);
         // The managed ledger starts at the first unacknowledged entry.
@@ -197,7 +197,7 @@ impl Play {
             self.subscription.reading = None;
             self.deliver(wish.kind, entries);
         }
-        while let Some(wish) = self.subscription.wish(&mut self.out) {
+        while let Some(wish) = self.subscription.next_read(&mut self.out) {
             let Some(entries) = self.read(wish) else { return };
             if !self.deliver(wish.kind, entries) {
                 return;
@@ -218,7 +218,7 @@ impl Play {
         taken
     }
 
-    fn seen(mut self) -> String {
+    fn output(mut self) -> String {
         let mut seen = String::new();
         for (id, item) in self.taken() {
             match item {
@@ -241,9 +241,9 @@ impl Play {
 }
 
 fn check_with(sub_type: SubscriptionType, limits: DispatchLimits, input: &str, expected: &str) {
-    let mut play = Play::new(sub_type, limits);
-    input.split_whitespace().for_each(|word| play.word(word));
-    assert_eq!(play.seen(), expected, "{input}");
+    let mut fixture = Fixture::new(sub_type, limits);
+    input.split_whitespace().for_each(|word| fixture.run_step(word));
+    assert_eq!(fixture.output(), expected, "{input}");
 }
 
 fn shared(input: &str, expected: &str) {
@@ -295,7 +295,7 @@ fn lower_priorities_get_what_higher_ones_cannot_take() {
 }
 
 #[test]
-fn what_is_asked_for_again_comes_first_and_is_counted() {
+fn redelivered_entries_come_first_and_are_counted() {
     shared("+1 f1*2 e e e d r1:0 f1*9 d", "1=0 1=1 1=0+1 1=2");
     shared("+1 f1*3 e e e d r1 f1*9 d r1:1 d", "1=0 1=1 1=2 1=0+1 1=1+1 1=2+1 1=1+2");
     shared("+1 f1*9 e e d a1:0 r1 d", "1=0 1=1 1=1+1");
@@ -304,7 +304,7 @@ fn what_is_asked_for_again_comes_first_and_is_counted() {
 }
 
 #[test]
-fn who_leaves_leaves_its_messages_to_the_others() {
+fn messages_of_a_leaving_consumer_go_to_the_others() {
     shared("+1 +2 f1*9 f2*2 e e e d -2 d", "1=2 1=0 1=1 2=0 2=1");
     // Leaving does not increment the redelivery count, but an earlier redelivery request does.
     shared("+1 +2 f2*1 e d r2 f2*1 d -2 f1*9 d", "1=0+1 2=0 2=0+1");
@@ -339,12 +339,12 @@ fn a_second_type_or_a_second_exclusive_consumer_is_refused() {
         (SubscriptionType::Shared, SubscriptionType::KeyShared, BrokerErrorKind::ConsumerBusy),
     ];
     for (present, new, kind) in cases {
-        let mut play = Play::new(present, limits());
-        play.word("+1");
-        assert_eq!(play.subscription.check_join(new, &play.keys).unwrap_err().kind, kind, "{present:?} {new:?}");
+        let mut fixture = Fixture::new(present, limits());
+        fixture.run_step("+1");
+        assert_eq!(fixture.subscription.check_join(new, &fixture.keys).unwrap_err().kind, kind, "{present:?} {new:?}");
         // Without consumers, any type may join.
-        play.word("-1");
-        play.subscription.check_join(new, &play.keys).unwrap();
+        fixture.run_step("-1");
+        fixture.subscription.check_join(new, &fixture.keys).unwrap();
     }
 }
 
@@ -375,17 +375,17 @@ fn a_new_active_consumer_waits_for_the_acknowledgements_of_the_last() {
 }
 
 #[test]
-fn only_the_active_consumer_may_ask_again() {
+fn only_the_active_consumer_may_request_redelivery() {
     failover("+1 +2 f1*9 f2*9 e e d a2:0 r1 d", "1! 1? 2! 2=0 2=1");
     failover("+1 +2 f1*9 f2*9 e e d a2:0 r2 d", "1! 1? 2! 2=0 2=1 2=1");
     failover("+1 +2 f1*9 f2*9 e e d a2:0 r2:1 d", "1! 1? 2! 2=0 2=1 2=1");
 }
 
 #[test]
-fn an_overdue_message_does_not_overtake_one_that_waits_to_be_let_go() {
+fn an_overdue_message_does_not_overtake_one_in_the_index() {
     let delays = Some(DelayLimits { early_ms: 0, tick_ms: 1 });
-    let mut play = Play::new(SubscriptionType::KeyShared, DispatchLimits { delays, ..limits() });
-    play.word("+1");
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, DispatchLimits { delays, ..limits() });
+    fixture.run_step("+1");
     let is_kept = [(0, 10, 0), (1, 20, 30), (2, 5, 30)].map(|(entry, at_ms, now_ms)| {
         let entry = Deliverable {
             position: Position::new(1, entry),
@@ -396,7 +396,7 @@ fn an_overdue_message_does_not_overtake_one_that_waits_to_be_let_go() {
             chunk: None,
             deliver_at_ms: Some(at_ms),
         };
-        play.subscription.delay(ReadKind::Next, &entry, now_ms)
+        fixture.subscription.delay(ReadKind::Next, &entry, now_ms)
     });
     assert_eq!(is_kept, [true, true, false]);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use managed_ledger::ReadLimit;
-use rate_limit::{Limit, Pace, Rates};
+use rate_limit::{Limit, Rates, SenderThrottle};
 
 use super::Subscription;
 
@@ -13,7 +13,7 @@ use super::Subscription;
 pub(crate) struct Throttle {
     /// The subscription's own limit. The other limits in `pace` are shared.
     own: Arc<Limit>,
-    pace: Pace,
+    pace: SenderThrottle,
     /// The number of messages in the last entry sent.
     messages_per_entry: u64,
     /// Throttling is suspended because the subscription has no backlog and only subscriptions with a backlog are
@@ -23,17 +23,17 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     /// The time until which nothing may be sent, or `None` if the subscription is not throttled.
-    pub(crate) fn rests_until(&self, now: Duration) -> Option<Duration> {
-        self.pace.rests_until(now).filter(|_| !self.is_off)
+    pub(crate) fn throttled_until(&self, now: Duration) -> Option<Duration> {
+        self.pace.throttled_until(now).filter(|_| !self.is_off)
     }
 
     /// Caps a read at what may be sent before the next pause, because any excess would have to be read again.
-    pub(crate) fn worth_reading(&self, now: Duration, limit: ReadLimit) -> ReadLimit {
+    pub(crate) fn cap_read(&self, now: Duration, limit: ReadLimit) -> ReadLimit {
         if self.is_off {
             return limit;
         }
-        let (messages, bytes) = self.pace.room(now);
-        let least = |most: usize, room: u64| most.min(usize::try_from(room).unwrap_or(usize::MAX)).max(1);
+        let (messages, bytes) = self.pace.capacity(now);
+        let least = |most: usize, allowance: u64| most.min(usize::try_from(allowance).unwrap_or(usize::MAX)).max(1);
         let max_entries = least(limit.max_entries, messages / self.messages_per_entry);
         ReadLimit { max_entries, max_bytes: least(limit.max_bytes, bytes) }
     }
@@ -56,7 +56,7 @@ impl Subscription {
         }
         let throttle = self.throttle.get_or_insert_with(|| {
             let own = Arc::new(Limit::new(own));
-            Box::new(Throttle { own, pace: Pace::new([].into()), messages_per_entry: 1, is_off: false })
+            Box::new(Throttle { own, pace: SenderThrottle::new([].into()), messages_per_entry: 1, is_off: false })
         });
         throttle.own.set(now, own);
         let own = own.is_limited().then_some(&throttle.own);

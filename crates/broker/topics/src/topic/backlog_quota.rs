@@ -32,7 +32,7 @@ pub(super) struct Backlog<'a> {
     /// The topic's ledgers, in order.
     pub ledgers: &'a [LedgerStats],
     /// The mark-delete position after which the backlog begins; `None` if there is no durable subscription.
-    pub behind: Option<Position>,
+    pub mark_delete: Option<Position>,
     pub since: Option<Since>,
 }
 
@@ -46,7 +46,7 @@ pub(super) enum Since {
 
 /// The action that a topic takes when its backlog exceeds a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Remedy {
+pub(super) enum QuotaAction {
     SendProducersAway,
     /// Acknowledge everything up to and including this position.
     EvictThrough(Position),
@@ -99,7 +99,7 @@ impl Quotas {
 
     /// The action to take now, and the quota that requires it. As in Pulsar, the age is not checked while the size
     /// quota is exceeded.
-    pub(super) fn remedy(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<(QuotaType, Remedy)> {
+    pub(super) fn remedy(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<(QuotaType, QuotaAction)> {
         let exceeded = |quota: &QuotaType| self.is_exceeded(*quota, backlog, unix_ms);
         let quota = [QuotaType::Size, QuotaType::Age].into_iter().find(exceeded)?;
         let policy = match quota {
@@ -107,16 +107,18 @@ impl Quotas {
             QuotaType::Age => self.age.policy,
         };
         let remedy = match (policy, quota, backlog.since) {
-            (BacklogPolicy::ProducerRequestHold | BacklogPolicy::ProducerException, _, _) => Remedy::SendProducersAway,
+            (BacklogPolicy::ProducerRequestHold | BacklogPolicy::ProducerException, _, _) => {
+                QuotaAction::SendProducersAway
+            }
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Size, _) => {
-                Remedy::EvictThrough(backlog.end_of_surplus((self.size.limit_bytes as f64 * TARGET) as u64)?)
+                QuotaAction::EvictThrough(backlog.end_of_surplus((self.size.limit_bytes as f64 * TARGET) as u64)?)
             }
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(Since::Published(_))) => {
-                Remedy::EvictOlderThan(Duration::from_secs(self.age.limit_seconds.unsigned_abs()).mul_f64(TARGET))
+                QuotaAction::EvictOlderThan(Duration::from_secs(self.age.limit_seconds.unsigned_abs()).mul_f64(TARGET))
             }
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(Since::LedgerClosed(_)) | None) => {
                 let limit_ms = self.age.limit_seconds.unsigned_abs().saturating_mul(1000);
-                Remedy::EvictThrough(backlog.end_of_ledgers_closed_before(unix_ms.saturating_sub(limit_ms))?)
+                QuotaAction::EvictThrough(backlog.end_of_ledgers_closed_before(unix_ms.saturating_sub(limit_ms))?)
             }
         };
         Some((quota, remedy))
@@ -125,12 +127,12 @@ impl Quotas {
 
 impl Backlog<'_> {
     fn bytes(&self) -> u64 {
-        self.behind.map_or(0, |position| bytes_behind(self.ledgers, position))
+        self.mark_delete.map_or(0, |position| bytes_after(self.ledgers, position))
     }
 
     /// The last entry to evict so that at least `target` bytes remain.
     fn end_of_surplus(&self, target: u64) -> Option<Position> {
-        let behind = self.behind?;
+        let behind = self.mark_delete?;
         let mut surplus = self.bytes().saturating_sub(target);
         let mut end = None;
         for part in self.ledgers {
@@ -158,12 +160,12 @@ impl Backlog<'_> {
 }
 
 /// Estimates the bytes after a position. As in Pulsar, all entries of a ledger are assumed to have the same size.
-pub(super) fn bytes_behind(ledgers: &[LedgerStats], position: Position) -> u64 {
+pub(super) fn bytes_after(ledgers: &[LedgerStats], position: Position) -> u64 {
     ledgers.iter().map(|part| bytes_left(part, position)).sum()
 }
 
 /// When the ledger of the first entry after `position` was closed; `None` if it is open or there is no such entry.
-pub(super) fn closed_ms_behind(ledgers: &[LedgerStats], position: Position) -> Option<u64> {
+pub(super) fn closed_ms_after(ledgers: &[LedgerStats], position: Position) -> Option<u64> {
     ledgers.iter().find(|part| entries_passed(part, position) < part.entries)?.closed_ms
 }
 
@@ -227,17 +229,17 @@ mod tests {
         let parts = ledgers(parts);
         let (size, age) = quotas.split_once(' ').unwrap();
         let limits = Quotas { size: quota(size), age: quota(age) };
-        let behind = at(behind);
+        let mark_delete = at(behind);
         let since = match published {
             Some(seconds) => Some(Since::Published(NOW_MS - seconds * 1000)),
-            None => behind.and_then(|behind| closed_ms_behind(&parts, behind)).map(Since::LedgerClosed),
+            None => mark_delete.and_then(|behind| closed_ms_after(&parts, behind)).map(Since::LedgerClosed),
         };
-        let backlog = Backlog { ledgers: &parts, behind, since };
+        let backlog = Backlog { ledgers: &parts, mark_delete, since };
         let found = match limits.remedy(&backlog, NOW_MS) {
             None => "nothing".to_owned(),
-            Some((quota, Remedy::SendProducersAway)) => format!("{quota:?}: producers go"),
-            Some((quota, Remedy::EvictThrough(position))) => format!("{quota:?}: through {position}"),
-            Some((quota, Remedy::EvictOlderThan(age))) => format!("{quota:?}: older than {age:?}"),
+            Some((quota, QuotaAction::SendProducersAway)) => format!("{quota:?}: producers go"),
+            Some((quota, QuotaAction::EvictThrough(position))) => format!("{quota:?}: through {position}"),
+            Some((quota, QuotaAction::EvictOlderThan(age))) => format!("{quota:?}: older than {age:?}"),
         };
         let refused = match limits.refusal(&backlog, NOW_MS) {
             None => "",
@@ -245,7 +247,7 @@ mod tests {
             Some(BrokerErrorKind::ProducerFailedQuotaExceeded) => "fail",
             Some(other) => panic!("{other:?}"),
         };
-        assert_eq!((found.as_str(), refused), (remedy, refusal), "{quotas} {behind:?}");
+        assert_eq!((found.as_str(), refused), (remedy, refusal), "{quotas} {mark_delete:?}");
     }
 
     #[test]
@@ -299,15 +301,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_that_is_passed_leaves_nothing_behind() {
+    fn a_consumed_ledger_counts_zero_bytes() {
         // 10 bytes do not divide into 3 entries.
         let parts = [LedgerStats { ledger: LedgerId(1), entries: 3, bytes: 10, closed_ms: None }];
-        let left = [-1, 0, 1, 2, 9].map(|entry| bytes_behind(&parts, Position::new(1, entry)));
+        let left = [-1, 0, 1, 2, 9].map(|entry| bytes_after(&parts, Position::new(1, entry)));
         assert_eq!(left, [10, 7, 4, 0, 0]);
     }
 
     #[test]
-    fn stored_as_by_the_original() {
+    fn stored_json_matches_pulsar() {
         let stored = r#"{"limit":10240,"limitSize":10240,"limitTime":-1,"policy":"producer_exception"}"#;
         let quota = BacklogQuota { limit_bytes: 10240, limit_seconds: -1, policy: BacklogPolicy::ProducerException };
         assert_eq!(serde_json::to_string(&quota).unwrap(), stored);

@@ -6,17 +6,22 @@ use std::time::Duration;
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{CursorError, InitialPosition as CursorStart, ManagedLedger, NewCursor, Position, ReadError};
 
-use super::delayed::of_users;
-use super::looks::{Find, read_error};
-use super::subscriptions::{Joining, Waiting, cursor_error, refused};
-use super::{ReadsCompacted, Topic, Turn, answer, is_reserved};
+use super::delayed::user_properties;
+use super::peeks::{TimeSearch, read_error};
+use super::subscriptions::{PendingJoin, PendingOperation, cursor_error, refused};
+use super::{CompactedReader, ShardContext, Topic, answer, is_reserved};
 use crate::consuming::{ConsumerHandle, ConsumerSnapshot, InitialPosition, NewConsumer, Redeliver, SubscriptionType};
 use crate::mailbox::{ConsumerCommand, Reply};
-use crate::outbound::{Comeback, Outgoing};
+use crate::outbound::{Outgoing, ReconnectHint};
 use crate::subscription::{Consumer, Join};
 
 impl Topic {
-    pub(super) fn subscribe(&mut self, request: Box<NewConsumer>, reply: Reply<ConsumerHandle>, turn: &mut Turn<'_>) {
+    pub(super) fn subscribe(
+        &mut self,
+        request: Box<NewConsumer>,
+        reply: Reply<ConsumerHandle>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         if let Err(error) = self.check_subscribe(&request) {
             return drop(reply.send(Err(error)));
         }
@@ -24,23 +29,23 @@ impl Topic {
         if self.consuming.subscriptions.get(&name).is_some_and(|present| present.resetting) {
             // Clients that wait too long send a new request, so drop the abandoned ones.
             let returning = self.consuming.returning.entry(name).or_default();
-            returning.retain(|joining| !joining.is_given_up());
-            return returning.push(Joining::Consumer { request, reply });
+            returning.retain(|joining| !joining.is_abandoned());
+            return returning.push(PendingJoin::Consumer { request, reply });
         }
         if self.consuming.subscriptions.contains_key(&name) {
             if let Some(rollback) = request.start_rollback {
-                return self.join_rolled_back(&name, request, rollback, reply, turn);
+                return self.join_rolled_back(&name, request, rollback, reply, ctx);
             }
-            return drop(reply.send(self.join(&name, *request, turn)));
+            return drop(reply.send(self.join(&name, *request, ctx)));
         }
         let new = NewCursor {
             name: name.to_string(),
             initial: self.start_of(&request),
             durable: request.durable && self.ledger.managed().is_some(),
             properties: Vec::new(),
-            cursor_properties: of_users(request.subscription_properties.clone()).into_iter().collect(),
+            cursor_properties: user_properties(request.subscription_properties.clone()).into_iter().collect(),
         };
-        self.create_for(new, Joining::Consumer { request, reply }, turn);
+        self.create_for(new, PendingJoin::Consumer { request, reply }, ctx);
     }
 
     fn check_subscribe(&self, request: &NewConsumer) -> Result<(), BrokerError> {
@@ -85,7 +90,7 @@ impl Topic {
                     let message = format!("Subscription {name} does not exist");
                     return refused(BrokerErrorKind::SubscriptionNotFound, message);
                 }
-                self.check_room_for_subscription()
+                self.check_subscription_limit()
             }
         }
     }
@@ -110,7 +115,7 @@ impl Topic {
         &mut self,
         name: &Arc<str>,
         request: NewConsumer,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Result<ConsumerHandle, BrokerError> {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
             return refused(BrokerErrorKind::ServiceNotReady, format!("Subscription {name} is gone"));
@@ -118,29 +123,29 @@ impl Topic {
         subscription.check_join(request.sub_type, &request.key_shared)?;
         if subscription.consumers().is_empty() {
             let mark_delete = self.ledger.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST);
-            let sought = subscription.sought.take();
+            let sought = subscription.seek_target.take();
             subscription.compacted =
-                request.read_compacted.then(|| Box::new(ReadsCompacted::new(&request, mark_delete, sought)));
+                request.read_compacted.then(|| Box::new(CompactedReader::new(&request, mark_delete, sought)));
         }
-        let key = turn.key();
-        let slot = turn.out.register(&request.outbox);
+        let key = ctx.key();
+        let slot = ctx.out.register(&request.outbox);
         let mut consumer =
             Consumer::new(key, request.consumer_id, slot, request.name.as_str().into(), request.priority_level);
         consumer.epoch = request.consumer_epoch;
         consumer.peer = request.peer;
         consumer.metadata = request.metadata;
         consumer.takes_any_schema = request.takes_any_schema;
-        consumer.connected_since_ms = turn.now.unix_ms;
-        let now_ms = turn.now.monotonic_ms;
+        consumer.connected_since_ms = ctx.now.unix_ms;
+        let now_ms = ctx.now.monotonic_ms;
         let join =
             Join { sub_type: request.sub_type, key_shared: &request.key_shared, topic: self.name.as_str(), now_ms };
-        subscription.join(join, consumer, turn.out);
+        subscription.join(join, consumer, ctx.out);
         let due_ms = subscription.due_ms();
         self.consuming.consumers.insert(key, name.clone());
-        self.note_use(name, turn);
-        self.call_at(due_ms);
+        self.note_use(name, ctx);
+        self.request_timer(due_ms);
         Ok(ConsumerHandle {
-            mailbox: turn.env.mailbox.clone(),
+            mailbox: ctx.env.mailbox.clone(),
             topic: self.key,
             consumer: key,
             consumer_id: request.consumer_id,
@@ -157,14 +162,14 @@ impl Topic {
         request: Box<NewConsumer>,
         rollback: Duration,
         reply: Reply<ConsumerHandle>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
-            subscription.expected += 1;
+            subscription.pending_joins += 1;
         }
-        let begin_ms = turn.now.unix_ms.saturating_sub(u64::try_from(rollback.as_millis()).unwrap_or(u64::MAX));
-        let token = self.token(Waiting::Find(Find::Join { request, reply }));
-        self.ledger.find_published(begin_ms, Position::EARLIEST, token, turn.effects);
+        let begin_ms = ctx.now.unix_ms.saturating_sub(u64::try_from(rollback.as_millis()).unwrap_or(u64::MAX));
+        let token = self.token(PendingOperation::Find(TimeSearch::Join { request, reply }));
+        self.ledger.find_published(begin_ms, Position::EARLIEST, token, ctx.effects);
     }
 
     pub(super) fn begin_at(
@@ -172,7 +177,7 @@ impl Topic {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
         found: Result<Option<Position>, ReadError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let name: Arc<str> = request.subscription.as_str().into();
         let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else {
@@ -181,20 +186,20 @@ impl Topic {
         };
         let last = match found {
             Ok(last) if !subscription.resetting => last,
-            Ok(_) => return self.join_expected(&name, request, reply, turn),
+            Ok(_) => return self.join_expected(&name, request, reply, ctx),
             Err(error) => {
                 let error = read_error(&error);
                 tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
-                return self.join_expected(&name, request, reply, turn);
+                return self.join_expected(&name, request, reply, ctx);
             }
         };
         subscription.resetting = true;
         subscription.discard_delays();
         let cursor = subscription.cursor;
-        self.close_consumers(&name, Comeback::AtOnce, turn);
-        let token = self.token(Waiting::Join { request, reply });
+        self.close_consumers(&name, ReconnectHint::AtOnce, ctx);
+        let token = self.token(PendingOperation::Join { request, reply });
         let mark_delete = last.unwrap_or_else(|| self.ledger.start());
-        self.ledger.reset_cursor(turn.now, cursor, mark_delete, Some(token), turn.effects);
+        self.ledger.reset_cursor(ctx.now, cursor, mark_delete, Some(token), ctx.effects);
     }
 
     pub(super) fn joined_at(
@@ -202,7 +207,7 @@ impl Topic {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
         result: Result<(), CursorError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let name: Arc<str> = request.subscription.as_str().into();
         if let Err(error) = result {
@@ -210,8 +215,8 @@ impl Topic {
             tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
         }
         self.end_reset(&name);
-        self.join_expected(&name, request, reply, turn);
-        self.let_return(&name, turn);
+        self.join_expected(&name, request, reply, ctx);
+        self.admit_after_reset(&name, ctx);
     }
 
     fn join_expected(
@@ -219,14 +224,14 @@ impl Topic {
         name: &Arc<str>,
         mut request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
-            subscription.expected -= 1;
+            subscription.pending_joins -= 1;
         }
         request.start_rollback = None;
-        self.subscribe(request, reply, turn);
-        self.drop_unused(name, turn);
+        self.subscribe(request, reply, ctx);
+        self.drop_unused(name, ctx);
     }
 
     fn start_of(&self, request: &NewConsumer) -> CursorStart {
@@ -252,40 +257,40 @@ impl Topic {
     }
 
     /// Takes a consumer out of its subscription.
-    fn remove_consumer(&mut self, key: u64, turn: &mut Turn<'_>) {
+    fn remove_consumer(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(name) = self.consuming.consumers.remove(&key) else { return };
         let Some(subscription) = self.consuming.subscriptions.get_mut(&name) else { return };
-        if let Some(slot) = subscription.leave(key, self.name.as_str(), turn.now.monotonic_ms, turn.out) {
-            turn.out.release(slot);
+        if let Some(slot) = subscription.leave(key, self.name.as_str(), ctx.now.monotonic_ms, ctx.out) {
+            ctx.out.release(slot);
         }
         let due_ms = subscription.due_ms();
-        self.call_at(due_ms);
+        self.request_timer(due_ms);
         self.dirty = true;
-        self.drop_unused(&name, turn);
+        self.drop_unused(&name, ctx);
     }
 
     /// Tells the consumers to reconnect. A non-durable subscription is removed with them.
-    pub(super) fn disconnect_consumers(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
-        self.close_consumers(name, Comeback::LookUp, turn);
-        self.drop_unused(name, turn);
+    pub(super) fn disconnect_consumers(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
+        self.close_consumers(name, ReconnectHint::LookUp, ctx);
+        self.drop_unused(name, ctx);
     }
 
     /// Tells the consumers to reconnect, and keeps even a non-durable subscription for their return.
-    pub(super) fn close_consumers(&mut self, name: &Arc<str>, comeback: Comeback, turn: &mut Turn<'_>) {
+    pub(super) fn close_consumers(&mut self, name: &Arc<str>, reconnect: ReconnectHint, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         for &Consumer { key, slot, consumer_id, .. } in subscription.consumers().iter() {
-            turn.out.push(slot, Outgoing::CloseConsumer { consumer_id, comeback });
+            ctx.out.push(slot, Outgoing::CloseConsumer { consumer_id, reconnect });
             // The close must precede the reply to the request that caused it, which may be sent at once on another
             // thread.
-            turn.out.say_now(slot);
+            ctx.out.flush_slot(slot);
             self.consuming.consumers.remove(&key);
-            turn.out.release(slot);
+            ctx.out.release(slot);
         }
         subscription.leave_all();
         self.dirty = true;
     }
 
-    pub(crate) fn consumer_command(&mut self, key: u64, command: ConsumerCommand, turn: &mut Turn<'_>) {
+    pub(crate) fn consumer_command(&mut self, key: u64, command: ConsumerCommand, ctx: &mut ShardContext<'_>) {
         let name = self.consuming.consumers.get(&key).cloned();
         let Some((name, subscription)) =
             name.and_then(|name| Some((name.clone(), self.consuming.subscriptions.get_mut(&name)?)))
@@ -302,10 +307,10 @@ impl Topic {
                 drop(reply.send(refused(BrokerErrorKind::Unknown, message)));
             }
             ConsumerCommand::Flow(permits) => {
-                self.dirty |= subscription.flow(key, permits, turn.now.unix_ms);
+                self.dirty |= subscription.flow(key, permits, ctx.now.unix_ms);
             }
-            ConsumerCommand::Ack(ack, receipt) => self.ack(key, &name, &ack, receipt, turn),
-            ConsumerCommand::AckInTransaction(ack, receipt) => self.ack_in_transaction(&name, *ack, receipt, turn),
+            ConsumerCommand::Ack(ack, receipt) => self.ack(key, &name, &ack, receipt, ctx),
+            ConsumerCommand::AckInTransaction(ack, receipt) => self.ack_in_transaction(&name, *ack, receipt, ctx),
             ConsumerCommand::Redeliver(what, epoch) => {
                 let positions = match &what {
                     Redeliver::All => None,
@@ -320,14 +325,14 @@ impl Topic {
                     return drop(reply.send(refused(BrokerErrorKind::Metadata, message)));
                 }
                 // No `CloseConsumer` is needed: the consumer's own connection requested this.
-                self.remove_consumer(key, turn);
-                self.delete_cursor(&name, reply, turn);
+                self.remove_consumer(key, ctx);
+                self.delete_cursor(&name, reply, ctx);
             }
-            ConsumerCommand::Seek { to, reply } => self.seek(&name, to, reply, turn),
-            ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, turn),
+            ConsumerCommand::Seek { to, reply } => self.seek(&name, to, reply, ctx),
+            ConsumerCommand::LastMessageId { reply } => self.last_message_id(Some(name), reply, ctx),
             ConsumerCommand::Stats { reply } => drop(reply.send(self.consumer_snapshot(key, &name))),
             ConsumerCommand::Close { reply } => {
-                self.remove_consumer(key, turn);
+                self.remove_consumer(key, ctx);
                 answer(reply);
             }
         }

@@ -6,21 +6,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use delayed_delivery::format::{PROPERTY, read_names, write_names};
-use delayed_delivery::{Cursor, Done, Index, Job};
+use delayed_delivery::format::{PROPERTY, read_ledger_ids, write_ledger_ids};
+use delayed_delivery::{Cursor, Index, Job, JobResult};
 use managed_ledger::{CursorId, Position};
 
-use super::owners::Owner;
-use super::subscriptions::Waiting;
-use super::{State, Topic, TopicLog, Turn};
-use crate::chores::Chore;
-use crate::chores::delayed::{DelayChore, DelayDone, Whose};
+use super::owners::TokenOwner;
+use super::subscriptions::PendingOperation;
+use super::{ShardContext, State, Topic, TopicLog};
+use crate::background_tasks::BackgroundTask;
+use crate::background_tasks::delayed::{DelayTask, DelayTaskResult, IndexOwner};
 use crate::subscription::{Delayed, ReadKind, Subscription};
 
 /// Adapts a managed ledger cursor to the index's [`Cursor`] trait.
-pub(super) struct Acked<'a>(pub &'a TopicLog, pub CursorId);
+pub(super) struct IndexCursor<'a>(pub &'a TopicLog, pub CursorId);
 
-impl Cursor for Acked<'_> {
+impl Cursor for IndexCursor<'_> {
     fn next_unacked(&self, from: Position) -> Position {
         self.0.next_unacked(self.1, from)
     }
@@ -32,62 +32,62 @@ impl Cursor for Acked<'_> {
 
 impl Subscription {
     /// Loads the cursor's properties: the user properties, and the one that lists the index's ledgers.
-    pub(super) fn take_stored(&mut self, mut properties: BTreeMap<String, String>) {
+    pub(super) fn load_properties(&mut self, mut properties: BTreeMap<String, String>) {
         let names = properties.remove(PROPERTY).filter(|_| self.durable);
-        self.delays = names.map(|names| Delayed::new(Index::stored_in(read_names(&names))));
+        self.delays = names.map(|names| Delayed::new(Index::stored_in(read_ledger_ids(&names))));
         self.properties = properties;
     }
 
     /// The properties to store with the cursor; the inverse of [`Self::load_properties`].
     pub(super) fn stored_properties(&self) -> BTreeMap<String, String> {
-        let names = self.delays.as_ref().and_then(|delayed| write_names(delayed.index.ledgers()));
+        let names = self.delays.as_ref().and_then(|delayed| write_ledger_ids(delayed.index.ledgers()));
         self.properties.clone().into_iter().chain(names.map(|names| (PROPERTY.to_owned(), names))).collect()
     }
 }
 
 /// Removes the index's internal property, which users may not set.
-pub(super) fn of_users(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn user_properties(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
     properties.remove(PROPERTY);
     properties
 }
 
 impl Topic {
     /// Starts the jobs that a subscription's index requests.
-    pub(super) fn serve_index(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
-        let is_staying = self.is_staying();
+    pub(super) fn serve_index(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
+        let is_staying = self.is_serving();
         let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|one| one.durable) else { return };
         let (cursor, reader) = (subscription.cursor, subscription.reader);
         // If the topic is closing without being deleted, its next owner continues the work.
         let Some(delayed) = subscription.delays.as_mut().filter(|_| is_staying || self.delete.is_some()) else {
             return;
         };
-        let was_held_up = delayed.index.holds_reader_up();
-        let jobs = delayed.index.jobs(turn.env.config.delay_bucket_entries);
-        if was_held_up && !delayed.index.holds_reader_up() {
+        let was_held_up = delayed.index.blocks_reader();
+        let jobs = delayed.index.jobs(ctx.env.config.delay_bucket_entries);
+        if was_held_up && !delayed.index.blocks_reader() {
             delayed.wake_at_once();
         }
         if !delayed.index.is_changing_ledgers() {
-            delayed.deletions.drain(..).for_each(|token| self.ledger.delete_cursor(cursor, token, turn.effects));
+            delayed.deletions.drain(..).for_each(|token| self.ledger.delete_cursor(cursor, token, ctx.effects));
         }
         for job in jobs {
-            let whose = Whose { topic: self.name.clone(), subscription: name.clone(), reader };
-            if let Job::Name | Job::Unname = job {
-                let token = self.tokens.next(Owner::Requests);
-                if let Job::Name = job {
-                    self.waiting.insert(token, Waiting::IndexNamed(Box::new(whose)));
+            let owner = IndexOwner { topic: self.name.clone(), subscription: name.clone(), reader };
+            if let Job::RegisterLedger | Job::UnregisterLedgers = job {
+                let token = self.tokens.next(TokenOwner::Requests);
+                if let Job::RegisterLedger = job {
+                    self.waiting.insert(token, PendingOperation::IndexNamed(Box::new(owner)));
                 }
                 let properties = subscription.stored_properties();
-                self.ledger.set_subscription_properties(turn.now, cursor, &properties, token, turn.effects);
+                self.ledger.set_subscription_properties(ctx.now, cursor, &properties, token, ctx.effects);
             } else {
-                turn.chores.push(Chore::Delays(Box::new(DelayChore::Index { whose, job })));
+                ctx.background_tasks.push(BackgroundTask::Delays(Box::new(DelayTask::Index { owner, job })));
             }
         }
     }
 
-    pub(super) fn delay_done(&mut self, done: DelayDone, turn: &mut Turn<'_>) {
+    pub(super) fn delay_done(&mut self, done: DelayTaskResult, ctx: &mut ShardContext<'_>) {
         match done {
-            DelayDone::Index { whose, done } => self.index_served(&whose, done, turn),
-            DelayDone::Gathered { reader, from, entries } => {
+            DelayTaskResult::Index { owner, done } => self.index_served(&owner, done, ctx),
+            DelayTaskResult::Gathered { reader, from, entries } => {
                 // These entries have gaps, so they must not be taken as the result of any other read from that
                 // position.
                 let awaited = Some((from, ReadKind::Replay));
@@ -97,7 +97,7 @@ impl Topic {
                 if entries.is_empty() {
                     subscription.reading = None;
                 } else {
-                    self.entries_read(reader, from, Ok(entries), turn);
+                    self.entries_read(reader, from, Ok(entries), ctx);
                 }
                 // Otherwise an entry that stays undelivered, such as a chunk waiting for one consumer, would be fetched
                 // repeatedly.
@@ -111,57 +111,57 @@ impl Topic {
         }
     }
 
-    pub(super) fn index_served(&mut self, whose: &Whose, done: Done, turn: &mut Turn<'_>) {
-        let name = &whose.subscription;
-        let subscription = self.consuming.subscriptions.get_mut(name).filter(|one| one.reader == whose.reader);
+    pub(super) fn index_served(&mut self, owner: &IndexOwner, done: JobResult, ctx: &mut ShardContext<'_>) {
+        let name = &owner.subscription;
+        let subscription = self.consuming.subscriptions.get_mut(name).filter(|one| one.reader == owner.reader);
         let Some(subscription) = subscription else { return };
         let Some(delayed) = &mut subscription.delays else { return };
-        if !delayed.index.done(done, &Acked(&self.ledger, subscription.cursor)) {
+        if !delayed.index.on_job_result(done, &IndexCursor(&self.ledger, subscription.cursor)) {
             tracing::warn!(topic = %self.name, subscription = %name,
                 "cannot read the delayed-delivery index; rebuilding it from the topic");
             subscription.discard_delays();
         }
-        self.serve_index(name, turn);
+        self.serve_index(name, ctx);
         self.dirty = true;
         // A close may wait for this.
-        self.after_publish(turn);
+        self.after_publish(ctx);
     }
 
     pub(super) fn tick_delays(&mut self) {
         for subscription in self.consuming.subscriptions.values_mut() {
-            let is_deserted = subscription.consumers().is_empty();
-            subscription.delays.take_if(|delayed| is_deserted && delayed.index.is_unused());
+            let has_no_consumers = subscription.consumers().is_empty();
+            subscription.delays.take_if(|delayed| has_no_consumers && delayed.index.is_unused());
             if let Some(delayed) = &mut subscription.delays {
-                delayed.index.tick(&Acked(&self.ledger, subscription.cursor));
+                delayed.index.tick(&IndexCursor(&self.ledger, subscription.cursor));
                 self.dirty |= !delayed.index.is_unused();
             }
         }
     }
 
     /// Deletes the index of a subscription without consumers, and then its cursor.
-    pub(super) fn delete_index_and_cursor(&mut self, name: &Arc<str>, token: u64, turn: &mut Turn<'_>) {
+    pub(super) fn delete_index_and_cursor(&mut self, name: &Arc<str>, token: u64, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         subscription.discard_delays();
         match &mut subscription.delays {
             Some(delayed) if subscription.durable => delayed.deletions.push(token),
-            Some(_) | None => self.ledger.delete_cursor(subscription.cursor, token, turn.effects),
+            Some(_) | None => self.ledger.delete_cursor(subscription.cursor, token, ctx.effects),
         }
-        self.serve_index(name, turn);
+        self.serve_index(name, ctx);
     }
 
     /// Called when the topic closes. If it is being deleted, its indexes are deleted first.
-    pub(super) fn close_indexes(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn close_indexes(&mut self, ctx: &mut ShardContext<'_>) {
         if self.delete.is_some() {
             self.consuming.subscriptions.values_mut().for_each(|subscription| subscription.discard_delays());
             for name in Vec::from_iter(self.consuming.subscriptions.keys().cloned()) {
-                self.serve_index(&name, turn);
+                self.serve_index(&name, ctx);
             }
         }
     }
 
-    pub(super) fn close_waits_for_indexes(&self, turn: &Turn<'_>) -> bool {
+    pub(super) fn close_waits_for_indexes(&self, ctx: &ShardContext<'_>) -> bool {
         let mut all = self.consuming.subscriptions.values().filter_map(|subscription| subscription.delays.as_ref());
-        matches!(self.state, State::Draining { until_ms, .. } if turn.now.monotonic_ms < until_ms || self.delete.is_some())
+        matches!(self.state, State::Draining { until_ms, .. } if ctx.now.monotonic_ms < until_ms || self.delete.is_some())
             && all.any(|delayed| delayed.index.is_changing_ledgers())
     }
 }

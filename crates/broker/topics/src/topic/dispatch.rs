@@ -2,54 +2,54 @@
 
 use std::borrow::Cow;
 
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::{Ack, Entry, Position, Read, ReadError, ReadLimit};
 
-use super::delayed::Acked;
+use super::delayed::IndexCursor;
 use super::followers::Followers;
 use super::followers::compaction::{Compaction, Source};
-use super::followers::transactions::{Fate, Transactions, fate};
-use super::pending_acks::Free;
-use super::{Topic, TopicLog, Turn};
-use crate::chores::Chore;
-use crate::chores::delayed::DelayChore;
+use super::followers::transactions::{Transactions, Visibility, visibility};
+use super::pending_acks::Dispatchable;
+use super::{ShardContext, Topic, TopicLog};
+use crate::background_tasks::BackgroundTask;
+use crate::background_tasks::delayed::DelayTask;
 use crate::subscription::{Deliverable, ReadKind, Subscription};
 
 impl Topic {
     /// Sends everything that can be sent. Called once at the end of a loop iteration in which the topic changed.
-    pub(crate) fn dispatch(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn dispatch(&mut self, ctx: &mut ShardContext<'_>) {
         self.dirty = false;
-        self.read_transactions(turn);
+        self.read_transactions(ctx);
         let mut indexed = Vec::new();
         for subscription in self.consuming.subscriptions.values_mut() {
             let before = subscription.counters.messages_out;
             if subscription.delays.is_some() {
                 subscription.discard_unwanted_delays();
                 step_over_delayed(subscription, &self.ledger);
-                subscription.release_due(turn.now.unix_ms, &Acked(&self.ledger, subscription.cursor), turn.out);
+                subscription.release_due(ctx.now.unix_ms, &IndexCursor(&self.ledger, subscription.cursor), ctx.out);
             }
-            dispatch(subscription, &mut self.ledger, &mut self.followers, turn);
+            dispatch(subscription, &mut self.ledger, &mut self.followers, ctx);
             if subscription.delays.is_some() {
-                subscription.plan_release(turn.out);
+                subscription.plan_release(ctx.out);
                 indexed.push(subscription.name.clone());
             }
             if subscription.reading.is_some() {
                 self.consuming.readers.entry(subscription.reader).or_insert_with(|| subscription.name.clone());
             }
-            if let TopicLog::Passing(passing) = &self.ledger {
+            if let TopicLog::NonPersistent(passing) = &self.ledger {
                 let taken = subscription.counters.messages_out - before;
-                subscription.let_go(passing.messages().saturating_sub(taken));
+                subscription.discard_read_entries(passing.messages().saturating_sub(taken));
             }
         }
-        if let TopicLog::Passing(passing) = &mut self.ledger {
-            passing.let_go();
+        if let TopicLog::NonPersistent(passing) = &mut self.ledger {
+            passing.clear();
         }
-        indexed.iter().for_each(|name| self.serve_index(name, turn));
+        indexed.iter().for_each(|name| self.serve_index(name, ctx));
         // Dispatch may have found a transactional entry.
-        self.read_transactions(turn);
-        self.call_for_delayed(turn);
-        self.call_for_rested(turn);
-        self.tell_ends(turn);
+        self.read_transactions(ctx);
+        self.request_delay_timer(ctx);
+        self.request_throttle_timer(ctx);
+        self.notify_end_of_topic(ctx);
     }
 
     /// Whether a subscription waits for a read.
@@ -63,7 +63,7 @@ impl Topic {
         reader: u64,
         from: Position,
         result: Result<Vec<Entry>, ReadError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.reader(reader) else {
             return;
@@ -76,31 +76,31 @@ impl Topic {
                 subscription.read_succeeded(kind);
                 subscription.unreadable.take_if(|at| entries.iter().any(|entry| entry.position == *at));
                 let transactions = &mut self.followers.transactions;
-                deliver(subscription, &mut self.ledger, transactions, kind, expected, entries, turn);
+                deliver(subscription, &mut self.ledger, transactions, kind, expected, entries, ctx);
                 self.dirty = true;
             }
             Err(error) => {
-                let behind = self.ledger.skip_lost(turn.now, subscription.cursor, from, &error, turn.effects);
+                let behind = self.ledger.skip_lost(ctx.now, subscription.cursor, from, &error, ctx.effects);
                 let (topic, name) = (&self.name, &subscription.name);
                 match behind {
                     Some(behind) => {
-                        tracing::error!(%topic, subscription = %name, position = %from, error = %Chain(&error),
+                        tracing::error!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error),
                             "entries are lost; the subscription skips them (autoSkipNonRecoverableData)");
-                        subscription.pass_over(kind, from, behind);
+                        subscription.skip_range(kind, from, behind);
                         self.dirty = true;
                         return;
                     }
                     None if error.lost().is_some() => {
                         subscription.unreadable = Some(from);
-                        let command = way_past(&self.ledger, subscription, topic.as_str(), from);
-                        tracing::error!(%topic, subscription = %name, position = %from, error = %Chain(&error),
+                        let command = skip_instruction(&self.ledger, subscription, topic.as_str(), from);
+                        tracing::error!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error),
                             "an entry cannot be read, and the subscription stops before it: {command}");
                     }
                     None => {
-                        tracing::warn!(%topic, subscription = %name, position = %from, error = %Chain(&error), "cannot read entries for the subscription, trying again");
+                        tracing::warn!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error), "cannot read entries for the subscription, trying again");
                     }
                 }
-                subscription.read_failed(kind, turn.now.monotonic_ms);
+                subscription.read_failed(kind, ctx.now.monotonic_ms);
             }
         }
     }
@@ -116,51 +116,56 @@ impl Topic {
 /// For throttling, a subscription with at least this many unacknowledged entries counts as having a backlog.
 const BACKLOG_ENTRIES: u64 = 1000;
 
-fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &mut Followers, turn: &mut Turn<'_>) {
+fn dispatch(
+    subscription: &mut Subscription,
+    ledger: &mut TopicLog,
+    followers: &mut Followers,
+    ctx: &mut ShardContext<'_>,
+) {
     let compaction: &Compaction = &followers.compaction;
-    let max_bytes = turn.env.config.dispatcher_max_read_bytes;
+    let max_bytes = ctx.env.config.dispatcher_max_read_bytes;
     if let Some(throttle) = &mut subscription.throttle {
-        throttle.is_off = !turn.env.config.rates.dispatch_without_backlog
+        throttle.is_off = !ctx.env.config.rates.dispatch_without_backlog
             && ledger.backlog_entries(subscription.cursor) < BACKLOG_ENTRIES;
-        if throttle.rests_until(turn.time()).is_some() {
+        if throttle.throttled_until(ctx.time()).is_some() {
             return;
         }
     }
-    while let Some(wish) = subscription.wish(turn.out) {
-        if wish.kind == ReadKind::Next
-            && let Source::Later = compaction.source(subscription, &wish, ledger, turn)
+    while let Some(request) = subscription.next_read(ctx.out) {
+        if request.kind == ReadKind::Next
+            && let Source::Later = compaction.source(subscription, &request, ledger, ctx)
         {
             return;
         }
-        let (from, scattered) = match wish.kind {
-            ReadKind::Next => (ledger.next_unacked(subscription.cursor, wish.from), None),
-            ReadKind::Replay => (wish.from, subscription.scattered(wish.from, turn.out)),
+        let (from, scattered) = match request.kind {
+            ReadKind::Next => (ledger.next_unacked(subscription.cursor, request.from), None),
+            ReadKind::Replay => (request.from, subscription.scattered(request.from, ctx.out)),
         };
-        let mut limit = ReadLimit { max_entries: scattered.as_ref().map_or(wish.entries, Vec::len), max_bytes };
+        let mut limit = ReadLimit { max_entries: scattered.as_ref().map_or(request.entries, Vec::len), max_bytes };
         if let Some(throttle) = &subscription.throttle {
-            limit = throttle.worth_reading(turn.time(), limit);
+            limit = throttle.cap_read(ctx.time(), limit);
         }
         if let Some(mut positions) = scattered {
             positions.truncate(limit.max_entries);
-            let gather = DelayChore::Gather { reader: subscription.reader, positions, max_bytes: limit.max_bytes };
-            turn.chores.push(Chore::Delays(Box::new(gather)));
+            let gather = DelayTask::Gather { reader: subscription.reader, positions, max_bytes: limit.max_bytes };
+            ctx.background_tasks.push(BackgroundTask::Delays(Box::new(gather)));
             subscription.reading = Some((from, ReadKind::Replay));
             return;
         }
-        match ledger.read(subscription.reader, from, limit, turn.effects) {
+        match ledger.read(subscription.reader, from, limit, ctx.effects) {
             Read::Ready(entries) => {
                 let goes_on =
-                    deliver(subscription, ledger, &mut followers.transactions, wish.kind, from, entries, turn);
+                    deliver(subscription, ledger, &mut followers.transactions, request.kind, from, entries, ctx);
                 step_over_delayed(subscription, ledger);
                 if !goes_on {
                     return;
                 }
             }
             Read::Pending => {
-                subscription.reading = Some((ledger.at_or_after(from), wish.kind));
+                subscription.reading = Some((ledger.at_or_after(from), request.kind));
                 return;
             }
-            Read::AtEnd => match wish.kind {
+            Read::AtEnd => match request.kind {
                 ReadKind::Next => return,
                 // No entry from this position on exists any more.
                 ReadKind::Replay => subscription.forget_replay(from, Position::LATEST),
@@ -171,12 +176,12 @@ fn dispatch(subscription: &mut Subscription, ledger: &mut TopicLog, followers: &
 
 fn step_over_delayed(subscription: &mut Subscription, ledger: &TopicLog) {
     if subscription.delays.is_some() {
-        subscription.step_over_delayed(ledger.last_confirmed(), &Acked(ledger, subscription.cursor));
+        subscription.step_over_delayed(ledger.last_confirmed(), &IndexCursor(ledger, subscription.cursor));
     }
 }
 
 /// The instruction that tells an operator how to skip a lost entry.
-fn way_past(ledger: &TopicLog, subscription: &Subscription, topic: &str, lost: Position) -> String {
+fn skip_instruction(ledger: &TopicLog, subscription: &Subscription, topic: &str, lost: Position) -> String {
     let is_first = ledger.next_unacked(subscription.cursor, Position::EARLIEST) == lost;
     let when = if is_first { "" } else { ", once all before it is acknowledged," };
     let [subscription, topic] = [&*subscription.name, topic].map(shell_word);
@@ -208,7 +213,7 @@ fn deliver(
     kind: ReadKind,
     from: Position,
     entries: Vec<Entry>,
-    turn: &mut Turn<'_>,
+    ctx: &mut ShardContext<'_>,
 ) -> bool {
     subscription.begin_batch();
     if let (ReadKind::Replay, Some(first)) = (kind, entries.first()) {
@@ -220,25 +225,26 @@ fn deliver(
         if !subscription.wants(kind, position) {
             continue;
         }
-        if ledger.is_acked(subscription.cursor, position) || kind == ReadKind::Next && subscription.leaves_out(position)
+        if ledger.is_acked(subscription.cursor, position)
+            || kind == ReadKind::Next && subscription.skips_delayed(position)
         {
             subscription.skip(kind, position);
             continue;
         }
         if entry.facts.is_transactional && !entry.facts.is_marker && ledger.managed().is_some() {
-            match fate(transactions, ledger, &entry) {
-                Fate::Committed => {}
-                Fate::Aborted => {
-                    pass_by(subscription, ledger, kind, position, turn);
+            match visibility(transactions, ledger, &entry) {
+                Visibility::Committed => {}
+                Visibility::Aborted => {
+                    ack_and_skip(subscription, ledger, kind, position, ctx);
                     continue;
                 }
-                Fate::Open | Fate::Unknown => {
-                    subscription.hold(kind, turn.now.monotonic_ms);
+                Visibility::Open | Visibility::Unknown => {
+                    subscription.pause_for_transaction(kind, ctx.now.monotonic_ms);
                     return false;
                 }
             }
         }
-        if !deliver_entry(subscription, ledger, kind, entry, turn) {
+        if !deliver_entry(subscription, ledger, kind, entry, ctx) {
             return false;
         }
     }
@@ -252,24 +258,28 @@ pub(super) fn deliver_entry(
     ledger: &mut TopicLog,
     kind: ReadKind,
     entry: Entry,
-    turn: &mut Turn<'_>,
+    ctx: &mut ShardContext<'_>,
 ) -> bool {
     let position = entry.position;
     let facts = entry.facts;
     if facts.is_marker {
-        pass_by(subscription, ledger, kind, position, turn);
+        ack_and_skip(subscription, ledger, kind, position, ctx);
         return true;
     }
     let ack_set = ledger.ack_set(subscription.cursor, position);
-    let ack_set = match subscription.holds.as_ref().map_or(Free::All, |holds| holds.free(position, ack_set)) {
-        Free::All => ack_set.map(Box::from),
-        Free::Some(left) => Some(left),
-        Free::Nothing => {
+    let ack_set = match subscription
+        .pending_acks
+        .as_ref()
+        .map_or(Dispatchable::All, |holds| holds.dispatchable(position, ack_set))
+    {
+        Dispatchable::All => ack_set.map(Box::from),
+        Dispatchable::Some(left) => Some(left),
+        Dispatchable::Nothing => {
             subscription.withhold(kind, position, ledger.key_hash(&entry));
             return true;
         }
-        Free::NotYet => {
-            subscription.hold(kind, turn.now.monotonic_ms);
+        Dispatchable::NotYet => {
+            subscription.pause_for_transaction(kind, ctx.now.monotonic_ms);
             return false;
         }
     };
@@ -283,26 +293,26 @@ pub(super) fn deliver_entry(
         deliver_at_ms: facts.deliver_at_ms,
     };
     let (messages_before, bytes_before) = (subscription.counters.messages_out, subscription.counters.bytes_out);
-    if !subscription.deliver(kind, entry, turn.now.unix_ms, turn.out) {
+    if !subscription.deliver(kind, entry, ctx.now.unix_ms, ctx.out) {
         return false;
     }
     let Some(throttle) = &mut subscription.throttle else { return true };
     let messages = subscription.counters.messages_out - messages_before;
-    let counted = if turn.env.config.rates.dispatch_counts_batches { messages.min(1) } else { messages };
-    throttle.charge(turn.time(), turn.env.shard, counted, subscription.counters.bytes_out - bytes_before);
-    throttle.rests_until(turn.time()).is_none()
+    let counted = if ctx.env.config.rates.dispatch_counts_batches { messages.min(1) } else { messages };
+    throttle.charge(ctx.time(), ctx.env.shard, counted, subscription.counters.bytes_out - bytes_before);
+    throttle.throttled_until(ctx.time()).is_none()
 }
 
 /// Acknowledges and skips an entry that no consumer may see.
-fn pass_by(
+fn ack_and_skip(
     subscription: &mut Subscription,
     ledger: &mut TopicLog,
     kind: ReadKind,
     position: Position,
-    turn: &mut Turn<'_>,
+    ctx: &mut ShardContext<'_>,
 ) {
     let ack = Ack::Individual { position, remaining: Vec::new() };
-    ledger.ack(turn.now, subscription.cursor, &ack, None, turn.effects);
+    ledger.ack(ctx.now, subscription.cursor, &ack, None, ctx.effects);
     subscription.skip(kind, position);
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{Position, ReadError};
 
-use super::looks::{Find, no_subscription, read_error};
-use super::subscriptions::{Waiting, refused};
-use super::{State, Topic, Turn};
+use super::peeks::{TimeSearch, no_subscription, read_error};
+use super::subscriptions::{PendingOperation, refused};
+use super::{ShardContext, State, Topic};
 use crate::consuming::Expiry;
 use crate::mailbox::Reply;
 
@@ -17,10 +17,10 @@ const SMALL_BACKLOG: u64 = 1000;
 
 impl Topic {
     /// Periodically acknowledges the messages that are older than the TTL.
-    pub(super) fn expire_by_age(&mut self, turn: &mut Turn<'_>) {
-        let config = &turn.env.config;
+    pub(super) fn expire_by_age(&mut self, ctx: &mut ShardContext<'_>) {
+        let config = &ctx.env.config;
         let interval_ms = config.message_expiry_check_interval.as_millis() as u64;
-        if self.upkeep.expiry_window.ended(turn.now.monotonic_ms, interval_ms).is_none() {
+        if self.maintenance.expiry_window.ended(ctx.now.monotonic_ms, interval_ms).is_none() {
             return;
         }
         let Some(age) = self.policies.message_ttl else { return };
@@ -33,13 +33,13 @@ impl Topic {
         for name in names {
             // The result is ignored, because having nothing to expire is normal.
             let (reply, _) = tokio::sync::oneshot::channel();
-            self.expire(&name, Expiry::OlderThan(age), reply, turn);
+            self.expire(&name, Expiry::OlderThan(age), reply, ctx);
         }
     }
 
     /// Expires messages. Fails with `AlreadyExists` (HTTP 409 in Pulsar) if there is nothing to expire or an expiry is
     /// in progress.
-    pub(super) fn expire(&mut self, name: &Arc<str>, expiry: Expiry, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(super) fn expire(&mut self, name: &Arc<str>, expiry: Expiry, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let (backlog, after) = {
             let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
             (self.ledger.backlog_entries(subscription.cursor), self.ledger.mark_delete(subscription.cursor))
@@ -56,12 +56,12 @@ impl Topic {
                 // An age of zero expires nothing.
                 let before_ms = match age.as_millis() as u64 {
                     0 => 0,
-                    age_ms => turn.now.unix_ms.saturating_sub(age_ms),
+                    age_ms => ctx.now.unix_ms.saturating_sub(age_ms),
                 };
-                let token = self.token(Waiting::Find(Find::Expire { name: name.clone(), reply }));
-                self.ledger.find_published(before_ms, after.unwrap_or(Position::EARLIEST), token, turn.effects);
+                let token = self.token(PendingOperation::Find(TimeSearch::Expire { name: name.clone(), reply }));
+                self.ledger.find_published(before_ms, after.unwrap_or(Position::EARLIEST), token, ctx.effects);
             }
-            Expiry::Through(position) => self.expire_through(name, position, reply, turn),
+            Expiry::Through(position) => self.expire_through(name, position, reply, ctx),
         }
     }
 
@@ -70,7 +70,7 @@ impl Topic {
         name: &Arc<str>,
         found: Result<Option<Position>, ReadError>,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
             return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
@@ -78,27 +78,27 @@ impl Topic {
         subscription.expiring = false;
         let connected = !subscription.consumers().is_empty();
         match found {
-            Ok(Some(position)) => self.expire_through(name, position, reply, turn),
+            Ok(Some(position)) => self.expire_through(name, position, reply, ctx),
             Ok(None) if connected && self.ledger.backlog_entries(subscription.cursor) < SMALL_BACKLOG => {
                 drop(reply.send(self.not_expired(name, &Expiry::OlderThan(std::time::Duration::ZERO))));
             }
             Ok(None) => {
-                subscription.counters.last_expire_ms = turn.now.unix_ms;
+                subscription.counters.last_expire_ms = ctx.now.unix_ms;
                 drop(reply.send(Ok(())));
             }
             Err(error) => drop(reply.send(Err(read_error(&error)))),
         }
     }
 
-    fn expire_through(&mut self, name: &Arc<str>, position: Position, reply: Reply<()>, turn: &mut Turn<'_>) {
+    fn expire_through(&mut self, name: &Arc<str>, position: Position, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         let cursor = subscription.cursor;
         let before = self.ledger.backlog_entries(cursor);
-        self.acknowledge_through(name, position, reply, turn);
+        self.acknowledge_through(name, position, reply, ctx);
         let expired = before.saturating_sub(self.ledger.backlog_entries(cursor));
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
             subscription.counters.expired += expired;
-            subscription.counters.last_expire_ms = turn.now.unix_ms;
+            subscription.counters.last_expire_ms = ctx.now.unix_ms;
         }
     }
 

@@ -20,9 +20,9 @@ use small_collections::OnDemand;
 use self::compaction::Compaction;
 use self::deduplication::Deduplication;
 use self::transactions::Transactions;
-use super::Turn;
+use super::ShardContext;
 use super::log::TopicLog;
-use super::owners::{Owner, Tokens};
+use super::owners::{TokenOwner, Tokens};
 
 #[derive(Default)]
 pub(super) struct Followers {
@@ -45,13 +45,13 @@ pub(super) fn is_reserved(cursor: &str) -> bool {
 /// A durable cursor that belongs to a follower. It has at most one operation in flight.
 pub(super) struct SystemCursor {
     name: &'static str,
-    owner: Owner,
+    owner: TokenOwner,
     /// The token of the operation in flight.
     token: Option<u64>,
 }
 
 impl SystemCursor {
-    pub(super) fn new(name: &'static str, owner: Owner) -> Self {
+    pub(super) fn new(name: &'static str, owner: TokenOwner) -> Self {
         Self { name, owner, token: None }
     }
 
@@ -79,7 +79,7 @@ impl SystemCursor {
         initial: InitialPosition,
         log: &mut TopicLog,
         tokens: &mut Tokens,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let new = NewCursor {
             name: self.name.to_owned(),
@@ -88,12 +88,12 @@ impl SystemCursor {
             properties: Vec::new(),
             cursor_properties: Vec::new(),
         };
-        log.create_cursor(turn.now, new, self.begin(tokens), turn.effects);
+        log.create_cursor(ctx.now, new, self.begin(tokens), ctx.effects);
     }
 
     /// Deletes the cursor. The result arrives as [`managed_ledger::Effect::CursorDeleted`].
-    pub(super) fn delete(&mut self, id: CursorId, log: &mut TopicLog, tokens: &mut Tokens, turn: &mut Turn<'_>) {
-        log.delete_cursor(id, self.begin(tokens), turn.effects);
+    pub(super) fn delete(&mut self, id: CursorId, log: &mut TopicLog, tokens: &mut Tokens, ctx: &mut ShardContext<'_>) {
+        log.delete_cursor(id, self.begin(tokens), ctx.effects);
     }
 
     /// Stores the follower's state in the cursor's properties. The result arrives as
@@ -105,43 +105,43 @@ impl SystemCursor {
         properties: Vec<(String, i64)>,
         ledger: &mut ManagedLedger,
         tokens: &mut Tokens,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        ledger.set_cursor_properties(turn.now, id, properties, Some(self.begin(tokens)), turn.effects);
+        ledger.set_cursor_properties(ctx.now, id, properties, Some(self.begin(tokens)), ctx.effects);
     }
 }
 
 /// Reads a log in batches, from a position to its current end.
 #[derive(Debug)]
-pub(super) struct Along {
+pub(super) struct LogReader {
     /// The reader id in the managed ledger.
     reader: u64,
     from: Position,
 }
 
 /// The result of [`LogReader::next`].
-pub(super) enum Portion {
+pub(super) enum ReadProgress {
     Entries(Vec<Entry>),
     /// The entries will arrive as [`managed_ledger::Effect::EntriesRead`]; pass them to [`LogReader::on_read`].
-    Later,
+    Pending,
     End,
 }
 
-impl Along {
-    pub(super) fn new(from: Position, owner: Owner, tokens: &mut Tokens) -> Self {
+impl LogReader {
+    pub(super) fn new(from: Position, owner: TokenOwner, tokens: &mut Tokens) -> Self {
         Self { reader: tokens.next(owner), from }
     }
 
-    pub(super) fn next(&mut self, limit: ReadLimit, log: &mut TopicLog, out: &mut Effects) -> Portion {
+    pub(super) fn next(&mut self, limit: ReadLimit, log: &mut TopicLog, out: &mut Effects) -> ReadProgress {
         match log.read(self.reader, self.from, limit, out) {
             Read::Ready(entries) => {
-                self.pass(&entries);
-                Portion::Entries(entries)
+                self.advance(&entries);
+                ReadProgress::Entries(entries)
             }
-            Read::Pending => Portion::Later,
+            Read::Pending => ReadProgress::Pending,
             Read::AtEnd => {
                 self.end(log);
-                Portion::End
+                ReadProgress::End
             }
         }
     }
@@ -151,7 +151,7 @@ impl Along {
     ///
     /// # Errors
     /// The entries cannot be read. The reader has then ended.
-    pub(super) fn arrived(
+    pub(super) fn on_read(
         &mut self,
         reader: u64,
         at: Position,
@@ -163,10 +163,10 @@ impl Along {
         }
         match result {
             Ok(entries) => {
-                self.pass(&entries);
+                self.advance(&entries);
                 Some(Ok(entries))
             }
-            Err(error) if log.passes_over(&error) => {
+            Err(error) if log.skips_lost(&error) => {
                 self.from = at.next_entry();
                 Some(Ok(Vec::new()))
             }
@@ -177,7 +177,7 @@ impl Along {
         }
     }
 
-    fn pass(&mut self, entries: &[Entry]) {
+    fn advance(&mut self, entries: &[Entry]) {
         if let Some(last) = entries.last() {
             self.from = last.position.next_entry();
         }

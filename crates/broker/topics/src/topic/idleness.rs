@@ -8,7 +8,7 @@ use policies::InactiveTopicDeleteMode;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 
-use super::{State, Topic, Turn};
+use super::{ShardContext, State, Topic};
 use crate::mailbox::CompactionStatus;
 
 /// Since when a topic has been unused and inactive, in monotonic milliseconds; `None` if it is not.
@@ -20,47 +20,47 @@ pub(super) struct Idleness {
 
 /// The number of further ticks for which a topic counts as active.
 #[derive(Default)]
-pub(crate) struct Liveliness(u8);
+pub(crate) struct Activity(u8);
 
-impl Liveliness {
+impl Activity {
     /// Long enough for the follow-up work of an event: a lazy cursor write, or the wait for the last receipts.
     const TICKS: u8 = 4;
 
     /// Records activity. Returns true if the topic was idle.
-    pub(crate) fn stir(&mut self) -> bool {
+    pub(crate) fn touch(&mut self) -> bool {
         std::mem::replace(&mut self.0, Self::TICKS) == 0
     }
 
     /// Records a tick. Returns true if the topic is still active.
-    pub(crate) fn fade(&mut self) -> bool {
+    pub(crate) fn tick(&mut self) -> bool {
         self.0 = self.0.saturating_sub(1);
         self.0 > 0
     }
 }
 
 /// A topic that is being deleted for inactivity. The receiver removes the topic's other data afterwards.
-pub struct Retired {
+pub struct InactiveTopicDeletion {
     pub topic: TopicName,
     pub deleted: oneshot::Receiver<Result<(), BrokerError>>,
 }
 
 impl Topic {
     /// To be called once a second.
-    pub(super) fn note_idleness(&mut self, turn: &Turn<'_>) {
-        let now_ms = turn.now.monotonic_ms;
+    pub(super) fn note_idleness(&mut self, ctx: &ShardContext<'_>) {
+        let now_ms = ctx.now.monotonic_ms;
         let since = |since: Option<u64>, holds: bool| holds.then(|| since.unwrap_or(now_ms));
         let is_unused = self.is_unused();
-        let policy = self.inactivity(turn);
+        let policy = self.inactivity(ctx);
         let is_inactive = is_unused && policy.is_some_and(|policy| self.is_without_readers(policy.mode));
-        self.upkeep.idleness = Idleness {
-            unused_since_ms: since(self.upkeep.idleness.unused_since_ms, is_unused),
-            inactive_since_ms: since(self.upkeep.idleness.inactive_since_ms, is_inactive),
+        self.maintenance.idleness = Idleness {
+            unused_since_ms: since(self.maintenance.idleness.unused_since_ms, is_unused),
+            inactive_since_ms: since(self.maintenance.idleness.inactive_since_ms, is_inactive),
         };
     }
 
     /// The topic's policy for deletion when inactive; `None` if it is never deleted for that.
-    fn inactivity(&self, turn: &Turn<'_>) -> Option<InactiveTopics> {
-        let broker = turn.env.config.inactive_topics?;
+    fn inactivity(&self, ctx: &ShardContext<'_>) -> Option<InactiveTopics> {
+        let broker = ctx.env.config.inactive_topics?;
         let policy = self.policies.inactive_topics;
         policy.delete_while_inactive.then(|| InactiveTopics {
             mode: match policy.inactive_topic_delete_mode {
@@ -80,7 +80,7 @@ impl Topic {
             && self.publishing.pending.is_empty()
             && self.consuming.creating.is_empty()
             && self.waiting.is_empty()
-            && self.looks.is_empty()
+            && self.peeks.is_empty()
             && self.property_changes.is_empty()
             && self.publishing.access.is_free()
             && self.followers.deduplication.as_ref().is_none_or(|one| !one.has_waiting())
@@ -105,13 +105,13 @@ impl Topic {
 
     /// Since when the topic has been unused, in monotonic milliseconds.
     pub(crate) fn unused_since_ms(&self) -> Option<u64> {
-        self.upkeep.idleness.unused_since_ms
+        self.maintenance.idleness.unused_since_ms
     }
 
-    pub(crate) fn close_if_unused(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn close_if_unused(&mut self, ctx: &mut ShardContext<'_>) {
         if self.is_unused() {
             // The result is ignored.
-            self.close(oneshot::channel().0, turn);
+            self.close(oneshot::channel().0, ctx);
         }
     }
 
@@ -119,7 +119,7 @@ impl Topic {
     pub(crate) fn shrink(&mut self) {
         self.publishing.shrink();
         self.waiting.shrink();
-        self.looks.shrink();
+        self.peeks.shrink();
         self.property_changes.shrink();
         self.consuming.creating.shrink();
         self.consuming.returning.shrink();
@@ -130,14 +130,14 @@ impl Topic {
     }
 
     /// Deletes the topic if it has been inactive for long enough and nothing of it has to be retained.
-    pub(crate) fn delete_if_inactive(&mut self, turn: &mut Turn<'_>) {
-        let Some(policy) = self.inactivity(turn) else { return };
+    pub(crate) fn delete_if_inactive(&mut self, ctx: &mut ShardContext<'_>) {
+        let Some(policy) = self.inactivity(ctx) else { return };
         // A client may have connected since the last tick.
         if is_system(&self.name) || !self.is_unused() || !self.is_without_readers(policy.mode) {
             return;
         }
-        let Some(since_ms) = self.upkeep.idleness.inactive_since_ms else { return };
-        let inactive_ms = u128::from(turn.now.monotonic_ms.saturating_sub(since_ms));
+        let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };
+        let inactive_ms = u128::from(ctx.now.monotonic_ms.saturating_sub(since_ms));
         let retained = match self.ledger.managed().map(ManagedLedger::config) {
             Some(config) => match config.retention.time {
                 RetentionTime::Unlimited => true,
@@ -149,13 +149,13 @@ impl Topic {
             return;
         }
         // If too many deletions are in progress, this topic waits for the next check.
-        let Ok(place) = turn.env.retired.try_reserve() else { return };
+        let Ok(permit) = ctx.env.retired.try_reserve() else { return };
         tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, deleted) = oneshot::channel();
-        place.send(Retired { topic: self.name.clone(), deleted });
+        permit.send(InactiveTopicDeletion { topic: self.name.clone(), deleted });
         // The result of the close is ignored.
         let (closed, _) = oneshot::channel();
         self.delete = Some(reply);
-        self.close(closed, turn);
+        self.close(closed, ctx);
     }
 }

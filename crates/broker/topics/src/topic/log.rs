@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use bookkeeper_proto::AddDone;
 use managed_ledger::{
-    Ack, CloseError, CursorId, CursorStats, Effect, Effects, Entry, Event, Kept, ManagedLedger, ManagedLedgerConfig,
-    NewCursor, NewEntry, Now, Position, Read, ReadError, ReadLimit, Scanned, Stats,
+    Ack, CloseError, CursorId, CursorStats, Effect, Effects, Entry, Event, ManagedLedger, ManagedLedgerConfig,
+    NewCursor, NewEntry, Now, Position, Read, ReadError, ReadLimit, Scanned, Stats, TrimKeeps,
 };
 use pulsar_proto::entry_facts;
 
 pub(crate) enum TopicLog {
     Managed(Box<ManagedLedger>),
-    Passing(Box<Passing>),
+    NonPersistent(Box<NonPersistentLog>),
 }
 
 /// The log of a non-persistent topic. It holds only the entries of the shard's current loop iteration.
 ///
 /// Its positions only order the entries; clients see the id 0:0 for every message.
 #[derive(Default)]
-pub(crate) struct Passing {
+pub(crate) struct NonPersistentLog {
     entries: Vec<Entry>,
     /// The number of messages in `entries`.
     messages: u64,
@@ -32,12 +32,12 @@ pub(crate) struct Passing {
 }
 
 /// The message id of every message on a non-persistent topic.
-const PASSING_ID: Position = Position::new(0, 0);
+const NON_PERSISTENT_ID: Position = Position::new(0, 0);
 
 /// The capacity, in entries, that is kept between loop iterations.
 const KEPT_ENTRIES: usize = 1024;
 
-impl Passing {
+impl NonPersistentLog {
     /// The number of messages published in this loop iteration.
     pub(super) fn messages(&self) -> u64 {
         self.messages
@@ -48,7 +48,7 @@ impl Passing {
     }
 
     /// Drops the entries at the end of the loop iteration, whether or not they were delivered.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.first += self.entries.len() as i64;
         self.entries.clear();
         // Release the capacity left by a burst.
@@ -60,7 +60,7 @@ impl Passing {
         let position = self.end();
         self.messages += u64::from(entry.messages);
         self.entries.push(Entry::new(position, entry.payload));
-        out.push(Effect::Added { token: entry.token, position: PASSING_ID, index: 0 });
+        out.push(Effect::Added { token: entry.token, position: NON_PERSISTENT_ID, index: 0 });
         out.push(Effect::NewEntries);
     }
 
@@ -79,7 +79,7 @@ impl TopicLog {
     pub(super) fn shown_as(&self) -> Option<Position> {
         match self {
             TopicLog::Managed(_) => None,
-            TopicLog::Passing(_) => Some(PASSING_ID),
+            TopicLog::NonPersistent(_) => Some(NON_PERSISTENT_ID),
         }
     }
 
@@ -87,28 +87,28 @@ impl TopicLog {
     pub(super) fn managed(&self) -> Option<&ManagedLedger> {
         match self {
             TopicLog::Managed(ledger) => Some(ledger),
-            TopicLog::Passing(_) => None,
+            TopicLog::NonPersistent(_) => None,
         }
     }
 
     pub(super) fn managed_mut(&mut self) -> Option<&mut ManagedLedger> {
         match self {
             TopicLog::Managed(ledger) => Some(ledger),
-            TopicLog::Passing(_) => None,
+            TopicLog::NonPersistent(_) => None,
         }
     }
 
     pub(super) fn add(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.add(now, entry, out),
-            TopicLog::Passing(passing) => passing.add(entry, out),
+            TopicLog::NonPersistent(passing) => passing.add(entry, out),
         }
     }
 
     pub(super) fn read(&mut self, reader: u64, from: Position, limit: ReadLimit, out: &mut Effects) -> Read {
         match self {
             TopicLog::Managed(ledger) => ledger.read(reader, from, limit, out),
-            TopicLog::Passing(passing) => passing.read(from, limit),
+            TopicLog::NonPersistent(passing) => passing.read(from, limit),
         }
     }
 
@@ -116,7 +116,7 @@ impl TopicLog {
     pub(super) fn key_hash(&mut self, entry: &Entry) -> u32 {
         match self {
             TopicLog::Managed(ledger) => ledger.key_hash(entry),
-            TopicLog::Passing(_) => entry_facts::key_hash(&entry.data),
+            TopicLog::NonPersistent(_) => entry_facts::key_hash(&entry.data),
         }
     }
 
@@ -148,7 +148,7 @@ impl TopicLog {
     pub(super) fn close(&mut self, now: Now, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.close(now, token, out),
-            TopicLog::Passing(_) => out.push(Effect::Closed { token, result: Ok(()) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::Closed { token, result: Ok(()) }),
         }
     }
 
@@ -179,7 +179,7 @@ impl TopicLog {
     pub(super) fn create_cursor(&mut self, now: Now, new: NewCursor, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.create_cursor(now, new, token, out),
-            TopicLog::Passing(passing) => {
+            TopicLog::NonPersistent(passing) => {
                 passing.last_cursor += 1;
                 out.push(Effect::CursorCreated { token, result: Ok(CursorId(passing.last_cursor)) });
             }
@@ -189,7 +189,7 @@ impl TopicLog {
     pub(super) fn delete_cursor(&mut self, id: CursorId, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.delete_cursor(id, token, out),
-            TopicLog::Passing(_) => out.push(Effect::CursorDeleted { token, result: Ok(()) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::CursorDeleted { token, result: Ok(()) }),
         }
     }
 
@@ -212,7 +212,7 @@ impl TopicLog {
     ) {
         match self {
             TopicLog::Managed(ledger) => ledger.set_subscription_properties(now, id, properties, token, out),
-            TopicLog::Passing(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
         }
     }
 
@@ -220,7 +220,7 @@ impl TopicLog {
     pub(super) fn ack(&mut self, now: Now, id: CursorId, ack: &Ack, token: Option<u64>, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.ack(now, id, ack, token, out),
-            TopicLog::Passing(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
+            TopicLog::NonPersistent(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
         }
     }
 
@@ -244,7 +244,7 @@ impl TopicLog {
     }
 
     /// Whether `error` reports lost entries and readers are configured to skip them.
-    pub(super) fn passes_over(&self, error: &ReadError) -> bool {
+    pub(super) fn skips_lost(&self, error: &ReadError) -> bool {
         error.lost().is_some() && self.managed().is_some_and(|ledger| ledger.config().skips_lost_entries)
     }
 
@@ -259,7 +259,7 @@ impl TopicLog {
     pub(super) fn next_unacked(&self, id: CursorId, from: Position) -> Position {
         match self {
             TopicLog::Managed(ledger) => ledger.next_unacked(id, from),
-            TopicLog::Passing(_) => from,
+            TopicLog::NonPersistent(_) => from,
         }
     }
 
@@ -293,7 +293,7 @@ impl TopicLog {
     ) {
         match self {
             TopicLog::Managed(ledger) => ledger.reset_cursor(now, id, mark_delete, token, out),
-            TopicLog::Passing(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
+            TopicLog::NonPersistent(_) => out.extend(token.map(|token| Effect::AckDone { token, result: Ok(()) })),
         }
     }
 
@@ -310,28 +310,28 @@ impl TopicLog {
     pub(super) fn find_published(&mut self, before_ms: u64, after: Position, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.find_published(before_ms, after, token, out),
-            TopicLog::Passing(_) => out.push(Effect::Found { token, result: Ok(None) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::Found { token, result: Ok(None) }),
         }
     }
 
     pub(super) fn scan(&mut self, id: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.scan(id, from, max_entries, token, out),
-            TopicLog::Passing(_) => out.push(Effect::Scanned { token, result: Ok(Scanned::default()) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::Scanned { token, result: Ok(Scanned::default()) }),
         }
     }
 
     pub(super) fn terminate(&mut self, now: Now, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.terminate(now, token, out),
-            TopicLog::Passing(_) => out.push(Effect::Terminated { token, result: Err(CloseError::Closed) }),
+            TopicLog::NonPersistent(_) => out.push(Effect::Terminated { token, result: Err(CloseError::Closed) }),
         }
     }
 
-    pub(super) fn order_trim(&mut self, now: Now, kept: Kept, token: u64, out: &mut Effects) {
+    pub(super) fn order_trim(&mut self, now: Now, kept: TrimKeeps, token: u64, out: &mut Effects) {
         match self {
-            TopicLog::Managed(ledger) => ledger.order_trim(now, kept, token, out),
-            TopicLog::Passing(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
+            TopicLog::Managed(ledger) => ledger.request_trim(now, kept, token, out),
+            TopicLog::NonPersistent(_) => out.push(Effect::AckDone { token, result: Ok(()) }),
         }
     }
 
@@ -361,7 +361,7 @@ impl TopicLog {
     ) -> bool {
         match self {
             TopicLog::Managed(ledger) => ledger.change_properties(changes, token, out),
-            TopicLog::Passing(_) => {
+            TopicLog::NonPersistent(_) => {
                 out.push(Effect::AckDone { token, result: Ok(()) });
                 true
             }

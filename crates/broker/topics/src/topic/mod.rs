@@ -8,13 +8,12 @@ mod backlog_quota;
 mod consumers;
 mod delayed;
 mod dispatch;
-mod ending;
 mod expiry;
 mod followers;
 mod idleness;
 mod log;
-mod looks;
 mod owners;
+mod peeks;
 mod pending_acks;
 mod positions;
 mod properties;
@@ -22,8 +21,9 @@ mod publishing;
 mod quota_checks;
 mod rates;
 mod stats;
-mod storing;
+mod storage_metrics;
 mod subscriptions;
+mod termination;
 mod throttling;
 mod unused_subscriptions;
 
@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{BookieError, LedgerId};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::{Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, Position};
 use policies::Effective;
 use pulsar_proto::TopicName;
@@ -41,32 +41,34 @@ use small_collections::OnDemand;
 use tokio::sync::{mpsc, oneshot};
 
 use self::followers::{Followers, is_reserved};
-use self::idleness::{Idleness, Liveliness};
-use self::looks::{Look, no_subscription};
-use self::owners::{Owner, Tokens};
+use self::idleness::{Activity, Idleness};
+use self::owners::{TokenOwner, Tokens};
+use self::peeks::{Peek, no_subscription};
 use self::properties::PendingChanges;
 use self::publishing::Publishing;
 use self::quota_checks::QuotaChecking;
-use self::stats::Measures;
-use self::subscriptions::{Consuming, Waiting};
+use self::stats::TopicMeters;
+use self::subscriptions::{Consuming, PendingOperation};
 use self::throttling::Throttling;
 use crate::ack_log::AckLog;
-use crate::chores::Chore;
+use crate::background_tasks::BackgroundTask;
 use crate::mailbox::{Mailbox, Reply, TopicRequest};
 use crate::moves::MoveEnd;
 use crate::outbound::{OutboundBudget, Outboxes};
 
-pub(crate) use self::followers::compaction::ReadsCompacted;
-pub use self::followers::transactions::{place, position_of};
-pub use self::idleness::Retired;
+pub(crate) use self::followers::compaction::CompactedReader;
+pub use self::followers::transactions::{from_txn_position, to_txn_position};
+pub use self::idleness::InactiveTopicDeletion;
 pub(crate) use self::log::TopicLog;
-pub(crate) use self::pending_acks::Holds;
+pub(crate) use self::pending_acks::PendingAckState;
 pub use self::publishing::ProducerNames;
 pub(crate) use self::rates::Rates;
 pub(crate) use self::rates::Window;
 pub(crate) use self::stats::{DropRate, log_stats};
-pub use self::storing::{PUBLISH_US, PublishCounts, PublishLatencies, ReadRate, Spread, StorageMetrics};
-pub(crate) use self::unused_subscriptions::Use;
+pub use self::storage_metrics::{
+    PUBLISH_US, PublishCounts, PublishLatencies, ReadRate, StorageMetrics, WindowHistogram,
+};
+pub(crate) use self::unused_subscriptions::Usage;
 
 /// How long a closing topic waits for its pending publishes to be answered. A commit takes milliseconds, so a write
 /// that takes this long is stuck on unreachable bookies, and by then another broker may own the topic.
@@ -76,19 +78,19 @@ const DRAIN_MS: u64 = 2000;
 pub(crate) const MAX_TICKS_APART: usize = 16;
 
 /// The parts of its shard that a topic may use during one loop iteration.
-pub(crate) struct Turn<'a> {
+pub(crate) struct ShardContext<'a> {
     pub now: Now,
     /// Effects for the shard to perform, in order.
     pub effects: &'a mut Effects,
     pub out: &'a mut Outboxes,
     pub env: &'a Env,
     /// Tasks for the shard to run in the background.
-    pub chores: &'a mut Vec<Chore>,
+    pub background_tasks: &'a mut Vec<BackgroundTask>,
     /// The next key of a producer or consumer, unique in the shard.
     pub next_key: &'a mut u64,
 }
 
-impl Turn<'_> {
+impl ShardContext<'_> {
     fn key(&mut self) -> u64 {
         *self.next_key += 1;
         *self.next_key
@@ -106,7 +108,7 @@ pub struct Env {
     /// The index of this shard in the broker.
     pub shard: usize,
     /// Receives the topics that are deleted for inactivity.
-    pub retired: mpsc::Sender<Retired>,
+    pub retired: mpsc::Sender<InactiveTopicDeletion>,
     pub publishes: PublishLatencies,
 }
 
@@ -128,12 +130,12 @@ pub(crate) struct Topic {
     /// The topic is already in the shard's list of topics to dispatch.
     pub listed: bool,
     /// A request for a call of [`Topic::on_timer`] at this monotonic time. The shard takes it and starts a timer.
-    pub call_at_ms: Option<u64>,
+    pub timer_request_ms: Option<u64>,
     /// The earliest requested timer that has not fired yet.
-    called_at_ms: Option<u64>,
+    next_timer_ms: Option<u64>,
     /// The topic is in the shard's list of topics with cached entries.
     pub caching: bool,
-    pub liveliness: Liveliness,
+    pub activity: Activity,
     /// Set if the topic is about to be closed for a move.
     moving: Option<MoveEnd>,
     /// Set if the topic is to be deleted once it is closed.
@@ -145,21 +147,21 @@ pub(crate) struct Topic {
     consuming: Consuming,
     followers: Followers,
     /// The operations in flight in the managed ledger, by token.
-    waiting: OnDemand<FxHashMap<u64, Waiting>>,
+    waiting: OnDemand<FxHashMap<u64, PendingOperation>>,
     /// The peeks whose read is in flight, by reader id.
-    looks: OnDemand<FxHashMap<u64, Look>>,
+    peeks: OnDemand<FxHashMap<u64, Peek>>,
     property_changes: OnDemand<VecDeque<PendingChanges>>,
     /// Termination of the topic has begun or completed.
     terminating: bool,
     tokens: Tokens,
-    upkeep: Upkeep,
-    measures: Measures,
+    maintenance: Maintenance,
+    measures: TopicMeters,
     /// `None` if no rate limit applies.
     throttling: Option<Box<Throttling>>,
 }
 
 /// The state of the topic's periodic checks.
-struct Upkeep {
+struct Maintenance {
     idleness: Idleness,
     quota: QuotaChecking,
     expiry_window: rates::Window,
@@ -173,7 +175,7 @@ enum State {
     Interrupted(Box<BookieError>),
     /// The backlog exceeds its quota. Producers are closed as soon as their publishes are answered, so that nothing is
     /// stored twice. New producers are rejected while the quota is exceeded.
-    SendingProducersAway,
+    DisconnectingProducers,
     /// The topic is closing and its consumers are disconnected. The managed ledger is closed once the last publish and
     /// the last acknowledgement are answered. Producers are disconnected then, or at `until_ms`.
     Draining {
@@ -192,7 +194,7 @@ impl Topic {
         term: u64,
         policies: Arc<Effective>,
         ledger: TopicLog,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Self {
         let partition = name.partition_index().and_then(|index| i32::try_from(index).ok()).unwrap_or(-1);
         // An epoch that does not parse was not written by a broker, so numbering restarts.
@@ -208,10 +210,10 @@ impl Topic {
             state: State::Open,
             dirty: false,
             listed: false,
-            call_at_ms: None,
-            called_at_ms: None,
+            timer_request_ms: None,
+            next_timer_ms: None,
             caching: false,
-            liveliness: Liveliness::default(),
+            activity: Activity::default(),
             moving: None,
             delete: None,
             new_ack_logs: OnDemand::default(),
@@ -219,28 +221,28 @@ impl Topic {
             consuming: Consuming::default(),
             followers: Followers::default(),
             waiting: OnDemand::default(),
-            looks: OnDemand::default(),
+            peeks: OnDemand::default(),
             property_changes: OnDemand::default(),
             terminating: false,
             tokens: Tokens::default(),
-            upkeep: Upkeep {
+            maintenance: Maintenance {
                 idleness: Idleness::default(),
                 quota: QuotaChecking::default(),
-                expiry_window: rates::Window::new(turn.now.monotonic_ms),
-                unused_window: rates::Window::new(turn.now.monotonic_ms),
+                expiry_window: rates::Window::new(ctx.now.monotonic_ms),
+                unused_window: rates::Window::new(ctx.now.monotonic_ms),
             },
-            measures: Measures::new(turn.now.monotonic_ms),
+            measures: TopicMeters::new(ctx.now.monotonic_ms),
             throttling: None,
         };
         for (cursor, name) in topic.ledger.cursors() {
             // System cursors (`pulsar.dedup`, `__compaction`, `pulsar.repl.…`) are not subscriptions.
             if !is_reserved(&name) {
                 let properties = topic.ledger.cursor_properties(cursor);
-                topic.add_subscription(name.into(), cursor, true, properties, turn);
+                topic.add_subscription(name.into(), cursor, true, properties, ctx);
             }
         }
-        topic.open_compaction(turn);
-        topic.open_transactions(turn);
+        topic.open_compaction(ctx);
+        topic.open_transactions(ctx);
         topic
     }
 
@@ -256,26 +258,26 @@ impl Topic {
         policies: Arc<Effective>,
         group: SharedLimits,
         config: Arc<ManagedLedgerConfig>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         self.policies = policies;
         self.group = group;
         self.ledger.set_config(config);
-        self.take_over_settings(turn);
+        self.apply_settings(ctx);
     }
 
     /// Applies the current policies and broker settings to quotas, subscriptions, deduplication, compaction and rate
     /// limits.
-    pub(crate) fn take_over_settings(&mut self, turn: &mut Turn<'_>) {
-        self.set_quotas(&turn.env.config);
-        let limits = self.limits(turn);
+    pub(crate) fn apply_settings(&mut self, ctx: &mut ShardContext<'_>) {
+        self.set_quotas(&ctx.env.config);
+        let limits = self.limits(ctx);
         self.consuming
             .subscriptions
             .values_mut()
             .for_each(|subscription| self.dirty |= subscription.set_limits(limits));
-        self.settle_deduplication(turn);
-        self.settle_compaction(turn);
-        self.set_rates(turn);
+        self.reconcile_deduplication(ctx);
+        self.advance_compaction(ctx);
+        self.set_rates(ctx);
     }
 
     /// The version of the managed ledger's metadata as this topic last wrote it; `None` for a non-persistent topic.
@@ -288,7 +290,7 @@ impl Topic {
     }
 
     /// Whether no producer or consumer is connected and no acknowledgement receipt is outstanding.
-    pub(crate) fn is_deserted(&self) -> bool {
+    pub(crate) fn has_no_clients(&self) -> bool {
         self.publishing.producers.is_empty() && self.consuming.consumers.is_empty() && !owes_receipts(&self.waiting)
     }
 
@@ -299,14 +301,14 @@ impl Topic {
             Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
         };
         match &self.state {
-            State::Open | State::SendingProducersAway => Ok(()),
-            State::Interrupted(cause) => refuse(format!("temporarily unavailable: {}", Chain(&**cause))),
+            State::Open | State::DisconnectingProducers => Ok(()),
+            State::Interrupted(cause) => refuse(format!("temporarily unavailable: {}", ErrorChain(&**cause))),
             State::Draining { .. } | State::Closing(_) | State::Closed => refuse("already fenced".to_owned()),
         }
     }
 
     /// Handles a request that needs the topic to be open.
-    pub(crate) fn request(&mut self, request: TopicRequest, turn: &mut Turn<'_>) {
+    pub(crate) fn request(&mut self, request: TopicRequest, ctx: &mut ShardContext<'_>) {
         if matches!(self.state, State::Draining { .. } | State::Closing(_) | State::Closed)
             && !matches!(request, TopicRequest::Close { .. })
             && let Err(error) = self.check_open()
@@ -319,22 +321,22 @@ impl Topic {
         }
         match request {
             TopicRequest::CreateProducer { request, reply } => {
-                self.create_producer_with_subscription(request, reply, turn);
+                self.create_producer_with_subscription(request, reply, ctx);
             }
-            TopicRequest::Subscribe { request, reply } => match self.check_subscribe_rate(&request, turn) {
-                Ok(()) => self.subscribe(request, reply, turn),
+            TopicRequest::Subscribe { request, reply } => match self.check_subscribe_rate(&request, ctx) {
+                Ok(()) => self.subscribe(request, reply, ctx),
                 Err(error) => drop(reply.send(Err(error))),
             },
-            TopicRequest::Rival { subscription, sub_type, keys, reply } => {
+            TopicRequest::ConflictingConsumer { subscription, sub_type, keys, reply } => {
                 let subscription = self.consuming.subscriptions.get(subscription.as_str());
-                let rival = subscription.and_then(|subscription| subscription.rival(sub_type, &keys));
-                drop(reply.send(Ok(rival.map(|consumer| turn.out.outbox(consumer.slot).clone()))));
+                let rival = subscription.and_then(|subscription| subscription.conflicting_consumer(sub_type, &keys));
+                drop(reply.send(Ok(rival.map(|consumer| ctx.out.outbox(consumer.slot).clone()))));
             }
-            TopicRequest::Close { reply } => self.close(reply, turn),
+            TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
             TopicRequest::Stats { detail, reply } => {
-                drop(reply.send(Ok(Box::new(self.stats(detail, turn.env, turn.now)))))
+                drop(reply.send(Ok(Box::new(self.stats(detail, ctx.env, ctx.now)))))
             }
             TopicRequest::InternalStats { reply } => drop(reply.send(Ok(Box::new(self.internal_stats())))),
             TopicRequest::Subscriptions { reply } => {
@@ -343,31 +345,31 @@ impl Topic {
                 drop(reply.send(Ok(names)));
             }
             TopicRequest::CreateSubscription { name, start, reply } => {
-                self.create_subscription(&name, start, reply, turn);
+                self.create_subscription(&name, start, reply, ctx);
             }
             TopicRequest::Subscription { name, request } => {
                 match self.consuming.subscriptions.get_key_value(name.as_str()) {
-                    Some((name, _)) => self.subscription_request(&name.clone(), request, turn),
+                    Some((name, _)) => self.subscription_request(&name.clone(), request, ctx),
                     None => request.refuse(no_subscription(&name, self.name.as_str())),
                 }
             }
-            TopicRequest::LastMessageId { reply } => self.last_message_id(None, reply, turn),
-            TopicRequest::Entry { which, reply } => self.entry(which, reply, turn),
-            TopicRequest::FindPublished { at_ms, reply } => self.find_published(at_ms, reply, turn),
-            TopicRequest::Terminate { reply } => self.terminate(reply, turn),
-            TopicRequest::SkipUncompacted { reply } => self.skip_uncompacted(reply, turn),
+            TopicRequest::LastMessageId { reply } => self.last_message_id(None, reply, ctx),
+            TopicRequest::Entry { which, reply } => self.entry(which, reply, ctx),
+            TopicRequest::FindPublished { at_ms, reply } => self.find_published(at_ms, reply, ctx),
+            TopicRequest::Terminate { reply } => self.terminate(reply, ctx),
+            TopicRequest::SkipUncompacted { reply } => self.skip_uncompacted(reply, ctx),
             TopicRequest::Trim { kept, reply } => {
-                let token = self.token(Waiting::Moved { reply });
-                self.ledger.order_trim(turn.now, kept, token, turn.effects);
+                let token = self.token(PendingOperation::Moved { reply });
+                self.ledger.order_trim(ctx.now, kept, token, ctx.effects);
             }
-            TopicRequest::Compact { reply } => self.compact(reply, turn),
+            TopicRequest::Compact { reply } => self.compact(reply, ctx),
             TopicRequest::EndTransaction { id, outcome, oldest, reply } => {
-                self.end_transaction(id, outcome, oldest, reply, turn);
+                self.end_transaction(id, outcome, oldest, reply, ctx);
             }
-            TopicRequest::Transactions { about, from, reply } => self.buffer_stats(about, from, reply, turn),
+            TopicRequest::Transactions { about, from, reply } => self.buffer_stats(about, from, reply, ctx),
             TopicRequest::CompactionStatus { reply } => drop(reply.send(Ok(self.compaction_status()))),
             TopicRequest::Properties { reply } => drop(reply.send(Ok(self.properties()))),
-            TopicRequest::ChangeProperties { changes, reply } => self.change_properties(changes, reply, turn),
+            TopicRequest::ChangeProperties { changes, reply } => self.change_properties(changes, reply, ctx),
             TopicRequest::Delete { force, reply } => {
                 if !force && (!self.publishing.producers.is_empty() || !self.consuming.consumers.is_empty()) {
                     let message = format!("Topic {} has active producers/subscriptions", self.name);
@@ -376,53 +378,53 @@ impl Topic {
                 self.delete = Some(reply);
                 // The caller waits for the deletion, not for the close.
                 let (closed, _) = oneshot::channel();
-                self.close(closed, turn);
+                self.close(closed, ctx);
             }
         }
     }
 
     /// Handles an effect of the managed ledger that is addressed to the topic.
-    pub(crate) fn on_effect(&mut self, effect: Effect, turn: &mut Turn<'_>) {
+    pub(crate) fn on_effect(&mut self, effect: Effect, ctx: &mut ShardContext<'_>) {
         match effect {
-            Effect::Added { token, .. } if Owner::of(token) == Owner::Transactions => {
+            Effect::Added { token, .. } if TokenOwner::of(token) == TokenOwner::Transactions => {
                 self.marker_written(token, Ok(()))
             }
             Effect::Added { token, position, .. } => {
-                self.publish_added(token, position, turn);
-                self.sequence_stored(token, position, turn);
+                self.publish_added(token, position, ctx);
+                self.sequence_stored(token, position, ctx);
             }
-            Effect::AddFailed { token, error } if Owner::of(token) == Owner::Transactions => {
+            Effect::AddFailed { token, error } if TokenOwner::of(token) == TokenOwner::Transactions => {
                 self.marker_written(token, Err(error));
             }
             Effect::AddFailed { token, error } => {
-                self.publish_failed(token, &error, turn);
+                self.publish_failed(token, &error, ctx);
                 self.sequence_failed(token);
             }
-            Effect::CursorCreated { token, result } => match Owner::of(token) {
-                Owner::Deduplication => self.deduplication_done(token, result.map(drop), turn),
-                Owner::Compaction => self.compaction_done(token, result.map(drop), turn),
-                _ => self.cursor_created(token, result, turn),
+            Effect::CursorCreated { token, result } => match TokenOwner::of(token) {
+                TokenOwner::Deduplication => self.deduplication_done(token, result.map(drop), ctx),
+                TokenOwner::Compaction => self.compaction_done(token, result.map(drop), ctx),
+                _ => self.cursor_created(token, result, ctx),
             },
-            Effect::CursorDeleted { token, result } => match Owner::of(token) {
-                Owner::Deduplication => self.deduplication_done(token, result, turn),
-                _ => self.cursor_deleted(token, result, turn),
+            Effect::CursorDeleted { token, result } => match TokenOwner::of(token) {
+                TokenOwner::Deduplication => self.deduplication_done(token, result, ctx),
+                _ => self.cursor_deleted(token, result, ctx),
             },
-            Effect::AckDone { token, result } => match Owner::of(token) {
-                Owner::Deduplication => self.deduplication_done(token, result, turn),
-                Owner::Compaction => self.compaction_done(token, result, turn),
-                _ => self.ack_done(token, result, turn),
+            Effect::AckDone { token, result } => match TokenOwner::of(token) {
+                TokenOwner::Deduplication => self.deduplication_done(token, result, ctx),
+                TokenOwner::Compaction => self.compaction_done(token, result, ctx),
+                _ => self.ack_done(token, result, ctx),
             },
-            Effect::EntriesRead { reader, from, result } => match Owner::of(reader) {
-                Owner::Deduplication => self.sequences_read(reader, from, result, turn),
-                Owner::Looks => self.looked(reader, from, result, turn),
-                Owner::Transactions => self.transactions_read(reader, from, result, turn),
-                _ => self.entries_read(reader, from, result, turn),
+            Effect::EntriesRead { reader, from, result } => match TokenOwner::of(reader) {
+                TokenOwner::Deduplication => self.sequences_read(reader, from, result, ctx),
+                TokenOwner::Peeks => self.on_peek_read(reader, from, result, ctx),
+                TokenOwner::Transactions => self.transactions_read(reader, from, result, ctx),
+                _ => self.entries_read(reader, from, result, ctx),
             },
             Effect::NewEntries => self.dirty = true,
             Effect::WritesInterrupted { cause } => {
                 // The managed ledger has already logged the failure.
                 tracing::info!(topic = %self.name, error = %cause, "disconnecting producers until writes are possible again");
-                if matches!(self.state, State::Open | State::SendingProducersAway) {
+                if matches!(self.state, State::Open | State::DisconnectingProducers) {
                     self.state = State::Interrupted(Box::new(cause));
                 }
             }
@@ -430,18 +432,18 @@ impl Topic {
                 tracing::info!(topic = %self.name, "writes resumed");
                 if matches!(self.state, State::Interrupted(_)) {
                     self.state = State::Open;
-                    self.read_sequences_again(turn);
-                    self.promote(turn);
+                    self.read_sequences_again(ctx);
+                    self.promote(ctx);
                 }
             }
             Effect::Fenced { reason } => {
                 tracing::warn!(topic = %self.name, reason, "topic fenced: closing it");
-                self.disconnect_all(turn);
+                self.disconnect_all(ctx);
                 self.finish_close(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, reason)));
             }
-            Effect::Found { token, result } => self.found(token, result, turn),
+            Effect::Found { token, result } => self.found(token, result, ctx),
             Effect::Scanned { token, result } => self.scanned(token, result),
-            Effect::Terminated { token, result } => self.terminated(token, result, turn),
+            Effect::Terminated { token, result } => self.terminated(token, result, ctx),
             Effect::Closed { result, .. } => {
                 if let Err(error) = result {
                     tracing::warn!(topic = %self.name, %error, "topic closed without storing its final state; it is recovered when it is next opened");
@@ -450,15 +452,19 @@ impl Topic {
             }
             Effect::Append { .. } | Effect::Run(_) => unreachable!("the shard performs these"),
         }
-        self.after_publish(turn);
+        self.after_publish(ctx);
     }
 
-    pub(crate) fn on_event(&mut self, event: Event, turn: &mut Turn<'_>) {
-        self.ledger.on_event(turn.now, event, turn.effects);
+    pub(crate) fn on_event(&mut self, event: Event, ctx: &mut ShardContext<'_>) {
+        self.ledger.on_event(ctx.now, event, ctx.effects);
     }
 
-    pub(crate) fn appended(&mut self, done: impl IntoIterator<Item = bookkeeper_proto::AddDone>, turn: &mut Turn<'_>) {
-        self.ledger.appended(turn.now, done, turn.effects);
+    pub(crate) fn appended(
+        &mut self,
+        done: impl IntoIterator<Item = bookkeeper_proto::AddDone>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        self.ledger.appended(ctx.now, done, ctx.effects);
     }
 
     pub(crate) fn has_cached(&self) -> bool {
@@ -471,99 +477,99 @@ impl Topic {
         self.caching
     }
 
-    pub(crate) fn tick(&mut self, turn: &mut Turn<'_>) {
-        let window_ms = turn.env.config.stats_window.as_millis() as u64;
-        if let Some(elapsed_ms) = self.measures.window.ended(turn.now.monotonic_ms, window_ms) {
+    pub(crate) fn tick(&mut self, ctx: &mut ShardContext<'_>) {
+        let window_ms = ctx.env.config.stats_window.as_millis() as u64;
+        if let Some(elapsed_ms) = self.measures.window.ended(ctx.now.monotonic_ms, window_ms) {
             self.measure_rates(elapsed_ms);
-            self.set_dispatch_rates(turn);
+            self.set_dispatch_rates(ctx);
         }
-        self.retry_reads(turn.now.monotonic_ms);
-        self.store_epoch(turn);
-        self.drop_abandoned(turn);
-        self.store_properties(turn);
-        self.tick_deduplication(turn);
-        self.tick_transactions(turn);
-        self.tick_ack_logs(turn.now);
-        self.tick_compaction(turn);
+        self.retry_reads(ctx.now.monotonic_ms);
+        self.store_epoch(ctx);
+        self.drop_abandoned(ctx);
+        self.store_properties(ctx);
+        self.tick_deduplication(ctx);
+        self.tick_transactions(ctx);
+        self.tick_ack_logs(ctx.now);
+        self.tick_compaction(ctx);
         self.tick_delays();
-        self.note_idleness(turn);
-        self.expire_by_age(turn);
-        self.delete_unused_subscriptions(turn);
+        self.note_idleness(ctx);
+        self.expire_by_age(ctx);
+        self.delete_unused_subscriptions(ctx);
         if let State::Draining { until_ms, .. } = self.state
-            && until_ms <= turn.now.monotonic_ms
+            && until_ms <= ctx.now.monotonic_ms
         {
-            self.disconnect_producers(turn);
+            self.disconnect_producers(ctx);
             // A dropped `AckReceipt` tells the client that the outcome is unknown.
-            self.waiting.retain(|_, waiting| !matches!(waiting, Waiting::Ack(_)));
+            self.waiting.retain(|_, waiting| !matches!(waiting, PendingOperation::Ack(_)));
             self.give_up_ack_logs();
-            self.after_publish(turn);
+            self.after_publish(ctx);
         }
-        self.ledger.tick(turn.now, turn.effects);
+        self.ledger.tick(ctx.now, ctx.effects);
     }
 
     /// Requests a timer for `due_ms`, unless an earlier one is pending.
-    fn call_at(&mut self, due_ms: Option<u64>) {
-        if let Some(due_ms) = due_ms.filter(|due_ms| self.called_at_ms.is_none_or(|earlier| *due_ms < earlier)) {
-            (self.call_at_ms, self.called_at_ms) = (Some(due_ms), Some(due_ms));
+    fn request_timer(&mut self, due_ms: Option<u64>) {
+        if let Some(due_ms) = due_ms.filter(|due_ms| self.next_timer_ms.is_none_or(|earlier| *due_ms < earlier)) {
+            (self.timer_request_ms, self.next_timer_ms) = (Some(due_ms), Some(due_ms));
         }
     }
 
     /// Requests a timer for the next delayed message.
-    fn call_for_delayed(&mut self, turn: &Turn<'_>) {
+    fn request_delay_timer(&mut self, ctx: &ShardContext<'_>) {
         let next = self.consuming.subscriptions.values().filter_map(|one| one.delayed_due_ms()).min();
-        let wait_ms = next.map(|due_ms| due_ms.saturating_sub(turn.now.unix_ms));
+        let wait_ms = next.map(|due_ms| due_ms.saturating_sub(ctx.now.unix_ms));
         // Timers cannot be cancelled and would pile up. Until the time is near, each tick leads here again.
         let near_ms = wait_ms.filter(|wait_ms| *wait_ms <= 2000 * MAX_TICKS_APART as u64);
-        self.call_at(near_ms.map(|wait_ms| turn.now.monotonic_ms + wait_ms));
+        self.request_timer(near_ms.map(|wait_ms| ctx.now.monotonic_ms + wait_ms));
     }
 
     /// Does the work that was waiting for a timer.
-    pub(crate) fn time_came(&mut self, turn: &mut Turn<'_>) {
-        let now_ms = turn.now.monotonic_ms;
-        self.called_at_ms = None;
+    pub(crate) fn on_timer(&mut self, ctx: &mut ShardContext<'_>) {
+        let now_ms = ctx.now.monotonic_ms;
+        self.next_timer_ms = None;
         // Throttled subscriptions may be able to continue.
         self.dirty |= self.throttling.is_some();
         let mut next: Option<u64> = None;
         for subscription in self.consuming.subscriptions.values_mut() {
-            self.dirty |= subscription.time_came(now_ms, turn.out);
-            self.dirty |= subscription.wake_for_delayed(turn.now.unix_ms);
+            self.dirty |= subscription.on_timer(now_ms, ctx.out);
+            self.dirty |= subscription.wake_for_delayed(ctx.now.unix_ms);
             next = next.into_iter().chain(subscription.due_ms()).min();
         }
-        self.call_at(next);
+        self.request_timer(next);
         // A dispatch requests its own timer, usually for an earlier time.
         if !self.dirty {
-            self.call_for_delayed(turn);
+            self.request_delay_timer(ctx);
         }
     }
 
     /// Whether the topic is neither closed nor closing.
-    fn is_staying(&self) -> bool {
-        matches!(self.state, State::Open | State::Interrupted(_) | State::SendingProducersAway)
+    fn is_serving(&self) -> bool {
+        matches!(self.state, State::Open | State::Interrupted(_) | State::DisconnectingProducers)
     }
 
     /// Continues the state transitions that wait for the last pending publish.
-    fn after_publish(&mut self, turn: &mut Turn<'_>) {
-        self.answer_late(turn);
+    fn after_publish(&mut self, ctx: &mut ShardContext<'_>) {
+        self.answer_late(ctx);
         if !self.publishing.pending.is_empty()
             || matches!(self.state, State::Draining { .. }) && self.has_open_ack_logs()
-            || self.close_waits_for_indexes(turn)
+            || self.close_waits_for_indexes(ctx)
         {
             return;
         }
         match &mut self.state {
-            State::Interrupted(_) => self.disconnect_producers(turn),
-            State::SendingProducersAway => {
+            State::Interrupted(_) => self.disconnect_producers(ctx),
+            State::DisconnectingProducers => {
                 self.state = State::Open;
-                self.disconnect_producers(turn);
+                self.disconnect_producers(ctx);
             }
             State::Draining { .. } if owes_receipts(&self.waiting) => {}
             State::Draining { replies, .. } => {
                 self.state = State::Closing(std::mem::take(replies));
-                self.disconnect_producers(turn);
-                self.close_deduplication(turn);
+                self.disconnect_producers(ctx);
+                self.close_deduplication(ctx);
                 self.stop_compaction();
-                let token = self.tokens.next(Owner::Requests);
-                self.ledger.close(turn.now, token, turn.effects);
+                let token = self.tokens.next(TokenOwner::Requests);
+                self.ledger.close(ctx.now, token, ctx.effects);
             }
             State::Open | State::Closing(_) | State::Closed => {}
         }
@@ -573,18 +579,18 @@ impl Topic {
     ///
     /// Producers first get the outcome of their publishes, unless that takes too long; otherwise they would resend
     /// messages that are stored but unanswered.
-    pub(crate) fn close(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(crate) fn close(&mut self, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         match &mut self.state {
-            State::Open | State::Interrupted(_) | State::SendingProducersAway => {
-                self.state = State::Draining { replies: vec![reply], until_ms: turn.now.monotonic_ms + DRAIN_MS };
-                self.refuse_all_applicants();
+            State::Open | State::Interrupted(_) | State::DisconnectingProducers => {
+                self.state = State::Draining { replies: vec![reply], until_ms: ctx.now.monotonic_ms + DRAIN_MS };
+                self.refuse_all_waiting_producers();
                 if self.publishing.pending.is_empty() {
-                    self.disconnect_producers(turn);
+                    self.disconnect_producers(ctx);
                 }
-                self.disconnect_all_consumers(turn);
-                self.close_ack_logs(turn.now);
-                self.close_indexes(turn);
-                self.after_publish(turn);
+                self.disconnect_all_consumers(ctx);
+                self.close_ack_logs(ctx.now);
+                self.close_indexes(ctx);
+                self.after_publish(ctx);
             }
             State::Draining { replies, .. } | State::Closing(replies) => replies.push(reply),
             State::Closed => drop(reply.send(Ok(()))),
@@ -602,39 +608,39 @@ impl Topic {
         self.followers.transactions = None;
         self.stop_compaction();
         self.consuming.returning.clear();
-        self.looks.clear();
+        self.peeks.clear();
         self.property_changes.clear();
         self.consuming.creating.clear();
     }
 
-    fn disconnect_all(&mut self, turn: &mut Turn<'_>) {
-        self.refuse_all_applicants();
-        self.disconnect_producers(turn);
-        self.disconnect_all_consumers(turn);
+    fn disconnect_all(&mut self, ctx: &mut ShardContext<'_>) {
+        self.refuse_all_waiting_producers();
+        self.disconnect_producers(ctx);
+        self.disconnect_all_consumers(ctx);
     }
 
-    fn refuse_all_applicants(&mut self) {
+    fn refuse_all_waiting_producers(&mut self) {
         let message = format!("Topic {} is already fenced", self.name);
-        self.refuse_applicants(&BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+        self.refuse_waiting_producers(&BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
     }
 
-    fn disconnect_all_consumers(&mut self, turn: &mut Turn<'_>) {
+    fn disconnect_all_consumers(&mut self, ctx: &mut ShardContext<'_>) {
         let names: Vec<Arc<str>> = self.consuming.subscriptions.keys().cloned().collect();
         for name in names {
-            self.disconnect_consumers(&name, turn);
+            self.disconnect_consumers(&name, ctx);
         }
     }
 
-    fn token(&mut self, waiting: Waiting) -> u64 {
-        let token = self.tokens.next(Owner::Requests);
+    fn token(&mut self, waiting: PendingOperation) -> u64 {
+        let token = self.tokens.next(TokenOwner::Requests);
         self.waiting.insert(token, waiting);
         token
     }
 }
 
 /// Whether any acknowledgement still awaits its receipt.
-fn owes_receipts(waiting: &FxHashMap<u64, Waiting>) -> bool {
-    waiting.values().any(|waiting| matches!(waiting, Waiting::Ack(_)))
+fn owes_receipts(waiting: &FxHashMap<u64, PendingOperation>) -> bool {
+    waiting.values().any(|waiting| matches!(waiting, PendingOperation::Ack(_)))
 }
 
 /// Signals completion to a caller that may have stopped waiting.
@@ -645,6 +651,6 @@ fn answer(reply: Option<oneshot::Sender<()>>) {
 }
 
 /// The position as clients see it: entry -1 of an empty ledger becomes [`Position::EARLIEST`].
-fn shown(position: Position) -> Position {
+fn client_position(position: Position) -> Position {
     if position.entry.0 < 0 { Position::EARLIEST } else { position }
 }

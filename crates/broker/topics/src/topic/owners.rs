@@ -2,7 +2,7 @@
 
 /// The part of a topic that a token belongs to. Results are routed by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum TokenOwner {
     /// A publish.
     Publishing,
     /// Operations recorded as a [`super::PendingOperation`], and those whose result is ignored.
@@ -10,27 +10,27 @@ pub(super) enum Owner {
     /// Reads for consumers.
     Dispatch,
     /// Reads for peeks.
-    Looks,
+    Peeks,
     Deduplication,
     Compaction,
     Transactions,
 }
 
-const OWNERS: [Owner; 7] = [
-    Owner::Publishing,
-    Owner::Requests,
-    Owner::Dispatch,
-    Owner::Looks,
-    Owner::Deduplication,
-    Owner::Compaction,
-    Owner::Transactions,
+const OWNERS: [TokenOwner; 7] = [
+    TokenOwner::Publishing,
+    TokenOwner::Requests,
+    TokenOwner::Dispatch,
+    TokenOwner::Peeks,
+    TokenOwner::Deduplication,
+    TokenOwner::Compaction,
+    TokenOwner::Transactions,
 ];
 
 /// The low bits of a token are a counter; the bits above them hold the owner.
 const COUNT_BITS: u32 = 56;
 
-impl Owner {
-    pub(super) fn of(token: u64) -> Owner {
+impl TokenOwner {
+    pub(super) fn of(token: u64) -> TokenOwner {
         OWNERS[(token >> COUNT_BITS) as usize]
     }
 }
@@ -42,7 +42,7 @@ pub(super) struct Tokens {
 }
 
 impl Tokens {
-    pub(super) fn next(&mut self, owner: Owner) -> u64 {
+    pub(super) fn next(&mut self, owner: TokenOwner) -> u64 {
         self.last += 1;
         (owner as u64) << COUNT_BITS | self.last
     }
@@ -55,10 +55,10 @@ mod tests {
     #[test]
     fn a_token_names_its_owner() {
         let mut tokens = Tokens::default();
-        let given: Vec<(Owner, u64)> =
+        let given: Vec<(TokenOwner, u64)> =
             OWNERS.iter().chain(&OWNERS).map(|owner| (*owner, tokens.next(*owner))).collect();
         for (owner, token) in &given {
-            assert_eq!(Owner::of(*token), *owner);
+            assert_eq!(TokenOwner::of(*token), *owner);
         }
         let (first, second) = given.split_at(OWNERS.len());
         assert!(first.iter().zip(second).all(|((_, earlier), (_, later))| earlier < later), "{given:?}");

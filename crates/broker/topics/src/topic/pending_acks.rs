@@ -10,22 +10,22 @@ use std::sync::Arc;
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::{Ack as CursorAck, CursorError, Now, Position};
 use tokio::sync::{mpsc, oneshot};
-use transactions::pending_acks::{Acks, Ending, Part, Record, Released};
+use transactions::pending_acks::{Acks, EndAction, EntryPart, Record, ReleasedAcks};
 use transactions::{Outcome, PendingAcks, TxnId};
 
 use super::dispatch::count_unacked;
-use super::followers::transactions::{place, position_of};
-use super::owners::Owner;
-use super::subscriptions::{Waiting, refused};
-use super::{Topic, Turn};
-use crate::ack_log::{AckLog, News, Order};
+use super::followers::transactions::{from_txn_position, to_txn_position};
+use super::owners::TokenOwner;
+use super::subscriptions::{PendingOperation, refused};
+use super::{ShardContext, Topic};
+use crate::ack_log::{AckLog, AckLogCommand, AckLogEvent};
 use crate::consuming::TransactionalAck;
 use crate::mailbox::Reply;
 use crate::outbound::AckReceipt;
 use crate::stats::{LogStats, MessageState, PendingAckStats};
 
 /// Maximum number of requests of one subscription that wait for its log. Further requests are rejected.
-const MAX_UNDER_WAY: usize = 200_000;
+const MAX_IN_FLIGHT: usize = 200_000;
 
 /// Memory limit for the pending acknowledgements of one subscription, measured by [`Acks::bytes`]. It allows about half
 /// a million messages.
@@ -33,8 +33,8 @@ const MAX_BYTES: usize = 128 << 20;
 
 /// The pending acknowledgements of a subscription that takes part in transactions.
 #[derive(Default)]
-pub(crate) struct Holds {
-    core: PendingAcks,
+pub(crate) struct PendingAckState {
+    state_machine: PendingAcks,
     state: State,
     /// The bytes of the acknowledgements that wait for the log to open.
     waiting_bytes: usize,
@@ -44,17 +44,17 @@ pub(crate) struct Holds {
     /// A cursor reset that waits until the pending acknowledgements are recovered.
     reset: Option<Reset>,
     /// The channel to the log's task; `None` if no task is running.
-    log: Option<mpsc::UnboundedSender<(Now, Order)>>,
+    log: Option<mpsc::UnboundedSender<(Now, AckLogCommand)>>,
     /// The records being written to the log, in order.
     writing: VecDeque<Writing>,
     /// The log positions of each transaction's records, oldest first.
     records: BTreeMap<TxnId, Vec<Position>>,
     last_record: Option<Position>,
     /// An end record that was kept only because it was the last record of the log.
-    spared: Option<Position>,
+    retained_end: Option<Position>,
     /// `records` cannot be used to drop single entries, because some hold records of several transactions or have an
     /// unknown write outcome. Until no transaction is left, only a prefix of the log is dropped.
-    is_entangled: bool,
+    trim_prefix_only: bool,
     /// The requests that wait for a transaction to end.
     ending: BTreeMap<TxnId, Vec<Reply<()>>>,
     /// Commits in their last step, by token.
@@ -100,7 +100,7 @@ enum Writing {
 }
 
 /// The messages of an entry that may be dispatched.
-pub(super) enum Free {
+pub(super) enum Dispatchable {
     All,
     /// The messages whose bits are set.
     Some(Box<[i64]>),
@@ -110,28 +110,29 @@ pub(super) enum Free {
     NotYet,
 }
 
-impl Holds {
+impl PendingAckState {
     /// The part of an entry that may be dispatched. `unacked` is the cursor's ack set for a partly acknowledged batch.
-    pub(super) fn free(&self, position: Position, unacked: Option<&[i64]>) -> Free {
-        let is_covered = self.core.cumulative().is_some_and(|(_, through, _)| place(position) <= through);
+    pub(super) fn dispatchable(&self, position: Position, unacked: Option<&[i64]>) -> Dispatchable {
+        let is_covered =
+            self.state_machine.cumulative().is_some_and(|(_, through, _)| to_txn_position(position) <= through);
         if is_covered || matches!(self.state, State::Reading(_) | State::Unreadable(_)) {
-            return Free::NotYet;
+            return Dispatchable::NotYet;
         }
-        let Some(held) = self.core.held(place(position)) else { return Free::All };
+        let Some(held) = self.state_machine.held(to_txn_position(position)) else { return Dispatchable::All };
         let left: Box<[i64]> = match unacked {
             Some(unacked) => held.remaining().iter().zip(unacked).map(|(one, other)| one & other).collect(),
             None => held.remaining().into(),
         };
-        if count_unacked(&left) == 0 { Free::Nothing } else { Free::Some(left) }
+        if count_unacked(&left) == 0 { Dispatchable::Nothing } else { Dispatchable::Some(left) }
     }
 
     /// Whether a commit may still apply a cumulative acknowledgement.
     pub(super) fn may_be_cumulative(&self) -> bool {
-        self.core.cumulative().is_some() || !matches!(self.state, State::NoLog | State::Open)
+        self.state_machine.cumulative().is_some() || !matches!(self.state, State::NoLog | State::Open)
     }
 
     /// Returns the slot in which a cursor reset can wait, if the log is being recovered and the slot is free.
-    pub(super) fn place_for_reset(&mut self) -> Option<&mut Option<Reset>> {
+    pub(super) fn deferred_reset_slot(&mut self) -> Option<&mut Option<Reset>> {
         (matches!(self.state, State::Reading(_)) && self.reset.is_none()).then_some(&mut self.reset)
     }
 
@@ -144,11 +145,11 @@ impl Holds {
     }
 
     /// How many transactions were committed and aborted since the topic was opened.
-    pub(super) fn ends(&self) -> (u64, u64) {
+    pub(super) fn outcome_counts(&self) -> (u64, u64) {
         (self.committed, self.aborted)
     }
 
-    fn order(&self, now: Now, order: Order) {
+    fn send_command(&self, now: Now, order: AckLogCommand) {
         if let Some(log) = &self.log {
             // A task that has ended has already reported that.
             let _ = log.send((now, order));
@@ -159,13 +160,13 @@ impl Holds {
         let count = records.len();
         for (index, record) in records.into_iter().enumerate() {
             self.writing.push_back(Writing::End(id, (index + 1 == count).then_some(outcome)));
-            self.order(now, Order::Write(record));
+            self.send_command(now, AckLogCommand::Write(record));
         }
     }
 
-    fn abort_forsaken(&mut self, now: Now) {
-        while let Some(id) = self.core.forsaken()
-            && let Ending::Write(records) = self.core.end(id, Outcome::Aborted, None)
+    fn abort_orphaned(&mut self, now: Now) {
+        while let Some(id) = self.state_machine.next_orphan()
+            && let EndAction::Write(records) = self.state_machine.end(id, Outcome::Aborted, None)
         {
             self.write_end(id, Outcome::Aborted, records, now);
         }
@@ -174,18 +175,18 @@ impl Holds {
     /// Drops the records of a finished transaction.
     fn forget(&mut self, id: TxnId, token: Option<u64>, now: Now) {
         self.held_bytes -= self.bytes.remove(&id).unwrap_or(0);
-        let mut records = self.records.remove(&id).filter(|_| !self.is_entangled).unwrap_or_default();
+        let mut records = self.records.remove(&id).filter(|_| !self.trim_prefix_only).unwrap_or_default();
         // A Pulsar broker that reads the log waits for its last entry even if that entry is acknowledged, so keep it.
         // An end record alone has no effect.
-        records.extend(self.spared.take());
+        records.extend(self.retained_end.take());
         records.sort_unstable();
-        self.spared = records.pop_if(|position| Some(*position) == self.last_record);
-        let through = match self.core.first_needed_record() {
+        self.retained_end = records.pop_if(|position| Some(*position) == self.last_record);
+        let through = match self.state_machine.first_needed_record() {
             Some(first) => Position::new(first.ledger, first.entry - 1),
             None => self.last_record.unwrap_or(Position::EARLIEST),
         };
-        self.is_entangled &= !self.core.is_empty();
-        self.order(now, Order::Forget { records, through, token });
+        self.trim_prefix_only &= !self.state_machine.is_empty();
+        self.send_command(now, AckLogCommand::Forget { records, through, token });
     }
 
     fn answer_end(&mut self, id: TxnId, result: &Result<(), BrokerError>) {
@@ -205,48 +206,48 @@ impl Holds {
 }
 
 impl Request {
-    fn refuse(self, error: BrokerError, turn: &mut Turn<'_>) {
+    fn refuse(self, error: BrokerError, ctx: &mut ShardContext<'_>) {
         match self {
-            Request::Ack { receipt, .. } => answer(receipt, Err(error), turn),
+            Request::Ack { receipt, .. } => answer(receipt, Err(error), ctx),
             Request::End { reply, .. } => drop(reply.send(Err(error))),
         }
     }
 }
 
-fn answer(receipt: Option<AckReceipt>, result: Result<(), BrokerError>, turn: &mut Turn<'_>) {
+fn answer(receipt: Option<AckReceipt>, result: Result<(), BrokerError>, ctx: &mut ShardContext<'_>) {
     let error = result.err().map(|error| (error.kind, error.message.into()));
     if let Some((outbox, answer)) = receipt.and_then(|receipt| receipt.answer(error)) {
-        turn.out.say(&outbox, answer);
+        ctx.out.push_to_outbox(&outbox, answer);
     }
 }
 
 impl Topic {
-    fn holds(&mut self, name: &str) -> Option<&mut Holds> {
-        self.consuming.subscriptions.get_mut(name)?.holds.as_deref_mut()
+    fn pending_acks_of(&mut self, name: &str) -> Option<&mut PendingAckState> {
+        self.consuming.subscriptions.get_mut(name)?.pending_acks.as_deref_mut()
     }
 
-    fn all_holds(&mut self) -> impl Iterator<Item = &mut Holds> {
-        self.consuming.subscriptions.values_mut().filter_map(|subscription| subscription.holds.as_deref_mut())
+    fn all_pending_acks(&mut self) -> impl Iterator<Item = &mut PendingAckState> {
+        self.consuming.subscriptions.values_mut().filter_map(|subscription| subscription.pending_acks.as_deref_mut())
     }
 
     /// Starts recovering a subscription's existing log. Must be called before any consumer joins.
-    pub(crate) fn read_ack_log(&mut self, name: &str, turn: &mut Turn<'_>) {
-        self.open_ack_log(name, State::Reading(Vec::new()), turn.now);
+    pub(crate) fn read_ack_log(&mut self, name: &str, ctx: &mut ShardContext<'_>) {
+        self.open_ack_log(name, State::Reading(Vec::new()), ctx.now);
     }
 
     fn open_ack_log(&mut self, name: &str, state: State, now: Now) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let Some(ledger) = self.ledger.managed() else { return };
-        let (log, orders) = mpsc::unbounded_channel();
+        let (log, commands) = mpsc::unbounded_channel();
         self.new_ack_logs.push(AckLog {
             topic: self.name.clone(),
             subscription: subscription.name.clone(),
             config: ledger.config().clone(),
             exists: matches!(state, State::Reading(_)),
             now,
-            orders,
+            commands,
         });
-        let holds = subscription.holds.get_or_insert_default();
+        let holds = subscription.pending_acks.get_or_insert_default();
         (holds.log, holds.state, holds.recovered_ms) = (Some(log), state, (now.unix_ms, 0));
     }
 
@@ -255,7 +256,7 @@ impl Topic {
         name: &Arc<str>,
         ack: TransactionalAck,
         receipt: Option<AckReceipt>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         let TransactionalAck { id, acks } = ack;
@@ -264,16 +265,18 @@ impl Topic {
             Acks::Cumulative(position, _) => Some(*position),
         };
         let why = match last {
-            None => return answer(receipt, Ok(()), turn),
+            None => return answer(receipt, Ok(()), ctx),
             Some(_) if !subscription.durable => "it is not durable".to_owned(),
             Some(_) if subscription.is_shared() && matches!(acks, Acks::Cumulative(..)) => {
                 "its messages are acknowledged one by one".to_owned()
             }
-            Some(last) if position_of(last) > self.ledger.last_confirmed() => format!("there is no message {last}"),
-            Some(_) => return self.ask_holds(name, Request::Ack { id, acks, receipt }, turn),
+            Some(last) if from_txn_position(last) > self.ledger.last_confirmed() => {
+                format!("there is no message {last}")
+            }
+            Some(_) => return self.pending_ack_request(name, Request::Ack { id, acks, receipt }, ctx),
         };
         let message = format!("cannot acknowledge in transaction {id} on subscription {name}: {why}");
-        answer(receipt, refused(BrokerErrorKind::NotAllowed, message), turn);
+        answer(receipt, refused(BrokerErrorKind::NotAllowed, message), ctx);
     }
 
     /// Ends a transaction on a subscription and replies when that is durable. `oldest` is the oldest live transaction
@@ -285,187 +288,194 @@ impl Topic {
         outcome: Outcome,
         oldest: Option<u64>,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        self.ask_holds(name, Request::End { id, outcome, oldest, reply }, turn);
+        self.pending_ack_request(name, Request::End { id, outcome, oldest, reply }, ctx);
     }
 
-    fn ask_holds(&mut self, name: &Arc<str>, request: Request, turn: &mut Turn<'_>) {
+    fn pending_ack_request(&mut self, name: &Arc<str>, request: Request, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         if subscription.deleting {
             let message = format!("Subscription {name} is being deleted");
-            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message), turn);
+            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message), ctx);
         }
-        let holds = subscription.holds.get_or_insert_default();
+        let holds = subscription.pending_acks.get_or_insert_default();
         let bytes = if let Request::Ack { acks, .. } = &request { acks.bytes() } else { 0 };
         match (&mut holds.state, request) {
             (_, request @ Request::Ack { .. }) if holds.waiting_bytes + holds.held_bytes + bytes > MAX_BYTES => {
                 let message = format!(
                     "open transactions have reached the limit of pending acknowledgements on subscription {name}: commit or abort some"
                 );
-                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
+                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), ctx);
             }
             (State::NoLog, request @ Request::Ack { .. }) => {
                 holds.waiting_bytes += bytes;
-                self.open_ack_log(name, State::Creating(vec![request]), turn.now);
+                self.open_ack_log(name, State::Creating(vec![request]), ctx.now);
             }
-            (State::Creating(waiting) | State::Reading(waiting), request) if waiting.len() < MAX_UNDER_WAY => {
+            (State::Creating(waiting) | State::Reading(waiting), request) if waiting.len() < MAX_IN_FLIGHT => {
                 holds.waiting_bytes += bytes;
                 waiting.push(request);
             }
-            (State::Unreadable(error), request) => request.refuse(error.clone(), turn),
-            (State::Open, Request::Ack { id, acks, receipt }) if holds.writing.len() < MAX_UNDER_WAY => {
-                self.hold(name, id, acks, receipt, turn);
+            (State::Unreadable(error), request) => request.refuse(error.clone(), ctx),
+            (State::Open, Request::Ack { id, acks, receipt }) if holds.writing.len() < MAX_IN_FLIGHT => {
+                self.add_pending_ack(name, id, acks, receipt, ctx);
             }
             (State::NoLog | State::Open, Request::End { id, outcome, oldest, reply }) => {
-                match holds.core.end(id, outcome, oldest) {
-                    Ending::Done if !holds.ending.contains_key(&id) => drop(reply.send(Ok(()))),
-                    Ending::Done | Ending::Wait => holds.ending.entry(id).or_default().push(reply),
-                    Ending::Write(records) => {
+                match holds.state_machine.end(id, outcome, oldest) {
+                    EndAction::Done if !holds.ending.contains_key(&id) => drop(reply.send(Ok(()))),
+                    EndAction::Done | EndAction::Wait => holds.ending.entry(id).or_default().push(reply),
+                    EndAction::Write(records) => {
                         holds.ending.entry(id).or_default().push(reply);
-                        holds.write_end(id, outcome, records, turn.now);
+                        holds.write_end(id, outcome, records, ctx.now);
                     }
-                    Ending::Contradicts => {
+                    EndAction::Contradicts => {
                         let message =
                             format!("transaction {id} is ending with the opposite outcome on subscription {name}");
                         drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
                     }
                 }
-                holds.abort_forsaken(turn.now);
+                holds.abort_orphaned(ctx.now);
             }
             (State::Creating(_) | State::Reading(_) | State::Open, request) => {
-                let message = format!("{MAX_UNDER_WAY} acknowledgements on subscription {name} wait to be stored");
-                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), turn);
+                let message = format!("{MAX_IN_FLIGHT} acknowledgements on subscription {name} wait to be stored");
+                request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), ctx);
             }
         }
     }
 
-    fn hold(&mut self, name: &str, id: TxnId, acks: Acks, receipt: Option<AckReceipt>, turn: &mut Turn<'_>) {
+    fn add_pending_ack(
+        &mut self,
+        name: &str,
+        id: TxnId,
+        acks: Acks,
+        receipt: Option<AckReceipt>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let (cursor, ledger) = (subscription.cursor, &self.ledger);
-        let Some(holds) = &mut subscription.holds else { return };
-        let acked = |at| match position_of(at) {
-            position if ledger.is_acked(cursor, position) || !ledger.contains(position) => Some(Part::Whole),
+        let Some(holds) = &mut subscription.pending_acks else { return };
+        let acked = |at| match from_txn_position(at) {
+            position if ledger.is_acked(cursor, position) || !ledger.contains(position) => Some(EntryPart::Whole),
             // A cursor does not store the batch size, so every message not marked as unacknowledged counts as
             // acknowledged.
-            position => Part::acknowledged(u32::MAX, ledger.ack_set(cursor, position)?),
+            position => EntryPart::acknowledged(u32::MAX, ledger.ack_set(cursor, position)?),
         };
-        let record = match holds.core.acknowledge(id, acks, acked) {
+        let record = match holds.state_machine.acknowledge(id, acks, acked) {
             Ok(record) => record,
             Err(conflict) => {
-                return answer(receipt, refused(BrokerErrorKind::TransactionConflict, conflict.to_string()), turn);
+                return answer(receipt, refused(BrokerErrorKind::TransactionConflict, conflict.to_string()), ctx);
             }
         };
         let mut left = Vec::new();
         if let Record::Ack { acks: Acks::Individual(all), .. } = &record {
-            for position in all.iter().map(|(at, _)| position_of(*at)) {
-                match holds.free(position, ledger.ack_set(cursor, position)) {
-                    Free::Some(words) => left.push((position, count_unacked(&words))),
-                    Free::Nothing => left.push((position, 0)),
-                    Free::All | Free::NotYet => {}
+            for position in all.iter().map(|(at, _)| from_txn_position(*at)) {
+                match holds.dispatchable(position, ledger.ack_set(cursor, position)) {
+                    Dispatchable::Some(words) => left.push((position, count_unacked(&words))),
+                    Dispatchable::Nothing => left.push((position, 0)),
+                    Dispatchable::All | Dispatchable::NotYet => {}
                 }
             }
         }
         holds.count(&record);
         holds.writing.push_back(Writing::Ack(id, receipt));
-        holds.order(turn.now, Order::Write(record));
+        holds.send_command(ctx.now, AckLogCommand::Write(record));
         for (position, remaining) in left {
-            self.dirty |= subscription.held_but(position, remaining);
+            self.dirty |= subscription.reduce_unacked(position, remaining);
         }
     }
 
-    pub(crate) fn ack_log_news(&mut self, name: &Arc<str>, news: News, turn: &mut Turn<'_>) {
-        let Some(holds) = self.holds(name) else { return };
-        match news {
-            News::Opened(entries) => self.replay_acks(name, entries, turn),
-            News::CannotOpen(error) => {
+    pub(crate) fn on_ack_log_event(&mut self, name: &Arc<str>, event: AckLogEvent, ctx: &mut ShardContext<'_>) {
+        let Some(holds) = self.pending_acks_of(name) else { return };
+        match event {
+            AckLogEvent::Opened(entries) => self.replay_acks(name, entries, ctx),
+            AckLogEvent::CannotOpen(error) => {
                 let is_new = matches!(holds.state, State::Creating(_));
                 let state = if is_new { State::NoLog } else { State::Unreadable(error.clone()) };
-                holds.change_to(state).into_iter().for_each(|request| request.refuse(error.clone(), turn));
+                holds.change_to(state).into_iter().for_each(|request| request.refuse(error.clone(), ctx));
                 if let Some(reset) = holds.reset.take() {
                     drop(reset.reply.send(Err(error)));
                 }
             }
-            News::Written(result) => self.record_written(name, result, turn),
-            News::Forgotten(token, result) => {
+            AckLogEvent::Written(result) => self.record_written(name, result, ctx),
+            AckLogEvent::Forgotten(token, result) => {
                 if let Some(id) = holds.forgetting.remove(&token) {
                     holds.answer_end(id, &result);
                 }
             }
-            News::Fenced => {
+            AckLogEvent::Fenced => {
                 tracing::warn!(topic = %self.name, subscription = %name, "pending-ack log fenced by another broker; closing the topic");
-                self.close(oneshot::channel().0, turn);
+                self.close(oneshot::channel().0, ctx);
             }
-            News::Ended => {
+            AckLogEvent::Ended => {
                 holds.log = None;
                 let deleting = std::mem::take(&mut holds.deleting);
                 if !deleting.is_empty() {
                     self.remove_subscription(name);
                 }
                 deleting.into_iter().for_each(|reply| drop(reply.send(Ok(()))));
-                self.after_publish(turn);
+                self.after_publish(ctx);
             }
         }
     }
 
-    fn replay_acks(&mut self, name: &Arc<str>, entries: Vec<(Position, Vec<Record>)>, turn: &mut Turn<'_>) {
+    fn replay_acks(&mut self, name: &Arc<str>, entries: Vec<(Position, Vec<Record>)>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        self.dirty |= subscription.let_go_on();
-        let Some(holds) = &mut subscription.holds else { return };
+        self.dirty |= subscription.resume_after_transaction();
+        let Some(holds) = &mut subscription.pending_acks else { return };
         let mut committed = Vec::new();
         for (position, records) in entries {
             holds.last_record = Some(position);
-            holds.is_entangled |= records.len() > 1;
+            holds.trim_prefix_only |= records.len() > 1;
             for record in records {
                 let (Record::Ack { id, .. } | Record::End { id, .. }) = record;
                 holds.records.entry(id).or_default().push(position);
                 holds.count(&record);
-                let released = holds.core.replay(record, place(position));
-                if released != Released::default() {
+                let released = holds.state_machine.replay(record, to_txn_position(position));
+                if released != ReleasedAcks::default() {
                     committed.push((id, released));
                 }
             }
         }
-        let over: Vec<TxnId> = holds.records.keys().copied().filter(|id| !holds.core.knows(*id)).collect();
-        over.into_iter().for_each(|id| holds.forget(id, None, turn.now));
-        holds.recovered_ms.1 = turn.now.unix_ms;
+        let over: Vec<TxnId> = holds.records.keys().copied().filter(|id| !holds.state_machine.contains(*id)).collect();
+        over.into_iter().for_each(|id| holds.forget(id, None, ctx.now));
+        holds.recovered_ms.1 = ctx.now.unix_ms;
         let (waiting, reset) = (holds.change_to(State::Open), holds.reset.take());
-        committed.into_iter().for_each(|(id, released)| self.commit_acks(name, id, released, turn));
-        waiting.into_iter().for_each(|request| self.ask_holds(name, request, turn));
-        if let Some(Reset { position, ack_set, reply }) = reset.filter(|_| self.is_staying()) {
-            self.reset(name, position, ack_set, reply, turn);
+        committed.into_iter().for_each(|(id, released)| self.commit_acks(name, id, released, ctx));
+        waiting.into_iter().for_each(|request| self.pending_ack_request(name, request, ctx));
+        if let Some(Reset { position, ack_set, reply }) = reset.filter(|_| self.is_serving()) {
+            self.reset(name, position, ack_set, reply, ctx);
         }
     }
 
-    fn record_written(&mut self, name: &Arc<str>, result: Result<Position, BrokerError>, turn: &mut Turn<'_>) {
-        let Some(holds) = self.holds(name) else { return };
+    fn record_written(&mut self, name: &Arc<str>, result: Result<Position, BrokerError>, ctx: &mut ShardContext<'_>) {
+        let Some(holds) = self.pending_acks_of(name) else { return };
         let writing = holds.writing.pop_front().expect("every write result has a pending write");
         let (Writing::Ack(id, _) | Writing::End(id, _)) = writing;
         match result {
             Ok(position) => {
                 holds.last_record = Some(position);
                 holds.records.entry(id).or_default().push(position);
-                holds.core.recorded(id, place(position));
+                holds.state_machine.recorded(id, to_txn_position(position));
             }
-            Err(_) => holds.is_entangled = true,
+            Err(_) => holds.trim_prefix_only = true,
         }
         match (writing, result.map(drop)) {
-            (Writing::Ack(_, receipt), result) => answer(receipt, result, turn),
+            (Writing::Ack(_, receipt), result) => answer(receipt, result, ctx),
             // The result of the next record decides.
             (Writing::End(_, None), _) => {}
             (Writing::End(_, Some(_)), failed @ Err(_)) => {
-                holds.core.end_failed(id);
+                holds.state_machine.end_failed(id);
                 holds.answer_end(id, &failed);
             }
             (Writing::End(_, Some(Outcome::Committed)), Ok(())) => {
                 holds.committed += 1;
-                let released = holds.core.ended(id, Outcome::Committed);
-                self.commit_acks(name, id, released, turn);
+                let released = holds.state_machine.ended(id, Outcome::Committed);
+                self.commit_acks(name, id, released, ctx);
             }
             (Writing::End(_, Some(Outcome::Aborted)), Ok(())) => {
                 holds.aborted += 1;
-                let released = holds.core.ended(id, Outcome::Aborted);
-                holds.forget(id, None, turn.now);
+                let released = holds.state_machine.ended(id, Outcome::Aborted);
+                holds.forget(id, None, ctx.now);
                 holds.answer_end(id, &Ok(()));
                 self.abort_acks(name, &released);
             }
@@ -474,25 +484,25 @@ impl Topic {
 
     /// Redelivers the individually acknowledged messages of an aborted transaction. After a cumulative acknowledgement
     /// the consumer must request redelivery itself, because only it can discard what it has received since.
-    fn abort_acks(&mut self, name: &str, released: &Released) {
+    fn abort_acks(&mut self, name: &str, released: &ReleasedAcks) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        released.individual.iter().for_each(|(at, _)| subscription.send_again(position_of(*at)));
-        subscription.let_go_on();
+        released.individual.iter().for_each(|(at, _)| subscription.send_again(from_txn_position(*at)));
+        subscription.resume_after_transaction();
         self.dirty = true;
     }
 
     /// Applies a committed transaction's acknowledgements to the cursor. Partial batches are applied even if batch
     /// index acknowledgement is disabled, because the rest of the batch must be delivered without them.
-    fn commit_acks(&mut self, name: &Arc<str>, id: TxnId, released: Released, turn: &mut Turn<'_>) {
-        let token = self.token(Waiting::Commit { name: name.clone(), id });
+    fn commit_acks(&mut self, name: &Arc<str>, id: TxnId, released: ReleasedAcks, ctx: &mut ShardContext<'_>) {
+        let token = self.token(PendingOperation::Commit { name: name.clone(), id });
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        let (cursor, now_ms) = (subscription.cursor, turn.now.unix_ms);
+        let (cursor, now_ms) = (subscription.cursor, ctx.now.unix_ms);
         let before = self.ledger.mark_delete(cursor);
         let key = subscription.active_consumer().map(|consumer| consumer.key);
         for (at, part) in released.individual {
-            let position = position_of(at);
+            let position = from_txn_position(at);
             let ack = CursorAck::Individual { position, remaining: part.remaining() };
-            self.ledger.ack(turn.now, cursor, &ack, None, turn.effects);
+            self.ledger.ack(ctx.now, cursor, &ack, None, ctx.effects);
             let left = self.ledger.ack_set(cursor, position).map_or(0, count_unacked);
             subscription.acked(key.unwrap_or_default(), position, left, now_ms);
             if let Some(key) = key {
@@ -504,17 +514,17 @@ impl Topic {
         }
         // The result of this acknowledgement covers the earlier ones, even if it changes nothing itself.
         let (position, remaining) = match released.cumulative {
-            Some((at, part)) => (position_of(at), part.remaining()),
+            Some((at, part)) => (from_txn_position(at), part.remaining()),
             None => (Position::EARLIEST, Vec::new()),
         };
-        self.ledger.ack(turn.now, cursor, &CursorAck::Cumulative { position, remaining }, Some(token), turn.effects);
+        self.ledger.ack(ctx.now, cursor, &CursorAck::Cumulative { position, remaining }, Some(token), ctx.effects);
         if let Some(mark_delete) = self.ledger.mark_delete(cursor).filter(|now| Some(*now) != before) {
             subscription.counters.last_advanced_ms = now_ms;
             if position != Position::EARLIEST {
                 subscription.acked_up_to(mark_delete, now_ms);
             }
         }
-        subscription.let_go_on();
+        subscription.resume_after_transaction();
         self.dirty = true;
     }
 
@@ -525,67 +535,68 @@ impl Topic {
         name: &str,
         id: TxnId,
         result: Result<(), CursorError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        let token = self.tokens.next(Owner::Requests);
-        let Some(holds) = self.holds(name) else { return };
+        let token = self.tokens.next(TokenOwner::Requests);
+        let Some(holds) = self.pending_acks_of(name) else { return };
         if result.is_err() {
             // The records remain in the log and are applied when the topic is next opened.
-            return self.close(oneshot::channel().0, turn);
+            return self.close(oneshot::channel().0, ctx);
         }
-        holds.core.applied(id);
+        holds.state_machine.applied(id);
         holds.forgetting.insert(token, id);
-        holds.forget(id, Some(token), turn.now);
+        holds.forget(id, Some(token), ctx.now);
     }
 
     /// Aborts the pending acknowledgements of the same coordinator's transactions before `oldest`, which have ended
     /// everywhere.
     pub(super) fn release_acks_before(&mut self, oldest: TxnId, now: Now) {
-        for holds in self.all_holds() {
-            holds.core.over_everywhere_below(oldest.coordinator, oldest.sequence);
-            holds.abort_forsaken(now);
+        for holds in self.all_pending_acks() {
+            holds.state_machine.advance_low_water_mark(oldest.coordinator, oldest.sequence);
+            holds.abort_orphaned(now);
         }
     }
 
     /// To be called once a second.
     pub(super) fn tick_ack_logs(&mut self, now: Now) {
-        self.all_holds().for_each(|holds| holds.order(now, Order::Tick));
+        self.all_pending_acks().for_each(|holds| holds.send_command(now, AckLogCommand::Tick));
     }
 
     pub(super) fn close_ack_logs(&mut self, now: Now) {
-        self.all_holds().for_each(|holds| holds.order(now, Order::Close));
+        self.all_pending_acks().for_each(|holds| holds.send_command(now, AckLogCommand::Close));
     }
 
     /// Stops the log tasks without closing the logs, which are recovered when they are next opened.
     pub(super) fn give_up_ack_logs(&mut self) {
-        self.all_holds().for_each(|holds| holds.log = None);
+        self.all_pending_acks().for_each(|holds| holds.log = None);
     }
 
     pub(super) fn has_open_ack_logs(&self) -> bool {
-        let mut all = self.consuming.subscriptions.values().filter_map(|subscription| subscription.holds.as_ref());
+        let mut all =
+            self.consuming.subscriptions.values().filter_map(|subscription| subscription.pending_acks.as_ref());
         all.any(|holds| holds.log.is_some())
     }
 
     /// The subscriptions whose logs must be deleted with the topic.
     pub(crate) fn ack_logs(&self) -> Vec<Arc<str>> {
-        let all = self.consuming.subscriptions.values().filter(|subscription| subscription.holds.is_some());
+        let all = self.consuming.subscriptions.values().filter(|subscription| subscription.pending_acks.is_some());
         all.map(|subscription| subscription.name.clone()).collect()
     }
 
     /// Removes a subscription whose cursor is deleted. Its name stays reserved until its log is deleted too, so that a
     /// new subscription cannot inherit the log.
     pub(super) fn remove_with_ack_log(&mut self, name: &Arc<str>, reply: Reply<()>, now: Now) {
-        if let Some(holds) = self.holds(name).filter(|holds| holds.log.is_some()) {
+        if let Some(holds) = self.pending_acks_of(name).filter(|holds| holds.log.is_some()) {
             holds.deleting.push(reply);
-            return holds.order(now, Order::Delete);
+            return holds.send_command(now, AckLogCommand::Delete);
         }
         self.remove_subscription(name);
         drop(reply.send(Ok(())));
     }
 
     pub(super) fn pending_ack_stats(&mut self, name: &str) -> PendingAckStats {
-        let none = Holds::default();
-        let holds = self.holds(name).map_or(&none, |holds| holds);
+        let none = PendingAckState::default();
+        let holds = self.pending_acks_of(name).map_or(&none, |holds| holds);
         PendingAckStats {
             state: match holds.state {
                 State::NoLog => "None",
@@ -593,16 +604,16 @@ impl Topic {
                 State::Unreadable(_) => "Error",
                 State::Open => "Ready",
             },
-            open: holds.core.len() as u64,
-            cumulative: holds.core.cumulative().map(|(id, through, _)| (id, position_of(through))),
-            over_below: holds.core.over_below().clone(),
+            open: holds.state_machine.len() as u64,
+            cumulative: holds.state_machine.cumulative().map(|(id, through, _)| (id, from_txn_position(through))),
+            over_below: holds.state_machine.low_water_marks().clone(),
             recovered_ms: holds.recovered_ms,
         }
     }
 
     pub(super) fn ack_log_stats(&mut self, name: &str, reply: Reply<LogStats>, now: Now) {
-        match self.holds(name).filter(|holds| holds.log.is_some()) {
-            Some(holds) => holds.order(now, Order::Stats(reply)),
+        match self.pending_acks_of(name).filter(|holds| holds.log.is_some()) {
+            Some(holds) => holds.send_command(now, AckLogCommand::Stats(reply)),
             None => {
                 let message = format!("no transaction has acknowledged anything on subscription {name}");
                 drop(reply.send(refused(BrokerErrorKind::NotFound, message)));
@@ -613,18 +624,21 @@ impl Topic {
     /// The pending-ack state of an entry, or of the message at `index` in a batch.
     pub(super) fn message_state(&self, name: &str, position: Position, index: Option<u32>) -> MessageState {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return MessageState::InvalidPosition };
-        let Some(holds) = subscription.holds.as_ref().filter(|holds| matches!(holds.state, State::Open)) else {
+        let Some(holds) = subscription.pending_acks.as_ref().filter(|holds| matches!(holds.state, State::Open)) else {
             return MessageState::PendingAckNotReady;
         };
         if self.ledger.mark_delete(subscription.cursor).is_some_and(|mark_delete| position <= mark_delete) {
             return MessageState::MarkDelete;
         }
-        let at = place(position);
-        let is_meant = |part: &Part| index.is_none_or(|index| part.contains(index));
-        let held = holds.core.held(at);
-        let is_beyond = held.as_ref().and_then(Part::batch).zip(index).is_some_and(|(batch, index)| index >= batch);
-        let is_covered =
-            holds.core.cumulative().is_some_and(|(_, through, part)| at < through || at == through && is_meant(part));
+        let at = to_txn_position(position);
+        let is_meant = |part: &EntryPart| index.is_none_or(|index| part.contains(index));
+        let held = holds.state_machine.held(at);
+        let is_beyond =
+            held.as_ref().and_then(EntryPart::batch).zip(index).is_some_and(|(batch, index)| index >= batch);
+        let is_covered = holds
+            .state_machine
+            .cumulative()
+            .is_some_and(|(_, through, part)| at < through || at == through && is_meant(part));
         if is_beyond || !self.ledger.contains(position) {
             MessageState::InvalidPosition
         } else if is_covered || held.as_ref().is_some_and(is_meant) {

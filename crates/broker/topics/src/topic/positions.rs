@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use broker_types::BrokerErrorKind;
-use delayed_delivery::{Done, Failure};
+use delayed_delivery::{Failure, JobResult};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 
 use super::dispatch::count_unacked;
-use super::looks::{Find, no_subscription};
-use super::owners::Owner;
+use super::owners::TokenOwner;
+use super::peeks::{TimeSearch, no_subscription};
 use super::pending_acks::Reset;
-use super::subscriptions::{Waiting, cursor_error, refused};
-use super::{Topic, Turn};
+use super::subscriptions::{PendingOperation, cursor_error, refused};
+use super::{ShardContext, Topic};
 use crate::consuming::{Ack, AckId, SeekTo};
 use crate::mailbox::Reply;
-use crate::outbound::{AckReceipt, Comeback};
+use crate::outbound::{AckReceipt, ReconnectHint};
 
 impl Topic {
     pub(super) fn ack(
@@ -23,11 +23,11 @@ impl Topic {
         name: &Arc<str>,
         ack: &Ack,
         receipt: Option<AckReceipt>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let end = self.ledger.last_confirmed();
-        let by_index = turn.env.config.ack_at_batch_index_level;
+        let by_index = ctx.env.config.ack_at_batch_index_level;
         // Ignore positions beyond the end of the topic, and partial batches unless batch index acknowledgement is
         // enabled.
         let was_sent = |id: &AckId| {
@@ -35,11 +35,11 @@ impl Topic {
             id.position <= end && (by_index || !partial)
         };
         let token = receipt.map(|receipt| {
-            let token = self.tokens.next(Owner::Requests);
-            self.waiting.insert(token, Waiting::Ack(receipt));
+            let token = self.tokens.next(TokenOwner::Requests);
+            self.waiting.insert(token, PendingOperation::Ack(receipt));
             token
         });
-        let now_ms = turn.now.unix_ms;
+        let now_ms = ctx.now.unix_ms;
         let before = self.ledger.mark_delete(subscription.cursor);
         let mut handed_over = false;
         match ack {
@@ -52,7 +52,7 @@ impl Topic {
                     // Each result covers the earlier acknowledgements, so only the last one needs the token.
                     let token = token.filter(|_| ids.peek().is_none());
                     handed_over |= token.is_some();
-                    self.ledger.ack(turn.now, subscription.cursor, &ack, token, turn.effects);
+                    self.ledger.ack(ctx.now, subscription.cursor, &ack, token, ctx.effects);
                     let left = match self.ledger.ack_set(subscription.cursor, id.position) {
                         Some(words) => count_unacked(words),
                         None => 0,
@@ -69,7 +69,7 @@ impl Topic {
                 let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
                 let ack = CursorAck::Cumulative { position: id.position, remaining };
                 handed_over = token.is_some();
-                self.ledger.ack(turn.now, subscription.cursor, &ack, token, turn.effects);
+                self.ledger.ack(ctx.now, subscription.cursor, &ack, token, ctx.effects);
                 subscription.acked_up_to(id.position, now_ms);
                 subscription.count_acks(key, 1);
             }
@@ -83,51 +83,51 @@ impl Topic {
         // On a terminated topic, the last acknowledgement triggers the end-of-topic notification.
         self.dirty |= self.ledger.terminated().is_some();
         if let Some(token) = token.filter(|_| !handed_over) {
-            self.ack_done(token, Ok(()), turn);
+            self.ack_done(token, Ok(()), ctx);
         }
     }
 
-    pub(super) fn ack_done(&mut self, token: u64, result: Result<(), CursorError>, turn: &mut Turn<'_>) {
+    pub(super) fn ack_done(&mut self, token: u64, result: Result<(), CursorError>, ctx: &mut ShardContext<'_>) {
         match self.waiting.remove(&token) {
-            Some(Waiting::Ack(receipt)) => {
+            Some(PendingOperation::Ack(receipt)) => {
                 let error = result.err().map(|error| {
                     let error = cursor_error(&error);
                     (error.kind, error.message.into())
                 });
                 // The consumer may be gone, so address the outbox directly.
                 if let Some((outbox, answer)) = receipt.answer(error) {
-                    turn.out.say(&outbox, answer);
+                    ctx.out.push_to_outbox(&outbox, answer);
                 }
             }
-            Some(Waiting::Commit { name, id }) => self.acks_committed(&name, id, result, turn),
-            Some(Waiting::IndexNamed(whose)) => {
-                self.index_served(&whose, Done::Named(result.map_err(|_| Failure::Passing)), turn);
+            Some(PendingOperation::Commit { name, id }) => self.acks_committed(&name, id, result, ctx),
+            Some(PendingOperation::IndexNamed(owner)) => {
+                self.index_served(&owner, JobResult::Registered(result.map_err(|_| Failure::Transient)), ctx);
             }
-            Some(Waiting::Epoch) => {
-                self.epoch_stored(token, result.map_err(|error| cursor_error(&error)), turn);
+            Some(PendingOperation::Epoch) => {
+                self.epoch_stored(token, result.map_err(|error| cursor_error(&error)), ctx);
             }
-            Some(Waiting::Moved { reply }) => drop(reply.send(result.map_err(|error| cursor_error(&error)))),
-            Some(Waiting::Reset { name, reply }) => {
+            Some(PendingOperation::Moved { reply }) => drop(reply.send(result.map_err(|error| cursor_error(&error)))),
+            Some(PendingOperation::Reset { name, reply }) => {
                 self.end_reset(&name);
                 // Reply first, because the client discards the consumer's buffered messages when it gets the reply.
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
-                self.let_return(&name, turn);
+                self.admit_after_reset(&name, ctx);
             }
-            Some(Waiting::Join { request, reply }) => self.joined_at(request, reply, result, turn),
-            Some(Waiting::Properties { reply }) => {
+            Some(PendingOperation::Join { request, reply }) => self.joined_at(request, reply, result, ctx),
+            Some(PendingOperation::Properties { reply }) => {
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
-                self.store_properties(turn);
+                self.store_properties(ctx);
             }
             Some(_) | None => {}
         }
     }
 
-    pub(super) fn seek(&mut self, name: &Arc<str>, to: SeekTo, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(super) fn seek(&mut self, name: &Arc<str>, to: SeekTo, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         match to {
-            SeekTo::Position { position, ack_set } => self.reset(name, position, ack_set, reply, turn),
+            SeekTo::Position { position, ack_set } => self.reset(name, position, ack_set, reply, ctx),
             SeekTo::PublishTime(time_ms) => {
-                let token = self.token(Waiting::Find(Find::Seek { name: name.clone(), reply }));
-                self.ledger.find_published(time_ms, Position::EARLIEST, token, turn.effects);
+                let token = self.token(PendingOperation::Find(TimeSearch::Seek { name: name.clone(), reply }));
+                self.ledger.find_published(time_ms, Position::EARLIEST, token, ctx.effects);
             }
         }
     }
@@ -140,7 +140,7 @@ impl Topic {
         position: Position,
         ack_set: Option<Box<[i64]>>,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else {
             return drop(reply.send(Err(no_subscription(name, self.name.as_str()))));
@@ -148,23 +148,23 @@ impl Topic {
         if subscription.resetting {
             return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, "Failed to fence subscription")));
         }
-        if let Some(place) = subscription.holds.as_mut().and_then(|holds| holds.place_for_reset()) {
-            *place = Some(Reset { position, ack_set, reply });
+        if let Some(slot) = subscription.pending_acks.as_mut().and_then(|holds| holds.deferred_reset_slot()) {
+            *slot = Some(Reset { position, ack_set, reply });
             return;
         }
-        if subscription.holds.as_ref().is_some_and(|holds| holds.may_be_cumulative()) {
+        if subscription.pending_acks.as_ref().is_some_and(|holds| holds.may_be_cumulative()) {
             let why = "a transaction may acknowledge cumulatively on the subscription, which would undo this: try again when it has ended";
             return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, why)));
         }
         subscription.resetting = true;
         subscription.discard_delays();
-        subscription.sought = Some(position);
+        subscription.seek_target = Some(position);
         let (cursor, reader, durable) = (subscription.cursor, subscription.reader, subscription.durable);
         if !durable && !subscription.consumers().is_empty() {
             // A non-durable subscription normally ends with its consumers; keep it for the reader that reconnects.
-            subscription.abandoned_ms = Some(turn.now.monotonic_ms);
+            subscription.abandoned_ms = Some(ctx.now.monotonic_ms);
         }
-        self.close_consumers(name, Comeback::AtOnce, turn);
+        self.close_consumers(name, ReconnectHint::AtOnce, ctx);
         self.ledger.forget_reader(reader);
         let mark_delete = match position {
             Position::EARLIEST => self.ledger.start(),
@@ -172,15 +172,15 @@ impl Topic {
             position => self.ledger.preceding(self.ledger.at_or_after(position)),
         };
         let partial = ack_set
-            .filter(|words| turn.env.config.ack_at_batch_index_level && words.iter().any(|word| *word != 0))
+            .filter(|words| ctx.env.config.ack_at_batch_index_level && words.iter().any(|word| *word != 0))
             .filter(|_| self.ledger.contains(position));
-        let token = self.token(Waiting::Reset { name: name.clone(), reply });
+        let token = self.token(PendingOperation::Reset { name: name.clone(), reply });
         let reset_token = if partial.is_none() { Some(token) } else { None };
-        self.ledger.reset_cursor(turn.now, cursor, mark_delete, reset_token, turn.effects);
+        self.ledger.reset_cursor(ctx.now, cursor, mark_delete, reset_token, ctx.effects);
         if let Some(remaining) = partial {
             // The result of this acknowledgement also covers the preceding reset.
             let ack = CursorAck::Individual { position, remaining: remaining.into_vec() };
-            self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+            self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
         }
         self.dirty = true;
     }
@@ -192,30 +192,30 @@ impl Topic {
     }
 
     /// Admits the consumers that arrived while the cursor was being reset.
-    pub(super) fn let_return(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+    pub(super) fn admit_after_reset(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
         let returning = self.consuming.returning.remove(name).unwrap_or_default();
-        for joining in returning.into_iter().filter(|joining| !joining.is_given_up()) {
-            joining.resume(self, turn);
+        for joining in returning.into_iter().filter(|joining| !joining.is_abandoned()) {
+            joining.resume(self, ctx);
         }
     }
 
     /// Acknowledges the first `entries` entries of the backlog, or the whole backlog if it is smaller.
-    pub(super) fn skip(&mut self, name: &Arc<str>, entries: u64, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(super) fn skip(&mut self, name: &Arc<str>, entries: u64, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         let end = self.ledger.last_confirmed();
         let nth = self.ledger.nth_unacked(subscription.cursor, entries);
         let position = if entries == 0 { None } else { Some(nth.unwrap_or(end)) };
         match position.filter(|position| position.entry.0 >= 0) {
-            Some(position) => self.acknowledge_through(name, position, reply, turn),
+            Some(position) => self.acknowledge_through(name, position, reply, ctx),
             None => drop(reply.send(Ok(()))),
         }
     }
 
     /// Acknowledges the whole backlog.
-    pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(super) fn skip_all(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         match self.ledger.last_confirmed() {
             end if end.entry.0 < 0 => drop(reply.send(Ok(()))),
-            end => self.acknowledge_through(name, end, reply, turn),
+            end => self.acknowledge_through(name, end, reply, ctx),
         }
     }
 
@@ -226,20 +226,20 @@ impl Topic {
         name: &Arc<str>,
         position: Position,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        subscription.acked_up_to(position, turn.now.unix_ms);
-        subscription.let_go_on();
+        subscription.acked_up_to(position, ctx.now.unix_ms);
+        subscription.resume_after_transaction();
         if subscription.unreadable.take_if(|at| *at <= position).is_some() {
-            subscription.read_anew();
+            subscription.reset_read_backoff();
         }
         let cursor = subscription.cursor;
-        let token = self.token(Waiting::Moved { reply });
+        let token = self.token(PendingOperation::Moved { reply });
         let ack = CursorAck::Cumulative { position, remaining: Vec::new() };
-        self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+        self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
         if let Some(subscription) = self.consuming.subscriptions.get_mut(name) {
-            subscription.counters.last_advanced_ms = turn.now.unix_ms;
+            subscription.counters.last_advanced_ms = ctx.now.unix_ms;
         }
         self.dirty = true;
     }

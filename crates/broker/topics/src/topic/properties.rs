@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::followers::transactions::OPEN_FROM;
-use super::owners::Owner;
-use super::subscriptions::Waiting;
-use super::{Topic, Turn};
+use super::owners::TokenOwner;
+use super::subscriptions::PendingOperation;
+use super::{ShardContext, Topic};
 use crate::mailbox::{PropertyChanges, Reply};
 
 /// Property changes that wait for another update of the metadata node to finish.
@@ -18,23 +18,23 @@ impl Topic {
         all.filter(|(key, _)| *key != OPEN_FROM).map(owned).collect()
     }
 
-    pub(super) fn change_properties(&mut self, changes: PropertyChanges, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(super) fn change_properties(&mut self, changes: PropertyChanges, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         if changes.is_empty() {
             return drop(reply.send(Ok(())));
         }
         self.property_changes.push_back((changes, reply));
-        self.store_properties(turn);
+        self.store_properties(ctx);
     }
 
     /// Writes as many queued changes as is possible now, in order.
-    pub(super) fn store_properties(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn store_properties(&mut self, ctx: &mut ShardContext<'_>) {
         while let Some((changes, _)) = self.property_changes.front() {
-            let token = self.tokens.next(Owner::Requests);
-            if !self.ledger.change_properties(changes, token, turn.effects) {
+            let token = self.tokens.next(TokenOwner::Requests);
+            if !self.ledger.change_properties(changes, token, ctx.effects) {
                 return;
             }
             if let Some((_, reply)) = self.property_changes.pop_front() {
-                self.waiting.insert(token, Waiting::Properties { reply });
+                self.waiting.insert(token, PendingOperation::Properties { reply });
             }
         }
     }

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::{AddError, NewEntry, Position};
 use pulsar_proto::message_metadata::delay_of;
-use small_collections::{FewMap, OnDemand};
+use small_collections::{OnDemand, SmallMap};
 use tokio::sync::oneshot;
 
 use self::access::Access;
-use super::owners::Owner;
+use super::owners::TokenOwner;
 use super::stats::DropRate;
-use super::{Rates, State, Topic, Turn, answer};
+use super::{Rates, ShardContext, State, Topic, answer};
 use crate::moves::{MoveEnd, Moved};
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
@@ -94,8 +94,8 @@ pub(super) struct LateAnswer {
 
 /// The producers of a topic and their publishes in flight.
 pub(super) struct Publishing {
-    pub producers: FewMap<u64, Box<Producer>>,
-    pub by_name: FewMap<Arc<str>, u64>,
+    pub producers: SmallMap<u64, Box<Producer>>,
+    pub by_name: SmallMap<Arc<str>, u64>,
     pub access: Access,
     /// The publishes passed to the managed ledger and not yet confirmed, in order.
     pub pending: VecDeque<PendingPublish>,
@@ -107,8 +107,8 @@ impl Publishing {
     /// `epoch` is the epoch of the most recent exclusive producer.
     pub(super) fn new(epoch: Option<u64>) -> Self {
         Self {
-            producers: FewMap::default(),
-            by_name: FewMap::default(),
+            producers: SmallMap::default(),
+            by_name: SmallMap::default(),
             access: Access::new(epoch),
             pending: VecDeque::new(),
             late_answers: OnDemand::default(),
@@ -116,7 +116,7 @@ impl Publishing {
     }
 
     /// The producer name, last sequence id and token of each publish in flight. Chunks are omitted.
-    pub(super) fn under_way(&self) -> impl Iterator<Item = (&str, i64, u64)> {
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = (&str, i64, u64)> {
         self.pending.iter().filter(|publish| !publish.is_chunk).filter_map(|publish| {
             let producer = self.producers.get(&publish.producer)?;
             let counted = publish.sequence_id.saturating_add(u64::from(publish.sent_messages) - 1);
@@ -140,7 +140,7 @@ impl Publishing {
 impl Topic {
     /// The checks on a new producer that neither its access mode nor waiting can change.
     pub(super) fn check_producer(&self, request: &NewProducer) -> Result<(), BrokerError> {
-        self.check_not_ended()?;
+        self.check_not_terminated()?;
         self.check_open()?;
         if self.policies.encryption_required && !request.encrypted {
             let message = format!("Encryption is required in {}", self.name);
@@ -163,7 +163,7 @@ impl Topic {
     pub(super) fn create_producer(
         &mut self,
         request: Box<NewProducer>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Result<ProducerOutcome, BrokerError> {
         self.check_producer(&request)?;
         let refuse = |message: String| Err(BrokerError::new(BrokerErrorKind::ProducerBusy, message));
@@ -171,7 +171,7 @@ impl Topic {
         let name: Arc<str> = request.name.as_deref().unwrap_or_default().into();
         if let Some(old) = self.publishing.by_name.get(&name).copied() {
             let producer = &self.publishing.producers[&old];
-            let outbox = turn.out.outbox(producer.slot);
+            let outbox = ctx.out.outbox(producer.slot);
             let same_connection = outbox.id() == request.outbox.id();
             let successor =
                 same_connection && producer.producer_id == request.producer_id && producer.epoch < request.epoch;
@@ -186,22 +186,22 @@ impl Topic {
                     Ok(ProducerOutcome::NameTaken { request, by, error })
                 };
             }
-            self.remove_producer(old, turn);
+            self.remove_producer(old, ctx);
         } else if max.is_some_and(|max| self.publishing.producers.len() >= max as usize) {
             let message = format!("Topic '{}' reached max producers limit", self.name);
             return refuse(message);
         }
-        let key = turn.key();
+        let key = ctx.key();
         let producer = Producer {
             producer_id: request.producer_id,
-            slot: turn.out.register(&request.outbox),
+            slot: ctx.out.register(&request.outbox),
             name: name.clone(),
             epoch: request.epoch,
             access_mode: request.access_mode,
             peer: request.peer,
             metadata: request.metadata.into(),
             supports_partial_producer: request.supports_partial_producer,
-            connected_since_ms: turn.now.unix_ms,
+            connected_since_ms: ctx.now.unix_ms,
             messages_in: 0,
             bytes_in: 0,
             chunks_in: 0,
@@ -212,9 +212,8 @@ impl Topic {
         };
         self.publishing.producers.insert(key, Box::new(producer));
         self.publishing.by_name.insert(name.clone(), key);
-        self.tell_limits(key, turn);
-        let handle =
-            ProducerHandle { mailbox: turn.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
+        self.send_limits(key, ctx);
+        let handle = ProducerHandle { mailbox: ctx.env.mailbox.clone(), topic: self.key, producer: key, closed: false };
         let created = ProducerCreated {
             // The listener fills this in.
             schema_version: None,
@@ -228,27 +227,27 @@ impl Topic {
     }
 
     /// Hands a publish to the managed ledger.
-    pub(crate) fn publish(&mut self, key: u64, publish: Publish, turn: &mut Turn<'_>) {
+    pub(crate) fn publish(&mut self, key: u64, publish: Publish, ctx: &mut ShardContext<'_>) {
         // The broker has closed the producer or is about to. The client resends the message after reconnecting.
         if self.terminating || !matches!(self.state, State::Open | State::Interrupted(_)) {
             return;
         }
         let max = self.policies.max_message_bytes.map_or(usize::MAX, |max| max as usize);
         if publish.payload.len() > max && !publish.is_chunk {
-            return self.refuse_publish(key, &publish, "Exceed maximum message size", turn);
+            return self.refuse_publish(key, &publish, "Exceed maximum message size", ctx);
         }
         let delayed = &self.policies.delayed_delivery;
         if let Some(max) = delayed.max_delay.filter(|max| delayed.is_on && delay_of(&publish.payload) > Some(*max)) {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
-            return self.refuse_publish(key, &publish, &why, turn);
+            return self.refuse_publish(key, &publish, &why, ctx);
         }
-        if publish.transaction.is_some_and(|id| !self.admits(id, key, &publish, turn)) {
+        if publish.transaction.is_some_and(|id| !self.admits(id, key, &publish, ctx)) {
             return;
         }
-        let token = self.tokens.next(Owner::Publishing);
+        let token = self.tokens.next(TokenOwner::Publishing);
         let sent_messages = publish.messages.max(1);
         let publish = match self.followers.deduplication {
-            Some(_) => self.new_part(key, publish, token, turn),
+            Some(_) => self.deduplicate(key, publish, token, ctx),
             None => Some(publish),
         };
         let Some(publish) = publish else { return };
@@ -264,7 +263,7 @@ impl Topic {
             messages: publish.messages.max(1),
             bytes: publish.payload.len(),
             is_chunk: publish.is_chunk,
-            since_us: turn.now.monotonic_us,
+            since_us: ctx.now.monotonic_us,
         });
         let entry = NewEntry {
             payload: publish.payload,
@@ -272,11 +271,11 @@ impl Topic {
             messages: publish.messages.max(1),
             token,
         };
-        self.ledger.add(turn.now, entry, turn.effects);
+        self.ledger.add(ctx.now, entry, ctx.effects);
     }
 
     /// Rejects a publish. The producer gets the error in order with its other responses.
-    pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: &str, turn: &mut Turn<'_>) {
+    pub(super) fn refuse_publish(&mut self, key: u64, publish: &Publish, why: &str, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get(&key) else { return };
         let refusal = Outgoing::SendError {
             producer_id: producer.producer_id,
@@ -284,12 +283,12 @@ impl Topic {
             kind: BrokerErrorKind::NotAllowed,
             message: why.into(),
         };
-        self.answer_in_turn(key, refusal, turn);
+        self.answer_in_order(key, refusal, ctx);
     }
 
     /// Answers a publish that the listener dropped. A non-persistent topic has no pending publishes, so an immediate
     /// answer is in order.
-    pub(crate) fn dropped(&mut self, key: u64, publish: DroppedPublish, turn: &mut Turn<'_>) {
+    pub(crate) fn dropped(&mut self, key: u64, publish: DroppedPublish, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.dropped.total += u64::from(publish.messages);
         self.measures.dropped.total += u64::from(publish.messages);
@@ -299,18 +298,18 @@ impl Topic {
             highest_sequence_id: publish.highest_sequence_id.unwrap_or(0),
             position: Position::EARLIEST,
         };
-        turn.out.push(producer.slot, receipt);
+        ctx.out.push(producer.slot, receipt);
     }
 
-    pub(super) fn publish_added(&mut self, token: u64, position: Position, turn: &mut Turn<'_>) {
+    pub(super) fn publish_added(&mut self, token: u64, position: Position, ctx: &mut ShardContext<'_>) {
         let publish = self.publishing.answered(token);
         self.measures.counters.entries_in += 1;
         self.measures.counters.messages_in += u64::from(publish.messages);
         self.measures.counters.bytes_in += publish.bytes as u64;
         self.measures.counters.chunks_in += u64::from(publish.is_chunk);
-        let latency_us = turn.now.monotonic_us.saturating_sub(publish.since_us);
-        turn.env.publishes.add(latency_us);
-        self.measures.storing.written(latency_us, publish.bytes as u64);
+        let latency_us = ctx.now.monotonic_us.saturating_sub(publish.since_us);
+        ctx.env.publishes.add(latency_us);
+        self.measures.storage.written(latency_us, publish.bytes as u64);
         let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
         producer.messages_in += u64::from(publish.messages);
         producer.bytes_in += publish.bytes as u64;
@@ -322,11 +321,11 @@ impl Topic {
             // After deduplication removed messages, the client would derive wrong batch indexes from the real position.
             position: if publish.messages < publish.sent_messages { Position::EARLIEST } else { position },
         };
-        turn.out.push(producer.slot, receipt);
-        self.producer_answered(publish.producer, turn);
+        ctx.out.push(producer.slot, receipt);
+        self.producer_answered(publish.producer, ctx);
     }
 
-    pub(super) fn publish_failed(&mut self, token: u64, error: &AddError, turn: &mut Turn<'_>) {
+    pub(super) fn publish_failed(&mut self, token: u64, error: &AddError, ctx: &mut ShardContext<'_>) {
         let publish = self.publishing.answered(token);
         let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
         let kind = match error {
@@ -341,70 +340,70 @@ impl Topic {
             producer_id: producer.producer_id,
             sequence_id: publish.sequence_id,
             kind,
-            message: Chain(error).to_string().into(),
+            message: ErrorChain(error).to_string().into(),
         };
-        turn.out.push(producer.slot, failure);
-        self.producer_answered(publish.producer, turn);
+        ctx.out.push(producer.slot, failure);
+        self.producer_answered(publish.producer, ctx);
     }
 
     /// Answers a publish that is not stored, after all earlier publishes are answered.
-    pub(super) fn answer_in_turn(&mut self, key: u64, answer: Outgoing, turn: &mut Turn<'_>) {
+    pub(super) fn answer_in_order(&mut self, key: u64, answer: Outgoing, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
         let after = self.publishing.pending.back().map_or(0, |publish| publish.token);
         self.publishing.late_answers.push_back(LateAnswer { after, producer: key, answer });
-        self.answer_late(turn);
+        self.answer_late(ctx);
     }
 
     /// Sends the queued responses whose preceding publishes have been answered.
-    pub(super) fn answer_late(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn answer_late(&mut self, ctx: &mut ShardContext<'_>) {
         if self.publishing.late_answers.is_empty() {
             return;
         }
         let first = self.publishing.pending.front().map_or(u64::MAX, |publish| publish.token);
         while let Some(late) = self.publishing.late_answers.pop_front_if(|late| late.after < first) {
             if let Some(producer) = self.publishing.producers.get(&late.producer) {
-                turn.out.push(producer.slot, late.answer);
-                self.producer_answered(late.producer, turn);
+                ctx.out.push(producer.slot, late.answer);
+                self.producer_answered(late.producer, ctx);
             }
         }
     }
 
-    fn producer_answered(&mut self, key: u64, turn: &mut Turn<'_>) {
+    fn producer_answered(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending -= 1;
         if producer.pending == 0 && matches!(producer.state, ProducerState::Closing(_)) {
-            self.remove_producer(key, turn);
+            self.remove_producer(key, ctx);
         }
     }
 
     /// Handles a client's request to close its producer.
-    pub(crate) fn close_producer(&mut self, key: u64, reply: Option<oneshot::Sender<()>>, turn: &mut Turn<'_>) {
+    pub(crate) fn close_producer(&mut self, key: u64, reply: Option<oneshot::Sender<()>>, ctx: &mut ShardContext<'_>) {
         match self.publishing.producers.get_mut(&key) {
             None => answer(reply),
             // The connection is gone, so no receipts are awaited and the name must be free immediately.
-            Some(_) if reply.is_none() => self.remove_producer(key, turn),
+            Some(_) if reply.is_none() => self.remove_producer(key, ctx),
             Some(producer) if producer.pending > 0 => producer.state = ProducerState::Closing(reply),
             Some(producer) => {
                 producer.state = ProducerState::Closing(reply);
-                self.remove_producer(key, turn);
+                self.remove_producer(key, ctx);
             }
         }
     }
 
-    fn remove_producer(&mut self, key: u64, turn: &mut Turn<'_>) {
+    fn remove_producer(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.remove(&key) else { return };
         if self.publishing.by_name.get(&producer.name) == Some(&key) {
             self.publishing.by_name.remove(&producer.name);
         }
-        turn.out.release(producer.slot);
+        ctx.out.release(producer.slot);
         if let Some(deduplication) = &mut self.followers.deduplication {
-            deduplication.producer_left(&producer.name, turn.now.monotonic_ms);
+            deduplication.producer_left(&producer.name, ctx.now.monotonic_ms);
         }
         if let ProducerState::Closing(reply) = producer.state {
             answer(reply);
         }
-        self.producer_left(key, turn);
+        self.producer_left(key, ctx);
     }
 
     /// Notes that the topic is about to move. Producers get the fast reconnect only if no consumer would miss the
@@ -414,15 +413,15 @@ impl Topic {
         self.moving = (all_resume && self.ledger.managed().is_some()).then(|| end.clone());
     }
 
-    pub(super) fn disconnect_producers(&mut self, turn: &mut Turn<'_>) {
-        let moving = self.moving.clone().filter(|_| !self.is_staying() && self.delete.is_none());
+    pub(super) fn disconnect_producers(&mut self, ctx: &mut ShardContext<'_>) {
+        let moving = self.moving.clone().filter(|_| !self.is_serving() && self.delete.is_none());
         let moved = moving.map(|end| Box::new(Moved { topic: self.name.clone(), end }));
         let keys: Vec<u64> = self.publishing.producers.keys().copied().collect();
         for key in keys {
             let producer = &self.publishing.producers[&key];
             let close = Outgoing::CloseProducer { producer_id: producer.producer_id, moved: moved.clone() };
-            turn.out.push(producer.slot, close);
-            self.remove_producer(key, turn);
+            ctx.out.push(producer.slot, close);
+            self.remove_producer(key, ctx);
         }
     }
 }

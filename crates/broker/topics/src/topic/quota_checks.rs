@@ -6,10 +6,10 @@ use broker_types::{BrokerConfig, BrokerError, is_system};
 use managed_ledger::{Entry, Now, Position, Stats};
 use tokio::sync::oneshot;
 
-use super::backlog_quota::{Backlog, Quotas, Remedy, Since, closed_ms_behind};
-use super::looks::Look;
-use super::subscriptions::{Joining, refused};
-use super::{State, Topic, Turn};
+use super::backlog_quota::{Backlog, QuotaAction, Quotas, Since, closed_ms_after};
+use super::peeks::Peek;
+use super::subscriptions::{PendingJoin, refused};
+use super::{ShardContext, State, Topic};
 use crate::consuming::Expiry;
 use crate::stats::BacklogQuotaMetrics;
 
@@ -38,24 +38,24 @@ struct FirstMessage {
 
 impl FirstMessage {
     /// Whether this describes the backlog that begins after `mark_delete`.
-    fn is_of(self, mark_delete: Position) -> bool {
+    fn applies_to(self, mark_delete: Position) -> bool {
         self.is_fresh || self.mark_delete == mark_delete && self.published_ms.is_some()
     }
 }
 
 /// A read of the backlog's first message that is in flight.
-pub(super) struct FirstLook {
+pub(super) struct FirstMessagePeek {
     mark_delete: Position,
     /// The producer that waits for the result; `None` for a periodic check.
-    joining: Option<Joining>,
+    joining: Option<PendingJoin>,
 }
 
 impl Topic {
     pub(super) fn set_quotas(&mut self, config: &BrokerConfig) {
         // Non-persistent topics have no backlog, and producers of system topics must never be rejected.
         if self.ledger.managed().is_some() && !is_system(&self.name) {
-            self.upkeep.quota.quotas = Quotas { size: self.policies.backlog_size, age: self.policies.backlog_age };
-            self.upkeep.quota.is_precise = config.precise_backlog_age;
+            self.maintenance.quota.quotas = Quotas { size: self.policies.backlog_size, age: self.policies.backlog_age };
+            self.maintenance.quota.is_precise = config.precise_backlog_age;
         }
     }
 
@@ -67,74 +67,77 @@ impl Topic {
     }
 
     fn backlog<'a>(&self, storage: &'a Stats) -> Backlog<'a> {
-        let behind = self.slowest().map(|(_, mark_delete)| mark_delete);
-        let since = match behind {
+        let backlog_start = self.slowest().map(|(_, mark_delete)| mark_delete);
+        let since = match backlog_start {
             // The backlog is empty, whatever an earlier read found.
             Some(mark_delete) if mark_delete >= self.ledger.last_confirmed() => None,
-            Some(mark_delete) => match self.upkeep.quota.first.as_ref().filter(|first| first.is_of(mark_delete)) {
-                Some(first) => first.published_ms.map(Since::Published),
-                None => closed_ms_behind(&storage.ledgers, mark_delete).map(Since::LedgerClosed),
-            },
+            Some(mark_delete) => {
+                match self.maintenance.quota.first.as_ref().filter(|first| first.applies_to(mark_delete)) {
+                    Some(first) => first.published_ms.map(Since::Published),
+                    None => closed_ms_after(&storage.ledgers, mark_delete).map(Since::LedgerClosed),
+                }
+            }
             None => None,
         };
-        Backlog { ledgers: &storage.ledgers, behind, since }
+        Backlog { ledgers: &storage.ledgers, mark_delete: backlog_start, since }
     }
 
     /// Rejects new producers while the backlog exceeds a quota whose policy blocks producers. A producer that was
     /// queued for exclusive access is admitted anyway, because its predecessor is already fenced; the next check
     /// disconnects it.
     pub(super) fn check_backlog(&self, now: Now) -> Result<(), BrokerError> {
-        if !self.upkeep.quota.quotas.limit_anything() {
+        if !self.maintenance.quota.quotas.limit_anything() {
             return Ok(());
         }
-        match self.upkeep.quota.quotas.refusal(&self.backlog(&self.ledger.stats()), now.unix_ms) {
+        match self.maintenance.quota.quotas.refusal(&self.backlog(&self.ledger.stats()), now.unix_ms) {
             Some(kind) => refused(kind, "Cannot create producer on topic with backlog quota exceeded"),
             None => Ok(()),
         }
     }
 
     /// Runs the periodic quota check.
-    pub(crate) fn check_quotas(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn check_quotas(&mut self, ctx: &mut ShardContext<'_>) {
         if !matches!(self.state, State::Open) {
             return;
         }
-        match self.behind_unread_message() {
-            Some(mark_delete) if self.upkeep.quota.is_precise || self.upkeep.quota.quotas.limit_age() => {
-                self.read_first_message(mark_delete, None, turn);
+        match self.backlog_start_of_unknown_age() {
+            Some(mark_delete) if self.maintenance.quota.is_precise || self.maintenance.quota.quotas.limit_age() => {
+                self.read_first_message(mark_delete, None, ctx);
             }
-            _ => self.enforce_quotas(turn),
+            _ => self.enforce_quotas(ctx),
         }
     }
 
-    fn enforce_quotas(&mut self, turn: &mut Turn<'_>) {
+    fn enforce_quotas(&mut self, ctx: &mut ShardContext<'_>) {
         let storage = self.ledger.stats();
-        let Some((quota, remedy)) = self.upkeep.quota.quotas.remedy(&self.backlog(&storage), turn.now.unix_ms) else {
+        let Some((quota, remedy)) = self.maintenance.quota.quotas.remedy(&self.backlog(&storage), ctx.now.unix_ms)
+        else {
             return;
         };
         match remedy {
-            Remedy::SendProducersAway if self.publishing.producers.is_empty() => return,
-            Remedy::SendProducersAway => {
+            QuotaAction::SendProducersAway if self.publishing.producers.is_empty() => return,
+            QuotaAction::SendProducersAway => {
                 tracing::info!(topic = %self.name, ?quota, "backlog over its quota: disconnecting producers");
-                self.state = State::SendingProducersAway;
-                return self.after_publish(turn);
+                self.state = State::DisconnectingProducers;
+                return self.after_publish(ctx);
             }
-            Remedy::EvictThrough(position) => self.evict_through(position, turn),
-            Remedy::EvictOlderThan(age) => {
+            QuotaAction::EvictThrough(position) => self.evict_through(position, ctx),
+            QuotaAction::EvictOlderThan(age) => {
                 for name in self.durable_subscriptions(Position::LATEST) {
                     // The result is ignored, because having nothing to expire is normal.
                     let (reply, _) = oneshot::channel();
-                    self.expire(&name, Expiry::OlderThan(age), reply, turn);
+                    self.expire(&name, Expiry::OlderThan(age), reply, ctx);
                 }
             }
         }
         tracing::info!(topic = %self.name, ?quota, ?remedy, "backlog over its quota: evicting messages");
-        self.upkeep.quota.evictions[quota as usize] += 1;
+        self.maintenance.quota.evictions[quota as usize] += 1;
     }
 
-    fn evict_through(&mut self, position: Position, turn: &mut Turn<'_>) {
+    fn evict_through(&mut self, position: Position, ctx: &mut ShardContext<'_>) {
         for name in self.durable_subscriptions(position) {
             let (reply, _) = oneshot::channel();
-            self.acknowledge_through(&name, position, reply, turn);
+            self.acknowledge_through(&name, position, reply, ctx);
         }
     }
 
@@ -147,35 +150,46 @@ impl Topic {
 
     /// The mark-delete position after which the backlog begins, if its first message must be read before a producer is
     /// admitted.
-    pub(super) fn behind_message_to_read(&self) -> Option<Position> {
-        self.behind_unread_message().filter(|_| self.upkeep.quota.is_precise)
+    pub(super) fn backlog_start_to_read(&self) -> Option<Position> {
+        self.backlog_start_of_unknown_age().filter(|_| self.maintenance.quota.is_precise)
     }
 
     /// The mark-delete position after which the backlog begins, if the age of its first message is unknown.
-    fn behind_unread_message(&self) -> Option<Position> {
+    fn backlog_start_of_unknown_age(&self) -> Option<Position> {
         let (_, mark_delete) = self.slowest()?;
-        (!self.upkeep.quota.first.as_ref().is_some_and(|first| first.is_of(mark_delete))).then_some(mark_delete)
+        (!self.maintenance.quota.first.as_ref().is_some_and(|first| first.applies_to(mark_delete)))
+            .then_some(mark_delete)
     }
 
-    pub(super) fn read_first_message(&mut self, mark_delete: Position, joining: Option<Joining>, turn: &mut Turn<'_>) {
+    pub(super) fn read_first_message(
+        &mut self,
+        mark_delete: Position,
+        joining: Option<PendingJoin>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let first = self.ledger.at_or_after(mark_delete.next_entry());
-        self.look(first, Look::First(FirstLook { mark_delete, joining }), turn);
+        self.start_peek(first, Peek::First(FirstMessagePeek { mark_delete, joining }), ctx);
     }
 
     /// Records the publish time of the backlog's first message and continues the check. An unreadable entry has no age.
-    pub(super) fn first_message_read(&mut self, look: FirstLook, entry: Option<&Entry>, turn: &mut Turn<'_>) {
+    pub(super) fn first_message_read(
+        &mut self,
+        peek: FirstMessagePeek,
+        entry: Option<&Entry>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let published_ms = entry.and_then(|entry| entry.facts.publish_time_ms);
-        let first = FirstMessage { mark_delete: look.mark_delete, published_ms, is_fresh: true };
-        self.upkeep.quota.first = Some(Box::new(first));
-        match look.joining {
-            Some(joining) => joining.resume(self, turn),
-            None => self.check_quotas(turn),
+        let first = FirstMessage { mark_delete: peek.mark_delete, published_ms, is_fresh: true };
+        self.maintenance.quota.first = Some(Box::new(first));
+        match peek.joining {
+            Some(joining) => joining.resume(self, ctx),
+            None => self.check_quotas(ctx),
         }
-        self.upkeep.quota.first = Some(Box::new(FirstMessage { is_fresh: false, ..first }));
+        self.maintenance.quota.first = Some(Box::new(FirstMessage { is_fresh: false, ..first }));
     }
 
     pub(super) fn quota_metrics(&self, storage: &Stats, now: Now) -> BacklogQuotaMetrics {
-        let QuotaChecking { quotas, evictions, .. } = self.upkeep.quota;
+        let QuotaChecking { quotas, evictions, .. } = self.maintenance.quota;
         let age_ms = self.backlog(storage).since.map(|since| now.unix_ms.saturating_sub(since.unix_ms()));
         BacklogQuotaMetrics {
             limit_bytes: quotas.size.limit_bytes,

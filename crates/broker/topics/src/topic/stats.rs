@@ -6,17 +6,17 @@ use bookkeeper_proto::LedgerId;
 use broker_types::{iso, iso_opt};
 use managed_ledger::{CursorId, ManagedLedger, Now, Position, Stats, WriteState};
 
-use super::backlog_quota::bytes_behind;
+use super::backlog_quota::bytes_after;
 use super::followers::is_reserved;
 use super::rates::{Rates, Window};
-use super::storing::Storing;
+use super::storage_metrics::StorageMeter;
 use super::{Env, Topic};
 use crate::consuming::SubscriptionType;
 use crate::stats::{
     ConsumerMetrics, ConsumerStats, CursorStats, LedgerStats, LogStats, MetricsDetail, ProducerMetrics, PublisherStats,
     StatsDetail, SubscriptionMetrics, SubscriptionStats, TopicInternalStats, TopicLoad, TopicMetrics, TopicStats,
 };
-use crate::subscription::{Consumer, KeyShares, Subscription};
+use crate::subscription::{Consumer, KeyAssignment, Subscription};
 
 /// The total of dropped messages, and their rate in the last complete window.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,24 +34,24 @@ impl DropRate {
 }
 
 /// A topic's counters and the rates derived from them.
-pub(super) struct Measures {
+pub(super) struct TopicMeters {
     pub counters: TopicCounters,
     pub window: Window,
     /// Messages in, bytes in, messages out, bytes out.
     pub rates: Rates<4>,
     /// Messages to a non-persistent topic that the listener dropped for lack of capacity.
     pub dropped: DropRate,
-    pub storing: Storing,
+    pub storage: StorageMeter,
 }
 
-impl Measures {
+impl TopicMeters {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             counters: TopicCounters::default(),
             window: Window::new(now_ms),
             rates: Rates::default(),
             dropped: DropRate::default(),
-            storing: Storing::default(),
+            storage: StorageMeter::default(),
         }
     }
 }
@@ -86,7 +86,7 @@ impl Topic {
         self.measures.rates.roll([counters.messages_in, counters.bytes_in, messages_out, bytes_out], elapsed_ms);
         self.measures.dropped.roll(elapsed_ms);
         let reads = self.ledger.managed_mut().map(ManagedLedger::take_read_counts).unwrap_or_default();
-        self.measures.storing.roll(reads, elapsed_ms);
+        self.measures.storage.roll(reads, elapsed_ms);
         for producer in self.publishing.producers.values_mut() {
             producer.rates.roll([producer.messages_in, producer.bytes_in, producer.chunks_in], elapsed_ms);
             producer.dropped.roll(elapsed_ms);
@@ -169,7 +169,7 @@ impl Topic {
             average_msg_size: average(rates[1], rates[0]),
             msg_chunk_published: self.measures.counters.chunks_in > 0,
             storage_size: storage.bytes,
-            backlog_size: slowest.map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
+            backlog_size: slowest.map_or(0, |(_, position)| bytes_after(&storage.ledgers, position)),
             backlog_quota_limit_size: backlog_quota.limit_bytes,
             backlog_quota_limit_time: backlog_quota.limit_seconds,
             oldest_backlog_message_age_seconds: backlog_quota.age_seconds,
@@ -208,11 +208,11 @@ impl Topic {
         now: Now,
     ) -> SubscriptionStats {
         let backlog = self.readable_backlog(subscription.cursor);
-        let delayed = subscription.delayed_of(backlog, now.unix_ms);
+        let delayed = subscription.delayed_count(backlog, now.unix_ms);
         let mark_delete = self.ledger.mark_delete(subscription.cursor);
-        let backlog_size = mark_delete.map_or(0, |position| bytes_behind(&storage.ledgers, position));
+        let backlog_size = mark_delete.map_or(0, |position| bytes_after(&storage.ledgers, position));
         let counters = subscription.counters;
-        let shares = subscription.key_shares();
+        let shares = subscription.key_assignment();
         let mut consumers: Vec<ConsumerStats> =
             subscription.consumers().iter().map(|consumer| consumer_stats(consumer, shares.as_ref())).collect();
         let [messages_out, bytes_out, redelivered, acked, expired] = subscription.rates.per_second();
@@ -254,7 +254,7 @@ impl Topic {
             last_consumed_timestamp: counters.last_consumed_ms,
             last_acked_timestamp: counters.last_acked_ms,
             unreadable_position: self.unreadable(subscription).map(|position| position.to_string()),
-            allow_out_of_order_delivery: shares.as_ref().is_some_and(KeyShares::allows_out_of_order_delivery),
+            allow_out_of_order_delivery: shares.as_ref().is_some_and(KeyAssignment::allows_out_of_order_delivery),
             key_shared_mode: shares.as_ref().map(|shares| shares.mode().name().to_owned()),
             draining_hashes_count,
             draining_hashes_cleared_total,
@@ -347,10 +347,10 @@ impl Topic {
             average_msg_size: average(throughput_in, rate_in),
             storage_size: storage.bytes,
             backlog: subscription_metrics.iter().map(|one| one.backlog).sum(),
-            backlog_size: self.slowest().map_or(0, |(_, position)| bytes_behind(&storage.ledgers, position)),
+            backlog_size: self.slowest().map_or(0, |(_, position)| bytes_after(&storage.ledgers, position)),
             backlog_quota: self.quota_metrics(&storage, now),
             cached_bytes: storage.cached_bytes as u64,
-            storage: self.measures.storing.last().map(Box::new),
+            storage: self.measures.storage.last().map(Box::new),
             transactions: self.transaction_counts(),
             subscription_metrics,
             producer_metrics,
@@ -387,9 +387,9 @@ impl Topic {
         }
         SubscriptionMetrics {
             subscription: subscription.name.to_string(),
-            transactions: subscription.holds.as_ref().map(|holds| holds.ends()),
+            transactions: subscription.pending_acks.as_ref().map(|holds| holds.outcome_counts()),
             backlog,
-            delayed: subscription.delayed_of(backlog, now.unix_ms),
+            delayed: subscription.delayed_count(backlog, now.unix_ms),
             unacked: subscription.unacked(),
             consumers: subscription.consumers().len() as u64,
             msg_out: counters.messages_out,
@@ -418,7 +418,7 @@ fn average(sum: f64, count: f64) -> f64 {
 }
 
 /// `shares` is the key assignment of the consumer's subscription, if that is Key_Shared.
-pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyShares<'_>>) -> ConsumerStats {
+pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyAssignment<'_>>) -> ConsumerStats {
     let counters = consumer.counters;
     let draining = shares.map(|shares| shares.draining(consumer.key));
     let ranges = shares.and_then(|shares| shares.ranges.get(&consumer.key)).filter(|ranges| !ranges.is_empty());
@@ -501,7 +501,7 @@ fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
 }
 
 /// The statistics of cursors that are not subscriptions, selected by name.
-fn system_cursor_stats(ledger: &ManagedLedger, is_meant: fn(&str) -> bool) -> Vec<(String, CursorStats)> {
+fn system_cursor_stats(ledger: &ManagedLedger, is_selected: fn(&str) -> bool) -> Vec<(String, CursorStats)> {
     let stats = |(cursor, name): (CursorId, &str)| {
         let mut stats = CursorStats {
             cursor_ledger: -1,
@@ -514,7 +514,7 @@ fn system_cursor_stats(ledger: &ManagedLedger, is_meant: fn(&str) -> bool) -> Ve
         stats.read_position.clone_from(&stats.mark_delete_position);
         (name.to_owned(), stats)
     };
-    ledger.cursors().filter(|(_, name)| is_meant(name)).map(stats).collect()
+    ledger.cursors().filter(|(_, name)| is_selected(name)).map(stats).collect()
 }
 
 fn add_stored(ledger: &ManagedLedger, cursor: CursorId, is_durable: bool, stats: &mut CursorStats) {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use broker_types::{BrokerError, BrokerErrorKind, DelayLimits};
 use managed_ledger::{CursorError, CursorId, InitialPosition as CursorStart, NewCursor, Position, Scanned};
 use rustc_hash::FxHashMap;
-use small_collections::{FewMap, OnDemand};
+use small_collections::{OnDemand, SmallMap};
 use transactions::TxnId;
 
-use super::delayed::of_users;
-use super::looks::Find;
-use super::owners::Owner;
-use super::{Topic, Turn, is_reserved};
-use crate::chores::delayed::Whose;
+use super::delayed::user_properties;
+use super::owners::TokenOwner;
+use super::peeks::TimeSearch;
+use super::{ShardContext, Topic, is_reserved};
+use crate::background_tasks::delayed::IndexOwner;
 use crate::consuming::{ConsumerHandle, NewConsumer, SubscriptionStart};
 use crate::mailbox::{Reply, SubscriptionRequest, TopicRequest};
 use crate::outbound::AckReceipt;
@@ -21,7 +21,7 @@ use crate::producing::{NewProducer, ProducerOutcome};
 use crate::subscription::{DispatchLimits, Subscription};
 
 /// A consumer or producer request that is suspended, for example until its subscription exists.
-pub(super) enum Joining {
+pub(super) enum PendingJoin {
     Consumer {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
@@ -33,39 +33,39 @@ pub(super) enum Joining {
     },
 }
 
-impl Joining {
+impl PendingJoin {
     /// Whether the caller has stopped waiting.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn is_abandoned(&self) -> bool {
         match self {
-            Joining::Consumer { reply, .. } => reply.is_closed(),
-            Joining::Producer { reply, .. } => reply.is_closed(),
+            PendingJoin::Consumer { reply, .. } => reply.is_closed(),
+            PendingJoin::Producer { reply, .. } => reply.is_closed(),
         }
     }
 
     pub(super) fn is_producer(&self, name: &str) -> bool {
-        matches!(self, Joining::Producer { request, .. } if request.name.as_deref().unwrap_or_default() == name)
+        matches!(self, PendingJoin::Producer { request, .. } if request.name.as_deref().unwrap_or_default() == name)
     }
 
     pub(super) fn refuse(self, error: BrokerError) {
         match self {
-            Joining::Consumer { reply, .. } => drop(reply.send(Err(error))),
-            Joining::Producer { reply, .. } => drop(reply.send(Err(error))),
+            PendingJoin::Consumer { reply, .. } => drop(reply.send(Err(error))),
+            PendingJoin::Producer { reply, .. } => drop(reply.send(Err(error))),
         }
     }
 
-    pub(super) fn resume(self, topic: &mut Topic, turn: &mut Turn<'_>) {
+    pub(super) fn resume(self, topic: &mut Topic, ctx: &mut ShardContext<'_>) {
         match self {
             // Not as a new request, because it has already been counted against the subscribe rate.
-            Joining::Consumer { request, reply } => topic.subscribe(request, reply, turn),
-            Joining::Producer { request, reply } => {
-                topic.request(TopicRequest::CreateProducer { request, reply }, turn)
+            PendingJoin::Consumer { request, reply } => topic.subscribe(request, reply, ctx),
+            PendingJoin::Producer { request, reply } => {
+                topic.request(TopicRequest::CreateProducer { request, reply }, ctx)
             }
         }
     }
 }
 
 /// An operation in flight in the managed ledger, with what is needed to handle its result.
-pub(super) enum Waiting {
+pub(super) enum PendingOperation {
     /// The epoch of an exclusive producer is being stored.
     Epoch,
     Properties {
@@ -104,8 +104,8 @@ pub(super) enum Waiting {
         reply: Reply<ConsumerHandle>,
     },
     /// A new ledger of the delayed-delivery index is being recorded in the cursor.
-    IndexNamed(Box<Whose>),
-    Find(Find),
+    IndexNamed(Box<IndexOwner>),
+    Find(TimeSearch),
     Scan {
         reply: Reply<Scanned>,
     },
@@ -120,15 +120,15 @@ const ABANDONED_MS: u64 = 5 * 60 * 1000;
 /// The subscriptions and consumers of a topic.
 #[derive(Default)]
 pub(super) struct Consuming {
-    pub subscriptions: FewMap<Arc<str>, Box<Subscription>>,
+    pub subscriptions: SmallMap<Arc<str>, Box<Subscription>>,
     /// Maps reader ids to subscription names, for the subscriptions that have had an asynchronous read.
     pub readers: OnDemand<FxHashMap<u64, Arc<str>>>,
     /// Maps each consumer's key to the name of its subscription.
-    pub consumers: FewMap<u64, Arc<str>>,
+    pub consumers: SmallMap<u64, Arc<str>>,
     /// The subscriptions being created, with the requests that wait for them.
-    pub creating: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
+    pub creating: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
     /// The consumers that arrived while their subscription's cursor was being reset.
-    pub returning: OnDemand<FxHashMap<Arc<str>, Vec<Joining>>>,
+    pub returning: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
 }
 
 impl Consuming {
@@ -145,24 +145,24 @@ impl Topic {
         cursor: CursorId,
         durable: bool,
         properties: BTreeMap<String, String>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        let reader = self.tokens.next(Owner::Dispatch);
-        let limits = self.limits(turn);
+        let reader = self.tokens.next(TokenOwner::Dispatch);
+        let limits = self.limits(ctx);
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
-        subscription.take_stored(properties);
+        subscription.load_properties(properties);
         subscription.shown_as = self.ledger.shown_as();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
-        self.set_dispatch_rates_of(Some(&name), turn);
+        self.set_dispatch_rates_of(Some(&name), ctx);
     }
 
-    pub(super) fn limits(&self, turn: &Turn<'_>) -> DispatchLimits {
-        let (config, policies) = (&turn.env.config, &self.policies);
+    pub(super) fn limits(&self, ctx: &ShardContext<'_>) -> DispatchLimits {
+        let (config, policies) = (&ctx.env.config, &self.policies);
         // A non-persistent topic does not wait for acknowledgements, so the limits on unacknowledged messages do not
         // apply.
-        let is_kept = self.ledger.managed().is_some();
-        let unacked = |limit: Option<u32>| limit.filter(|_| is_kept).map_or(u64::MAX, u64::from);
+        let is_persistent = self.ledger.managed().is_some();
+        let unacked = |limit: Option<u32>| limit.filter(|_| is_persistent).map_or(u64::MAX, u64::from);
         let delayed = policies.delayed_delivery;
         let tick_ms = delayed.tick.as_millis() as u64;
         let delays = match config.delayed_delivery {
@@ -177,18 +177,18 @@ impl Topic {
             max_consumers: policies.max_consumers_per_subscription.map_or(usize::MAX, |max| max as usize),
             // A non-persistent topic has no acknowledgements to wait for, and would lose the messages published during
             // the delay.
-            failover_delay_ms: if is_kept { config.active_consumer_failover_delay.as_millis() as u64 } else { 0 },
+            failover_delay_ms: if is_persistent { config.active_consumer_failover_delay.as_millis() as u64 } else { 0 },
             failover_by_hash: config.active_consumer_failover_by_hash,
             ring_points: config.key_shared_ring_points,
             look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
             look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
             // A non-persistent topic cannot delay messages.
-            delays: (delayed.is_on && is_kept).then_some(delays),
+            delays: (delayed.is_on && is_persistent).then_some(delays),
         }
     }
 
     /// Fails if the topic has reached its limit of subscriptions.
-    pub(super) fn check_room_for_subscription(&self) -> Result<(), BrokerError> {
+    pub(super) fn check_subscription_limit(&self) -> Result<(), BrokerError> {
         let max = self.policies.max_subscriptions;
         if max.is_some_and(|max| self.consuming.subscriptions.len() + self.consuming.creating.len() >= max as usize) {
             let message = format!("Exceed the maximum number of subscriptions of the topic: {}", self.name);
@@ -198,15 +198,15 @@ impl Topic {
     }
 
     /// Creates a subscription unless it is already being created, and then resumes `joining`.
-    pub(super) fn create_for(&mut self, new: NewCursor, joining: Joining, turn: &mut Turn<'_>) {
+    pub(super) fn create_for(&mut self, new: NewCursor, joining: PendingJoin, ctx: &mut ShardContext<'_>) {
         let name: Arc<str> = new.name.as_str().into();
         if let Some(others) = self.consuming.creating.get_mut(&name) {
             return others.push(joining);
         }
         self.consuming.creating.insert(name.clone(), vec![joining]);
         let properties = new.cursor_properties.iter().cloned().collect();
-        let token = self.token(Waiting::Create { name, durable: new.durable, properties, reply: None });
-        self.ledger.create_cursor(turn.now, new, token, turn.effects);
+        let token = self.token(PendingOperation::Create { name, durable: new.durable, properties, reply: None });
+        self.ledger.create_cursor(ctx.now, new, token, ctx.effects);
     }
 
     /// Creates a producer. Its initial subscription is created first, so that none of its messages is trimmed unread.
@@ -214,28 +214,28 @@ impl Topic {
         &mut self,
         request: Box<NewProducer>,
         reply: Reply<ProducerOutcome>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        if let Some(mark_delete) = self.behind_message_to_read() {
-            return self.read_first_message(mark_delete, Some(Joining::Producer { request, reply }), turn);
+        if let Some(mark_delete) = self.backlog_start_to_read() {
+            return self.read_first_message(mark_delete, Some(PendingJoin::Producer { request, reply }), ctx);
         }
-        if let Err(error) = self.check_producer(&request).and_then(|()| self.check_backlog(turn.now)) {
+        if let Err(error) = self.check_producer(&request).and_then(|()| self.check_backlog(ctx.now)) {
             return drop(reply.send(Err(error)));
         }
-        match self.has_to_wait(&request, turn) {
+        match self.has_to_wait(&request, ctx) {
             Ok(false) => {}
-            Ok(true) => return self.wait_for_sequences(Joining::Producer { request, reply }),
+            Ok(true) => return self.wait_for_sequences(PendingJoin::Producer { request, reply }),
             Err(error) => return drop(reply.send(Err(error))),
         }
-        let is_kept = self.ledger.managed().is_some();
-        let missing = |name: &&str| is_kept && !self.consuming.subscriptions.contains_key(*name);
+        let is_persistent = self.ledger.managed().is_some();
+        let missing = |name: &&str| is_persistent && !self.consuming.subscriptions.contains_key(*name);
         let wanted = request.initial_subscription.as_deref().filter(missing);
-        let Some(name) = wanted else { return self.admit_producer(request, reply, turn) };
+        let Some(name) = wanted else { return self.admit_producer(request, reply, ctx) };
         if name.trim().is_empty() || is_reserved(name) {
             let message = format!("initial subscription name `{name}` is not allowed");
             return drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
         }
-        if let Err(error) = self.check_room_for_subscription() {
+        if let Err(error) = self.check_subscription_limit() {
             return drop(reply.send(Err(error)));
         }
         let new = NewCursor {
@@ -245,7 +245,7 @@ impl Topic {
             properties: Vec::new(),
             cursor_properties: Vec::new(),
         };
-        self.create_for(new, Joining::Producer { request, reply }, turn);
+        self.create_for(new, PendingJoin::Producer { request, reply }, ctx);
     }
 
     /// Creates a durable subscription without a consumer. Its first message is the one at `start.position`.
@@ -254,7 +254,7 @@ impl Topic {
         name: &str,
         mut start: SubscriptionStart,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         if self.consuming.subscriptions.contains_key(name) || self.consuming.creating.contains_key(name) {
             return drop(reply.send(refused(BrokerErrorKind::AlreadyExists, "Subscription already exists for topic")));
@@ -263,10 +263,10 @@ impl Topic {
             let message = format!("subscription name `{name}` is not allowed");
             return drop(reply.send(refused(BrokerErrorKind::InvalidArgument, message)));
         }
-        if let Err(error) = self.check_room_for_subscription() {
+        if let Err(error) = self.check_subscription_limit() {
             return drop(reply.send(Err(error)));
         }
-        start.properties = of_users(start.properties);
+        start.properties = user_properties(start.properties);
         let initial = match start.position {
             Position::EARLIEST => CursorStart::Earliest,
             Position::LATEST => CursorStart::Latest,
@@ -281,21 +281,26 @@ impl Topic {
         };
         let name: Arc<str> = name.into();
         self.consuming.creating.insert(name.clone(), Vec::new());
-        let create = Waiting::Create { name, durable: true, properties: start.properties, reply: Some(reply) };
+        let create = PendingOperation::Create { name, durable: true, properties: start.properties, reply: Some(reply) };
         let token = self.token(create);
-        self.ledger.create_cursor(turn.now, new, token, turn.effects);
+        self.ledger.create_cursor(ctx.now, new, token, ctx.effects);
     }
 
     /// Handles a request to an existing subscription.
-    pub(super) fn subscription_request(&mut self, name: &Arc<str>, request: SubscriptionRequest, turn: &mut Turn<'_>) {
+    pub(super) fn subscription_request(
+        &mut self,
+        name: &Arc<str>,
+        request: SubscriptionRequest,
+        ctx: &mut ShardContext<'_>,
+    ) {
         match request {
-            SubscriptionRequest::Delete { force, reply } => self.delete_subscription(name, force, reply, turn),
-            SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, turn),
-            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, turn),
-            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, turn),
-            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, turn),
-            SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, turn),
-            SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, turn),
+            SubscriptionRequest::Delete { force, reply } => self.delete_subscription(name, force, reply, ctx),
+            SubscriptionRequest::Seek { to, reply } => self.seek(name, to, reply, ctx),
+            SubscriptionRequest::Skip { entries, reply } => self.skip(name, entries, reply, ctx),
+            SubscriptionRequest::SkipAll { reply } => self.skip_all(name, reply, ctx),
+            SubscriptionRequest::Expire { expiry, reply } => self.expire(name, expiry, reply, ctx),
+            SubscriptionRequest::Peek { n, reply } => self.peek(name, n, reply, ctx),
+            SubscriptionRequest::Unacked { from, reply } => self.unacked(name, from, reply, ctx),
             SubscriptionRequest::Properties { reply } => {
                 let properties =
                     self.consuming.subscriptions.get(name).map(|subscription| subscription.properties.clone());
@@ -304,35 +309,42 @@ impl Topic {
             SubscriptionRequest::SetProperties { properties, reply } => {
                 let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
                 let cursor = subscription.cursor;
-                subscription.properties = of_users(properties);
+                subscription.properties = user_properties(properties);
                 let properties = subscription.stored_properties();
-                let token = self.token(Waiting::Moved { reply });
-                self.ledger.set_subscription_properties(turn.now, cursor, &properties, token, turn.effects);
+                let token = self.token(PendingOperation::Moved { reply });
+                self.ledger.set_subscription_properties(ctx.now, cursor, &properties, token, ctx.effects);
             }
             SubscriptionRequest::EndTransaction { id, outcome, oldest, reply } => {
-                self.end_on_subscription(name, id, outcome, oldest, reply, turn);
+                self.end_on_subscription(name, id, outcome, oldest, reply, ctx);
             }
             SubscriptionRequest::PendingAcks { reply } => drop(reply.send(Ok(self.pending_ack_stats(name)))),
-            SubscriptionRequest::PendingAckLog { reply } => self.ack_log_stats(name, reply, turn.now),
+            SubscriptionRequest::PendingAckLog { reply } => self.ack_log_stats(name, reply, ctx.now),
             SubscriptionRequest::MessageState { position, index, reply } => {
                 drop(reply.send(Ok(self.message_state(name, position, index))));
             }
-            SubscriptionRequest::Scan { from, max_entries, reply } => self.scan(name, from, max_entries, reply, turn),
+            SubscriptionRequest::Scan { from, max_entries, reply } => self.scan(name, from, max_entries, reply, ctx),
         }
     }
 
-    pub(super) fn cursor_created(&mut self, token: u64, result: Result<CursorId, CursorError>, turn: &mut Turn<'_>) {
-        let Some(Waiting::Create { name, durable, properties, reply }) = self.waiting.remove(&token) else { return };
+    pub(super) fn cursor_created(
+        &mut self,
+        token: u64,
+        result: Result<CursorId, CursorError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(PendingOperation::Create { name, durable, properties, reply }) = self.waiting.remove(&token) else {
+            return;
+        };
         let waiting = self.consuming.creating.remove(&name).unwrap_or_default();
         match result {
             Ok(cursor) => {
-                self.add_subscription(name.clone(), cursor, durable, properties, turn);
+                self.add_subscription(name.clone(), cursor, durable, properties, ctx);
                 tracing::info!(topic = %self.name, subscription = %name, durable, "subscription created");
                 reply.into_iter().for_each(|reply| drop(reply.send(Ok(()))));
                 for joining in waiting {
-                    joining.resume(self, turn);
+                    joining.resume(self, ctx);
                 }
-                self.drop_unused(&name, turn);
+                self.drop_unused(&name, ctx);
             }
             Err(error) => {
                 let error = cursor_error(&error);
@@ -342,28 +354,28 @@ impl Topic {
         }
     }
 
-    fn delete_subscription(&mut self, name: &Arc<str>, force: bool, reply: Reply<()>, turn: &mut Turn<'_>) {
+    fn delete_subscription(&mut self, name: &Arc<str>, force: bool, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
         if !force && !subscription.consumers().is_empty() {
             let message = "Subscription has active connected consumers";
             return drop(reply.send(refused(BrokerErrorKind::PreconditionFailed, message)));
         }
-        self.delete_cursor(name, reply, turn);
+        self.delete_cursor(name, reply, ctx);
     }
 
-    pub(super) fn delete_cursor(&mut self, name: &Arc<str>, reply: Reply<()>, turn: &mut Turn<'_>) {
-        self.disconnect_consumers(name, turn);
+    pub(super) fn delete_cursor(&mut self, name: &Arc<str>, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
+        self.disconnect_consumers(name, ctx);
         // A non-durable subscription was removed with its last consumer.
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return drop(reply.send(Ok(()))) };
         subscription.deleting = true;
-        let token = self.token(Waiting::Delete { name: name.clone(), reply });
-        self.delete_index_and_cursor(name, token, turn);
+        let token = self.token(PendingOperation::Delete { name: name.clone(), reply });
+        self.delete_index_and_cursor(name, token, ctx);
     }
 
-    pub(super) fn cursor_deleted(&mut self, token: u64, result: Result<(), CursorError>, turn: &mut Turn<'_>) {
-        let Some(Waiting::Delete { name, reply }) = self.waiting.remove(&token) else { return };
+    pub(super) fn cursor_deleted(&mut self, token: u64, result: Result<(), CursorError>, ctx: &mut ShardContext<'_>) {
+        let Some(PendingOperation::Delete { name, reply }) = self.waiting.remove(&token) else { return };
         match &result {
-            Ok(()) | Err(CursorError::NotFound) => self.remove_with_ack_log(&name, reply, turn.now),
+            Ok(()) | Err(CursorError::NotFound) => self.remove_with_ack_log(&name, reply, ctx.now),
             Err(error) => {
                 if let Some(subscription) = self.consuming.subscriptions.get_mut(&name) {
                     subscription.deleting = false;
@@ -383,8 +395,8 @@ impl Topic {
     }
 
     /// Removes the non-durable subscriptions whose reader has not reconnected after a seek.
-    pub(super) fn drop_abandoned(&mut self, turn: &mut Turn<'_>) {
-        let now_ms = turn.now.monotonic_ms;
+    pub(super) fn drop_abandoned(&mut self, ctx: &mut ShardContext<'_>) {
+        let now_ms = ctx.now.monotonic_ms;
         let is_old = |subscription: &Subscription| {
             subscription.abandoned_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) > ABANDONED_MS)
         };
@@ -395,21 +407,21 @@ impl Topic {
             .filter(|(_, subscription)| is_old(subscription))
             .map(|(name, _)| name.clone())
             .collect();
-        old.iter().for_each(|name| self.drop_unused(name, turn));
+        old.iter().for_each(|name| self.drop_unused(name, ctx));
     }
 
     /// Removes a non-durable subscription that has no consumers.
-    pub(super) fn drop_unused(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+    pub(super) fn drop_unused(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        if !subscription.consumers().is_empty() || subscription.expected > 0 {
+        if !subscription.consumers().is_empty() || subscription.pending_joins > 0 {
             return;
         }
         // Without consumers, the cache need not keep entries for this reader.
         self.ledger.forget_reader(subscription.reader);
         if !subscription.durable {
             let cursor = subscription.cursor;
-            let token = self.tokens.next(Owner::Requests);
-            self.ledger.delete_cursor(cursor, token, turn.effects);
+            let token = self.tokens.next(TokenOwner::Requests);
+            self.ledger.delete_cursor(cursor, token, ctx.effects);
             self.remove_subscription(name);
         }
     }

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::rate_limit::{Attempts, Limit, Rate, Rates};
+use ::rate_limit::{AttemptLimiter, Limit, Rate, Rates};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
 use policies::{DispatchRate, Effective};
 
-use super::{Topic, Turn};
+use super::{ShardContext, Topic};
 use crate::consuming::NewConsumer;
 use crate::outbound::Outgoing;
 use crate::subscription::Subscription;
@@ -19,21 +19,21 @@ use crate::subscription::Subscription;
 pub(super) struct Throttling {
     publish: Arc<Limit>,
     dispatch: Arc<Limit>,
-    subscribing: Attempts,
+    subscribing: AttemptLimiter,
     /// The limits for the topic's producers, as last sent to their listeners.
-    of_producers: Arc<[Arc<Limit>]>,
+    producer_limits: Arc<[Arc<Limit>]>,
 }
 
 impl Default for Throttling {
     fn default() -> Self {
         let [publish, dispatch] = [Rates::NONE; 2].map(|rates| Arc::new(Limit::new(rates)));
-        Self { publish, dispatch, subscribing: Attempts::new(None), of_producers: [].into() }
+        Self { publish, dispatch, subscribing: AttemptLimiter::new(None), producer_limits: [].into() }
     }
 }
 
 /// The effective rates of a topic: those of its policies where set, otherwise the broker's.
 #[derive(Debug, PartialEq)]
-struct InForce {
+struct EffectiveRates {
     publish: Rates,
     dispatch: DispatchRates,
     subscribe: Option<Rate>,
@@ -46,7 +46,7 @@ struct DispatchRates {
     is_relative: bool,
 }
 
-impl InForce {
+impl EffectiveRates {
     fn of(policies: &Effective, config: &BrokerConfig) -> Self {
         let publish = policies.publish_rate.map(|rate| Rates {
             messages: Rate::per_second(rate.publish_throttling_rate_in_msg.into()),
@@ -98,7 +98,7 @@ impl DispatchRates {
     }
 }
 
-impl Turn<'_> {
+impl ShardContext<'_> {
     /// The current monotonic time, in the form that rate limiters use.
     pub(super) fn time(&self) -> Duration {
         Duration::from_millis(self.now.monotonic_ms)
@@ -108,54 +108,54 @@ impl Turn<'_> {
 impl Topic {
     /// Applies the current rate policies and settings. Accumulated debt is kept, and a client that is throttled for
     /// longer than the new limits require is resumed.
-    pub(super) fn set_rates(&mut self, turn: &mut Turn<'_>) {
-        let in_force = InForce::of(&self.policies, &turn.env.config);
-        let [all, group] = [&turn.env.limits, &self.group];
+    pub(super) fn set_rates(&mut self, ctx: &mut ShardContext<'_>) {
+        let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
+        let [all, group] = [&ctx.env.limits, &self.group];
         let shares = [&all.publish, &all.dispatch, &group.publish, &group.dispatch].into_iter().any(Option::is_some);
         let per_subscription = self.policies.subscription_dispatch_rate.is_some()
             || !self.policies.subscription_dispatch_rates.is_empty()
-            || turn.env.config.rates.dispatch_per_subscription.is_limited();
-        let is_limited = (in_force.is_limited() || per_subscription || shares) && !is_system(&self.name);
+            || ctx.env.config.rates.dispatch_per_subscription.is_limited();
+        let is_limited = (effective.is_limited() || per_subscription || shares) && !is_system(&self.name);
         if !is_limited && self.throttling.is_none() {
             return;
         }
         let throttling = self.throttling.get_or_insert_default();
-        throttling.publish.set(turn.time(), in_force.publish);
-        throttling.subscribing.set(in_force.subscribe);
+        throttling.publish.set(ctx.time(), effective.publish);
+        throttling.subscribing.set(effective.subscribe);
         let mut limits: Vec<Arc<Limit>> = [&all.publish, &group.publish].into_iter().flatten().cloned().collect();
         // The topic's own limit also counts how often producers were throttled, by whichever limit.
-        if in_force.publish.is_limited() || !limits.is_empty() {
+        if effective.publish.is_limited() || !limits.is_empty() {
             limits.push(throttling.publish.clone());
         }
-        if limits.len() + throttling.of_producers.len() > 0 {
-            throttling.of_producers = limits.into();
+        if limits.len() + throttling.producer_limits.len() > 0 {
+            throttling.producer_limits = limits.into();
             for producer in self.publishing.producers.values() {
-                let limits = throttling.of_producers.clone();
-                turn.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
+                let limits = throttling.producer_limits.clone();
+                ctx.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
             }
         }
-        self.set_dispatch_rates(turn);
+        self.set_dispatch_rates(ctx);
     }
 
     /// Updates only the dispatch rates, which may depend on the publish rate.
-    pub(super) fn set_dispatch_rates(&mut self, turn: &mut Turn<'_>) {
-        self.set_dispatch_rates_of(None, turn);
+    pub(super) fn set_dispatch_rates(&mut self, ctx: &mut ShardContext<'_>) {
+        self.set_dispatch_rates_of(None, ctx);
     }
 
     /// Updates the dispatch rates of the subscription `only`, or of all if it is `None`.
-    pub(super) fn set_dispatch_rates_of(&mut self, only: Option<&str>, turn: &mut Turn<'_>) {
+    pub(super) fn set_dispatch_rates_of(&mut self, only: Option<&str>, ctx: &mut ShardContext<'_>) {
         // A non-persistent topic cannot hold messages back.
         let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
-        let now = turn.time();
-        let in_force = InForce::of(&self.policies, &turn.env.config);
+        let now = ctx.time();
+        let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
         let [messages, bytes, ..] = self.measures.rates.per_second();
-        let rates = in_force.dispatch.with((messages, bytes));
+        let rates = effective.dispatch.with((messages, bytes));
         throttling.dispatch.set(now, rates);
-        let shared = [&turn.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
+        let shared = [&ctx.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
         let shared: Vec<Arc<Limit>> =
             shared.chain(rates.is_limited().then_some(&throttling.dispatch)).cloned().collect();
         let set = |subscription: &mut Box<Subscription>| {
-            let own = DispatchRates::of_subscription(&subscription.name, &self.policies, &turn.env.config)
+            let own = DispatchRates::of_subscription(&subscription.name, &self.policies, &ctx.env.config)
                 .with((messages, bytes));
             subscription.set_rates(now, own, &shared);
         };
@@ -167,13 +167,13 @@ impl Topic {
     }
 
     /// Sends a new producer's rate limits to its listener.
-    pub(super) fn tell_limits(&self, producer: u64, turn: &mut Turn<'_>) {
-        let Some(throttling) = self.throttling.as_ref().filter(|own| !own.of_producers.is_empty()) else { return };
+    pub(super) fn send_limits(&self, producer: u64, ctx: &mut ShardContext<'_>) {
+        let Some(throttling) = self.throttling.as_ref().filter(|own| !own.producer_limits.is_empty()) else { return };
         if let Some(producer) = self.publishing.producers.get(&producer) {
-            let limits = throttling.of_producers.clone();
-            turn.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
+            let limits = throttling.producer_limits.clone();
+            ctx.out.push(producer.slot, Outgoing::Limits { producer_id: producer.producer_id, limits });
             // The limits must arrive before the client is told that it may publish.
-            turn.out.say_now(producer.slot);
+            ctx.out.flush_slot(producer.slot);
         }
     }
 
@@ -183,27 +183,31 @@ impl Topic {
     }
 
     /// Counts a subscribe attempt, and fails if the consumer exceeds the subscribe rate.
-    pub(super) fn check_subscribe_rate(&mut self, who: &NewConsumer, turn: &Turn<'_>) -> Result<(), BrokerError> {
+    pub(super) fn check_subscribe_rate(
+        &mut self,
+        request: &NewConsumer,
+        ctx: &ShardContext<'_>,
+    ) -> Result<(), BrokerError> {
         let Some(throttling) = self.throttling.as_mut().filter(|_| self.ledger.managed().is_some()) else {
             return Ok(());
         };
-        let host = who.peer.address.rsplit_once(':').map(|(host, _)| host);
-        if throttling.subscribing.allow(turn.time(), &(host, &who.name, who.consumer_id)) {
+        let host = request.peer.address.rsplit_once(':').map(|(host, _)| host);
+        if throttling.subscribing.allow(ctx.time(), &(host, &request.name, request.consumer_id)) {
             return Ok(());
         }
-        tracing::warn!(topic = %self.name, subscription = %who.subscription, consumer = %who.name, address = %who.peer.address,
+        tracing::warn!(topic = %self.name, subscription = %request.subscription, consumer = %request.name, address = %request.peer.address,
             "consumer rejected by the subscribe rate limit");
         let message = "Subscribe limited by subscribe rate limit per consumer.";
         Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
     }
 
     /// Requests a timer for when the first throttled subscription may continue.
-    pub(super) fn call_for_rested(&mut self, turn: &Turn<'_>) {
+    pub(super) fn request_throttle_timer(&mut self, ctx: &ShardContext<'_>) {
         if self.throttling.is_some() {
-            let now = turn.time();
+            let now = ctx.time();
             let throttles = self.consuming.subscriptions.values().filter_map(|one| one.throttle.as_ref());
-            let next = throttles.filter_map(|throttle| throttle.rests_until(now)).min();
-            self.call_at(next.map(|until| until.as_millis() as u64 + 1));
+            let next = throttles.filter_map(|throttle| throttle.throttled_until(now)).min();
+            self.request_timer(next.map(|until| until.as_millis() as u64 + 1));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use managed_ledger::{CursorId, ManagedLedger};
 
-use super::{MAX_TICKS_APART, State, Topic, Turn};
+use super::{MAX_TICKS_APART, ShardContext, State, Topic};
 
 /// The cursor properties for how long it has been unused, in milliseconds, and for the entry id of its mark-delete
 /// position at that time.
@@ -17,10 +17,10 @@ const ENTRY: &str = "hulse.unused-entry";
 
 /// Subscriptions are checked at every tick. A longer gap than this means that the process was paused and no consumer
 /// could connect.
-const LONGEST_MS: u64 = (MAX_TICKS_APART as u64 + 4) * 1000;
+const MAX_TICK_GAP_MS: u64 = (MAX_TICKS_APART as u64 + 4) * 1000;
 
 /// The time that such a pause counts for.
-const STANDSTILL_MS: u64 = 5000;
+const PAUSE_COUNTS_AS_MS: u64 = 5000;
 
 /// Pulsar's cursor property that marks a subscription as replicated to other clusters.
 const REPLICATED: &str = "pulsar.replicated.subscription";
@@ -29,7 +29,7 @@ const REPLICATED: &str = "pulsar.replicated.subscription";
 ///
 /// Invariant: a subscription with consumers is `Used` from the moment the first one joins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum Usage {
     /// The topic has just been opened.
     #[default]
     Unknown,
@@ -38,15 +38,15 @@ pub(crate) enum Use {
         /// How long the subscription had been unused at the last check.
         unused_ms: u64,
         /// The time of the last check, in monotonic milliseconds.
-        looked_ms: u64,
+        checked_ms: u64,
         /// An [`UnusedRecord`] is stored with the cursor.
-        is_noted: bool,
+        is_recorded: bool,
     },
 }
 
 /// The unused time as stored in the cursor's properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Note {
+struct UnusedRecord {
     unused_ms: u64,
     entry: i64,
 }
@@ -54,68 +54,77 @@ struct Note {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
-    Write(Note),
+    Write(UnusedRecord),
     Erase,
     Delete,
 }
 
-impl Use {
+impl Usage {
     /// Marks the subscription as used. `kept` reads the cursor's record; it is called only the first time after the
     /// topic is opened.
-    fn begin(&mut self, kept: impl FnOnce() -> Option<Note>) -> Step {
+    fn mark_used(&mut self, kept: impl FnOnce() -> Option<UnusedRecord>) -> Step {
         let is_noted = match *self {
-            Use::Used => false,
-            Use::Unknown => kept().is_some(),
-            Use::Unused { is_noted, .. } => is_noted,
+            Usage::Used => false,
+            Usage::Unknown => kept().is_some(),
+            Usage::Unused { is_recorded, .. } => is_recorded,
         };
-        *self = Use::Used;
+        *self = Usage::Used;
         if is_noted { Step::Erase } else { Step::Nothing }
     }
 
     /// Records a tick during which the subscription is unused. `now_ms` is monotonic time. `limit_ms` is the expiration
     /// time, and is given only when an expiry check is due.
-    fn rest(&mut self, entry: i64, kept: impl FnOnce() -> Option<Note>, now_ms: u64, limit_ms: Option<u64>) -> Step {
+    fn tick_unused(
+        &mut self,
+        entry: i64,
+        kept: impl FnOnce() -> Option<UnusedRecord>,
+        now_ms: u64,
+        limit_ms: Option<u64>,
+    ) -> Step {
         let (unused_ms, is_noted) = match *self {
-            Use::Unknown => match kept() {
+            Usage::Unknown => match kept() {
                 Some(note) if note.entry == entry => (note.unused_ms, true),
                 // The cursor has moved since, so a broker that does not know the record has served consumers.
                 note => (0, note.is_some()),
             },
-            Use::Used => (0, false),
-            Use::Unused { unused_ms, looked_ms, is_noted } => {
-                let passed_ms = now_ms.saturating_sub(looked_ms);
-                (unused_ms.saturating_add(if passed_ms > LONGEST_MS { STANDSTILL_MS } else { passed_ms }), is_noted)
+            Usage::Used => (0, false),
+            Usage::Unused { unused_ms, checked_ms, is_recorded } => {
+                let passed_ms = now_ms.saturating_sub(checked_ms);
+                (
+                    unused_ms.saturating_add(if passed_ms > MAX_TICK_GAP_MS { PAUSE_COUNTS_AS_MS } else { passed_ms }),
+                    is_recorded,
+                )
             }
         };
-        let (is_noted, step) = match limit_ms {
+        let (is_recorded, step) = match limit_ms {
             Some(limit_ms) if unused_ms >= limit_ms => (is_noted, Step::Delete),
-            Some(_) => (true, Step::Write(Note { unused_ms, entry })),
+            Some(_) => (true, Step::Write(UnusedRecord { unused_ms, entry })),
             None => (is_noted, Step::Nothing),
         };
-        *self = Use::Unused { unused_ms, looked_ms: now_ms, is_noted };
+        *self = Usage::Unused { unused_ms, checked_ms: now_ms, is_recorded };
         step
     }
 }
 
 impl Topic {
     /// Records that a consumer has joined, because it may leave again before the next tick.
-    pub(super) fn note_use(&mut self, name: &Arc<str>, turn: &mut Turn<'_>) {
+    pub(super) fn note_use(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|subscription| subscription.durable)
         else {
             return;
         };
         let Some(ledger) = self.ledger.managed_mut() else { return };
         let cursor = subscription.cursor;
-        if subscription.in_use.begin(|| kept(ledger, cursor)) == Step::Erase {
-            keep(ledger, cursor, None, turn);
+        if subscription.in_use.mark_used(|| read_record(ledger, cursor)) == Step::Erase {
+            write_record(ledger, cursor, None, ctx);
         }
     }
 
     /// To be called once a second.
-    pub(super) fn delete_unused_subscriptions(&mut self, turn: &mut Turn<'_>) {
-        let config = &turn.env.config;
+    pub(super) fn delete_unused_subscriptions(&mut self, ctx: &mut ShardContext<'_>) {
+        let config = &ctx.env.config;
         let interval_ms = config.subscription_expiry_check_interval.as_millis() as u64;
-        let is_due = self.upkeep.unused_window.ended(turn.now.monotonic_ms, interval_ms).is_some();
+        let is_due = self.maintenance.unused_window.ended(ctx.now.monotonic_ms, interval_ms).is_some();
         let limit_ms = self.policies.subscription_expiration.map_or(0, |time| time.as_millis() as u64);
         let limit_ms = Some(limit_ms).filter(|limit_ms| is_due && *limit_ms > 0);
         let (State::Open, Some(ledger)) = (&self.state, self.ledger.managed_mut()) else { return };
@@ -124,18 +133,18 @@ impl Topic {
             self.consuming.subscriptions.iter_mut().filter(|(_, subscription)| subscription.durable)
         {
             let cursor = subscription.cursor;
-            let is_busy = subscription.expected > 0 || subscription.resetting || subscription.deleting;
+            let is_busy = subscription.pending_joins > 0 || subscription.resetting || subscription.deleting;
             let is_used = is_busy || !subscription.consumers().is_empty();
             let entry = ledger.mark_delete(cursor).map_or(-1, |position| position.entry.0);
-            let kept = || kept(ledger, cursor);
+            let kept = || read_record(ledger, cursor);
             let step = match is_used {
-                true => subscription.in_use.begin(kept),
-                false => subscription.in_use.rest(entry, kept, turn.now.monotonic_ms, limit_ms),
+                true => subscription.in_use.mark_used(kept),
+                false => subscription.in_use.tick_unused(entry, kept, ctx.now.monotonic_ms, limit_ms),
             };
             match step {
                 Step::Nothing => {}
-                Step::Write(note) => keep(ledger, cursor, Some(note), turn),
-                Step::Erase => keep(ledger, cursor, None, turn),
+                Step::Write(note) => write_record(ledger, cursor, Some(note), ctx),
+                Step::Erase => write_record(ledger, cursor, None, ctx),
                 Step::Delete if is_replicated(ledger, cursor) => {}
                 Step::Delete => expired.push(name.clone()),
             }
@@ -144,32 +153,32 @@ impl Topic {
             tracing::info!(topic = %self.name, subscription = %name, "deleting the unused subscription (subscriptionExpirationTimeMinutes)");
             // The result is ignored.
             let (reply, _) = tokio::sync::oneshot::channel();
-            self.delete_cursor(&name, reply, turn);
+            self.delete_cursor(&name, reply, ctx);
         }
     }
 }
 
-fn numbers(ledger: &ManagedLedger, cursor: CursorId) -> Vec<(String, i64)> {
+fn cursor_numbers(ledger: &ManagedLedger, cursor: CursorId) -> Vec<(String, i64)> {
     ledger.cursor_stats(cursor, 0).map(|stats| stats.properties).unwrap_or_default()
 }
 
-fn kept(ledger: &ManagedLedger, cursor: CursorId) -> Option<Note> {
-    let numbers = numbers(ledger, cursor);
+fn read_record(ledger: &ManagedLedger, cursor: CursorId) -> Option<UnusedRecord> {
+    let numbers = cursor_numbers(ledger, cursor);
     let number = |wanted: &str| numbers.iter().find(|(name, _)| name == wanted).map(|(_, number)| *number);
-    Some(Note { unused_ms: u64::try_from(number(UNUSED)?).ok()?, entry: number(ENTRY)? })
+    Some(UnusedRecord { unused_ms: u64::try_from(number(UNUSED)?).ok()?, entry: number(ENTRY)? })
 }
 
-fn keep(ledger: &mut ManagedLedger, cursor: CursorId, note: Option<Note>, turn: &mut Turn<'_>) {
-    let mut numbers = numbers(ledger, cursor);
+fn write_record(ledger: &mut ManagedLedger, cursor: CursorId, note: Option<UnusedRecord>, ctx: &mut ShardContext<'_>) {
+    let mut numbers = cursor_numbers(ledger, cursor);
     numbers.retain(|(name, _)| name != UNUSED && name != ENTRY);
-    if let Some(Note { unused_ms, entry }) = note {
+    if let Some(UnusedRecord { unused_ms, entry }) = note {
         numbers.extend([(UNUSED.to_owned(), unused_ms as i64), (ENTRY.to_owned(), entry)]);
     }
-    ledger.set_cursor_properties(turn.now, cursor, numbers, None, turn.effects);
+    ledger.set_cursor_properties(ctx.now, cursor, numbers, None, ctx.effects);
 }
 
 fn is_replicated(ledger: &ManagedLedger, cursor: CursorId) -> bool {
-    numbers(ledger, cursor).iter().any(|(name, number)| name == REPLICATED && *number == 1)
+    cursor_numbers(ledger, cursor).iter().any(|(name, number)| name == REPLICATED && *number == 1)
 }
 
 #[cfg(test)]
@@ -189,19 +198,19 @@ mod tests {
     /// In `expected`, `w3` means that an unused time of 3 is recorded, `e` that the record is erased, and `d` that the
     /// subscription is deleted.
     fn check(input: &str, expected: &str) {
-        let (mut state, mut kept, mut entry, mut second) = (Use::default(), None, 7, 0);
+        let (mut state, mut kept, mut entry, mut second) = (Usage::default(), None, 7, 0);
         let mut seen = Vec::new();
         for letter in input.chars() {
             let step = match letter {
-                'u' | 'j' => state.begin(|| kept),
-                '.' => state.rest(entry, || kept, second * 1000, None),
-                '!' => state.rest(entry, || kept, second * 1000, Some(10_000)),
+                'u' | 'j' => state.mark_used(|| kept),
+                '.' => state.tick_unused(entry, || kept, second * 1000, None),
+                '!' => state.tick_unused(entry, || kept, second * 1000, Some(10_000)),
                 'a' => {
                     entry += 1;
                     Step::Nothing
                 }
                 'o' => {
-                    (state, second) = (Use::default(), 0);
+                    (state, second) = (Usage::default(), 0);
                     Step::Nothing
                 }
                 's' => {
@@ -228,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unused_for_long_enough_is_deleted() {
+    fn subscription_unused_for_long_enough_is_deleted() {
         check("uuuuuuuuuuuuuuuuu", "");
         check("u..........!", "d");
         check("u.........!", "w9");
@@ -240,13 +249,13 @@ mod tests {
 
     #[test]
     fn rare_ticks_count_for_all_their_time() {
-        let mut state = Use::Used;
-        state.rest(7, || None, 0, None);
-        assert!(matches!(state.rest(7, || None, 16_000, Some(16_000)), Step::Delete));
+        let mut state = Usage::Used;
+        state.tick_unused(7, || None, 0, None);
+        assert!(matches!(state.tick_unused(7, || None, 16_000, Some(16_000)), Step::Delete));
     }
 
     #[test]
-    fn a_short_visit_is_use() {
+    fn a_short_lived_consumer_counts_as_use() {
         check("u.....j.....!", "w5");
         check("u....!j.....!", "w4 e w5");
         // The consumer joins before the first check of a reopened topic.

@@ -16,7 +16,7 @@ pub struct Segment {
 
 /// The index entry of a segment that has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct WrittenSegment {
     pub sequence: u64,
     pub last_marker: Position,
     /// The position of the segment's record.
@@ -39,7 +39,7 @@ pub struct Segments {
     capacity: usize,
     next_sequence: u64,
     /// The written segments, oldest first.
-    listed: Vec<Listed>,
+    listed: Vec<WrittenSegment>,
     /// The segments that are being written, oldest first.
     unwritten: Vec<Segment>,
     rest: Vec<TxnId>,
@@ -58,7 +58,7 @@ impl Segments {
     }
 
     /// Restores the state from the contents of an index.
-    pub fn restore(capacity: usize, listed: Vec<Listed>, rest: Vec<TxnId>) -> Segments {
+    pub fn restore(capacity: usize, listed: Vec<WrittenSegment>, rest: Vec<TxnId>) -> Segments {
         let next_sequence = listed.iter().map(|one| one.sequence + 1).max().unwrap_or(0);
         Segments { next_sequence, listed, rest, ..Segments::new(capacity) }
     }
@@ -79,7 +79,7 @@ impl Segments {
     pub fn written(&mut self, sequence: u64, record: Position) {
         let Some(at) = self.unwritten.iter().position(|segment| segment.sequence == sequence) else { return };
         let segment = self.unwritten.remove(at);
-        let listed = Listed { sequence, last_marker: segment.last_marker, record };
+        let listed = WrittenSegment { sequence, last_marker: segment.last_marker, record };
         let place = self.listed.partition_point(|other| other.sequence < sequence);
         self.listed.insert(place, listed);
     }
@@ -91,13 +91,13 @@ impl Segments {
 
     /// Records that all ledgers before `first_ledger` have been deleted. Returns the segments to delete once an index
     /// without them is written.
-    pub fn trimmed(&mut self, first_ledger: i64) -> Vec<Listed> {
-        let is_gone = |listed: &mut Listed| listed.last_marker.ledger < first_ledger;
+    pub fn trimmed(&mut self, first_ledger: i64) -> Vec<WrittenSegment> {
+        let is_gone = |listed: &mut WrittenSegment| listed.last_marker.ledger < first_ledger;
         self.listed.extract_if(.., is_gone).collect()
     }
 
     /// Returns the contents of the index: the written segments, and the transactions that are in none of them.
-    pub fn index(&self) -> (&[Listed], impl Iterator<Item = TxnId>) {
+    pub fn index(&self) -> (&[WrittenSegment], impl Iterator<Item = TxnId>) {
         let unwritten = self.unwritten.iter().flat_map(|segment| &segment.aborted);
         (&self.listed, unwritten.chain(&self.rest).copied())
     }

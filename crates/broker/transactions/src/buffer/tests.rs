@@ -23,12 +23,12 @@ fn read(log: &str) -> Buffer {
             "a" => Role::Marker(id, Outcome::Aborted),
             other => panic!("no entry is called `{other}`"),
         };
-        buffer.stored(role, place(at));
+        buffer.stored(role, position_at(at));
     }
     buffer
 }
 
-fn place(at: usize) -> Position {
+fn position_at(at: usize) -> Position {
     Position::new(at as i64 / 10, at as i64 % 10)
 }
 
@@ -36,7 +36,7 @@ fn place(at: usize) -> Position {
 fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
     let check = |log: &str, stops_at: Option<usize>, hidden: &[u64]| {
         let buffer = read(log);
-        assert_eq!(buffer.first_open(), stops_at.map(place), "{log}");
+        assert_eq!(buffer.first_open(), stops_at.map(position_at), "{log}");
         let found: Vec<u64> = buffer.aborted().map(|(id, _)| id.sequence).collect();
         assert_eq!(found, hidden, "{log}");
         assert!(hidden.iter().all(|sequence| buffer.is_aborted(id(*sequence))));
@@ -56,8 +56,8 @@ fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
 }
 
 #[test]
-fn ends_are_written_once_and_never_turned_round() {
-    use Ending::{Contradicts, Done, Wait, Write};
+fn ends_are_written_once_and_never_reversed() {
+    use EndAction::{Contradicts, Done, Wait, Write};
     use Outcome::{Aborted, Committed};
     // Each row has the log, an end that is in progress, and the results of a commit and of an abort request for
     // transaction 1.
@@ -87,15 +87,15 @@ fn ends_are_written_once_and_never_turned_round() {
 }
 
 #[test]
-fn what_its_coordinator_has_no_more_is_to_be_aborted() {
+fn a_transaction_that_its_coordinator_no_longer_has_is_to_be_aborted() {
     let mut buffer = read("m1 m3 m5");
-    assert_eq!(buffer.forsaken(), None);
-    assert_eq!(buffer.end(id(5), Outcome::Committed, Some(3)), Ending::Write);
-    assert_eq!(buffer.forsaken(), Some(id(1)));
-    assert_eq!(buffer.end(id(1), Outcome::Aborted, None), Ending::Write);
-    assert_eq!(buffer.forsaken(), None, "it is under way");
+    assert_eq!(buffer.next_orphan(), None);
+    assert_eq!(buffer.end(id(5), Outcome::Committed, Some(3)), EndAction::Write);
+    assert_eq!(buffer.next_orphan(), Some(id(1)));
+    assert_eq!(buffer.end(id(1), Outcome::Aborted, None), EndAction::Write);
+    assert_eq!(buffer.next_orphan(), None, "it is under way");
     assert_eq!(buffer.admit(id(2)), Err(HasEnded(id(2))), "any transaction below the low-water mark has ended");
-    assert_eq!(buffer.end(id(2), Outcome::Committed, Some(1)), Ending::Done, "a late command");
+    assert_eq!(buffer.end(id(2), Outcome::Committed, Some(1)), EndAction::Done, "a late command");
     assert_eq!(buffer.admit(TxnId::new(1, 2)), Ok(()), "another coordinator's");
 }
 
@@ -176,7 +176,7 @@ impl Topic {
                 self.under_way.clear();
                 self.buffer = Buffer::restore(self.snapshot.0.clone());
                 for (at, role) in self.log.iter().enumerate().skip(self.snapshot.1) {
-                    self.buffer.stored(*role, place(at));
+                    self.buffer.stored(*role, position_at(at));
                 }
             }
         }
@@ -185,9 +185,9 @@ impl Topic {
     fn end(&mut self, sequence: u64, oldest: Option<u64>) {
         self.ended.insert(sequence);
         match self.buffer.end(id(sequence), outcome(sequence), oldest) {
-            Ending::Write => self.under_way.push(Role::Marker(id(sequence), outcome(sequence))),
-            Ending::Wait | Ending::Done => {}
-            Ending::Contradicts => panic!("nobody asked for another end of {sequence}"),
+            EndAction::Write => self.under_way.push(Role::Marker(id(sequence), outcome(sequence))),
+            EndAction::Wait | EndAction::Done => {}
+            EndAction::Contradicts => panic!("nobody asked for another end of {sequence}"),
         }
     }
 
@@ -195,7 +195,7 @@ impl Topic {
         let count = count.min(self.under_way.len());
         let from = self.log.len();
         self.log.extend(self.under_way.drain(..count));
-        self.log[from..].iter().enumerate().map(|(at, role)| (*role, place(from + at))).collect()
+        self.log[from..].iter().enumerate().map(|(at, role)| (*role, position_at(from + at))).collect()
     }
 
     /// Compares the buffer with the result of reading the whole log.
@@ -207,7 +207,7 @@ impl Topic {
             }
         }
         let is_open = |role: &Role| matches!(role, Role::Message(id) if !ends.contains_key(id));
-        assert_eq!(self.buffer.first_open(), self.log.iter().position(is_open).map(place), "{:?}", self.log);
+        assert_eq!(self.buffer.first_open(), self.log.iter().position(is_open).map(position_at), "{:?}", self.log);
         for (id, outcome) in ends {
             assert_eq!(self.buffer.is_aborted(id), outcome == Outcome::Aborted, "{id} in {:?}", self.log);
         }
@@ -216,7 +216,7 @@ impl Topic {
 
 proptest! {
     #[test]
-    fn whatever_happens_it_says_what_the_log_says(steps in prop::collection::vec(prop_oneof![
+    fn the_buffer_always_agrees_with_the_log(steps in prop::collection::vec(prop_oneof![
         6 => (0u64..8).prop_map(Step::Publish),
         3 => (0u64..8).prop_map(Step::End),
         6 => (1usize..4).prop_map(Step::Confirm),
@@ -231,7 +231,7 @@ proptest! {
         // Whatever was forgotten or lost, no reader stays blocked once the coordinator has no transactions left.
         topic.end(100, Some(100));
         topic.step(&Step::Confirm(usize::MAX));
-        while let Some(forsaken) = topic.buffer.forsaken() {
+        while let Some(forsaken) = topic.buffer.next_orphan() {
             topic.end(forsaken.sequence, None);
             topic.step(&Step::Confirm(usize::MAX));
         }
@@ -244,7 +244,7 @@ proptest! {
     ) {
         let mut segments = Segments::new(capacity);
         for sequence in 0..aborts {
-            let full = segments.aborted(id(sequence), place(sequence as usize)).map(|segment| segment.sequence);
+            let full = segments.aborted(id(sequence), position_at(sequence as usize)).map(|segment| segment.sequence);
             if let Some(full) = full && written[full as usize] {
                 segments.written(full, Position::new(99, full as i64));
             }
@@ -273,7 +273,7 @@ fn the_abort_of_a_late_message_hides_nothing_that_was_committed() {
     for read in [3, 4] {
         let mut buffer = Buffer::default();
         for (entry, role) in (0..).zip(log) {
-            buffer.over_everywhere_below(0, 5 + entry as u64);
+            buffer.advance_low_water_mark(0, 5 + entry as u64);
             buffer.stored(role, Position::new(1, entry));
             if entry + 1 == read {
                 buffer.caught_up();

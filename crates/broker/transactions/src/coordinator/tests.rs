@@ -5,25 +5,25 @@ use super::*;
 const COORDINATOR: u64 = 3;
 
 /// Feeds events to a coordinator that allows two active transactions, and renders the effects of each.
-struct Desk {
+struct Fixture {
     coordinator: Coordinator,
     now_ms: u64,
     requests: u64,
     records: i64,
 }
 
-impl Desk {
-    fn new() -> Desk {
-        Desk { coordinator: Coordinator::new(COORDINATOR, Some(2), None), now_ms: 0, requests: 0, records: 0 }
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture { coordinator: Coordinator::new(COORDINATOR, Some(2), None), now_ms: 0, requests: 0, records: 0 }
     }
 
     fn play(&mut self, event: &str) -> String {
         let words: Vec<&str> = event.split(' ').collect();
         let id = || TxnId::new(COORDINATOR, words[1].parse().unwrap());
-        let caller = words.get(3).map_or(Caller::Anybody, |role| Caller::Role((*role).into()));
+        let caller = words.get(3).map_or(Caller::Unrestricted, |role| Caller::Role((*role).into()));
         let asked = |requests: &mut u64, what| {
             *requests += 1;
-            Event::Asked { request: RequestId(*requests), what }
+            Event::Requested { request: RequestId(*requests), what }
         };
         let end = |outcome, caller| Request::End { id: id(), caller, outcome };
         let event = match words[0] {
@@ -43,7 +43,7 @@ impl Desk {
             }
             "lost" => Event::LogLost,
             "knows" | "fails" => {
-                Event::Told { id: id(), participant: participant(words[2]), knows: words[0] == "knows" }
+                Event::Notified { id: id(), participant: participant(words[2]), succeeded: words[0] == "knows" }
             }
             "wait" => {
                 self.now_ms += words[1].parse::<u64>().unwrap();
@@ -76,7 +76,7 @@ fn show(effect: &Effect) -> String {
             }
             Step::Move { to, .. } => format!("write {} {to}", id.sequence),
         },
-        Effect::Tell { id, participant, outcome, oldest } => {
+        Effect::Notify { id, participant, outcome, oldest } => {
             let name = match participant {
                 Participant::Topic(topic) => topic.to_string(),
                 Participant::Subscription { topic, name } => format!("{topic}/{name}"),
@@ -89,26 +89,26 @@ fn show(effect: &Effect) -> String {
     }
 }
 
-fn refused(refusal: Refusal) -> String {
+fn refused(refusal: CoordinatorRefusal) -> String {
     match refusal {
-        Refusal::TooMany { limit, .. } => format!("more than {limit}"),
-        Refusal::Full { .. } => "full".to_owned(),
-        Refusal::NotFound { .. } => "not found".to_owned(),
-        Refusal::WrongStatus { is, .. } => format!("is {is}"),
-        Refusal::NotReady { .. } => "not ready".to_owned(),
+        CoordinatorRefusal::TooMany { limit, .. } => format!("more than {limit}"),
+        CoordinatorRefusal::Full { .. } => "full".to_owned(),
+        CoordinatorRefusal::NotFound { .. } => "not found".to_owned(),
+        CoordinatorRefusal::WrongStatus { is, .. } => format!("is {is}"),
+        CoordinatorRefusal::NotReady { .. } => "not ready".to_owned(),
     }
 }
 
 /// Checks a sequence of events against the expected effects of each.
-fn check(story: &[(&str, &str)]) {
-    let mut desk = Desk::new();
-    for (step, (event, expected)) in story.iter().enumerate() {
-        assert_eq!(desk.play(event), *expected, "step {step}, {event}");
+fn check(steps: &[(&str, &str)]) {
+    let mut fixture = Fixture::new();
+    for (step, (event, expected)) in steps.iter().enumerate() {
+        assert_eq!(fixture.play(event), *expected, "step {step}, {event}");
     }
 }
 
 #[test]
-fn a_client_hears_of_nothing_that_is_not_durable() {
+fn a_client_is_answered_only_when_the_result_is_durable() {
     check(&[
         ("begin", "write 0 NEW"),
         ("join 0 t", "#2 not found"),
@@ -133,7 +133,7 @@ fn a_client_hears_of_nothing_that_is_not_durable() {
 }
 
 #[test]
-fn who_cannot_be_told_is_told_again() {
+fn a_failed_notification_is_retried() {
     check(&[
         ("begin", "write 0 NEW"),
         ("durable", "#1 ok 0"),
@@ -152,7 +152,7 @@ fn who_cannot_be_told_is_told_again() {
 }
 
 #[test]
-fn open_ones_end_with_their_time_and_no_others() {
+fn only_open_transactions_time_out() {
     check(&[
         ("begin", "write 0 NEW"),
         ("durable", "#1 ok 0"),
@@ -188,7 +188,7 @@ fn a_transaction_is_there_for_its_owner_only() {
 }
 
 #[test]
-fn with_its_log_it_loses_its_say() {
+fn a_coordinator_that_lost_its_log_refuses_everything() {
     check(&[
         ("begin", "write 0 NEW"),
         ("durable", "#1 ok 0"),
@@ -204,7 +204,7 @@ fn with_its_log_it_loses_its_say() {
 
 /// Each case gives the log at the time of a crash, and what the next coordinator does.
 #[test]
-fn the_next_one_goes_on_where_the_log_ends() {
+fn the_next_coordinator_continues_where_the_log_ends() {
     let begin = |id| (id, Step::Begin { opened_ms: 0, ttl_ms: 60_000, owner: None });
     let join = |id| (id, Step::JoinTopics(vec!["t".into()]));
     let to = |id, from, to| (id, Step::Move { from, to });
@@ -234,14 +234,14 @@ fn the_next_one_goes_on_where_the_log_ends() {
 }
 
 /// Returns the answer to a request when every record is written at once and every notification succeeds.
-fn answered(coordinator: &mut Coordinator, what: Request) -> Result<TxnId, Refusal> {
+fn answered(coordinator: &mut Coordinator, what: Request) -> Result<TxnId, CoordinatorRefusal> {
     let (mut effects, mut answer) = (Vec::new(), None);
-    coordinator.on_event(0, Event::Asked { request: RequestId(0), what }, &mut effects);
+    coordinator.on_event(0, Event::Requested { request: RequestId(0), what }, &mut effects);
     while let Some(effect) = effects.pop() {
         match effect {
             Effect::Write(_) => coordinator.on_event(0, Event::Written(Position::new(0, 0)), &mut effects),
-            Effect::Tell { id, participant, .. } => {
-                coordinator.on_event(0, Event::Told { id, participant, knows: true }, &mut effects);
+            Effect::Notify { id, participant, .. } => {
+                coordinator.on_event(0, Event::Notified { id, participant, succeeded: true }, &mut effects);
             }
             Effect::Answer { result, .. } => answer = Some(result),
             Effect::Forget(_) => {}
@@ -251,16 +251,16 @@ fn answered(coordinator: &mut Coordinator, what: Request) -> Result<TxnId, Refus
 }
 
 #[test]
-fn a_full_coordinator_has_room_again_when_transactions_end() {
+fn a_full_coordinator_has_capacity_again_when_transactions_end() {
     let mut coordinator = Coordinator::new(0, None, None);
     let mut ask = |what| answered(&mut coordinator, what);
     let begin = || Request::Begin { ttl_ms: 1000, owner: None };
     let large = Participant::Topic("x".repeat(MAX_BYTES - 2 * TRANSACTION_BYTES - PARTICIPANT_BYTES).into());
-    let join = |id| Request::Join { id, caller: Caller::Anybody, participants: vec![large.clone()] };
+    let join = |id| Request::Join { id, caller: Caller::Unrestricted, participants: vec![large.clone()] };
     let (first, second) = (ask(begin()).unwrap(), ask(begin()).unwrap());
     assert_eq!(ask(join(first)), Ok(first));
-    assert_eq!([ask(begin()), ask(join(second))], [Err(Refusal::Full { coordinator: 0 }); 2]);
-    assert_eq!(ask(Request::End { id: first, caller: Caller::Anybody, outcome: Outcome::Committed }), Ok(first));
+    assert_eq!([ask(begin()), ask(join(second))], [Err(CoordinatorRefusal::Full { coordinator: 0 }); 2]);
+    assert_eq!(ask(Request::End { id: first, caller: Caller::Unrestricted, outcome: Outcome::Committed }), Ok(first));
     assert_eq!([ask(begin()), ask(join(second))], [Ok(TxnId::new(0, 2)), Ok(second)]);
 }
 

@@ -6,7 +6,7 @@ use pulsar_proto::transaction::{Outcome, TxnId};
 
 use super::{FormatError, batch, write_batch};
 use crate::Position;
-use crate::pending_acks::{Acks, Kind, Part, Record};
+use crate::pending_acks::{AckKind, Acks, EntryPart, Record};
 
 /// The name of the cursor that tracks which records are still needed.
 pub const CURSOR: &str = "__pending_ack_state";
@@ -87,17 +87,17 @@ impl From<&Record> for Entry {
                     let batch_size = part.batch().and_then(|batch| i32::try_from(batch).ok()).unwrap_or(0);
                     Ack { batch_size: Some(batch_size), ..Ack::new(*position, part) }
                 });
-                (Operation::Ack, Kind::Individual, id, acks.collect())
+                (Operation::Ack, AckKind::Individual, id, acks.collect())
             }
             Record::Ack { id, acks: Acks::Cumulative(position, part) } => {
-                (Operation::Ack, Kind::Cumulative, id, vec![Ack::new(*position, part)])
+                (Operation::Ack, AckKind::Cumulative, id, vec![Ack::new(*position, part)])
             }
             Record::End { id, outcome: Outcome::Committed, kind } => (Operation::Commit, *kind, id, Vec::new()),
             Record::End { id, outcome: Outcome::Aborted, kind } => (Operation::Abort, *kind, id, Vec::new()),
         };
         let ack_type = match kind {
-            Kind::Individual => AckType::Individual,
-            Kind::Cumulative => AckType::Cumulative,
+            AckKind::Individual => AckType::Individual,
+            AckKind::Cumulative => AckType::Cumulative,
         };
         Entry {
             operation: Some(operation as i32),
@@ -110,7 +110,7 @@ impl From<&Record> for Entry {
 }
 
 impl Ack {
-    fn new(position: Position, part: &Part) -> Ack {
+    fn new(position: Position, part: &EntryPart) -> Ack {
         Ack {
             ledger_id: position.ledger as u64,
             entry_id: position.entry as u64,
@@ -124,14 +124,14 @@ impl Ack {
     }
 
     /// Returns the acknowledged part of the entry, or `None` if no message of it is acknowledged.
-    fn part(&self) -> Option<Part> {
+    fn part(&self) -> Option<EntryPart> {
         if self.ack_set.is_empty() {
-            return Some(Part::Whole);
+            return Some(EntryPart::Whole);
         }
         let batch = self.batch_size.and_then(|batch| u32::try_from(batch).ok()).filter(|batch| *batch > 0);
         match batch {
-            Some(batch) => Part::acknowledged(batch, &self.ack_set),
-            None => Part::without_size(&self.ack_set),
+            Some(batch) => EntryPart::acknowledged(batch, &self.ack_set),
+            None => EntryPart::without_size(&self.ack_set),
         }
     }
 }
@@ -143,17 +143,17 @@ impl TryFrom<Entry> for Record {
         let no = |field| FormatError::NoField { field };
         let id = TxnId::new(entry.most_bits.unwrap_or(0), entry.least_bits.unwrap_or(0));
         let kind = match entry.ack_type.map(AckType::try_from) {
-            Some(Ok(AckType::Individual)) => Kind::Individual,
-            Some(Ok(AckType::Cumulative)) => Kind::Cumulative,
+            Some(Ok(AckType::Individual)) => AckKind::Individual,
+            Some(Ok(AckType::Cumulative)) => AckKind::Cumulative,
             None | Some(Err(_)) => return Err(no("ack_type")),
         };
         let operation = entry.operation.and_then(|operation| Operation::try_from(operation).ok());
         let outcome = match (operation.ok_or(no("pending_ack_op"))?, kind) {
-            (Operation::Ack, Kind::Individual) => {
+            (Operation::Ack, AckKind::Individual) => {
                 let acks = entry.acks.iter().filter_map(|ack| Some((ack.position(), ack.part()?))).collect();
                 return Ok(Record::Ack { id, acks: Acks::Individual(acks) });
             }
-            (Operation::Ack, Kind::Cumulative) => {
+            (Operation::Ack, AckKind::Cumulative) => {
                 let ack = entry.acks.first().ok_or(no("pending_ack_metadata"))?;
                 let part = ack.part().ok_or(no("ack_set"))?;
                 return Ok(Record::Ack { id, acks: Acks::Cumulative(ack.position(), part) });

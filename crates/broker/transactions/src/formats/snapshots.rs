@@ -7,7 +7,7 @@ use pulsar_proto::TxnId;
 
 use super::FormatError;
 use crate::Position;
-use crate::buffer::{Listed, Segment};
+use crate::buffer::{Segment, WrittenSegment};
 
 /// The topic of a namespace that holds unsegmented snapshots, keyed by topic name.
 pub const SNAPSHOTS: &str = "__transaction_buffer_snapshot";
@@ -44,7 +44,7 @@ pub struct Snapshot {
 pub struct Index {
     pub topic: String,
     pub read_limit: Position,
-    pub segments: Vec<Listed>,
+    pub segments: Vec<WrittenSegment>,
     /// The aborted transactions that are in no segment.
     pub aborted: Vec<TxnId>,
 }
@@ -126,7 +126,7 @@ pub fn read_index(value: &[u8]) -> Result<Index, FormatError> {
     let mut reader = Reader(value);
     let segments = reader.array(5, |reader| {
         let (last_marker, record) = (reader.position()?, reader.position()?);
-        Ok(Listed { sequence: reader.long()? as u64, last_marker, record })
+        Ok(WrittenSegment { sequence: reader.long()? as u64, last_marker, record })
     })?;
     if !reader.is_present()? {
         return Err(FormatError::NoField { field: "snapshot" });

@@ -2,30 +2,32 @@
 
 /// The messages of an entry that an acknowledgement refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum EntryPart {
     Whole,
     /// Some messages of a batch, never all of them.
-    Of(Messages),
+    Partial(BatchSubset),
 }
 
 /// A subset of a batch. It is stored in the form that clients and cursors use, so that it takes no more memory than
 /// they sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Messages {
+pub struct BatchSubset {
     batch: u32,
     /// A set bit marks a message that is not in the subset. At least one bit is set, and the last word is not zero.
-    others: Box<[u64]>,
+    excluded: Box<[u64]>,
 }
 
-impl Part {
+impl EntryPart {
     /// Builds the acknowledged part of a batch of `batch` messages from an ack set, in which a set bit marks an
     /// unacknowledged message. Missing words count as zero, and bits beyond the batch are ignored. Returns `None` if
     /// nothing is acknowledged.
-    pub fn acknowledged(batch: u32, remaining: &[i64]) -> Option<Part> {
+    pub fn acknowledged(batch: u32, remaining: &[i64]) -> Option<EntryPart> {
         let others = remaining.iter().enumerate().map(|(at, word)| *word as u64 & in_batch(batch, at));
-        let part = Part::of(batch, others.collect());
+        let part = EntryPart::of(batch, others.collect());
         match &part {
-            Part::Of(some) if some.others.iter().map(|word| word.count_ones()).sum::<u32>() == batch => None,
+            EntryPart::Partial(some) if some.excluded.iter().map(|word| word.count_ones()).sum::<u32>() == batch => {
+                None
+            }
             _ => Some(part),
         }
     }
@@ -33,21 +35,25 @@ impl Part {
     /// Like [`Self::acknowledged`] when the batch size is unknown, as in the lists that clients send. Assumes the
     /// smallest batch in which something is acknowledged, which is exact for a single message and for a prefix of a
     /// batch.
-    pub fn without_size(remaining: &[i64]) -> Option<Part> {
+    pub fn without_size(remaining: &[i64]) -> Option<EntryPart> {
         let bits = bits(remaining);
-        Part::acknowledged(bits, remaining).or_else(|| Part::acknowledged(bits.saturating_add(1), remaining))
+        EntryPart::acknowledged(bits, remaining).or_else(|| EntryPart::acknowledged(bits.saturating_add(1), remaining))
     }
 
-    fn of(batch: u32, mut others: Vec<u64>) -> Part {
+    fn of(batch: u32, mut others: Vec<u64>) -> EntryPart {
         others.truncate(others.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
-        if others.is_empty() { Part::Whole } else { Part::Of(Messages { batch, others: others.into() }) }
+        if others.is_empty() {
+            EntryPart::Whole
+        } else {
+            EntryPart::Partial(BatchSubset { batch, excluded: others.into() })
+        }
     }
 
     /// Returns the ack set, as the inverse of [`Self::acknowledged`]. It is empty for the whole entry.
     pub fn remaining(&self) -> Vec<i64> {
         match self {
-            Part::Whole => Vec::new(),
-            Part::Of(some) => some.others.iter().map(|word| *word as i64).collect(),
+            EntryPart::Whole => Vec::new(),
+            EntryPart::Partial(some) => some.excluded.iter().map(|word| *word as i64).collect(),
         }
     }
 
@@ -55,62 +61,62 @@ impl Part {
     pub(super) fn bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 256;
         match self {
-            Part::Whole => ENTRY_BYTES,
-            Part::Of(some) => ENTRY_BYTES + size_of_val(&*some.others),
+            EntryPart::Whole => ENTRY_BYTES,
+            EntryPart::Partial(some) => ENTRY_BYTES + size_of_val(&*some.excluded),
         }
     }
 
     /// Returns the number of messages in the entry, if it is known.
     pub fn batch(&self) -> Option<u32> {
         match self {
-            Part::Whole => None,
-            Part::Of(some) => Some(some.batch),
+            EntryPart::Whole => None,
+            EntryPart::Partial(some) => Some(some.batch),
         }
     }
 
     /// Returns whether the message at this batch index is included.
     pub fn contains(&self, index: u32) -> bool {
         match self {
-            Part::Whole => true,
-            Part::Of(some) => some.word(index as usize / 64) & 1 << (index % 64) != 0,
+            EntryPart::Whole => true,
+            EntryPart::Partial(some) => some.word(index as usize / 64) & 1 << (index % 64) != 0,
         }
     }
 
     /// Returns whether the two parts have a message in common.
-    pub fn overlaps(&self, other: &Part) -> bool {
-        let (Part::Of(own), Part::Of(other)) = (self, other) else { return true };
-        let words = own.others.len().max(other.others.len());
+    pub fn overlaps(&self, other: &EntryPart) -> bool {
+        let (EntryPart::Partial(own), EntryPart::Partial(other)) = (self, other) else { return true };
+        let words = own.excluded.len().max(other.excluded.len());
         let is_behind = own.batch.min(other.batch) as usize > words * 64;
         is_behind || (0..words).any(|at| own.word(at) & other.word(at) != 0)
     }
 
     /// Returns whether this part includes every message of `other`.
-    pub fn covers(&self, other: &Part) -> bool {
+    pub fn covers(&self, other: &EntryPart) -> bool {
         match (self, other) {
-            (Part::Whole, _) => true,
-            (Part::Of(_), Part::Whole) => false,
-            (Part::Of(own), Part::Of(other)) => {
-                let words = own.others.len().max(other.others.len());
+            (EntryPart::Whole, _) => true,
+            (EntryPart::Partial(_), EntryPart::Whole) => false,
+            (EntryPart::Partial(own), EntryPart::Partial(other)) => {
+                let words = own.excluded.len().max(other.excluded.len());
                 let has_behind = own.batch >= other.batch || other.batch as usize <= words * 64;
                 has_behind && (0..words).all(|at| other.word(at) & !own.word(at) == 0)
             }
         }
     }
 
-    pub(super) fn add(&mut self, other: &Part) {
-        let (Part::Of(own), Part::Of(other)) = (&*self, other) else {
-            *self = Part::Whole;
+    pub(super) fn add(&mut self, other: &EntryPart) {
+        let (EntryPart::Partial(own), EntryPart::Partial(other)) = (&*self, other) else {
+            *self = EntryPart::Whole;
             return;
         };
-        let others = own.others.iter().zip(&other.others).map(|(own, other)| own & other).collect();
-        *self = Part::of(own.batch.max(other.batch), others);
+        let others = own.excluded.iter().zip(&other.excluded).map(|(own, other)| own & other).collect();
+        *self = EntryPart::of(own.batch.max(other.batch), others);
     }
 }
 
-impl Messages {
+impl BatchSubset {
     /// Returns one word of the bit set of included messages.
     fn word(&self, at: usize) -> u64 {
-        !self.others.get(at).copied().unwrap_or(0) & in_batch(self.batch, at)
+        !self.excluded.get(at).copied().unwrap_or(0) & in_batch(self.batch, at)
     }
 }
 
@@ -135,12 +141,12 @@ mod tests {
     use super::*;
 
     /// Builds a part from one flag per message, where true means acknowledged.
-    fn part(messages: &[bool]) -> Option<Part> {
+    fn part(messages: &[bool]) -> Option<EntryPart> {
         let mut remaining = vec![0i64; messages.len().div_ceil(64)];
         for (at, _) in messages.iter().enumerate().filter(|(_, is_acked)| !**is_acked) {
             remaining[at / 64] |= 1 << (at % 64);
         }
-        Part::acknowledged(messages.len() as u32, &remaining)
+        EntryPart::acknowledged(messages.len() as u32, &remaining)
     }
 
     proptest! {
@@ -158,7 +164,7 @@ mod tests {
             sum.add(&second);
             prop_assert_eq!(Some(sum), part(&both().map(|(one, two)| *one || *two).collect::<Vec<_>>()));
             let batch = one.len() as u32;
-            prop_assert_eq!(Part::acknowledged(batch, &first.remaining()), Some(first));
+            prop_assert_eq!(EntryPart::acknowledged(batch, &first.remaining()), Some(first));
         }
     }
 
@@ -168,17 +174,17 @@ mod tests {
             for index in 0..size {
                 let one = part(&(0..size).map(|at| at == index).collect::<Vec<_>>()).unwrap();
                 assert!((0..size).all(|at| one.contains(at) == (at == index)), "{index} of {size}");
-                assert_eq!(Part::without_size(&one.remaining()), Some(one), "{index} of {size}");
+                assert_eq!(EntryPart::without_size(&one.remaining()), Some(one), "{index} of {size}");
             }
         }
     }
 
     #[test]
     fn a_huge_batch_takes_no_memory() {
-        let part = Part::acknowledged(u32::MAX, &[1]).unwrap();
+        let part = EntryPart::acknowledged(u32::MAX, &[1]).unwrap();
         assert_eq!((part.remaining(), part.batch()), (vec![1], Some(u32::MAX)));
-        assert!(part.overlaps(&Part::acknowledged(u32::MAX, &[2]).unwrap()), "all from the third on");
-        assert_eq!(Part::acknowledged(64, &[-1]), None, "nothing is acknowledged");
-        assert_eq!(Part::acknowledged(0, &[]), Some(Part::Whole));
+        assert!(part.overlaps(&EntryPart::acknowledged(u32::MAX, &[2]).unwrap()), "all from the third on");
+        assert_eq!(EntryPart::acknowledged(64, &[-1]), None, "nothing is acknowledged");
+        assert_eq!(EntryPart::acknowledged(0, &[]), Some(EntryPart::Whole));
     }
 }

@@ -15,10 +15,10 @@ fn at(entry: i64) -> Position {
 }
 
 /// Parses a part: `5` is the whole entry 5, and `5:0,2` is two of its four messages.
-fn part(text: &str) -> (Position, Part) {
-    let Some((entry, messages)) = text.split_once(':') else { return (at(text.parse().unwrap()), Part::Whole) };
+fn part(text: &str) -> (Position, EntryPart) {
+    let Some((entry, messages)) = text.split_once(':') else { return (at(text.parse().unwrap()), EntryPart::Whole) };
     let acked = messages.split(',').map(|message| 1i64 << message.parse::<u32>().unwrap()).sum::<i64>();
-    (at(entry.parse().unwrap()), Part::acknowledged(4, &[!acked]).unwrap())
+    (at(entry.parse().unwrap()), EntryPart::acknowledged(4, &[!acked]).unwrap())
 }
 
 fn individual(text: &str) -> Acks {
@@ -31,16 +31,16 @@ fn cumulative(text: &str) -> Acks {
 }
 
 /// A cursor that has acknowledged entry 0 and the first message of entry 1.
-fn cursor(position: Position) -> Option<Part> {
+fn cursor(position: Position) -> Option<EntryPart> {
     match position.entry {
-        0 => Some(Part::Whole),
+        0 => Some(EntryPart::Whole),
         1 => Some(part("1:0").1),
         _ => None,
     }
 }
 
 #[test]
-fn nobody_acknowledges_what_another_has() {
+fn conflicting_acknowledgements_are_refused() {
     use Conflict::{Acknowledged, Behind, Held};
     let (one, two) = (id(1), id(2));
     for (first, by, second, expected) in [
@@ -77,7 +77,7 @@ fn nobody_acknowledges_what_another_has() {
 fn an_end_gives_back_what_was_held_and_is_recorded_first() {
     for outcome in [Outcome::Committed, Outcome::Aborted] {
         let mut acks = PendingAcks::default();
-        assert_eq!(acks.end(id(3), outcome, None), Ending::Done, "it holds nothing");
+        assert_eq!(acks.end(id(3), outcome, None), EndAction::Done, "it holds nothing");
         assert_eq!(acks.acknowledge(id(3), individual("9"), cursor), Err(Conflict::Ended { id: id(3) }));
         acks.acknowledge(id(1), individual("5 6:0"), cursor).unwrap();
         acks.acknowledge(id(1), individual("6:3"), cursor).unwrap();
@@ -86,15 +86,15 @@ fn an_end_gives_back_what_was_held_and_is_recorded_first() {
         acks.recorded(id(2), Position::new(1, 2));
         assert_eq!(acks.held(at(6)), Some(part("6:0,1,3").1));
 
-        let record = Record::End { id: id(1), outcome, kind: Kind::Individual };
-        assert_eq!(acks.end(id(1), outcome, None), Ending::Write(vec![record]));
-        assert_eq!(acks.end(id(1), outcome, None), Ending::Wait);
+        let record = Record::End { id: id(1), outcome, kind: AckKind::Individual };
+        assert_eq!(acks.end(id(1), outcome, None), EndAction::Write(vec![record]));
+        assert_eq!(acks.end(id(1), outcome, None), EndAction::Wait);
         let other = if outcome == Outcome::Committed { Outcome::Aborted } else { Outcome::Committed };
-        assert_eq!(acks.end(id(1), other, None), Ending::Contradicts);
+        assert_eq!(acks.end(id(1), other, None), EndAction::Contradicts);
         assert_eq!(acks.acknowledge(id(1), individual("9"), cursor), Err(Conflict::Ended { id: id(1) }));
 
         let released = acks.ended(id(1), outcome);
-        assert_eq!(released, Released { individual: vec![part("5"), part("6:0,3")], cumulative: None });
+        assert_eq!(released, ReleasedAcks { individual: vec![part("5"), part("6:0,3")], cumulative: None });
         assert_eq!((acks.held(at(5)), acks.held(at(6))), (None, Some(part("6:1").1)));
         if outcome == Outcome::Committed {
             assert_eq!(acks.first_needed_record(), Some(Position::new(1, 0)), "the cursor may not know yet");
@@ -105,12 +105,12 @@ fn an_end_gives_back_what_was_held_and_is_recorded_first() {
 }
 
 #[test]
-fn what_its_coordinator_has_no_more_is_to_be_aborted() {
+fn a_transaction_that_its_coordinator_no_longer_has_is_to_be_aborted() {
     let mut acks = PendingAcks::default();
     acks.acknowledge(id(1), individual("5"), cursor).unwrap();
     acks.acknowledge(id(4), individual("6"), cursor).unwrap();
     acks.end(id(4), Outcome::Committed, Some(4));
-    assert_eq!(acks.forsaken(), Some(id(1)));
+    assert_eq!(acks.next_orphan(), Some(id(1)));
     assert_eq!(acks.acknowledge(id(2), individual("9"), cursor), Err(Conflict::Ended { id: id(2) }));
 }
 
@@ -146,13 +146,13 @@ struct Subscription {
     confirmed: Vec<(u64, u8, u8)>,
 }
 
-fn acked(bits: u8) -> Option<Part> {
-    Part::acknowledged(4, &[i64::from(!bits & 0xf)])
+fn acked(bits: u8) -> Option<EntryPart> {
+    EntryPart::acknowledged(4, &[i64::from(!bits & 0xf)])
 }
 
-fn bits(part: &Part) -> u8 {
+fn bits(part: &EntryPart) -> u8 {
     match part {
-        Part::Whole => 0xf,
+        EntryPart::Whole => 0xf,
         part => !part.remaining()[0] as u8 & 0xf,
     }
 }
@@ -177,9 +177,9 @@ impl Subscription {
             Step::End(sequence) => {
                 self.over.insert(*sequence);
                 match self.acks.end(id(*sequence), outcome(*sequence), None) {
-                    Ending::Write(records) => self.under_way.extend(records),
-                    Ending::Wait | Ending::Done => {}
-                    Ending::Contradicts => panic!("nobody asked for another end of {sequence}"),
+                    EndAction::Write(records) => self.under_way.extend(records),
+                    EndAction::Wait | EndAction::Done => {}
+                    EndAction::Contradicts => panic!("nobody asked for another end of {sequence}"),
                 }
             }
             Step::Write(count) => {
@@ -187,7 +187,8 @@ impl Subscription {
                     match record {
                         Record::Ack { id, acks: Acks::Individual(all) } => {
                             self.acks.recorded(id, place);
-                            let confirmed = |(at, part): &(Position, Part)| (id.sequence, at.entry as u8, bits(part));
+                            let confirmed =
+                                |(at, part): &(Position, EntryPart)| (id.sequence, at.entry as u8, bits(part));
                             self.confirmed.extend(all.iter().map(confirmed));
                         }
                         Record::Ack { .. } => unreachable!("nobody acknowledges cumulatively here"),
@@ -229,7 +230,7 @@ impl Subscription {
         self.acks.held(at(i64::from(entry))).as_ref().map_or(0, bits)
     }
 
-    fn take(&mut self, released: &Released) {
+    fn take(&mut self, released: &ReleasedAcks) {
         for (position, part) in &released.individual {
             self.cursor[position.entry as usize] |= bits(part);
         }

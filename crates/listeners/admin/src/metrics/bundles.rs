@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use broker::Broker;
-use broker::door::TopicName;
+use broker::api::TopicName;
 use broker::stats::TopicMetrics;
 
 use super::Page;
 
-type Share = fn(&TopicMetrics) -> f64;
+type Contribution = fn(&TopicMetrics) -> f64;
 
-const SERIES: [(&str, Share); 7] = [
+const SERIES: [(&str, Contribution); 7] = [
     ("pulsar_bundle_topics_count", |_| 1.0),
     ("pulsar_bundle_producer_count", |topic| topic.producers as f64),
     ("pulsar_bundle_consumer_count", |topic| topic.consumers as f64),

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_named_by_their_ends() {
+    fn buckets_are_named_by_their_bounds() {
         let (mut storage, mut metrics) = (StorageMetrics { write_rate: 2.0, ..Default::default() }, json!({}));
         (storage.write_latency_us.counts[9], storage.entry_bytes.counts[1], storage.entry_bytes.sum) = (8, 8, 1600);
         add_writes(&mut metrics, &storage);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broker::door::{CoordinatorStats, TRANSACTION_DURATIONS_MS, TopicName};
+use broker::api::{CoordinatorStats, TRANSACTION_DURATIONS_MS, TopicName};
 use broker::stats::TopicMetrics;
 
 use super::Page;

@@ -1,25 +1,25 @@
 //! Backlog quotas of a namespace, and the check that they fit within its retention policy.
 
-use authorization::{Access, PolicyName, Right};
+use authorization::{Access, Permission, PolicyName};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::{BacklogQuota, BacklogQuotas, Policies, RetentionPolicies};
+use broker::api::{BacklogQuota, BacklogQuotas, Policies, RetentionPolicies};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::{Names, of};
-use crate::reply::{self, Answer, Refusal, Say};
-use crate::request::{Asked, Body, whole_number};
-use crate::rights::{Routes, get, post};
+use crate::permission_checks::{Routes, get, post};
+use crate::reply::{self, Answer, OverrideError, Refusal};
+use crate::request::{Body, QueryParams, whole_number};
 use crate::{Admin, path};
 
 pub(super) fn routes() -> Routes {
-    let change = Right::NamespacePolicy(PolicyName::Backlog, Access::Write);
+    let change = Permission::NamespacePolicy(PolicyName::Backlog, Access::Write);
     Routes::new()
         .route(
             "/{tenant}/{namespace}/backlogQuotaMap",
-            get(Right::NamespacePolicy(PolicyName::Backlog, Access::Read), read),
+            get(Permission::NamespacePolicy(PolicyName::Backlog, Access::Read), read),
         )
         .route("/{tenant}/{namespace}/backlogQuota", post(change, set).delete(change, remove))
 }
@@ -65,7 +65,7 @@ async fn read(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> A
 async fn set(
     State(admin): State<Admin>,
     Path((tenant, namespace)): Names,
-    Asked(QuotaQuery { backlog_quota_type: quota_type }): Asked<QuotaQuery>,
+    QueryParams(QuotaQuery { backlog_quota_type: quota_type }): QueryParams<QuotaQuery>,
     body: Body,
 ) -> Answer {
     let quota = parse(body)?;
@@ -87,7 +87,7 @@ async fn set(
 async fn remove(
     State(admin): State<Admin>,
     Path((tenant, namespace)): Names,
-    Asked(QuotaQuery { backlog_quota_type: quota_type }): Asked<QuotaQuery>,
+    QueryParams(QuotaQuery { backlog_quota_type: quota_type }): QueryParams<QuotaQuery>,
 ) -> Answer {
     let remove = |policies: &mut Policies| {
         *quota_type.of(&mut policies.backlog_quota_map) = None;
@@ -103,8 +103,8 @@ async fn change(
     change: impl FnMut(&mut Policies) -> Result<(), Refusal> + Send,
 ) -> Answer {
     let done = admin.broker.update_namespace(&path::namespace(tenant, namespace)?, change).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
-    reply::done()
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")?;
+    reply::no_content()
 }
 
 /// Parses a backlog quota. Clients may also send the numbers as strings.

@@ -1,32 +1,32 @@
 //! The replication clusters and allowed clusters of a namespace. Geo-replication is not supported, so only the local
 //! cluster is accepted.
 
-use authorization::{Access, PolicyName, Right};
+use authorization::{Access, Permission, PolicyName};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use broker::BrokerErrorKind as Kind;
-use broker::door::Policies;
+use broker::api::Policies;
 use serde_json::{Value, json};
 
 use super::{Names, of};
 use crate::namespaces::GLOBAL;
-use crate::reply::{self, Answer, Refusal, Say};
+use crate::permission_checks::{Routes, get};
+use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::rights::{Routes, get};
 use crate::{Admin, path};
 
 pub(super) fn routes() -> Routes {
-    let right = Right::NamespacePolicy;
+    let permission = Permission::NamespacePolicy;
     Routes::new()
         .route(
             "/{tenant}/{namespace}/replication",
-            get(right(PolicyName::Replication, Access::Read), replication)
-                .post(right(PolicyName::Replication, Access::Write), set_replication),
+            get(permission(PolicyName::Replication, Access::Read), replication)
+                .post(permission(PolicyName::Replication, Access::Write), set_replication),
         )
         .route(
             "/{tenant}/{namespace}/allowedClusters",
-            get(right(PolicyName::AllowClusters, Access::Read), allowed)
-                .post(right(PolicyName::AllowClusters, Access::Write), set_allowed),
+            get(permission(PolicyName::AllowClusters, Access::Read), allowed)
+                .post(permission(PolicyName::AllowClusters, Access::Write), set_allowed),
         )
 }
 
@@ -39,14 +39,14 @@ async fn replication(State(admin): State<Admin>, Path((tenant, namespace)): Name
 }
 
 /// Refuses unknown clusters and any cluster other than the local one.
-async fn own_only(admin: &Admin, clusters: &[String]) -> Result<(), Refusal> {
+async fn check_only_local(admin: &Admin, clusters: &[String]) -> Result<(), Refusal> {
     let known = admin.broker.clusters().await?;
     for cluster in clusters {
         if !known.contains(cluster) {
             return Err(Refusal::new(StatusCode::FORBIDDEN, format!("Invalid cluster id: {cluster}")));
         }
         if *cluster != admin.broker.config().cluster {
-            return Err(Refusal::not_yet("geo-replication is"));
+            return Err(Refusal::not_implemented("geo-replication is"));
         }
     }
     Ok(())
@@ -63,7 +63,7 @@ async fn change(
         Ok::<(), Refusal>(())
     };
     let done = admin.broker.update_namespace(&path::namespace(tenant, namespace)?, change).await;
-    done.say(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")
+    done.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace does not exist")
 }
 
 async fn set_replication(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
@@ -74,9 +74,9 @@ async fn set_replication(State(admin): State<Admin>, Path((tenant, namespace)): 
     if clusters.iter().any(|cluster| cluster == "global") {
         return Err(Refusal::precondition("Cannot specify global in the list of replication clusters"));
     }
-    own_only(&admin, &clusters).await?;
+    check_only_local(&admin, &clusters).await?;
     change(&admin, &tenant, &namespace, |policies| policies.replication_clusters.clone_from(&clusters)).await?;
-    reply::nothing()
+    reply::empty_ok()
 }
 
 async fn allowed(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
@@ -86,7 +86,7 @@ async fn allowed(State(admin): State<Admin>, Path((tenant, namespace)): Names) -
 
 async fn set_allowed(State(admin): State<Admin>, Path((tenant, namespace)): Names, body: Body) -> Answer {
     let clusters = body.parse::<Vec<String>>()?.unwrap_or_default();
-    own_only(&admin, &clusters).await?;
+    check_only_local(&admin, &clusters).await?;
     for cluster in of(&admin, &tenant, &namespace).await?.replication_clusters {
         if !clusters.contains(&cluster) {
             let reason = format!(
@@ -100,5 +100,5 @@ async fn set_allowed(State(admin): State<Admin>, Path((tenant, namespace)): Name
         drop(policies.rest.insert("allowed_clusters".to_owned(), Value::from(clusters.clone())))
     };
     change(&admin, &tenant, &namespace, set).await?;
-    reply::nothing()
+    reply::empty_ok()
 }

@@ -6,30 +6,30 @@
 
 mod backlog;
 mod clusters;
-mod single;
+mod policy_set;
+mod properties;
 mod table;
 pub(crate) mod values;
-mod whole;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use broker::BrokerErrorKind as Kind;
-use broker::door::Policies;
+use broker::api::Policies;
 use serde_json::{Map, Value};
 
-use crate::reply::{self, Answer, Refusal, Say};
+use crate::permission_checks::{Endpoint, Routes, get};
+use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::Body;
-use crate::rights::{Endpoint, Routes, get};
 use crate::{Admin, path};
 
-use self::table::{Place, Policy, Unset};
+use self::table::{Policy, PolicyLocation, Unset};
 
 pub(crate) use self::backlog::{QuotaQuery, is_within, parse as parse_quota};
-pub(crate) use self::whole::{check, shown, taken};
+pub(crate) use self::policy_set::{check, from_request, with_defaults};
 
 pub(crate) fn routes() -> Routes {
-    let mut router = Routes::new().merge(backlog::routes()).merge(clusters::routes()).merge(single::routes());
+    let mut router = Routes::new().merge(backlog::routes()).merge(clusters::routes()).merge(properties::routes());
     for policy in table::POLICIES {
         router = router.route(&format!("/{{tenant}}/{{namespace}}/{}", policy.path), endpoint(policy));
         // This is the only policy that is removed at a different path. A Pulsar broker may have set it.
@@ -44,8 +44,8 @@ pub(crate) fn routes() -> Routes {
 type Names = Path<(String, String)>;
 
 fn endpoint(policy: &'static Policy) -> Endpoint {
-    let (look, change) = (policy.read, policy.write);
-    let endpoint = get(look, move |admin, names| read(policy, admin, names));
+    let (reading, change) = (policy.read, policy.write);
+    let endpoint = get(reading, move |admin, names| read(policy, admin, names));
     let set = move |admin, names, body| write(policy, admin, names, body);
     let endpoint = match policy.verb {
         table::Verb::Post => endpoint.post(change, set),
@@ -74,19 +74,19 @@ fn fields(policies: &Policies) -> Result<Map<String, Value>, Refusal> {
     }
 }
 
-impl Place {
+impl PolicyLocation {
     fn find(self, fields: &Map<String, Value>, cluster: &str) -> Option<Value> {
         let found = match self {
-            Place::Field(name) => fields.get(name),
-            Place::OfCluster(name) => fields.get(name).and_then(|by_cluster| by_cluster.get(cluster)),
+            PolicyLocation::Field(name) => fields.get(name),
+            PolicyLocation::OfCluster(name) => fields.get(name).and_then(|by_cluster| by_cluster.get(cluster)),
         };
         found.filter(|value| !value.is_null()).cloned()
     }
 
     fn put(self, fields: &mut Map<String, Value>, cluster: &str, value: Option<Value>) {
         let (fields, name) = match self {
-            Place::Field(name) => (fields, name),
-            Place::OfCluster(name) => {
+            PolicyLocation::Field(name) => (fields, name),
+            PolicyLocation::OfCluster(name) => {
                 let by_cluster = fields.entry(name).or_insert_with(|| Value::Object(Map::new()));
                 let Value::Object(by_cluster) = by_cluster else { return };
                 (by_cluster, cluster)
@@ -101,10 +101,10 @@ impl Place {
 
 async fn read(policy: &'static Policy, State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
     let fields = fields(&of(&admin, &tenant, &namespace).await?)?;
-    match (policy.place.find(&fields, &admin.broker.config().cluster), policy.unset) {
+    match (policy.location.find(&fields, &admin.broker.config().cluster), policy.unset) {
         (Some(value), _) => reply::json(value),
-        (None, Unset::Nothing) => reply::nothing(),
-        (None, Unset::NoContent) => reply::done(),
+        (None, Unset::Nothing) => reply::empty_ok(),
+        (None, Unset::NoContent) => reply::no_content(),
         (None, Unset::Number(number)) => reply::json(number),
         (None, Unset::Flag(flag)) => reply::json(flag),
         (None, Unset::Word(word)) => reply::json(word),
@@ -120,12 +120,12 @@ async fn write(
 ) -> Answer {
     let value = (policy.accept)(body.value())?;
     change(policy, &admin, &tenant, &namespace, value).await?;
-    if policy.verb == table::Verb::PutOk { Ok(StatusCode::OK.into_response()) } else { reply::done() }
+    if policy.verb == table::Verb::PutOk { Ok(StatusCode::OK.into_response()) } else { reply::no_content() }
 }
 
 async fn remove(policy: &'static Policy, State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
     change(policy, &admin, &tenant, &namespace, None).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn change(
@@ -139,7 +139,7 @@ async fn change(
     let config = admin.broker.config();
     let change = |policies: &mut Policies| {
         let mut changed = fields(policies)?;
-        policy.place.put(&mut changed, &config.cluster, value.clone());
+        policy.location.put(&mut changed, &config.cluster, value.clone());
         let changed: Policies = serde_json::from_value(Value::Object(changed)).map_err(Refusal::malformed)?;
         if changed.retention_policies != policies.retention_policies {
             backlog::check_retention(&changed, config.default_backlog_quota)?;
@@ -148,5 +148,9 @@ async fn change(
         *policies = changed;
         Ok::<(), Refusal>(())
     };
-    admin.broker.update_namespace(&name, change).await.say(Kind::NotFound, StatusCode::NOT_FOUND, policy.missing)
+    admin.broker.update_namespace(&name, change).await.override_error(
+        Kind::NotFound,
+        StatusCode::NOT_FOUND,
+        policy.missing,
+    )
 }

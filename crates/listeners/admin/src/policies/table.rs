@@ -1,7 +1,7 @@
 //! The table of namespace policies: the path of each, its location in the stored JSON, the accepted values, and the
 //! response while it is unset.
 
-use authorization::{Access, PolicyName, PolicyName as Of, Right};
+use authorization::{Access, Permission, PolicyName, PolicyName as Of};
 use serde_json::{Value, json};
 
 use super::values;
@@ -9,7 +9,7 @@ use crate::reply::Refusal;
 
 /// Where a policy is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PolicyLocation {
     Field(&'static str),
     /// In a map keyed by cluster name, under the local cluster.
     OfCluster(&'static str),
@@ -42,9 +42,9 @@ type Accept = fn(Option<Value>) -> Result<Option<Value>, Refusal>;
 pub(super) struct Policy {
     pub path: &'static str,
     /// The permissions required to read the policy and to change it.
-    pub read: Right,
-    pub write: Right,
-    pub place: Place,
+    pub read: Permission,
+    pub write: Permission,
+    pub location: PolicyLocation,
     pub verb: Verb,
     pub removable: bool,
     pub unset: Unset,
@@ -60,9 +60,9 @@ const NO_POLICIES: &str = "Namespace policies does not exist";
 const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
     Policy {
         path,
-        read: Right::NamespacePolicy(name, Access::Read),
-        write: Right::NamespacePolicy(name, Access::Write),
-        place: Place::Field(field),
+        read: Permission::NamespacePolicy(name, Access::Read),
+        write: Permission::NamespacePolicy(name, Access::Write),
+        location: PolicyLocation::Field(field),
         verb: Verb::Post,
         removable: true,
         unset: Unset::Nothing,
@@ -207,7 +207,7 @@ pub(super) const POLICIES: &[Policy] = &[
     },
     policy("entryFilters", Of::EntryFilters, "entryFilters", values::entry_filters),
     Policy {
-        write: Right::SuperUser,
+        write: Permission::SuperUser,
         ..policy("delayedDelivery", Of::DelayedDelivery, "delayed_delivery_policies", values::delayed_delivery)
     },
     // These control when old entries are offloaded. There is no tiered storage, so they are only stored and shown, as
@@ -229,30 +229,32 @@ pub(super) const POLICIES: &[Policy] = &[
         ..policy("offloadDeletionLagMs", Of::Offload, "offload_deletion_lag_ms", values::any_number)
     },
     Policy {
-        place: Place::OfCluster("publishMaxMessageRate"),
+        location: PolicyLocation::OfCluster("publishMaxMessageRate"),
         ..policy("publishRate", Of::Rate, "", values::publish_rate)
     },
     Policy {
-        place: Place::OfCluster("topicDispatchRate"),
+        location: PolicyLocation::OfCluster("topicDispatchRate"),
         ..policy("dispatchRate", Of::Rate, "", values::dispatch_rate)
     },
     Policy {
-        place: Place::OfCluster("subscriptionDispatchRate"),
+        location: PolicyLocation::OfCluster("subscriptionDispatchRate"),
         ..policy("subscriptionDispatchRate", Of::Rate, "", values::dispatch_rate)
     },
     Policy {
-        place: Place::OfCluster("clusterSubscribeRate"),
+        location: PolicyLocation::OfCluster("clusterSubscribeRate"),
         ..policy("subscribeRate", Of::Rate, "", values::subscribe_rate)
     },
     // This applies to geo-replication, which is not supported yet.
     Policy {
-        place: Place::OfCluster("replicatorDispatchRate"),
+        location: PolicyLocation::OfCluster("replicatorDispatchRate"),
         ..policy("replicatorDispatchRate", Of::ReplicationRate, "", values::dispatch_rate)
     },
     // The remaining policies have no effect on this broker.
     Policy {
         removable: false,
-        ..policy("offloadPolicies", Of::Offload, "offload_policies", |_| Err(Refusal::not_yet(crate::absent::TIERS)))
+        ..policy("offloadPolicies", Of::Offload, "offload_policies", |_| {
+            Err(Refusal::not_implemented(crate::unsupported::TIERED_STORAGE))
+        })
     },
     Policy {
         unset: Unset::Flag(false),

@@ -1,7 +1,7 @@
 //! Validation of policy values: converts a request body to the stored value, with Pulsar's error messages.
 
 use axum::http::StatusCode;
-use broker::door::{
+use broker::api::{
     AutoSubscriptionCreationOverride, AutoTopicCreationOverride, InactiveTopicPolicies, PersistencePolicies,
     RetentionPolicies,
 };

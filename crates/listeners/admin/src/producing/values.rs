@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broker::door::{AvroJson, Schema, SchemaType};
+use broker::api::{AvroJson, Schema, SchemaType};
 use serde_json::{Value, json};
 
 /// Builds the schema of a request. `key` and `value` are each a Pulsar `SchemaInfo` as JSON, with the definition in

@@ -11,14 +11,14 @@ use broker::BrokerConfig;
 use ring::hmac;
 use tower::ServiceExt;
 
-use super::stage::on_stage;
-use crate::authentication::find_out_who;
+use super::fixture::with_fixture;
+use crate::authentication::authenticate;
 use crate::{Authentication, Settings, service};
 
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
 /// Settings with authentication enabled. `user` and `proxy` have the password `secret`.
-fn guarded(anonymous: Option<&str>, guards_metrics: bool) -> Settings {
+fn settings_with_authentication(anonymous: Option<&str>, authenticates_metrics: bool) -> Settings {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
     let settings = authentication::Settings {
         providers: vec![class("Token"), class("Basic")],
@@ -29,7 +29,7 @@ fn guarded(anonymous: Option<&str>, guards_metrics: bool) -> Settings {
         ..Default::default()
     };
     let authenticator = Authenticator::new(&settings).unwrap();
-    Settings { authentication: Some(Authentication { authenticator, guards_metrics }), ..Settings::default() }
+    Settings { authentication: Some(Authentication { authenticator, authenticates_metrics }), ..Settings::default() }
 }
 
 fn token(role: &str) -> String {
@@ -47,41 +47,41 @@ fn request(path: &str, headers: &[(&str, &str)]) -> Request {
 
 /// A handler that responds with the role and the original principal that it sees.
 async fn show(Extension(caller): Extension<Caller>) -> String {
-    format!("{} {}", caller.role().unwrap_or("-"), caller.original().unwrap_or("-"))
+    format!("{} {}", caller.role().unwrap_or("-"), caller.original_principal().unwrap_or("-"))
 }
 
 #[test]
-fn who_a_request_is_from() {
+fn the_caller_is_derived_from_the_headers() {
     let bearer = |token: &str| format!("Bearer {token}");
     let basic = |credentials: &str| format!("Basic {}", STANDARD.encode(credentials));
     let (reader, user) = (bearer(&token("reader")), basic("user:secret"));
     let (proxy, wrong) = (basic("proxy:secret"), basic("user:wrong"));
     let (by, method, original) = ("Authorization", "X-Pulsar-Auth-Method-Name", "X-Original-Principal");
-    let nobody = "-";
+    let refused = "-";
     for (anonymous, headers, expected) in [
         (None, vec![(by, reader.as_str())], "reader -"),
         (None, vec![(by, &reader), (method, "token")], "reader -"),
         (None, vec![(by, &user)], "user -"),
         (None, vec![(by, &user), (method, "basic")], "user -"),
-        (None, vec![(by, &user), (method, "token")], nobody),
-        (None, vec![(by, &user), (method, "sasl")], nobody),
-        (None, vec![(by, &wrong)], nobody),
-        (None, vec![(by, "Bearer x.y.z")], nobody),
-        (None, vec![(by, "Bearer")], nobody),
-        (None, vec![(by, "Digest x")], nobody),
-        (None, vec![], nobody),
+        (None, vec![(by, &user), (method, "token")], refused),
+        (None, vec![(by, &user), (method, "sasl")], refused),
+        (None, vec![(by, &wrong)], refused),
+        (None, vec![(by, "Bearer x.y.z")], refused),
+        (None, vec![(by, "Bearer")], refused),
+        (None, vec![(by, "Digest x")], refused),
+        (None, vec![], refused),
         (None, vec![(by, &proxy), (original, "reader")], "proxy reader"),
-        (None, vec![(by, &proxy)], nobody),
-        (None, vec![(by, &proxy), (original, "proxy")], nobody),
-        (None, vec![(by, &user), (original, "admin")], nobody),
+        (None, vec![(by, &proxy)], refused),
+        (None, vec![(by, &proxy), (original, "proxy")], refused),
+        (None, vec![(by, &user), (original, "admin")], refused),
         (None, vec![(by, &user), (original, "user")], "user user"),
         (Some("guest"), vec![], "guest -"),
         (Some("guest"), vec![(by, &wrong)], "guest -"),
-        (Some("guest"), vec![(by, &wrong), (method, "basic")], nobody),
+        (Some("guest"), vec![(by, &wrong), (method, "basic")], refused),
         (Some("guest"), vec![(by, &user)], "user -"),
     ] {
-        on_stage(BrokerConfig::default(), guarded(anonymous, false), async |stage| {
-            let layer = middleware::from_fn_with_state(stage.admin.clone(), find_out_who);
+        with_fixture(BrokerConfig::default(), settings_with_authentication(anonymous, false), async |fixture| {
+            let layer = middleware::from_fn_with_state(fixture.admin.clone(), authenticate);
             let router: Router = Router::new().route("/", routing::get(show)).layer(layer);
             let answer = router.oneshot(request("/", &headers)).await.unwrap();
             let is_known = answer.status() == 200;
@@ -90,7 +90,7 @@ fn who_a_request_is_from() {
             if is_known {
                 assert_eq!(body, expected, "{headers:?}");
             } else {
-                assert_eq!(expected, nobody, "{headers:?}");
+                assert_eq!(expected, refused, "{headers:?}");
                 assert!(body.contains("<title>Error 401 Authentication required</title>"), "{body}");
             }
         });
@@ -98,40 +98,44 @@ fn who_a_request_is_from() {
 }
 
 #[test]
-fn what_is_open_to_everybody() {
-    for guards_metrics in [false, true] {
-        on_stage(BrokerConfig::default(), guarded(None, guards_metrics), async |stage| {
-            for (path, is_open) in [
-                ("/status.html", true),
-                ("/metrics", !guards_metrics),
-                ("/metrics/", !guards_metrics),
-                ("/admin/v2/brokers/health", false),
-                ("/admin/v2/clusters", false),
-                ("/admin/v2/clusters/", false),
-                ("/admin/clusters", false),
-                ("/lookup/v2/topic/persistent/public/default/t", false),
-                ("/admin/v2/broker-stats/metrics", false),
-                ("//metrics", false),
-                ("/none", false),
-            ] {
-                let answer = service(stage.admin.clone()).oneshot(request(path, &[])).await.unwrap();
-                assert_eq!(answer.status() != 401, is_open, "{path}");
-                let answer = service(stage.admin.clone());
-                let headers = [("Authorization", &*format!("Bearer {}", token("reader")))];
-                assert_ne!(answer.oneshot(request(path, &headers)).await.unwrap().status(), 401, "{path}");
-            }
-        });
+fn only_status_and_metrics_are_public() {
+    for authenticates_metrics in [false, true] {
+        with_fixture(
+            BrokerConfig::default(),
+            settings_with_authentication(None, authenticates_metrics),
+            async |fixture| {
+                for (path, is_open) in [
+                    ("/status.html", true),
+                    ("/metrics", !authenticates_metrics),
+                    ("/metrics/", !authenticates_metrics),
+                    ("/admin/v2/brokers/health", false),
+                    ("/admin/v2/clusters", false),
+                    ("/admin/v2/clusters/", false),
+                    ("/admin/clusters", false),
+                    ("/lookup/v2/topic/persistent/public/default/t", false),
+                    ("/admin/v2/broker-stats/metrics", false),
+                    ("//metrics", false),
+                    ("/none", false),
+                ] {
+                    let answer = service(fixture.admin.clone()).oneshot(request(path, &[])).await.unwrap();
+                    assert_eq!(answer.status() != 401, is_open, "{path}");
+                    let answer = service(fixture.admin.clone());
+                    let headers = [("Authorization", &*format!("Bearer {}", token("reader")))];
+                    assert_ne!(answer.oneshot(request(path, &headers)).await.unwrap().status(), 401, "{path}");
+                }
+            },
+        );
     }
 }
 
 #[test]
-fn verdicts_are_counted() {
-    on_stage(BrokerConfig::default(), guarded(None, false), async |stage| {
+fn authentication_results_are_counted() {
+    with_fixture(BrokerConfig::default(), settings_with_authentication(None, false), async |fixture| {
         for token in [token("a"), token("b"), "wrong".to_owned()] {
             let request = request("/admin/v2/clusters", &[("Authorization", &format!("Bearer {token}"))]);
-            service(stage.admin.clone()).oneshot(request).await.unwrap();
+            service(fixture.admin.clone()).oneshot(request).await.unwrap();
         }
-        let (_, page) = stage.ask("GET /metrics/").await;
+        let (_, page) = fixture.request("GET /metrics/").await;
         let labels = r#"{cluster="standalone",provider_name="AuthenticationProviderToken",auth_method="token"}"#;
         for (name, count) in [("success", 2), ("failures", 1)] {
             assert!(page.contains(&format!("pulsar_authentication_{name}_total{labels} {count}\n")), "{page}");

@@ -3,14 +3,14 @@
 use broker::BrokerConfig;
 use metadata::{Expected, MetadataStore};
 
-use super::stage::{on_stage, on_two_stages};
+use super::fixture::{with_fixture, with_two_brokers};
 use crate::Settings;
 
 const NAMESPACE: &str = "/admin/v2/namespaces/public/n";
 
 #[test]
 fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {n} {"bundles":{"numBundles":2}} => 204
             DELETE {n}/0x00000000_0x80000000 => 412 reason: Failed to find ownership for ServiceUnit:public/n/0x00000000_0x80000000
@@ -20,15 +20,15 @@ fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
             DELETE {n}/nonsense => 412 reason: Invalid bundle range: nonsense
             DELETE /admin/v2/namespaces/public/none/0x80000000_0xffffffff => 404 reason: Namespace does not exist
         "#;
-        stage.check(&table.replace("{n}", NAMESPACE)).await;
+        fixture.check(&table.replace("{n}", NAMESPACE)).await;
 
         // Pulsar starts a deletion by marking the namespace as deleted.
         let path = "/admin/policies/public/n";
-        let policies = stage.store.get(path).await.unwrap().unwrap().value;
+        let policies = fixture.store.get(path).await.unwrap().unwrap().value;
         let mut policies: serde_json::Value = serde_json::from_slice(&policies).unwrap();
         policies["deleted"] = true.into();
-        stage.store.put(path, policies.to_string().into(), Expected::Any).await.unwrap();
-        while !stage.ask(&format!("GET {NAMESPACE}")).await.1.contains("\"deleted\":true") {
+        fixture.store.put(path, policies.to_string().into(), Expected::Any).await.unwrap();
+        while !fixture.request(&format!("GET {NAMESPACE}")).await.1.contains("\"deleted\":true") {
             tokio::task::yield_now().await;
         }
         let table = r#"
@@ -38,8 +38,8 @@ fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
             DELETE /admin/v2/persistent/public/n/t?force=true => 204
             DELETE {n}/0x80000000_0xffffffff => 204
         "#;
-        stage.check(&table.replace("{n}", NAMESPACE)).await;
-        assert_eq!(stage.store.get("/namespace/public/n/0x80000000_0xffffffff").await.unwrap(), None);
+        fixture.check(&table.replace("{n}", NAMESPACE)).await;
+        assert_eq!(fixture.store.get("/namespace/public/n/0x80000000_0xffffffff").await.unwrap(), None);
 
         // The deletion may stop at this point. The next broker that is asked to delete the namespace resumes it.
         let table = r#"
@@ -49,13 +49,13 @@ fn a_bundle_is_given_up_for_a_broker_that_deletes_the_namespace() {
             PUT /admin/v2/persistent/public/n/t => 204
             GET /admin/v2/persistent/public/n => 200 ["persistent://public/n/t"]
         "#;
-        stage.check(&table.replace("{n}", NAMESPACE)).await;
+        fixture.check(&table.replace("{n}", NAMESPACE)).await;
     });
 }
 
 #[test]
-fn what_brokers_keep_in_a_namespace_goes_with_it() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn system_topics_are_deleted_with_their_namespace() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {n} => 204
             PUT /admin/v2/persistent/public/n/__change_events => 204
@@ -68,13 +68,13 @@ fn what_brokers_keep_in_a_namespace_goes_with_it() {
             PUT {n} => 204
             GET /admin/v2/persistent/public/n?includeSystemTopic=true => 200 []
         "#;
-        stage.check(&table.replace("{n}", NAMESPACE)).await;
+        fixture.check(&table.replace("{n}", NAMESPACE)).await;
     });
 }
 
 #[test]
 fn a_namespace_is_gone_on_both_brokers_and_can_be_created_again() {
-    on_two_stages(async |one, two| {
+    with_two_brokers(async |one, two| {
         let begin = r#"
             PUT {n} {"bundles":{"numBundles":1}} => 204
             PUT /admin/v2/persistent/public/n/t => 204
@@ -84,13 +84,13 @@ fn a_namespace_is_gone_on_both_brokers_and_can_be_created_again() {
         let owner = "/namespace/public/n/0x00000000_0xffffffff";
         assert!(one.store.get(owner).await.unwrap().is_some_and(|node| node.stat.mine));
         let bundle = format!("{NAMESPACE}/0x00000000_0xffffffff");
-        let (status, there) = two.asked_at(&format!("DELETE {bundle}")).await;
+        let (status, there) = two.request_location(&format!("DELETE {bundle}")).await;
         let url = &one.admin.broker.config().web_service_url;
         assert_eq!((status, there), (307, Some(format!("{url}{bundle}"))));
 
         two.check(&format!("DELETE {NAMESPACE} => 204")).await;
         assert_eq!(one.store.get(owner).await.unwrap(), None);
-        while one.ask(&format!("GET {NAMESPACE}")).await.0 != 404 {
+        while one.request(&format!("GET {NAMESPACE}")).await.0 != 404 {
             tokio::task::yield_now().await;
         }
         one.check(&format!("PUT {NAMESPACE} => 204")).await;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use broker::{BrokerConfig, ChangingSettings};
+use broker::{BrokerConfig, DynamicSettings};
 use serde_json::Value;
 use tower::ServiceExt;
 
-use super::stage::on_stage;
-use crate::{Settings, old_paths, router};
+use super::fixture::with_fixture;
+use crate::{Settings, router, v1_paths};
 
 /// The endpoints of Pulsar 4.0.1, without the V1 admin API. Each line has the method, the path with its query, and a
 /// valid body. `{parts}` is a partitioned topic, `{new}` is an unused name, and `{spare}` names something that exists
@@ -18,11 +18,11 @@ use crate::{Settings, old_paths, router};
 const ENDPOINTS: &str = include_str!("endpoints.txt");
 
 /// Pairs of path prefixes that have the same endpoints.
-const TWINS: [(&str, &str); 3] =
+const ALIASED_PREFIXES: [(&str, &str); 3] =
     [("/admin/v2/persistent", "/admin/v2/non-persistent"), ("/v3/sources", "/v3/source"), ("/v3/sinks", "/v3/sink")];
 
 /// Setup requests. Each one runs before every endpoint whose line contains the setup line's first word.
-const PREPARED: &str = r#"
+const SETUP_REQUESTS: &str = r#"
 / PUT /admin/v2/tenants/{tenant} {"allowedClusters":["standalone"]}
 / PUT /admin/v2/namespaces/{tenant}/{namespace} {"bundles":{"numBundles":1}}
 /destination/ PUT /admin/namespaces/{tenant}/{cluster}/{namespace}
@@ -48,7 +48,7 @@ in Pulsar when they are disabled. `{parts}` is a partitioned topic, `{new}` a ne
 ";
 
 /// Sends the request in `line` and returns the status, and the body if it is JSON.
-async fn ask(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Option<Value>) {
+async fn request(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Option<Value>) {
     let line = names.iter().fold(line.to_owned(), |line, (place, name)| line.replace(&format!("{{{place}}}"), name));
     let mut words = line.splitn(3, ' ');
     let (method, path, body) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or_default());
@@ -56,25 +56,25 @@ async fn ask(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Opt
     let (kind, body) =
         body.strip_prefix('@').and_then(|body| body.split_once(' ')).unwrap_or(("application/json", body));
     let request = Request::builder().method(method).uri(path.join("/")).header("content-type", kind);
-    let request = old_paths::renew(request.body(Body::from(body.to_owned())).unwrap());
+    let request = v1_paths::translate(request.body(Body::from(body.to_owned())).unwrap());
     let answer = router.clone().oneshot(request).await.unwrap();
     (answer.status().as_u16(), serde_json::from_slice(&to_bytes(answer.into_body(), 16 << 20).await.unwrap()).ok())
 }
 
 #[test]
-fn the_page_of_endpoints_is_current() {
+fn the_endpoints_page_is_current() {
     let mut lines: Vec<String> = ENDPOINTS.lines().map(str::to_owned).collect();
-    for (one, twin) in TWINS {
+    for (one, twin) in ALIASED_PREFIXES {
         lines.extend(ENDPOINTS.lines().filter(|line| line.contains(one)).map(|line| line.replace(one, twin)));
     }
     assert_eq!(lines.len(), 655);
     let (mut table, mut counts, mut unknown) = (String::new(), BTreeMap::new(), Vec::new());
-    on_stage(BrokerConfig::default(), Settings { stop: Some(|| ()), ..Settings::default() }, async |stage| {
-        let config = stage.admin.broker.config().clone();
+    with_fixture(BrokerConfig::default(), Settings { stop: Some(|| ()), ..Settings::default() }, async |fixture| {
+        let config = fixture.admin.broker.config().clone();
         let changing =
-            ChangingSettings { keys: &["defaultNumPartitions"], configure: Box::new(move |_| Ok(config.clone())) };
-        stage.admin.broker.follow_settings(changing).await.unwrap();
-        let router = router(stage.admin.clone());
+            DynamicSettings { keys: &["defaultNumPartitions"], configure: Box::new(move |_| Ok(config.clone())) };
+        fixture.admin.broker.follow_settings(changing).await.unwrap();
+        let router = router(fixture.admin.clone());
         for (index, line) in lines.iter().enumerate() {
             let own = ["tenant", "new", "spare", "resourcegroup"].map(|place| (place, format!("{place}{index}")));
             let fixed = [
@@ -86,22 +86,22 @@ fn the_page_of_endpoints_is_current() {
                 ("subscription", "s"),
                 ("bundle", "0x00000000_0xffffffff"),
                 ("bookie", "bookie:3181"),
-                ("brokerId", &stage.admin.broker.config().broker_id),
+                ("brokerId", &fixture.admin.broker.config().broker_id),
                 ("configName", "defaultNumPartitions"),
                 ("version", "0"),
                 ("group", "g"),
             ];
             let mut names = [&own[..], &fixed.map(|(place, name)| (place, name.to_owned()))].concat();
             for (_, step) in
-                PREPARED.lines().filter_map(|step| step.split_once(' ')).filter(|step| line.contains(step.0))
+                SETUP_REQUESTS.lines().filter_map(|step| step.split_once(' ')).filter(|step| line.contains(step.0))
             {
-                let (status, answer) = ask(&router, step, &names).await;
+                let (status, answer) = request(&router, step, &names).await;
                 assert!(status < 300, "{step} before {line}: {status} {answer:?}");
                 if let Some(id) = answer.unwrap_or_default()["messagePublishResults"][0]["messageId"].as_str() {
                     names.push(("ledgerId", id.split(':').next().unwrap().to_owned()));
                 }
             }
-            let (status, answer) = ask(&router, line, &names).await;
+            let (status, answer) = request(&router, line, &names).await;
             let reason = answer.as_ref().and_then(|answer| answer["reason"].as_str());
             // Pulsar also responds with 500 here.
             let may_fail = line.contains("/non-persistent/") && line.ends_with("/compaction");
@@ -138,8 +138,8 @@ fn the_page_of_endpoints_is_current() {
 }
 
 #[test]
-fn what_the_rarer_ones_answer() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn less_common_endpoints() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {n}/public/antiAffinity {"bundles":{"numBundles":1}} => 204
             GET {n}/public/antiAffinity/retention => 200
@@ -169,11 +169,11 @@ fn what_the_rarer_ones_answer() {
             POST /topics/persistent/public/n/p/partitions/2 {"messages":[]} => 404
             POST /admin/v2/brokers/shutdown?maxConcurrentUnloadPerSec=1 => 501
         "#;
-        stage
+        fixture
             .check(&table.replace("{n}", "/admin/v2/namespaces").replace("{t}", "/admin/v2/persistent/public/n"))
             .await;
         let read = async |path: &str| {
-            serde_json::from_str::<Value>(&stage.ask(&format!("GET /admin/v2/{path}")).await.1).unwrap()
+            serde_json::from_str::<Value>(&fixture.request(&format!("GET /admin/v2/{path}")).await.1).unwrap()
         };
         let backlog = read("persistent/public/n/x/backlog").await;
         for field in
@@ -187,8 +187,9 @@ fn what_the_rarer_ones_answer() {
         assert!(internal["cursors"]["s"]["lastLedgerSwitchTimestamp"].is_string());
         for (entry, left) in [(0, 2), (1, 1), (2, 0)] {
             let from = serde_json::json!({ "ledgerId": ledger["ledgerId"], "entryId": entry });
-            let (_, found) =
-                stage.ask(&format!("POST /admin/v2/persistent/public/n/x/subscription/s/analyzeBacklog {from}")).await;
+            let (_, found) = fixture
+                .request(&format!("POST /admin/v2/persistent/public/n/x/subscription/s/analyzeBacklog {from}"))
+                .await;
             assert_eq!(serde_json::from_str::<Value>(&found).unwrap()["entries"], left);
         }
         let groups = read("broker-stats/metrics").await;

@@ -3,13 +3,13 @@
 mod authentication;
 mod deletion;
 mod endpoints;
-mod old_names;
+mod fixture;
+mod permission_checks;
 mod placement;
-mod rights;
 mod schemas;
 mod serving;
-mod stage;
 mod tenancy;
 mod topic_policies;
 mod topics;
 mod transactions;
+mod v1_names;

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use broker::BrokerConfig;
-use broker::door::{BrokerErrorKind, PackageName};
+use broker::api::{BrokerErrorKind, PackageName};
 use metadata::{Expected, MetadataStore};
 
-use super::stage::{on_stage, on_two_stages};
+use super::fixture::{with_fixture, with_two_brokers};
 use crate::Settings;
 
 const NAMESPACE: &str = "/admin/v2/namespaces/public/n";
@@ -48,12 +48,12 @@ fn policies_domains_and_groups_are_checked_and_kept() {
     let failover = r#""auto_failover_policy":{"policy_type":"min_available","parameters":{"min_limit":"1","usage_threshold":"80"}}"#;
     let table = table.replace("{i}", "{c}/namespaceIsolationPolicies").replace("{c}", "/admin/v2/clusters/c");
     let table = table.replace("{n}", NAMESPACE).replace("{f}", failover);
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| stage.check(&table).await);
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| fixture.check(&table).await);
 }
 
 #[test]
 fn a_bundle_is_split_by_its_owner() {
-    on_two_stages(async |one, two| {
+    with_two_brokers(async |one, two| {
         let named = |table: &str| table.replace("{n}", NAMESPACE);
         let table = r#"
             PUT {n} {"bundles":{"numBundles":1}} => 204
@@ -89,14 +89,14 @@ fn a_bundle_is_split_by_its_owner() {
 
 #[test]
 fn packages_stay_until_they_or_their_namespaces_are_deleted() {
-    on_stage(BrokerConfig { packages: true, ..BrokerConfig::default() }, Settings::default(), async |stage| {
+    with_fixture(BrokerConfig { packages: true, ..BrokerConfig::default() }, Settings::default(), async |fixture| {
         let all = "/admin/v3/packages/function/public/n";
         let upload = async |name: &str, content: &str| {
             let form = format!("--b\r\nContent-Disposition: form-data; name=file\r\n\r\n{content}\r\n--b--");
-            stage.ask(&format!("POST {all}/{name} @multipart/form-data;boundary=b {form}")).await.0
+            fixture.request(&format!("POST {all}/{name} @multipart/form-data;boundary=b {form}")).await.0
         };
         assert_eq!(upload("f/1", "one").await, 404);
-        stage.check(&format!("PUT {NAMESPACE} => 204")).await;
+        fixture.check(&format!("PUT {NAMESPACE} => 204")).await;
         for (name, content, status) in
             [("f/1", "one", 204), ("f/1", "two", 409), ("a%20b/1", "", 204), ("f/..", "", 412)]
         {
@@ -116,44 +116,51 @@ fn packages_stay_until_they_or_their_namespaces_are_deleted() {
             DELETE {n} => 204
             GET {p}/f/1 => 404
         "#;
-        stage.check(&table.replace("{p}", all).replace("{n}", NAMESPACE)).await;
-        assert!(stage.store.children("/ledgers/00/0000").await.unwrap().is_empty());
+        fixture.check(&table.replace("{p}", all).replace("{n}", NAMESPACE)).await;
+        assert!(fixture.store.children("/ledgers/00/0000").await.unwrap().is_empty());
     });
 }
 
 #[test]
-fn an_upload_that_a_deletion_overtakes_leaves_nothing() {
+fn an_upload_that_races_with_a_namespace_deletion_leaves_nothing() {
     for overtaken in ["by the mark", "before the node", "after the node", "by the last sweep"] {
-        on_stage(BrokerConfig { packages: true, ..BrokerConfig::default() }, Settings::default(), async |stage| {
-            stage.check(&format!("PUT {NAMESPACE} => 204")).await;
-            let (broker, namespace) = (&stage.admin.broker, "public/n".parse().unwrap());
-            let name = PackageName { kind: "sink", namespace, name: "s".into(), version: "1".into() };
-            if ["before the node", "by the last sweep"].contains(&overtaken) {
-                broker.delete_namespace(&name.namespace).await.unwrap();
-            }
-            let confirm = async {
-                let marked = r#"{"deleted":true}"#.into();
-                match overtaken {
-                    "by the mark" => {
-                        _ = stage.store.put("/admin/policies/public/n", marked, Expected::Any).await.unwrap()
-                    }
-                    "after the node" => broker.delete_namespace(&name.namespace).await.unwrap(),
-                    "by the last sweep" => stage.store.delete_recursive("/packages").await.unwrap(),
-                    _ => {}
+        with_fixture(
+            BrokerConfig { packages: true, ..BrokerConfig::default() },
+            Settings::default(),
+            async |fixture| {
+                fixture.check(&format!("PUT {NAMESPACE} => 204")).await;
+                let (broker, namespace) = (&fixture.admin.broker, "public/n".parse().unwrap());
+                let name = PackageName { kind: "sink", namespace, name: "s".into(), version: "1".into() };
+                if ["before the node", "by the last sweep"].contains(&overtaken) {
+                    broker.delete_namespace(&name.namespace).await.unwrap();
                 }
-                broker.check_namespace_stays(&name.namespace).await
-            };
-            let packages = broker.packages().unwrap();
-            let refusal = packages.upload(&name, Default::default(), "x".into(), confirm).await.unwrap_err();
-            assert_eq!([refusal.kind, packages.find(&name).await.unwrap_err().kind], [BrokerErrorKind::NotFound; 2]);
-            assert!(stage.store.children("/ledgers/00/0000").await.unwrap().is_empty(), "{overtaken}");
-        });
+                let confirm = async {
+                    let marked = r#"{"deleted":true}"#.into();
+                    match overtaken {
+                        "by the mark" => {
+                            _ = fixture.store.put("/admin/policies/public/n", marked, Expected::Any).await.unwrap()
+                        }
+                        "after the node" => broker.delete_namespace(&name.namespace).await.unwrap(),
+                        "by the last sweep" => fixture.store.delete_recursive("/packages").await.unwrap(),
+                        _ => {}
+                    }
+                    broker.check_namespace_not_deleted(&name.namespace).await
+                };
+                let packages = broker.packages().unwrap();
+                let refusal = packages.upload(&name, Default::default(), "x".into(), confirm).await.unwrap_err();
+                assert_eq!(
+                    [refusal.kind, packages.find(&name).await.unwrap_err().kind],
+                    [BrokerErrorKind::NotFound; 2]
+                );
+                assert!(fixture.store.children("/ledgers/00/0000").await.unwrap().is_empty(), "{overtaken}");
+            },
+        );
     }
 }
 
 #[test]
 fn a_bundle_has_its_own_resource_quota_or_the_default() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {q} => 200 {"msgRateIn":40.0,"msgRateOut":120.0,"bandwidthIn":100000.0,"bandwidthOut":300000.0,"memory":80.0,"dynamic":true}
             GET {b} => 404 reason: Namespace does not exist
@@ -170,11 +177,11 @@ fn a_bundle_has_its_own_resource_quota_or_the_default() {
             POST {b} {"msgRateIn":3} => 204
         "#;
         let table = table.replace("{b}", "{q}/public/n/0x00000000_0x40000000").replace("{n}", NAMESPACE);
-        stage.check(&table.replace("{q}", "/admin/v2/resource-quotas")).await;
+        fixture.check(&table.replace("{q}", "/admin/v2/resource-quotas")).await;
         // The quota is stored where Pulsar brokers look for it.
         let node = "/loadbalance/resource-quota/public/n/0x00000000_0x40000000";
-        assert!(stage.store.get(node).await.unwrap().is_some());
-        stage.check(&format!("DELETE {NAMESPACE} => 204")).await;
-        assert!(stage.store.get(node).await.unwrap().is_none());
+        assert!(fixture.store.get(node).await.unwrap().is_some());
+        fixture.check(&format!("DELETE {NAMESPACE} => 204")).await;
+        assert!(fixture.store.get(node).await.unwrap().is_none());
     });
 }

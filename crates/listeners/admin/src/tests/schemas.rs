@@ -2,12 +2,12 @@
 
 use broker::BrokerConfig;
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
 
 #[test]
-fn versions_come_and_go() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn versions_are_registered_and_deleted() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let t = "/admin/v2/schemas/public/default/t";
         let table = r#"
             GET {t}/schema => 404 reason: Schema not found
@@ -42,23 +42,23 @@ fn versions_come_and_go() {
             GET {t}/schemas => 200 {"getSchemaResponses":[]}
             POST /admin/v2/schemas/public/nope/t/schema {"type":"STRING","schema":""} => 404
         "#;
-        stage.check(&table.replace("{t}", t)).await;
+        fixture.check(&table.replace("{t}", t)).await;
     });
 }
 
 #[test]
-fn a_pair_is_shown_as_json() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn a_key_value_schema_is_shown_as_json() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let pair =
             r#"{"type":"KEY_VALUE","schema":"{\"key\":\"int\",\"value\":{\"type\":\"map\",\"values\":\"int\"}}"}"#;
         let t = "/admin/v2/schemas/public/default/pair/schema";
-        let (status, body) = stage.ask(&format!("POST {t} {pair}")).await;
+        let (status, body) = fixture.request(&format!("POST {t} {pair}")).await;
         assert_eq!((status, body.as_str()), (200, r#"{"version":{"version":0}}"#));
-        let (_, body) = stage.ask(&format!("GET {t}")).await;
+        let (_, body) = fixture.request(&format!("GET {t}")).await;
         let found: serde_json::Value = serde_json::from_str(&body).unwrap();
         let data: serde_json::Value = serde_json::from_str(found["data"].as_str().unwrap()).unwrap();
         assert_eq!(data, serde_json::json!({"key": "int", "value": {"type": "map", "values": "int"}}));
         assert_eq!(found["type"], "KEY_VALUE");
-        stage.check(&format!(r#"POST {t} {{"type":"KEY_VALUE","schema":"nope"}} => 422"#)).await;
+        fixture.check(&format!(r#"POST {t} {{"type":"KEY_VALUE","schema":"nope"}} => 422"#)).await;
     });
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use broker::{BrokerConfig, Changes, ChangingSettings, Listener};
+use broker::{BrokerConfig, DynamicSettings, Listener, SettingOverrides};
 use ledger::placement::{RACKS_PATH, RackMap};
 use metadata::{Expected, MetadataStore};
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
-use crate::metrics::HELD_TOPICS;
+use crate::metrics::MAX_SCRAPED_TOPICS;
 
 #[test]
 fn brokers_and_lookup() {
@@ -21,7 +21,7 @@ fn brokers_and_lookup() {
     };
     let outside = Listener { broker_service_url: Some("pulsar://outside:1".to_owned()), ..Listener::default() };
     let config = BrokerConfig { listeners: [("outside".to_owned(), outside)].into(), ..BrokerConfig::default() };
-    on_stage(config, settings, async |stage| {
+    with_fixture(config, settings, async |fixture| {
         let table = r#"
             GET /admin/v2/brokers => 200 ["localhost:8080"]
             GET /admin/v2/brokers/standalone => 200 ["localhost:8080"]
@@ -58,24 +58,24 @@ fn brokers_and_lookup() {
             GET /admin/v2/bookies/racks-info/b:1 => 404 reason: Bookie rack placement configuration not found: b:1
             GET /status.html => 200 OK
         "#;
-        stage.check(table).await;
+        fixture.check(table).await;
     });
 }
 
 #[test]
 fn settings_change_while_brokers_run() {
     let settings = Settings { runtime: vec![("maxTenants", "0".to_owned())], ..Settings::default() };
-    on_stage(BrokerConfig::default(), settings, async |stage| {
-        let configure = |changes: &Changes| {
+    with_fixture(BrokerConfig::default(), settings, async |fixture| {
+        let configure = |changes: &SettingOverrides| {
             let number = |text: &String| text.parse().map_err(|_| format!("`{text}` is not a number"));
             let max_tenants = changes.get("maxTenants").map(number).transpose()?;
             Ok(BrokerConfig { max_tenants, ..BrokerConfig::default() })
         };
         // A Pulsar broker has stored values earlier. It also accepts values that no broker can apply.
         let before = r#"{"maxTenants":"many","loadBalancerSheddingEnabled":"false"}"#;
-        stage.store.put("/admin/configuration", before.into(), Expected::Any).await.unwrap();
-        let changing = ChangingSettings { keys: &["maxTenants"], configure: Box::new(configure) };
-        stage.admin.broker.follow_settings(changing).await.unwrap();
+        fixture.store.put("/admin/configuration", before.into(), Expected::Any).await.unwrap();
+        let changing = DynamicSettings { keys: &["maxTenants"], configure: Box::new(configure) };
+        fixture.admin.broker.follow_settings(changing).await.unwrap();
         let tenant = r#"{"allowedClusters":["standalone"]}"#;
         let table = r#"
             GET {c} => 200 ["maxTenants"]
@@ -93,19 +93,19 @@ fn settings_change_while_brokers_run() {
             PUT /admin/v2/tenants/b {tenant} => 204
         "#;
         let table = table.replace("{c}", "/admin/v2/brokers/configuration");
-        stage.check(&table.replace("{tenant}", tenant)).await;
+        fixture.check(&table.replace("{tenant}", tenant)).await;
         // Another broker changes the setting.
-        stage.store.put("/admin/configuration", r#"{"maxTenants":"4"}"#.into(), Expected::Any).await.unwrap();
-        while stage.admin.broker.settings().max_tenants != Some(4) {
+        fixture.store.put("/admin/configuration", r#"{"maxTenants":"4"}"#.into(), Expected::Any).await.unwrap();
+        while fixture.admin.broker.settings().max_tenants != Some(4) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        stage.check(&format!("PUT /admin/v2/tenants/c {tenant} => 412")).await;
+        fixture.check(&format!("PUT /admin/v2/tenants/c {tenant} => 412")).await;
     });
 }
 
 #[test]
 fn racks_of_bookies() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {r} => 200 {}
             POST {r}/b:1 {"rack":"/r1","hostname":"h"} => 412 reason: Bookie 'group' parameters is missing
@@ -121,9 +121,9 @@ fn racks_of_bookies() {
             DELETE {r}/b:2 => 404 reason: Bookie rack placement configuration not found: b:2
             GET {r} => 200 {"default":{"b:1":{"rack":"/r1","hostname":"h"},"b:3":{}}}
         "#;
-        stage.check(&table.replace("{r}", "/admin/v2/bookies/racks-info")).await;
+        fixture.check(&table.replace("{r}", "/admin/v2/bookies/racks-info")).await;
         // The placement policy reads the same node.
-        let node = stage.store.get(RACKS_PATH).await.unwrap().unwrap().value;
+        let node = fixture.store.get(RACKS_PATH).await.unwrap().unwrap().value;
         let racks = RackMap::parse(&node).unwrap();
         assert_eq!(racks.of(&"b:1".into()).map(|at| at.rack()), Some("/r1"));
     });
@@ -131,22 +131,22 @@ fn racks_of_bookies() {
 
 #[test]
 fn a_broker_without_metadata_is_not_healthy() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let health = "GET /admin/v2/brokers/health";
-        stage.check(&format!("{health} => 200 ok")).await;
-        stage.store.lose_session();
-        stage.check(&format!("{health} => 500 reason: the metadata session is lost")).await;
-        stage.store.regain_session();
+        fixture.check(&format!("{health} => 200 ok")).await;
+        fixture.store.lose_session();
+        fixture.check(&format!("{health} => 500 reason: the metadata session is lost")).await;
+        fixture.store.regain_session();
         // The broker's topics are still being closed.
-        while stage.ask(health).await != (200, "ok".to_owned()) {
+        while fixture.request(health).await != (200, "ok".to_owned()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
 }
 
 #[test]
-fn what_is_not_there() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn unknown_paths_and_unsupported_services() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET / => 404
             GET /version => 404
@@ -189,18 +189,18 @@ fn what_is_not_there() {
             DELETE /admin/v2/resourcegroups/g => 204
             GET /admin/v2/resourcegroups => 200 []
         "#;
-        stage.check(table).await;
+        fixture.check(table).await;
     });
 }
 
 /// Creates a topic with a subscription and returns the metrics page.
-async fn metrics(stage: &super::stage::Stage) -> String {
+async fn metrics(fixture: &super::fixture::Fixture) -> String {
     let table = r#"
         PUT /admin/v2/persistent/public/default/m => 204
         PUT /admin/v2/persistent/public/default/m/subscription/s => 204
     "#;
-    stage.check(table).await;
-    let (status, page) = stage.ask("GET /metrics/").await;
+    fixture.check(table).await;
+    let (status, page) = fixture.request("GET /metrics/").await;
     assert_eq!(status, 200);
     page
 }
@@ -208,8 +208,8 @@ async fn metrics(stage: &super::stage::Stage) -> String {
 #[test]
 fn metrics_of_topics() {
     let settings = Settings { topic_metrics: true, ..Settings::default() };
-    on_stage(BrokerConfig::default(), settings, async |stage| {
-        let page = metrics(&stage).await;
+    with_fixture(BrokerConfig::default(), settings, async |fixture| {
+        let page = metrics(&fixture).await;
         let topic = r#"cluster="standalone",namespace="public/default",topic="persistent://public/default/m""#;
         for line in [
             "pulsar_broker_topics_count{cluster=\"standalone\"} 1".to_owned(),
@@ -227,8 +227,8 @@ fn metrics_of_topics() {
 
 #[test]
 fn metrics_of_namespaces() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
-        let page = metrics(&stage).await;
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
+        let page = metrics(&fixture).await;
         let line = "pulsar_subscriptions_count{cluster=\"standalone\",namespace=\"public/default\"} 1";
         assert!(page.lines().any(|present| present == line), "{line} is missing in\n{page}");
         assert!(!page.contains("topic=\"") && !page.contains("pulsar_subscription_back_log{"));
@@ -237,8 +237,8 @@ fn metrics_of_namespaces() {
 
 #[test]
 fn statistics_of_all_topics_at_once() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
-        assert_eq!(stage.ask("GET /admin/v2/broker-stats/topics").await, (200, "{}".to_owned()));
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
+        assert_eq!(fixture.request("GET /admin/v2/broker-stats/topics").await, (200, "{}".to_owned()));
         let table = r#"
             PUT /admin/v2/namespaces/public/more => 204
             PUT /admin/v2/persistent/public/default/a => 204
@@ -247,8 +247,8 @@ fn statistics_of_all_topics_at_once() {
             PUT /admin/v2/persistent/public/more/d => 204
             PUT /admin/v2/persistent/public/more/d/subscription/s => 204
         "#;
-        stage.check(table).await;
-        let (_, body) = stage.ask("GET /admin/v2/broker-stats/topics").await;
+        fixture.check(table).await;
+        let (_, body) = fixture.request("GET /admin/v2/broker-stats/topics").await;
         let all: serde_json::Value = serde_json::from_str(&body).unwrap();
         let mut found = Vec::new();
         for (namespace, bundles) in all.as_object().unwrap() {
@@ -270,30 +270,30 @@ fn statistics_of_all_topics_at_once() {
 }
 
 #[test]
-fn many_topics_are_looked_at_in_portions_and_each_once() {
+fn many_topics_are_collected_in_batches_and_each_once() {
     let config = BrokerConfig { shards: Some(2), inactive_topics: None, ..BrokerConfig::default() };
-    on_stage(config, Settings { topic_metrics: true, ..Settings::default() }, async |stage| {
-        let broker = &stage.admin.broker;
-        stage.check(r#"PUT /admin/v2/namespaces/public/n {"bundles":{"numBundles":1}} => 204"#).await;
+    with_fixture(config, Settings { topic_metrics: true, ..Settings::default() }, async |fixture| {
+        let broker = &fixture.admin.broker;
+        fixture.check(r#"PUT /admin/v2/namespaces/public/n {"bundles":{"numBundles":1}} => 204"#).await;
         for index in 0..300 {
             broker.create_topic(&format!("public/n/t{index}").parse().unwrap()).await.unwrap();
         }
-        stage.check("PUT /admin/v2/non-persistent/public/n/passing => 204").await;
+        fixture.check("PUT /admin/v2/non-persistent/public/n/passing => 204").await;
         assert!(broker.open_topics().await.len() > 2);
         let text = async |answer: axum::response::Response| {
             String::from_utf8(axum::body::to_bytes(answer.into_body(), 16 << 20).await.unwrap().into()).unwrap()
         };
 
-        let held = || HELD_TOPICS - stage.admin.inner.scraped.available_permits();
-        let scrape = stage.answer("GET /metrics/").await;
+        let held = || MAX_SCRAPED_TOPICS - fixture.admin.inner.scrape_permits.available_permits();
+        let scrape = fixture.response("GET /metrics/").await;
         assert_eq!(held(), 301);
         let page = text(scrape).await;
         assert_eq!((held(), page.matches("\npulsar_rate_in{").count()), (0, 301));
         assert!(page.contains("pulsar_broker_topics_count{cluster=\"standalone\"} 301\n"));
 
-        let answer = stage.answer("GET /admin/v2/broker-stats/topics").await;
+        let answer = fixture.response("GET /admin/v2/broker-stats/topics").await;
         // A topic that is closed before its batch is collected is not reopened.
-        stage.check("PUT /admin/v2/persistent/public/n/t7/unload => 204").await;
+        fixture.check("PUT /admin/v2/persistent/public/n/t7/unload => 204").await;
         let page = text(answer).await;
         let all: serde_json::Value = serde_json::from_str(&page).unwrap();
         let count = |domain: &str| all["public/n"]["0x00000000_0xffffffff"][domain].as_object().unwrap().len();
@@ -306,7 +306,7 @@ fn many_topics_are_looked_at_in_portions_and_each_once() {
 
 #[test]
 fn backlogs_are_cleared_and_subscriptions_deleted_bundle_by_bundle() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         // The topic is in the last of four bundles.
         let table = r#"
             PUT {t} => 204
@@ -322,6 +322,6 @@ fn backlogs_are_cleared_and_subscriptions_deleted_bundle_by_bundle() {
             POST /admin/v2/namespaces/public/none/0xc0000000_0xffffffff/unsubscribe/s => 404 reason: Namespace does not exist
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default/tt")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default/tt")).await;
     });
 }

@@ -2,12 +2,12 @@
 
 use broker::BrokerConfig;
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
 
 #[test]
 fn clusters() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET /admin/v2/clusters => 200 ["standalone"]
             GET /admin/v2/clusters/none => 404 reason: Cluster does not exist
@@ -39,14 +39,17 @@ fn clusters() {
             DELETE /admin/v2/clusters/c1 => 204
             DELETE /admin/v2/clusters/c1 => 404 reason: Cluster does not exist
         "#;
-        stage.check(table).await;
+        fixture.check(table).await;
     });
 }
 
 #[test]
 fn tenants() {
-    on_stage(BrokerConfig { max_tenants: Some(4), ..BrokerConfig::default() }, Settings::default(), async |stage| {
-        let table = r#"
+    with_fixture(
+        BrokerConfig { max_tenants: Some(4), ..BrokerConfig::default() },
+        Settings::default(),
+        async |fixture| {
+            let table = r#"
             GET /admin/v2/tenants => 200 ["public","pulsar"]
             GET /admin/v2/tenants/ => 200 ["public","pulsar"]
             GET /admin/v2/tenants/public => 200 {"adminRoles":[],"allowedClusters":["standalone"]}
@@ -76,14 +79,15 @@ fn tenants() {
             DELETE /admin/v2/tenants/t1?force=no => 204
             DELETE /admin/v2/tenants/t1 => 404 reason: Tenant doesn't exist
         "#;
-        stage.check(table).await;
-    });
+            fixture.check(table).await;
+        },
+    );
 }
 
 #[test]
 fn namespaces() {
     let config = BrokerConfig { max_namespaces_per_tenant: Some(4), ..BrokerConfig::default() };
-    on_stage(config, Settings::default(), async |stage| {
+    with_fixture(config, Settings::default(), async |fixture| {
         let table = r#"
             GET /admin/v2/namespaces/public => 200 ["public/default"]
             GET /admin/v2/namespaces/none => 404 reason: Tenant not found
@@ -115,9 +119,9 @@ fn namespaces() {
             POST /admin/v2/namespaces/public/m/unsubscribe/pulsar.repl.x => 412 reason: Cannot unsubscribe a replication cursor
             POST /admin/v2/namespaces/public/none/clearBacklog => 204
         "#;
-        stage.check(table).await;
+        fixture.check(table).await;
         // All policies are shown, with Pulsar's defaults for those that were never set.
-        let (_, body) = stage.ask("GET /admin/v2/namespaces/public/m").await;
+        let (_, body) = fixture.request("GET /admin/v2/namespaces/public/m").await;
         let expected = r#"{"allowed_clusters":[],"auth_policies":{"destination_auth":{},"namespace_auth":{},
             "subscription_auth_roles":{}},"backlog_quota_map":{},"bundles":{"boundaries":["0x00000000","0x40000000",
             "0x80000000","0xc0000000","0xffffffff"],"numBundles":4},"clusterDispatchRate":{},"clusterSubscribeRate":{},
@@ -133,13 +137,13 @@ fn namespaces() {
 }
 
 #[test]
-fn where_it_is_allowed_deletion_takes_everything_along() {
+fn forced_deletion_removes_all_contents_where_it_is_allowed() {
     let config = BrokerConfig {
         force_delete_namespace_allowed: true,
         force_delete_tenant_allowed: true,
         ..BrokerConfig::default()
     };
-    on_stage(config, Settings::default(), async |stage| {
+    with_fixture(config, Settings::default(), async |fixture| {
         let table = r#"
             PUT /admin/v2/tenants/t {"allowedClusters":["standalone"]} => 204
             PUT /admin/v2/namespaces/t/a => 204
@@ -154,13 +158,13 @@ fn where_it_is_allowed_deletion_takes_everything_along() {
             DELETE /admin/v2/tenants/t?force=true => 404 reason: Tenant doesn't exist
             DELETE /admin/v2/namespaces/t/a?force=true => 404 reason: Namespace t/a does not exist.
         "#;
-        stage.check(table).await;
+        fixture.check(table).await;
     });
 }
 
 #[test]
 fn policies() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {n}/retention => 200
             POST {n}/retention {"retentionTimeInMinutes":10,"retentionSizeInMB":20} => 204
@@ -310,13 +314,13 @@ fn policies() {
             POST {n}/entryFilters {"entryFilterNames":"a"} => 400 reason: Entry filter 'a' not found
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{none}", "/admin/v2/namespaces/public/none")).await;
+        fixture.check(&table.replace("{none}", "/admin/v2/namespaces/public/none")).await;
     });
 }
 
 #[test]
 fn backlog_quotas() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {n}/backlogQuotaMap => 200 {}
             POST {n}/backlogQuota {"limit":"10240","policy":"producer_request_hold"} => 204
@@ -343,13 +347,13 @@ fn backlog_quotas() {
             DELETE {n}/backlogQuota?backlogQuotaType=message_age => 204
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{none}", "/admin/v2/namespaces/public/none")).await;
+        fixture.check(&table.replace("{none}", "/admin/v2/namespaces/public/none")).await;
     });
 }
 
 #[test]
 fn permissions_are_kept_and_shown() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {n}/permissions => 200 {}
             POST {n}/permissions/r1 ["consume","produce","fly"] => 204
@@ -373,13 +377,13 @@ fn permissions_are_kept_and_shown() {
             GET {t}/permissions => 200 {}
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default/t")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default/t")).await;
     });
 }
 
 #[test]
-fn limits_of_a_namespace_count() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn namespace_limits_are_enforced() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             POST {n}/maxTopicsPerNamespace 2 => 204
             PUT {t}/parts/partitions 3 => 412 reason: Exceed maximum number of topics in namespace.
@@ -393,13 +397,13 @@ fn limits_of_a_namespace_count() {
             PUT {t}/one/subscription/a => 409
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
     });
 }
 
 #[test]
 fn shadow_topics_are_refused_however_they_are_asked_for() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/shadow {"PULSAR.SHADOW_SOURCE":"persistent://public/default/s"} => 501 reason: a shadow topic (property `PULSAR.SHADOW_SOURCE`, here of persistent://public/default/s) is not supported yet
             PUT {t}/shadow/partitions @application/vnd.partitioned-topic-metadata+json {"partitions":2,"properties":{"PULSAR.SHADOW_SOURCE":"s"}} => 501
@@ -409,18 +413,18 @@ fn shadow_topics_are_refused_however_they_are_asked_for() {
             PUT {t}/plain/shadowTopics ["persistent://public/default/shadow"] => 501
             GET {t}/plain/properties => 200 {"a":"b"}
         "#;
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
     });
 }
 
 #[test]
-fn nobody_is_shown_to_a_coordinator_of_transactions() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn a_coordinator_lookup_is_refused_when_transactions_are_disabled() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             GET {c} => 404 reason: this broker has no transactions: build the client without them
             GET {c}-partition-0 => 404
         "#;
         let coordinators = "/lookup/v2/topic/persistent/pulsar/system/transaction_coordinator_assign";
-        stage.check(&table.replace("{c}", coordinators)).await;
+        fixture.check(&table.replace("{c}", coordinators)).await;
     });
 }

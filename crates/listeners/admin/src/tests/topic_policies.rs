@@ -2,12 +2,12 @@
 
 use broker::BrokerConfig;
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
 
 #[test]
 fn each_policy_is_set_read_and_removed() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {p}/one => 204
             GET {t}/retention => 200
@@ -105,16 +105,16 @@ fn each_policy_is_set_read_and_removed() {
             POST {t}/entryFilters {"entryFilterNames":"f"} => 400 reason: Entry filter 'f' not found
         "#;
         let table = table.replace("{t}", "{p}/one");
-        stage.check(&table.replace("{p}", "/admin/v2/persistent/public/default")).await;
-        let removed = stage.ask("GET /admin/v2/persistent/public/default/one/retention").await;
+        fixture.check(&table.replace("{p}", "/admin/v2/persistent/public/default")).await;
+        let removed = fixture.request("GET /admin/v2/persistent/public/default/one/retention").await;
         assert_eq!(removed, (200, String::new()));
     });
 }
 
 #[test]
-fn what_nothing_acts_on_is_refused_by_name_and_can_be_read_and_removed() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
-        stage.check("PUT /admin/v2/persistent/public/default/one => 204").await;
+fn rate_offload_and_partitioned_topic_policies() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
+        fixture.check("PUT /admin/v2/persistent/public/default/one => 204").await;
         let table = r#"
             POST {t}/one/dispatcherPauseOnAckStatePersistent => 204
             GET {t}/one/dispatcherPauseOnAckStatePersistent => 200 true
@@ -144,20 +144,20 @@ fn what_nothing_acts_on_is_refused_by_name_and_can_be_read_and_removed() {
             GET {t}/parts/maxProducers => 200 1
             GET {t}/parts-partition-0/maxProducers => 412 reason: Not allowed to set/get topic policy for a partition
         "#;
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
     });
 }
 
 #[test]
-fn they_can_be_switched_off() {
+fn topic_policies_can_be_disabled() {
     let config = BrokerConfig { topic_policies: false, ..BrokerConfig::default() };
-    on_stage(config, Settings::default(), async |stage| {
+    with_fixture(config, Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/one => 204
             GET {t}/one/retention => 405 reason: Topic level policies is disabled, to enable the topic level policy and retry.
             POST {t}/one/maxProducers 1 => 405
             DELETE {t}/one => 204
         "#;
-        stage.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
+        fixture.check(&table.replace("{t}", "/admin/v2/persistent/public/default")).await;
     });
 }

@@ -3,14 +3,14 @@
 use broker::BrokerConfig;
 use metadata::{Expected, MetadataStore};
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
 
 const TOPICS: &str = "/admin/v2/persistent/public/default";
 
 #[test]
 fn topics_are_listed_by_bundle() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/t => 204
             PUT {t}/tt => 204
@@ -25,13 +25,13 @@ fn topics_are_listed_by_bundle() {
             GET /admin/v2/non-persistent/public/default/0x00000000_0x40000000 => 200 []
             GET {t}/0x80000000_0xc0000000 => 405
         "#;
-        stage.check(&table.replace("{t}", TOPICS)).await;
+        fixture.check(&table.replace("{t}", TOPICS)).await;
     });
 }
 
 #[test]
 fn names_that_are_also_paths() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/partitioned => 204
             GET {t}/partitioned => 200 []
@@ -47,13 +47,13 @@ fn names_that_are_also_paths() {
             GET {n}/permissions/subscription => 200 {}
         "#;
         let table = table.replace("{n}", "/admin/v2/namespaces/public/default");
-        stage.check(&table.replace("{t}", TOPICS)).await;
+        fixture.check(&table.replace("{t}", TOPICS)).await;
     });
 }
 
 #[test]
 fn partitioned_topics_and_others_are_told_apart() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/t => 204
             PUT {t}/p/partitions 2 => 204
@@ -82,14 +82,14 @@ fn partitioned_topics_and_others_are_told_apart() {
             DELETE {t}/p/partitions => 204
             DELETE {t}/t => 204
         "#;
-        let passing = "/admin/v2/non-persistent/public/default";
-        stage.check(&table.replace("{t}", TOPICS).replace("{passing}", passing)).await;
+        let non_persistent = "/admin/v2/non-persistent/public/default";
+        fixture.check(&table.replace("{t}", TOPICS).replace("{passing}", non_persistent)).await;
     });
 }
 
 #[test]
 fn properties_of_subscriptions_are_replaced() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/t => 204
             PUT {t}/t/subscription/s => 204
@@ -106,19 +106,19 @@ fn properties_of_subscriptions_are_replaced() {
             PUT {t}/p/subscription/s/properties {"a":"b"} => 204
             GET {t}/p/subscription/s/properties => 200 {"a":"b"}
         "#;
-        stage.check(&table.replace("{t}", TOPICS)).await;
+        fixture.check(&table.replace("{t}", TOPICS)).await;
     });
 }
 
 #[test]
-fn who_asks_for_a_topic_of_another_broker_is_sent_there() {
-    on_stage(BrokerConfig::default(), Settings::default(), async |stage| {
+fn requests_for_a_topic_of_another_broker_are_redirected() {
+    with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let owner = r#"{"nativeUrl":"pulsar://other:6650","httpUrl":"http://other:8080","disabled":false}"#;
         for bundle in ["public/default/0x80000000_0xc0000000", "public/standalone/n/0x00000000_0x40000000"] {
             let path = format!("/namespace/{bundle}");
-            stage.store.put(&path, owner.into(), Expected::Absent).await.unwrap();
+            fixture.store.put(&path, owner.into(), Expected::Absent).await.unwrap();
         }
-        stage.check("PUT /admin/namespaces/public/standalone/n => 204").await;
+        fixture.check("PUT /admin/namespaces/public/standalone/n => 204").await;
         let asked = [
             "GET retention",
             "POST maxConsumers",
@@ -162,7 +162,7 @@ fn who_asks_for_a_topic_of_another_broker_is_sent_there() {
                 let path = path.trim_end_matches('/');
                 let request = line.replacen(rest.split(' ').next().unwrap(), "", 1);
                 let body = request.trim_start_matches(method).trim();
-                let (status, there) = stage.asked_at(&format!("{method} {path} {body}")).await;
+                let (status, there) = fixture.request_location(&format!("{method} {path} {body}")).await;
                 assert_eq!((status, there.as_deref()), (307, Some(&*format!("http://other:8080{path}"))), "{line}");
             }
         }

@@ -3,25 +3,25 @@
 use authorization::{Authorization, Caller};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use broker::door::{CoordinatorRequest, Participant, TenantInfo, TransactionOwner};
+use broker::api::{CoordinatorRequest, Participant, TenantInfo, TransactionOwner};
 use broker::{BrokerConfig, TransactionsConfig};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 use crate::Settings;
 use crate::transactions::ROOT;
 
 #[test]
-fn a_transaction_is_looked_at_and_aborted() {
+fn a_transaction_is_inspected_and_aborted() {
     let config =
         BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..BrokerConfig::default() };
-    on_stage(config, Settings::default(), async |stage| {
-        let broker = &stage.admin.broker;
+    with_fixture(config, Settings::default(), async |fixture| {
+        let broker = &fixture.admin.broker;
         broker.connect_coordinator(0).await.unwrap();
         let id = broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 600_000, owner: None }).await.unwrap();
         let participants = ["x", "never-made"].map(|name| Participant::Topic(name.into())).into();
-        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
         broker.ask_coordinator(0, join).await.unwrap();
         let table = r#"
             GET {t}/transactionBufferStats/{x} => 404
@@ -48,26 +48,26 @@ fn a_transaction_is_looked_at_and_aborted() {
             POST {t}/transactionCoordinator/replicas 2 => 204
             GET {t}/coordinatorStats?coordinatorId=1 => 200
         "#;
-        stage.check(&table.replace("{t}", ROOT).replace("{x}", "public/default/x")).await;
+        fixture.check(&table.replace("{t}", ROOT).replace("{x}", "public/default/x")).await;
     });
 }
 
 #[test]
-fn of_a_transaction_everybody_sees_the_topics_that_he_has_rights_in() {
+fn transaction_metadata_shows_only_the_topics_the_caller_may_see() {
     let config = BrokerConfig {
         transactions: Some(TransactionsConfig { max_active: None }),
         authorization: Some(Authorization { super_users: ["root".to_owned()].into(), wildcards: false }),
         ..BrokerConfig::default()
     };
-    on_stage(config, Settings::default(), async |stage| {
-        let broker = &stage.admin.broker;
+    with_fixture(config, Settings::default(), async |fixture| {
+        let broker = &fixture.admin.broker;
         let (admin_roles, allowed_clusters) = (Some(vec!["admin".to_owned()]), vec![broker.config().cluster.clone()]);
         broker.create_tenant("t", TenantInfo { admin_roles, allowed_clusters, ..TenantInfo::default() }).await.unwrap();
         broker.connect_coordinator(0).await.unwrap();
         let begin = CoordinatorRequest::Begin { ttl_ms: 600_000, owner: Some("owner".into()) };
         let id = broker.ask_coordinator(0, begin).await.unwrap();
         let participants = ["t/n/x", "y"].map(|name| Participant::Topic(name.into())).into();
-        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Anybody, participants };
+        let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
         broker.ask_coordinator(0, join).await.unwrap();
         for (role, expected) in [
             ("root", json!(["owner", { "t/n/x": {}, "y": {} }])),
@@ -79,7 +79,7 @@ fn of_a_transaction_everybody_sees_the_topics_that_he_has_rights_in() {
                 None,
                 None,
             ));
-            let router = crate::routes().into_router().with_state(stage.admin.clone());
+            let router = crate::routes().into_router().with_state(fixture.admin.clone());
             let answer = router.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
             let shown: Value = serde_json::from_slice(&to_bytes(answer.into_body(), 1 << 20).await.unwrap()).unwrap();
             assert_eq!(json!([shown["owner"], shown["producedPartitions"]]), expected, "{role}");

@@ -1,32 +1,32 @@
 //! Backlog quotas of a topic, and the check that they fit within its retention policy.
 
-use authorization::{Access, PolicyName, Right};
+use authorization::{Access, Permission, PolicyName};
 use axum::extract::State;
-use broker::door::{Effective, RetentionPolicies, TopicPolicies};
+use broker::api::{Effective, RetentionPolicies, TopicPolicies};
 use serde_json::{Map, Value, json};
 
-use super::{Query, change, own};
+use super::{Query, change, own_policies};
 use crate::Admin;
 use crate::path::OwnTopic;
+use crate::permission_checks::{Routes, get, post};
 use crate::policies::{QuotaQuery, is_within, parse_quota};
 use crate::reply::{self, Answer, Refusal};
-use crate::request::{Asked, Body};
-use crate::rights::{Routes, get, post};
+use crate::request::{Body, QueryParams};
 
 const FIELD: &str = "backLogQuotaMap";
 
 pub(super) fn routes() -> Routes {
-    let change = Right::TopicPolicy(PolicyName::Backlog, Access::Write);
+    let change = Permission::TopicPolicy(PolicyName::Backlog, Access::Write);
     Routes::new()
         .route(
             "/{tenant}/{namespace}/{topic}/backlogQuotaMap",
-            get(Right::TopicPolicy(PolicyName::Backlog, Access::Read), read),
+            get(Permission::TopicPolicy(PolicyName::Backlog, Access::Read), read),
         )
         .route("/{tenant}/{namespace}/{topic}/backlogQuota", post(change, set).delete(change, remove))
 }
 
-async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, Asked(query): Asked<Query>) -> Answer {
-    let own = own(&admin, &topic, query.scope()).await?.remove(FIELD).unwrap_or_else(|| json!({}));
+async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, QueryParams(query): QueryParams<Query>) -> Answer {
+    let own = own_policies(&admin, &topic, query.scope()).await?.remove(FIELD).unwrap_or_else(|| json!({}));
     if query.applied() && own.as_object().is_none_or(Map::is_empty) {
         let policies = admin.broker.inherited_policies(&topic).await?;
         return reply::json(
@@ -39,8 +39,8 @@ async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, Asked(query
 async fn set(
     State(admin): State<Admin>,
     OwnTopic(topic): OwnTopic,
-    Asked(query): Asked<Query>,
-    Asked(quota): Asked<QuotaQuery>,
+    QueryParams(query): QueryParams<Query>,
+    QueryParams(quota): QueryParams<QuotaQuery>,
     body: Body,
 ) -> Answer {
     let value = json!(parse_quota(body)?);
@@ -51,8 +51,8 @@ async fn set(
 async fn remove(
     State(admin): State<Admin>,
     OwnTopic(topic): OwnTopic,
-    Asked(query): Asked<Query>,
-    Asked(quota): Asked<QuotaQuery>,
+    QueryParams(query): QueryParams<Query>,
+    QueryParams(quota): QueryParams<QuotaQuery>,
 ) -> Answer {
     let remove = |fields: &mut Map<String, Value>| {
         if let Some(Value::Object(quotas)) = fields.get_mut(FIELD) {

@@ -6,21 +6,21 @@
 mod backlog;
 mod table;
 
-use authorization::{Access, PolicyName, Right};
+use authorization::{Access, Permission, PolicyName};
 use axum::extract::State;
 use axum::http::StatusCode;
-use broker::door::{Scope, TopicName, TopicPolicies};
+use broker::api::{Scope, TopicName, TopicPolicies};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::Admin;
 use crate::path::{OwnTopic, Subscription};
+use crate::permission_checks::{Endpoint, Routes, get};
 use crate::policies::values;
 use crate::reply::{self, Answer, Refusal};
-use crate::request::{Asked, Body, flag};
-use crate::rights::{Endpoint, Routes, get};
+use crate::request::{Body, QueryParams, flag};
 
-use self::table::{Place, Policy, Unset, Verb};
+use self::table::{Policy, PolicyLocation, Unset, Verb};
 
 /// Routes below `/persistent` and `/non-persistent`.
 pub(crate) fn routes() -> Routes {
@@ -28,10 +28,10 @@ pub(crate) fn routes() -> Routes {
     for policy in table::POLICIES {
         router = router.route(&format!("/{{tenant}}/{{namespace}}/{{topic}}/{}", policy.path), endpoint(policy));
     }
-    let right = |access| Right::TopicPolicy(PolicyName::Rate, access);
-    let of_subscription = get(right(Access::Read), rate_of_subscription)
-        .post(right(Access::Write), set_rate_of_subscription)
-        .delete(right(Access::Write), remove_rate);
+    let permission = |access| Permission::TopicPolicy(PolicyName::Rate, access);
+    let of_subscription = get(permission(Access::Read), rate_of_subscription)
+        .post(permission(Access::Write), set_rate_of_subscription)
+        .delete(permission(Access::Write), remove_rate);
     router.route("/{tenant}/{namespace}/{topic}/{subscription}/dispatchRate", of_subscription)
 }
 
@@ -60,20 +60,20 @@ impl Query {
 }
 
 fn endpoint(policy: &'static Policy) -> Endpoint {
-    let (look, change_it) = (policy.read, policy.write);
-    let endpoint = get(look, move |admin, topic, query| read(policy, admin, topic, query));
+    let (reading, writing) = (policy.read, policy.write);
+    let endpoint = get(reading, move |admin, topic, query| read(policy, admin, topic, query));
     let set = move |admin, topic, query, body| write(policy, admin, topic, query, body);
     let endpoint = match policy.verb {
-        Verb::Post => endpoint.post(change_it, set),
-        Verb::Put => endpoint.put(change_it, set),
+        Verb::Post => endpoint.post(writing, set),
+        Verb::Put => endpoint.put(writing, set),
     };
     if !policy.removable {
         return endpoint;
     }
     endpoint.delete(
-        change_it,
-        move |State(admin): State<Admin>, OwnTopic(topic), Asked(query): Asked<Query>| async move {
-            change(&admin, &topic, query.scope(), |fields| policy.place.put(fields, None)).await
+        writing,
+        move |State(admin): State<Admin>, OwnTopic(topic), QueryParams(query): QueryParams<Query>| async move {
+            change(&admin, &topic, query.scope(), |fields| policy.location.put(fields, None)).await
         },
     )
 }
@@ -90,7 +90,7 @@ async fn check_topic(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
 }
 
 /// The topic's own policies as JSON, for access by field name. The map is empty if none was ever set.
-async fn own(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<Map<String, Value>, Refusal> {
+async fn own_policies(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<Map<String, Value>, Refusal> {
     check_topic(admin, topic).await?;
     match admin.broker.topic_policies(topic, scope).await? {
         Some(policies) => fields(&policies),
@@ -124,22 +124,22 @@ async fn change(
         Ok::<(), Refusal>(())
     };
     admin.broker.change_topic_policies(topic, scope, change).await?;
-    reply::done()
+    reply::no_content()
 }
 
 async fn read(
     policy: &'static Policy,
     State(admin): State<Admin>,
     OwnTopic(topic): OwnTopic,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    if let Some(value) = policy.place.find(&own(&admin, &topic, query.scope()).await?) {
+    if let Some(value) = policy.location.find(&own_policies(&admin, &topic, query.scope()).await?) {
         return reply::json(value);
     }
     match (policy.applied, policy.unset) {
         (Some(applied), _) if query.applied() => reply::json(applied(&admin.broker.inherited_policies(&topic).await?)),
-        (_, Unset::Nothing) => reply::nothing(),
-        (_, Unset::NoContent) => reply::done(),
+        (_, Unset::Nothing) => reply::empty_ok(),
+        (_, Unset::NoContent) => reply::no_content(),
         (_, Unset::False) => reply::json(false),
         (_, Unset::EmptyList) => reply::json([(); 0]),
     }
@@ -149,21 +149,21 @@ async fn write(
     policy: &'static Policy,
     State(admin): State<Admin>,
     OwnTopic(topic): OwnTopic,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
     body: Body,
 ) -> Answer {
     check_topic(&admin, &topic).await?;
     // The message TTL is the only policy that is sent in the query instead of the body.
     let given = if policy.path == "messageTTL" { query.message_ttl.clone().map(Value::String) } else { body.value() };
     let value = (policy.accept)(&admin, given)?;
-    change(&admin, &topic, query.scope(), |fields| policy.place.put(fields, value)).await
+    change(&admin, &topic, query.scope(), |fields| policy.location.put(fields, value)).await
 }
 
-impl Place {
+impl PolicyLocation {
     fn find(self, fields: &Map<String, Value>) -> Option<Value> {
         match self {
-            Place::Field(name) => fields.get(name).filter(|value| !value.is_null()).cloned(),
-            Place::Delays => {
+            PolicyLocation::Field(name) => fields.get(name).filter(|value| !value.is_null()).cloned(),
+            PolicyLocation::Delays => {
                 let found = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
                 let is_set = table::DELAYS.iter().any(|(_, field, _)| found(field).is_some());
                 let member = |(name, field, unset): &(&str, &str, fn() -> Value)| {
@@ -180,8 +180,8 @@ impl Place {
             None => drop(fields.remove(name)),
         };
         match self {
-            Place::Field(name) => put(name, value),
-            Place::Delays => {
+            PolicyLocation::Field(name) => put(name, value),
+            PolicyLocation::Delays => {
                 for (name, field, _) in table::DELAYS {
                     put(field, value.as_ref().and_then(|value| value.get(name)).cloned());
                 }
@@ -193,9 +193,9 @@ impl Place {
 async fn rate_of_subscription(
     State(admin): State<Admin>,
     Subscription { topic, name }: Subscription,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let own = own(&admin, &topic, query.scope()).await?;
+    let own = own_policies(&admin, &topic, query.scope()).await?;
     let own = own.get("subscriptionPolicies").and_then(|policies| policies.get(&name)?.get("dispatchRate"));
     match own {
         Some(rate) => reply::json(rate),
@@ -203,14 +203,14 @@ async fn rate_of_subscription(
             let policies = admin.broker.effective_policies(&topic).await?;
             reply::json(table::dispatch_rate(policies.dispatch_rate_of(&name)))
         }
-        None => reply::nothing(),
+        None => reply::empty_ok(),
     }
 }
 
 async fn set_rate_of_subscription(
     State(admin): State<Admin>,
     Subscription { topic, name }: Subscription,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
     body: Body,
 ) -> Answer {
     check_topic(&admin, &topic).await?;
@@ -227,7 +227,7 @@ async fn set_rate_of_subscription(
 async fn remove_rate(
     State(admin): State<Admin>,
     Subscription { topic, name }: Subscription,
-    Asked(query): Asked<Query>,
+    QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let remove = |fields: &mut Map<String, Value>| {
         if let Some(Value::Object(policies)) = fields.get_mut("subscriptionPolicies") {

@@ -1,9 +1,9 @@
 //! The table of topic policies: the path of each, its location in the stored JSON, the accepted values, and the
 //! response while it is unset.
 
-use authorization::{Access, PolicyName, PolicyName as Of, Right};
+use authorization::{Access, Permission, PolicyName, PolicyName as Of};
 use axum::http::StatusCode;
-use broker::door::{DispatchRate, Effective};
+use broker::api::{DispatchRate, Effective};
 use serde_json::{Value, json};
 
 use crate::Admin;
@@ -12,7 +12,7 @@ use crate::reply::Refusal;
 
 /// Where a policy is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PolicyLocation {
     Field(&'static str),
     /// In the fields of [`DELAYS`].
     Delays,
@@ -50,9 +50,9 @@ type Accept = fn(&Admin, Option<Value>) -> Result<Option<Value>, Refusal>;
 pub(super) struct Policy {
     pub path: &'static str,
     /// The permissions required to read the policy and to change it.
-    pub read: Right,
-    pub write: Right,
-    pub place: Place,
+    pub read: Permission,
+    pub write: Permission,
+    pub location: PolicyLocation,
     pub verb: Verb,
     pub removable: bool,
     pub unset: Unset,
@@ -65,9 +65,9 @@ pub(super) struct Policy {
 const fn policy(path: &'static str, name: PolicyName, field: &'static str, accept: Accept) -> Policy {
     Policy {
         path,
-        read: Right::TopicPolicy(name, Access::Read),
-        write: Right::TopicPolicy(name, Access::Write),
-        place: Place::Field(field),
+        read: Permission::TopicPolicy(name, Access::Read),
+        write: Permission::TopicPolicy(name, Access::Write),
+        location: PolicyLocation::Field(field),
         verb: Verb::Post,
         removable: true,
         unset: Unset::Nothing,
@@ -167,8 +167,8 @@ pub(super) const POLICIES: &[Policy] = &[
         )
     },
     Policy {
-        read: Right::TenantAdmin,
-        write: Right::TenantAdmin,
+        read: Permission::TenantAdmin,
+        write: Permission::TenantAdmin,
         unset: Unset::NoContent,
         ..policy("maxMessageSize", Of::All, "maxMessageSize", |admin, body| {
             const WRONG: &str = "topic-level maxMessageSize must be greater than or equal to 0 and must be smaller than \
@@ -183,7 +183,7 @@ pub(super) const POLICIES: &[Policy] = &[
         })
     },
     Policy {
-        place: Place::Delays,
+        location: PolicyLocation::Delays,
         applied: Some(|all| {
             let delayed = all.delayed_delivery;
             let max_delay = delayed.max_delay.unwrap_or_default();
@@ -239,7 +239,7 @@ pub(super) const POLICIES: &[Policy] = &[
                 return Err(Refusal::precondition("ClusterIds should not be null or empty"));
             }
             match clusters.iter().find(|cluster| **cluster != admin.broker.config().cluster) {
-                Some(_) => Err(Refusal::not_yet("geo-replication is")),
+                Some(_) => Err(Refusal::not_implemented("geo-replication is")),
                 None => Ok(Some(json!(clusters))),
             }
         })

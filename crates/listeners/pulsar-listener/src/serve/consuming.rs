@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::door::{
+use broker::api::{
     Ack, AckId, AckIds, AckRequest, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, NewConsumer, Redeliver,
     SeekTo, SubscriptionType, TxnId,
 };
@@ -15,11 +15,11 @@ use pulsar_proto::{Command, TopicName};
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
-use super::super::listings::Sign;
+use super::super::permission_checks::{AccessRequest, ResourceId};
 use super::super::replies;
-use super::super::resources::{ConsumerSlot, Done, still_opening};
-use super::super::rights::{Guest, Place};
+use super::super::resources::{ConsumerSlot, RequestOutcome, still_opening};
 use super::super::session::{Library, Peer};
+use super::super::topic_list_history::PatternHint;
 use super::coordinators::transactional_ack;
 use super::schemas::schema_of;
 use super::{properties, unix_ms};
@@ -85,16 +85,16 @@ impl Connection {
             peer: self.peer.clone(),
             outbox: Arc::clone(&self.outbox),
         };
-        let place = Place::Consume { topic: new.topic.clone(), subscription: new.subscription.clone() };
-        self.note_guest(Guest::Consumer(consumer_id), request_id, &place);
+        let access = AccessRequest::Consume { topic: new.topic.clone(), subscription: new.subscription.clone() };
+        self.record_access(ResourceId::Consumer(consumer_id), request_id, &access);
         let attempt = self.consumers.begin(consumer_id);
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
         self.start(async move {
-            let result = match place.admit(&broker, &caller).await {
+            let result = match access.authorize(&broker, &caller).await {
                 Ok(()) => broker.subscribe(new).await,
                 Err(refused) => Err(refused),
             };
-            Done::ConsumerOpened { consumer_id, request_id, attempt, result }
+            RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result }
         });
         Ok(())
     }
@@ -103,27 +103,34 @@ impl Connection {
     /// must not miss their first messages.
     fn latest_for(&mut self, request: &proto::CommandSubscribe, topic: &TopicName) -> InitialPosition {
         let library = self.session.peer().map_or(Library::Other, Peer::library);
-        let sign = match (library, request.force_topic_creation, request.consumer_name()) {
+        let hint = match (library, request.force_topic_creation, request.consumer_name()) {
             // A non-durable subscription is a reader, which reads a single topic.
             _ if !request.durable() => return InitialPosition::Latest,
             (Library::Java, Some(false), name) => {
-                self.consumers.follows_pattern(name);
-                Sign::Sure
+                self.consumers.record_pattern_consumer(name);
+                PatternHint::Sure
             }
             // The Java client disables auto-creation for every topic that it discovered in a list, but not for a
             // partition that was added later.
-            (Library::Java, _, name) if topic.partition_index().is_some() && self.consumers.is_of_pattern(name) => {
-                Sign::Sure
+            (Library::Java, _, name)
+                if topic.partition_index().is_some() && self.consumers.is_pattern_consumer(name) =>
+            {
+                PatternHint::Sure
             }
             (Library::Java, _, _) => return InitialPosition::Latest,
             // Other clients may disable auto-creation for any topic.
-            (Library::Cpp | Library::Other, Some(false), _) => Sign::Perhaps,
+            (Library::Cpp | Library::Other, Some(false), _) => PatternHint::Perhaps,
             // The C++ client names every consumer except those of multiple topics.
-            (Library::Cpp, _, "") => Sign::Perhaps,
-            (Library::Cpp | Library::Other, _, _) => Sign::AfterList,
+            (Library::Cpp, _, "") => PatternHint::Perhaps,
+            (Library::Cpp | Library::Other, _, _) => PatternHint::AfterList,
         };
-        let unheard_of = self.shared.listings.unheard_of(&self.asker(), &topic.namespace(), sign, unix_ms());
-        unheard_of.map_or(InitialPosition::Latest, |time| InitialPosition::LatestUnlessCreated {
+        let discovered_late = self.shared.topic_list_history.late_discovery_range(
+            &self.list_requester(),
+            &topic.namespace(),
+            hint,
+            unix_ms(),
+        );
+        discovered_late.map_or(InitialPosition::Latest, |time| InitialPosition::LatestUnlessCreated {
             from_ms: *time.start(),
             until_ms: *time.end(),
         })
@@ -138,7 +145,7 @@ impl Connection {
                     // A request still holds the consumer, which closes when that request completes.
                     Err(shared) => drop(shared),
                 }
-                Done::ConsumerAnswer(replies::success(request_id))
+                RequestOutcome::ConsumerAnswer(replies::success(request_id))
             }),
             Some(ConsumerSlot::Opening(_)) | None => self.answer(replies::success(request_id)),
         }
@@ -158,7 +165,7 @@ impl Connection {
             }
             return;
         };
-        self.outbox.prove();
+        self.outbox.mark_reading();
         if let Some(damage) = ack.validation_error {
             let (consumer, ids) = (ack.consumer_id, &ack.message_id);
             tracing::warn!(consumer, damage, ?ids, "a consumer acknowledged a message that it found to be corrupt");
@@ -225,7 +232,7 @@ impl Connection {
         };
         self.start(async move {
             let result = consumer.unsubscribe(force).await;
-            Done::Unsubscribed { consumer_id, request_id, result }
+            RequestOutcome::Unsubscribed { consumer_id, request_id, result }
         });
     }
 
@@ -255,7 +262,7 @@ impl Connection {
         };
         self.start(async move {
             // Clients expect this error code for every failed seek, whatever the cause.
-            Done::ConsumerAnswer(match consumer.seek(to).await {
+            RequestOutcome::ConsumerAnswer(match consumer.seek(to).await {
                 Ok(()) => replies::success(request_id),
                 Err(reason) => {
                     let message = format!("{failed}: {}", reason.message);
@@ -270,7 +277,9 @@ impl Connection {
         let Some(consumer) = self.consumers.open(request.consumer_id).cloned() else {
             return self.answer(no_consumer(request_id));
         };
-        self.start(async move { Done::Answer(replies::last_message_id(request_id, consumer.last_message_id().await)) });
+        self.start(async move {
+            RequestOutcome::Answer(replies::last_message_id(request_id, consumer.last_message_id().await))
+        });
     }
 
     pub(super) fn consumer_stats(&mut self, request: proto::CommandConsumerStats) {
@@ -280,7 +289,7 @@ impl Connection {
             let error = ServerError::ConsumerNotFound;
             return self.answer(replies::consumer_stats_failed(request_id, error, message));
         };
-        self.start(async move { Done::Answer(replies::consumer_stats(request_id, consumer.stats().await)) });
+        self.start(async move { RequestOutcome::Answer(replies::consumer_stats(request_id, consumer.stats().await)) });
     }
 }
 

@@ -3,26 +3,27 @@
 
 use std::sync::Arc;
 
-use authorization::{Caller, Right, TopicOperation};
-use broker::door::{
-    AckedEntry, Acks, Broker, BrokerError, BrokerErrorKind, CoordinatorError, CoordinatorRequest, NotLetIn, Object,
-    Outcome, Part, Participant, Refusal, TransactionOwner, TransactionalAck, TxnId, coordinators_topic, is_system,
+use authorization::{Caller, Permission, TopicOperation};
+use broker::api::{
+    AckedEntry, Acks, AuthorizationError, Broker, BrokerError, BrokerErrorKind, CoordinatorError, CoordinatorRefusal,
+    CoordinatorRequest, EntryPart, Outcome, Participant, Resource, TransactionOwner, TransactionalAck, TxnId,
+    coordinators_topic, is_system,
 };
 use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::{self, ServerError, TxnAction};
 use pulsar_proto::{Command, TopicName};
 
 use super::super::connection::Connection;
+use super::super::permission_checks::{COORDINATOR_PERMISSION, check};
 use super::super::replies;
-use super::super::resources::Done;
-use super::super::rights::{COORDINATORS, check};
+use super::super::resources::RequestOutcome;
 
 impl Connection {
     pub(super) fn connect_coordinator(&mut self, request: proto::CommandTcClientConnectRequest) {
         let proto::CommandTcClientConnectRequest { request_id, tc_id } = request;
         self.with_transactions(request_id, move |broker, caller| async move {
             let connected = async {
-                may_use_coordinator(&broker, &caller, tc_id).await?;
+                authorize_coordinator(&broker, &caller, tc_id).await?;
                 broker.connect_coordinator(tc_id).await
             };
             Some(replies::coordinator_connected(request_id, connected.await))
@@ -34,13 +35,13 @@ impl Connection {
         let ttl_ms = request.txn_ttl_millis();
         self.with_transactions(request_id, move |broker, caller| async move {
             let answer = |id, refused| Some(replies::transaction_begun(request_id, coordinator, id, refused));
-            if let Err(refused) = may_use_coordinator(&broker, &caller, coordinator).await {
+            if let Err(refused) = authorize_coordinator(&broker, &caller, coordinator).await {
                 return answer(None, Some((replies::server_error(refused.kind), refused.message)));
             }
             let what = CoordinatorRequest::Begin { ttl_ms, owner: role_of(&caller) };
             match broker.ask_coordinator(coordinator, what).await {
                 // Pulsar sends no response in this case, so clients wait and retry.
-                Err(CoordinatorError::Refused(Refusal::TooMany { .. })) => None,
+                Err(CoordinatorError::Refused(CoordinatorRefusal::TooMany { .. })) => None,
                 result => answer(result.as_ref().ok().copied(), replies::transaction_error(&result)),
             }
         });
@@ -91,11 +92,12 @@ impl Connection {
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
         self.start(async move {
             let ended = async {
-                let topic = may_take_part(&broker, &caller, Right::SuperUser, request.topic(), None).await?;
+                let topic =
+                    authorize_participant(&broker, &caller, Permission::SuperUser, request.topic(), None).await?;
                 let oldest = oldest_of(request.txnid_least_bits_of_low_watermark);
                 broker.end_transaction_in_topic(&topic, id, outcome_of(request.txn_action)?, oldest).await
             };
-            Done::Answer(replies::transaction_ended_in_topic(request_id, id, ended.await))
+            RequestOutcome::Answer(replies::transaction_ended_in_topic(request_id, id, ended.await))
         });
     }
 
@@ -107,7 +109,7 @@ impl Connection {
         let (outcome, oldest) = (outcome_of(request.txn_action), oldest_of(request.txnid_least_bits_of_low_watermark));
         self.with_transactions(request_id, move |broker, caller| async move {
             let ended = async {
-                let topic = may_take_part(&broker, &caller, Right::SuperUser, &topic, None).await?;
+                let topic = authorize_participant(&broker, &caller, Permission::SuperUser, &topic, None).await?;
                 broker.end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
             };
             Some(replies::transaction_ended_on_subscription(request_id, id, ended.await))
@@ -123,7 +125,7 @@ impl Connection {
             return self.refuse_transaction(request_id);
         }
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
-        self.start(async move { answer(broker, caller).await.map_or(Done::Nothing, Done::Answer) });
+        self.start(async move { answer(broker, caller).await.map_or(RequestOutcome::Nothing, RequestOutcome::Answer) });
     }
 }
 
@@ -131,8 +133,8 @@ impl Connection {
 pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<TransactionalAck, &'static str> {
     let named = |id: &proto::MessageIdData| {
         let part = match u32::try_from(id.batch_size()) {
-            Ok(batch @ 1..) => Part::acknowledged(batch, &id.ack_set),
-            Ok(0) | Err(_) => Part::without_size(&id.ack_set),
+            Ok(batch @ 1..) => EntryPart::acknowledged(batch, &id.ack_set),
+            Ok(0) | Err(_) => EntryPart::without_size(&id.ack_set),
         };
         let entry = AckedEntry::new(id.ledger_id as i64, id.entry_id as i64);
         part.map(|part| (entry, part)).ok_or("the acknowledgement does not cover any message of its batch")
@@ -162,27 +164,28 @@ fn oldest_of(low_watermark: Option<u64>) -> Option<u64> {
     low_watermark.map(|over| over.wrapping_add(1))
 }
 
-async fn may_use_coordinator(broker: &Broker, caller: &Caller, coordinator: u64) -> Result<(), BrokerError> {
-    if !broker.asks_for_rights() {
+async fn authorize_coordinator(broker: &Broker, caller: &Caller, coordinator: u64) -> Result<(), BrokerError> {
+    if !broker.is_authorization_enabled() {
         return Ok(());
     }
     let all = coordinators_topic();
     let own = u16::try_from(coordinator).map(|index| all.partition(index.into()));
-    check(broker, caller, COORDINATORS, Object::Topic(&own.unwrap_or(all)), "use transactions").await
+    check(broker, caller, COORDINATOR_PERMISSION, Resource::Topic(&own.unwrap_or(all)), "use transactions").await
 }
 
 /// The role that owns the transactions that the caller begins. `None` if authentication is disabled.
 fn role_of(caller: &Caller) -> Option<Arc<str>> {
-    caller.original().or(caller.role()).map(Arc::from)
+    caller.original_principal().or(caller.role()).map(Arc::from)
 }
 
 /// The owner whose transactions the caller may act on. A super-user may act on any transaction.
 async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
-    let is_super_user = broker.asks_for_rights() && broker.may(caller, Right::SuperUser, Object::Cluster).await.is_ok();
-    role_of(caller).filter(|_| !is_super_user).map_or(TransactionOwner::Anybody, TransactionOwner::Role)
+    let is_super_user = broker.is_authorization_enabled()
+        && broker.authorize(caller, Permission::SuperUser, Resource::Cluster).await.is_ok();
+    role_of(caller).filter(|_| !is_super_user).map_or(TransactionOwner::Unrestricted, TransactionOwner::Role)
 }
 
-async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::Refused {
+async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::WireError {
     for participant in &participants {
         // A caller that may not produce or consume on a topic must not end a transaction there either.
         let (operation, subscription) = match participant {
@@ -190,7 +193,7 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
             Participant::Subscription { name, .. } => (TopicOperation::Consume, Some(&**name)),
         };
         if let Err(refused) =
-            may_take_part(broker, caller, Right::Topic(operation), participant.topic(), subscription).await
+            authorize_participant(broker, caller, Permission::Topic(operation), participant.topic(), subscription).await
         {
             return Some((replies::server_error(refused.kind), refused.message));
         }
@@ -201,10 +204,10 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
 
 /// Parses the topic name, and checks that the topic can take part in a transaction and that the caller has the
 /// permission on it.
-async fn may_take_part(
+async fn authorize_participant(
     broker: &Broker,
     caller: &Caller,
-    right: Right,
+    permission: Permission,
     name: &str,
     subscription: Option<&str>,
 ) -> Result<TopicName, BrokerError> {
@@ -212,11 +215,11 @@ async fn may_take_part(
         let message = format!("`{name}` is not a topic that can take part in a transaction");
         BrokerError::new(BrokerErrorKind::InvalidTopicName, message)
     })?;
-    let object = subscription.map_or(Object::Topic(&topic), |name| Object::Subscription(&topic, name));
-    match broker.may(caller, right, object).await {
+    let object = subscription.map_or(Resource::Topic(&topic), |name| Resource::Subscription(&topic, name));
+    match broker.authorize(caller, permission, object).await {
         Ok(()) => Ok(topic),
-        Err(NotLetIn::Undecided(error)) => Err(error),
-        Err(NotLetIn::Denied(denied)) => {
+        Err(AuthorizationError::Undecided(error)) => Err(error),
+        Err(AuthorizationError::Denied(denied)) => {
             let message =
                 format!("Client is not authorized to take part in a transaction with topic {topic}: {denied}");
             Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))

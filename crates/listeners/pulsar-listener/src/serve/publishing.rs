@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use broker::door::{AccessMode, DroppedPublish, NewProducer, Publish, REST_PRODUCER};
+use broker::api::{AccessMode, DroppedPublish, NewProducer, Publish, REST_PRODUCER};
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
+use super::super::permission_checks::{AccessRequest, ResourceId};
 use super::super::replies;
-use super::super::resources::{Closing, Done, PUBLISH_OVERHEAD, ProducerSlot, still_opening};
-use super::super::rights::{Guest, Place};
+use super::super::resources::{Closing, PUBLISH_OVERHEAD, ProducerSlot, RequestOutcome, still_opening};
 use super::properties;
 use super::schemas::schema_of;
 
@@ -40,14 +40,14 @@ impl Connection {
             }
             Some(ProducerSlot::Opening { .. }) | None => return Err(CloseReason::NoProducer(producer_id)),
         };
-        if is_full && open.created.is_non_persistent && !self.resting.holds(producer_id) {
+        if is_full && open.created.is_non_persistent && !self.publish_pause.holds(producer_id) {
             let messages = u32::try_from(send.num_messages()).unwrap_or(0);
             let highest_sequence_id = send.highest_sequence_id;
             open.in_flight.push(PUBLISH_OVERHEAD as u32);
             open.handle.drop_message(DroppedPublish { sequence_id, highest_sequence_id, messages });
             self.producers.non_persistent += 1;
             self.published();
-            self.take_up(PUBLISH_OVERHEAD);
+            self.charge_memory(PUBLISH_OVERHEAD);
             return Ok(());
         }
         let max_message_bytes = self.shared.broker.config().max_message_bytes;
@@ -58,18 +58,18 @@ impl Connection {
         match publish {
             Ok(publish) => {
                 let bytes = PUBLISH_OVERHEAD + publish.payload.len();
-                if let Some(publish) = self.resting.offer(producer_id, publish) {
+                if let Some(publish) = self.publish_pause.offer(producer_id, publish) {
                     open.send(publish);
                     self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                     self.published();
                 }
-                self.take_up(bytes);
+                self.charge_memory(bytes);
             }
             Err((error, message)) => {
                 if error == ServerError::ChecksumError {
                     self.shared.counters.checksum_error();
                 }
-                self.answer_in_turn(replies::send_error(producer_id, sequence_id, error, message));
+                self.answer_in_order(replies::send_error(producer_id, sequence_id, error, message));
             }
         }
         Ok(())
@@ -135,22 +135,23 @@ impl Connection {
             peer: self.peer.clone(),
             outbox: Arc::clone(&self.outbox),
         };
-        let place = Place::Produce { topic: new.topic.clone(), initial_subscription: new.initial_subscription.clone() };
-        self.note_guest(Guest::Producer(producer_id), request_id, &place);
+        let access =
+            AccessRequest::Produce { topic: new.topic.clone(), initial_subscription: new.initial_subscription.clone() };
+        self.record_access(ResourceId::Producer(producer_id), request_id, &access);
         let (attempt, given_up) = self.producers.begin(producer_id);
         if let Some(turn) = turn {
             self.start(async move {
                 match turn.await {
-                    Ok(name) => Done::ProducerQueued { producer_id, request_id, attempt, name },
+                    Ok(name) => RequestOutcome::ProducerQueued { producer_id, request_id, attempt, name },
                     // The producer did not have to wait.
-                    Err(_) => Done::Nothing,
+                    Err(_) => RequestOutcome::Nothing,
                 }
             });
         }
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
         self.start(async move {
             let created = async {
-                place.admit(&broker, &caller).await?;
+                access.authorize(&broker, &caller).await?;
                 if has_transactions {
                     Box::pin(broker.announce_transactions(&new.topic)).await?;
                 }
@@ -160,9 +161,9 @@ impl Connection {
             tokio::select! {
                 biased;
                 result = created => {
-                    Done::ProducerOpened { producer_id, request_id, attempt, result }
+                    RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result }
                 }
-                _ = given_up => Done::Nothing,
+                _ = given_up => RequestOutcome::Nothing,
             }
         });
         Ok(())
@@ -170,14 +171,14 @@ impl Connection {
 
     pub(super) fn close_producer(&mut self, close: proto::CommandCloseProducer) {
         let proto::CommandCloseProducer { producer_id, request_id, .. } = close;
-        self.pass_on_all(producer_id);
+        self.forward_all_publishes(producer_id);
         match self.producers.slots.remove(&producer_id) {
             Some(ProducerSlot::Open(open)) => {
                 let closing = Closing { in_flight: open.in_flight, closed: None };
                 self.producers.slots.insert(producer_id, ProducerSlot::Closing(closing));
                 self.start(async move {
                     open.handle.close().await;
-                    Done::ProducerClosed { producer_id, answer: replies::success(request_id) }
+                    RequestOutcome::ProducerClosed { producer_id, answer: replies::success(request_id) }
                 });
             }
             Some(closing @ ProducerSlot::Closing(_)) => {

@@ -1,18 +1,18 @@
 //! Handlers for schema commands, and the conversion of schemas to and from the wire format.
 
-use authorization::Right;
-use broker::door::{Object, Schema, SchemaType};
+use authorization::Permission;
+use broker::api::{Resource, Schema, SchemaType};
 use pulsar_proto::proto::{self, KeyValue, ServerError};
 use pulsar_proto::{Command, TopicName};
 
 use super::super::connection::Connection;
+use super::super::permission_checks::check;
 use super::super::replies;
-use super::super::resources::Done;
-use super::super::rights::check;
+use super::super::resources::RequestOutcome;
 use super::properties;
 
 impl Connection {
-    pub(super) fn get_schema(&mut self, request: proto::CommandGetSchema, right: Right) {
+    pub(super) fn get_schema(&mut self, request: proto::CommandGetSchema, permission: Permission) {
         let request_id = request.request_id;
         let failed = move |error: ServerError, message: String| {
             proto::CommandGetSchemaResponse {
@@ -34,11 +34,11 @@ impl Connection {
         };
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
         self.start(async move {
-            let found = match check(&broker, &caller, right, Object::Topic(&topic), "Get Schema").await {
+            let found = match check(&broker, &caller, permission, Resource::Topic(&topic), "Get Schema").await {
                 Ok(()) => broker.schema(&topic, version).await,
                 Err(refused) => Err(refused),
             };
-            Done::Answer(match found {
+            RequestOutcome::Answer(match found {
                 Ok(Some(found)) => proto::CommandGetSchemaResponse {
                     request_id,
                     schema: Some(on_wire(topic.schema_id(), found.schema)),
@@ -52,7 +52,7 @@ impl Connection {
         });
     }
 
-    pub(super) fn get_or_create_schema(&mut self, request: proto::CommandGetOrCreateSchema, right: Right) {
+    pub(super) fn get_or_create_schema(&mut self, request: proto::CommandGetOrCreateSchema, permission: Permission) {
         let request_id = request.request_id;
         let failed = move |error: ServerError, message: String| {
             Command::GetOrCreateSchemaResponse(proto::CommandGetOrCreateSchemaResponse {
@@ -72,11 +72,12 @@ impl Connection {
         };
         let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
         self.start(async move {
-            let registered = match check(&broker, &caller, right, Object::Topic(&topic), "Get or Create Schema").await {
-                Ok(()) => broker.get_or_create_schema(&topic, &schema).await,
-                Err(refused) => Err(refused),
-            };
-            Done::Answer(match registered {
+            let registered =
+                match check(&broker, &caller, permission, Resource::Topic(&topic), "Get or Create Schema").await {
+                    Ok(()) => broker.get_or_create_schema(&topic, &schema).await,
+                    Err(refused) => Err(refused),
+                };
+            RequestOutcome::Answer(match registered {
                 Ok(version) => Command::GetOrCreateSchemaResponse(proto::CommandGetOrCreateSchemaResponse {
                     request_id,
                     schema_version: Some(replies::schema_version(Some(version))),

@@ -1,15 +1,15 @@
 //! Immediately refuses requests for unknown transactions, or for any transaction while transactions are disabled. The
 //! latter also logs a warning for the operator.
 
-use authorization::Right;
-use broker::door::{BrokerError, BrokerErrorKind, Object, TxnId, is_coordinator};
+use authorization::Permission;
+use broker::api::{BrokerError, BrokerErrorKind, Resource, TxnId, is_coordinator};
 use pulsar_proto::TopicName;
 use tracing::warn;
 
 use super::super::connection::Connection;
+use super::super::permission_checks::check;
 use super::super::replies;
-use super::super::resources::Done;
-use super::super::rights::check;
+use super::super::resources::RequestOutcome;
 
 /// Parses the topic name if it represents a transaction coordinator.
 pub(super) fn coordinator(topic: &str) -> Option<TopicName> {
@@ -30,7 +30,7 @@ impl Connection {
     }
 
     pub(super) fn refuse_transaction(&mut self, request_id: u64) {
-        self.note_transactions();
+        self.warn_transactions_disabled();
         self.answer(replies::no_transactions(request_id));
     }
 
@@ -39,28 +39,30 @@ impl Connection {
     ///
     /// A client with transactions enabled looks up the coordinators first, and only a refused lookup makes its startup
     /// fail. After the errors of [`Self::refuse_transaction`] it would wait forever.
-    pub(super) fn look_up_coordinator(&mut self, request_id: u64, topic: TopicName, right: Right) {
+    pub(super) fn look_up_coordinator(&mut self, request_id: u64, topic: TopicName, permission: Permission) {
         let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
         let caller = self.caller.clone();
         self.start(async move {
-            let found = match check(&broker, &caller, right, Object::Topic(&topic), "Lookup").await {
+            let found = match check(&broker, &caller, permission, Resource::Topic(&topic), "Lookup").await {
                 Ok(()) => broker.lookup(&topic).await,
                 Err(refused) => Err(refused),
             };
             match found {
-                Err(error) if error.kind == BrokerErrorKind::NotAllowed => Done::NoCoordinator { request_id, error },
-                result => Done::Answer(replies::lookup(request_id, standalone, result)),
+                Err(error) if error.kind == BrokerErrorKind::NotAllowed => {
+                    RequestOutcome::NoCoordinator { request_id, error }
+                }
+                result => RequestOutcome::Answer(replies::lookup(request_id, standalone, result)),
             }
         });
     }
 
     pub(in super::super) fn refuse_coordinator(&mut self, request_id: u64, error: BrokerError) {
-        self.note_transactions();
+        self.warn_transactions_disabled();
         self.answer(replies::lookup(request_id, self.shared.config.standalone, Err(error)));
     }
 
     /// Logs a warning about disabled transactions, once per connection.
-    fn note_transactions(&mut self) {
+    fn warn_transactions_disabled(&mut self) {
         if !std::mem::replace(&mut self.asked_for_transactions, true) {
             let client = self.peer.client_version.as_deref().unwrap_or_default();
             warn!(

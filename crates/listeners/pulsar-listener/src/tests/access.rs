@@ -7,9 +7,9 @@ use pulsar_proto::Command;
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::proto::{self, ProducerAccessMode, ServerError};
 
-use super::super::NativeConfig;
+use super::super::PulsarListenerConfig;
 use super::client::{Client, Next, block, send, subscribe};
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 
 fn named(producer_id: u64, name: &str, mode: ProducerAccessMode) -> Command {
     proto::CommandProducer {
@@ -36,27 +36,27 @@ fn line(answer: Command) -> String {
 }
 
 #[test]
-fn who_waits_is_told_twice() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
-        client.say(named(1, "a", ProducerAccessMode::Exclusive)).await;
+fn a_waiting_producer_is_answered_when_queued_and_when_ready() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
+        client.send_command(named(1, "a", ProducerAccessMode::Exclusive)).await;
         assert_eq!(line(client.next_command().await), "101 ready a Some(0)");
-        client.say(named(2, "b", ProducerAccessMode::Exclusive)).await;
+        client.send_command(named(2, "b", ProducerAccessMode::Exclusive)).await;
         assert_eq!(line(client.next_command().await), format!("102 {:?}", ServerError::ProducerFenced));
-        client.say(named(3, "c", ProducerAccessMode::Shared)).await;
+        client.send_command(named(3, "c", ProducerAccessMode::Shared)).await;
         assert_eq!(line(client.next_command().await), format!("103 {:?}", ServerError::ProducerBusy));
         for (producer_id, name) in [(4, "d"), (5, "e")] {
-            client.say(named(producer_id, name, ProducerAccessMode::WaitForExclusive)).await;
+            client.send_command(named(producer_id, name, ProducerAccessMode::WaitForExclusive)).await;
             assert_eq!(line(client.next_command().await), format!("10{producer_id} queued {name} None"));
         }
         // Producer 4 stops waiting.
         let close = |producer_id| proto::CommandCloseProducer { producer_id, request_id: 7, ..Default::default() };
-        client.say(Command::CloseProducer(close(4))).await;
+        client.send_command(Command::CloseProducer(close(4))).await;
         assert_eq!(client.next_type().await, Some(Type::Success));
-        client.say(Command::CloseProducer(close(1))).await;
-        let mut told = [line(client.next_command().await), line(client.next_command().await)];
-        told.sort();
-        assert_eq!(told, ["105 ready e Some(1)", "Success"]);
+        client.send_command(Command::CloseProducer(close(1))).await;
+        let mut responses = [line(client.next_command().await), line(client.next_command().await)];
+        responses.sort();
+        assert_eq!(responses, ["105 ready e Some(1)", "Success"]);
         client.publish(5, 0, b"x").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
     });
@@ -65,17 +65,17 @@ fn who_waits_is_told_twice() {
 #[test]
 fn a_name_is_free_when_the_connection_that_has_it_is_dead() {
     let config = BrokerConfig { connection_liveness_check_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
-        old.say(named(1, "a", ProducerAccessMode::Shared)).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let (mut old, mut new) = (Client::handshake(fixture.address).await, Client::handshake(fixture.address).await);
+        old.send_command(named(1, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(line(old.next_command().await), "101 ready a None");
         // The old connection answers the ping and keeps the name.
-        new.say(named(2, "a", ProducerAccessMode::Shared)).await;
+        new.send_command(named(2, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(old.next_type().await, Some(Type::Ping));
-        old.say(Command::Pong(proto::CommandPong {})).await;
+        old.send_command(Command::Pong(proto::CommandPong {})).await;
         assert_eq!(line(new.next_command().await), format!("102 {:?}", ServerError::ProducerBusy));
         // The old connection does not answer and is closed.
-        new.say(named(3, "a", ProducerAccessMode::Shared)).await;
+        new.send_command(named(3, "a", ProducerAccessMode::Shared)).await;
         assert_eq!(old.next_type().await, Some(Type::Ping));
         assert_eq!(line(new.next_command().await), "103 ready a None");
         assert_eq!(old.next().await, Next::Closed);
@@ -104,22 +104,23 @@ fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
     for (sub_type, refusal) in
         [(SubType::Exclusive, ServerError::ConsumerBusy), (SubType::KeyShared, ServerError::ConsumerAssignError)]
     {
-        on_stage(config.clone(), NativeConfig::default(), async |stage| {
-            let (mut old, mut new) = (Client::hello(stage.address).await, Client::hello(stage.address).await);
-            old.say(of_type(sub_type, 1)).await;
+        with_fixture(config.clone(), PulsarListenerConfig::default(), async |fixture| {
+            let (mut old, mut new) =
+                (Client::handshake(fixture.address).await, Client::handshake(fixture.address).await);
+            old.send_command(of_type(sub_type, 1)).await;
             assert_eq!(old.next_type().await, Some(Type::Success));
             // A conflict on the same connection needs no liveness check.
-            old.say(of_type(sub_type, 9)).await;
+            old.send_command(of_type(sub_type, 9)).await;
             let Command::Error(error) = old.next_command().await else { panic!("not an error") };
             assert_eq!(error.error(), refusal, "{}", error.message);
             // The old connection answers the ping and stays.
-            new.say(of_type(sub_type, 2)).await;
+            new.send_command(of_type(sub_type, 2)).await;
             assert_eq!(old.next_type().await, Some(Type::Ping));
-            old.say(Command::Pong(proto::CommandPong {})).await;
+            old.send_command(Command::Pong(proto::CommandPong {})).await;
             let Command::Error(error) = new.next_command().await else { panic!("not an error") };
             assert_eq!(error.error(), refusal, "{}", error.message);
             // The old connection does not answer and is closed.
-            new.say(of_type(sub_type, 3)).await;
+            new.send_command(of_type(sub_type, 3)).await;
             assert_eq!(old.next_type().await, Some(Type::Ping));
             assert_eq!(new.next_type().await, Some(Type::Success));
             assert_eq!(old.next().await, Next::Closed);
@@ -128,10 +129,10 @@ fn a_subscription_is_free_when_the_connection_that_has_it_is_dead() {
 }
 
 #[test]
-fn more_than_a_connection_may_have_in_flight_is_dropped_in_order() {
+fn non_persistent_publishes_over_the_limit_are_dropped_in_order() {
     let config = BrokerConfig { max_non_persistent_pending_per_connection: 2, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "non-persistent://public/default/t").await;
         let mut burst = bytes::BytesMut::new();
         let block = block(b"x");

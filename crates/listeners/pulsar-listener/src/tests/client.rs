@@ -31,9 +31,9 @@ impl Client {
     }
 
     /// Connects and completes the handshake.
-    pub(super) async fn hello(address: SocketAddr) -> Self {
+    pub(super) async fn handshake(address: SocketAddr) -> Self {
         let mut client = Self::connect(address).await;
-        client.say(hello(21)).await;
+        client.send_command(connect_command(21)).await;
         assert_eq!(client.next_type().await, Some(Type::Connected));
         client
     }
@@ -43,13 +43,13 @@ impl Client {
         let _ = self.stream.write_all(bytes).await;
     }
 
-    pub(super) async fn say(&mut self, command: impl Into<Command>) {
+    pub(super) async fn send_command(&mut self, command: impl Into<Command>) {
         let mut bytes = BytesMut::new();
         encode_command(command, &mut bytes);
         self.write(&bytes).await;
     }
 
-    pub(super) async fn say_with_payload(&mut self, command: impl Into<Command>, payload: &[u8]) {
+    pub(super) async fn send_with_payload(&mut self, command: impl Into<Command>, payload: &[u8]) {
         let mut bytes = BytesMut::new();
         encode_payload_command(command, payload.len(), &mut bytes);
         bytes.extend_from_slice(payload);
@@ -58,7 +58,7 @@ impl Client {
 
     pub(super) async fn publish(&mut self, producer_id: u64, sequence_id: u64, payload: &[u8]) {
         let block = block(payload);
-        self.say_with_payload(send(producer_id, sequence_id), block.bytes()).await;
+        self.send_with_payload(send(producer_id, sequence_id), block.bytes()).await;
     }
 
     /// Shuts down the write side of the socket.
@@ -97,7 +97,7 @@ impl Client {
 
     /// Asserts that the server answers a PING within the deadline.
     pub(super) async fn assert_alive(&mut self) {
-        self.say(Command::Ping(proto::CommandPing {})).await;
+        self.send_command(Command::Ping(proto::CommandPing {})).await;
         assert_eq!(self.next_type().await, Some(Type::Pong));
     }
 
@@ -109,12 +109,12 @@ impl Client {
     }
 
     pub(super) async fn open_producer(&mut self, producer_id: u64, topic: &str) {
-        self.say(producer(producer_id, topic)).await;
+        self.send_command(producer(producer_id, topic)).await;
         assert_eq!(self.next_type().await, Some(Type::ProducerSuccess));
     }
 
     pub(super) async fn open_consumer(&mut self, consumer_id: u64, topic: &str) {
-        self.say(subscribe(consumer_id, topic)).await;
+        self.send_command(subscribe(consumer_id, topic)).await;
         assert_eq!(self.next_type().await, Some(Type::Success));
     }
 }
@@ -125,7 +125,7 @@ pub(super) fn block(payload: &[u8]) -> PayloadBlock {
     PayloadBlock::build(&metadata, payload)
 }
 
-pub(super) fn hello(version: i32) -> proto::CommandConnect {
+pub(super) fn connect_command(version: i32) -> proto::CommandConnect {
     proto::CommandConnect { client_version: "test".into(), protocol_version: Some(version), ..Default::default() }
 }
 

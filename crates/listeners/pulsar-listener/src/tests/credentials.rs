@@ -11,15 +11,15 @@ use pulsar_proto::proto::{self, FeatureFlags, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
 use ring::hmac;
 
-use super::super::{Authentication, NativeConfig};
+use super::super::{Authentication, PulsarListenerConfig};
 use super::client::{Client, Next};
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 
 const SECRET: &str = "a secret of thirty-two bytes, ok";
 
 /// A configuration with authentication enabled. `user` has the password `secret`, and tokens are signed with
 /// [`SECRET`].
-pub(super) fn guarded(proxies: ProxySettings) -> NativeConfig {
+pub(super) fn config_with_authentication(proxies: ProxySettings) -> PulsarListenerConfig {
     let class = |name| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{name}");
     let settings = Settings {
         providers: vec![class("Token"), class("Basic"), class("Tls")],
@@ -30,7 +30,7 @@ pub(super) fn guarded(proxies: ProxySettings) -> NativeConfig {
     };
     let authenticator = Authenticator::new(&settings).unwrap();
     let authentication = Some(Authentication { authenticator, renewal_time: Duration::from_secs(2) });
-    NativeConfig { authentication, ..Default::default() }
+    PulsarListenerConfig { authentication, ..Default::default() }
 }
 
 pub(super) fn token(role: &str, valid: Option<Duration>) -> String {
@@ -69,17 +69,18 @@ async fn outcome(client: &mut Client) -> String {
 }
 
 #[test]
-fn who_is_let_in() {
-    let proxies = ProxySettings { roles: vec!["proxy".into()], are_checked: true, original_proves_itself: false };
+fn only_valid_credentials_are_accepted() {
+    let proxies =
+        ProxySettings { roles: vec!["proxy".into()], are_checked: true, authenticate_original_principal: false };
     let refused = format!("{:?}: Failed to authenticate", ServerError::AuthenticationError);
     let roles = format!("{:?}: Invalid roles.", ServerError::AuthorizationError);
     let version =
         format!("{:?}: Must not set proxyVersion without connecting as a ProxyRole.", ServerError::AuthorizationError);
-    let for_somebody = |role: &str, original: &str| proto::CommandConnect {
+    let on_behalf_of = |role: &str, original: &str| proto::CommandConnect {
         original_principal: Some(original.into()),
         ..connect("token", token(role, None))
     };
-    on_stage(BrokerConfig::default(), guarded(proxies), async |stage| {
+    with_fixture(BrokerConfig::default(), config_with_authentication(proxies), async |fixture| {
         for (connect, expected) in [
             (connect("token", token("reader", None)), "connected"),
             (connect("token", token("reader", Some(Duration::from_secs(60)))), "connected"),
@@ -93,25 +94,25 @@ fn who_is_let_in() {
             (connect("none", ""), &refused),
             (connect("\u{1b}[31m", "x"), &refused),
             (proto::CommandConnect { client_version: "old".into(), ..Default::default() }, &refused),
-            (for_somebody("proxy", "reader"), "connected"),
-            (for_somebody("proxy", "proxy"), &roles),
-            (for_somebody("proxy", ""), &roles),
-            (for_somebody("reader", "admin"), &roles),
-            (for_somebody("reader", "reader"), &roles),
+            (on_behalf_of("proxy", "reader"), "connected"),
+            (on_behalf_of("proxy", "proxy"), &roles),
+            (on_behalf_of("proxy", ""), &roles),
+            (on_behalf_of("reader", "admin"), &roles),
+            (on_behalf_of("reader", "reader"), &roles),
             (proto::CommandConnect { proxy_version: Some("4".into()), ..connect("basic", "user:secret") }, &version),
         ] {
-            let mut client = Client::connect(stage.address).await;
-            client.say(connect.clone()).await;
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(connect.clone()).await;
             assert_eq!(outcome(&mut client).await, expected, "{connect:?}");
         }
         // An oversized frame is refused without waiting for its body.
-        let mut client = Client::connect(stage.address).await;
+        let mut client = Client::connect(fixture.address).await;
         client.write(&(1u32 << 20).to_be_bytes()).await;
         assert_eq!(outcome(&mut client).await, refused);
         // No request is served before authentication.
-        let mut client = Client::connect(stage.address).await;
-        client.say(connect("basic", "user:wrong")).await;
-        client.say(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }).await;
+        let mut client = Client::connect(fixture.address).await;
+        client.send_command(connect("basic", "user:wrong")).await;
+        client.send_command(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }).await;
         while let Next::Frame(frame) = client.next().await {
             assert_eq!(frame.command.command_type(), Type::Error);
         }
@@ -119,27 +120,28 @@ fn who_is_let_in() {
 }
 
 #[test]
-fn those_for_whom_a_proxy_asks_prove_themselves() {
-    let proxies = ProxySettings { roles: vec!["proxy".into()], are_checked: true, original_proves_itself: true };
-    on_stage(BrokerConfig::default(), guarded(proxies), async |stage| {
-        for (original, is_let_in) in [(token("reader", None), true), ("x.y.z".to_owned(), false)] {
+fn original_principals_are_authenticated_behind_a_proxy() {
+    let proxies =
+        ProxySettings { roles: vec!["proxy".into()], are_checked: true, authenticate_original_principal: true };
+    with_fixture(BrokerConfig::default(), config_with_authentication(proxies), async |fixture| {
+        for (original, is_accepted) in [(token("reader", None), true), ("x.y.z".to_owned(), false)] {
             let connect = proto::CommandConnect {
                 original_principal: Some("reader".into()),
                 original_auth_method: Some("token".into()),
                 original_auth_data: Some(original),
                 ..connect("token", token("proxy", None))
             };
-            let mut client = Client::connect(stage.address).await;
-            client.say(connect).await;
-            assert_eq!(outcome(&mut client).await == "connected", is_let_in);
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(connect).await;
+            assert_eq!(outcome(&mut client).await == "connected", is_accepted);
         }
     });
 }
 
 /// Each case is the client's response to a refresh challenge, and whether its connection stays open.
 #[test]
-fn credentials_end() {
-    on_stage(BrokerConfig::default(), guarded(ProxySettings::default()), async |stage| {
+fn expiring_credentials_must_be_refreshed() {
+    with_fixture(BrokerConfig::default(), config_with_authentication(ProxySettings::default()), async |fixture| {
         let soon = Some(Duration::from_millis(1500));
         for (answer, stays) in [
             (Some(token("reader", None)), true),
@@ -147,17 +149,21 @@ fn credentials_end() {
             (Some("x.y.z".to_owned()), false),
             (None, false),
         ] {
-            let mut client = Client::connect(stage.address).await;
-            client.say(connect("token", token("reader", soon))).await;
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(connect("token", token("reader", soon))).await;
             assert_eq!(outcome(&mut client).await, "connected");
             let Command::AuthChallenge(asked) = client.next_command().await else { panic!("not asked") };
             let asked = asked.challenge.unwrap();
             assert_eq!((asked.auth_method_name(), asked.auth_data()), ("token", &b"PulsarAuthRefresh"[..]));
             if let Some(answer) = answer {
                 let response = proto::AuthData { auth_data: Some(answer.into()), ..asked };
-                client.say(proto::CommandAuthResponse { response: Some(response), ..Default::default() }).await;
+                client
+                    .send_command(proto::CommandAuthResponse { response: Some(response), ..Default::default() })
+                    .await;
             }
-            client.say(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }).await;
+            client
+                .send_command(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() })
+                .await;
             let mut last = Next::Closed;
             // An accepted client receives nothing after the lookup response. The others see the connection close.
             while let Ok(next) =
@@ -170,8 +176,10 @@ fn credentials_end() {
             }
             assert_eq!(last != Next::Closed, stays);
         }
-        let mut client = Client::connect(stage.address).await;
-        client.say(proto::CommandConnect { feature_flags: None, ..connect("token", token("reader", soon)) }).await;
+        let mut client = Client::connect(fixture.address).await;
+        client
+            .send_command(proto::CommandConnect { feature_flags: None, ..connect("token", token("reader", soon)) })
+            .await;
         assert_eq!(outcome(&mut client).await, "connected");
         assert_eq!(client.next().await, Next::Closed);
     });

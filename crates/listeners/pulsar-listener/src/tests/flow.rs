@@ -7,16 +7,16 @@ use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::{Command, NO_REQUEST, proto};
 use tokio::time::{sleep, timeout};
 
-use super::super::NativeConfig;
-use super::client::{Client, Next, block, flow, hello, producer, send, subscribe};
-use super::stage::{Stage, on_stage, until};
+use super::super::PulsarListenerConfig;
+use super::client::{Client, Next, block, connect_command, flow, producer, send, subscribe};
+use super::fixture::{Fixture, until, with_fixture};
 
 #[test]
-fn the_handshake_tells_what_the_original_tells() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+fn the_handshake_matches_pulsar() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         for (version, agreed) in [(21, 21), (22, 21), (4, 4), (0, 0)] {
-            let mut client = Client::connect(stage.address).await;
-            client.say(hello(version)).await;
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(connect_command(version)).await;
             let Command::Connected(connected) = client.next_command().await else { panic!("not CONNECTED") };
             assert_eq!(connected.server_version, "Pulsar Server4.0.1");
             assert_eq!(connected.protocol_version, Some(agreed));
@@ -30,10 +30,10 @@ fn the_handshake_tells_what_the_original_tells() {
 
 #[test]
 fn messages_of_every_size_come_back_as_they_were_sent() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let sizes = [0, 1, 100, 500, 600, 5_000, 70_000, 300_000, 5 * 1024 * 1024 - 100];
         let payloads: Vec<Vec<u8>> = sizes.iter().map(|size| (0..*size).map(|n| n as u8).collect()).collect();
-        let mut client = Client::hello(stage.address).await;
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         for (sequence_id, payload) in payloads.iter().enumerate() {
             client.publish(1, sequence_id as u64, payload).await;
@@ -43,11 +43,11 @@ fn messages_of_every_size_come_back_as_they_were_sent() {
             assert_eq!((receipt.producer_id, receipt.sequence_id), (1, sequence_id as u64));
             assert_eq!(receipt.message_id.unwrap().entry_id, sequence_id as u64);
         }
-        assert_eq!(stage.door.publish_buffer_bytes(), 0);
+        assert_eq!(fixture.listener.publish_buffer_bytes(), 0);
 
-        let mut consumer = Client::hello(stage.address).await;
+        let mut consumer = Client::handshake(fixture.address).await;
         consumer.open_consumer(5, "t").await;
-        consumer.say(flow(5, 1000)).await;
+        consumer.send_command(flow(5, 1000)).await;
         for (index, payload) in payloads.iter().enumerate() {
             let Next::Frame(frame) = consumer.next().await else { panic!("closed") };
             let Command::Message(message) = frame.command else { panic!("not a message") };
@@ -55,7 +55,7 @@ fn messages_of_every_size_come_back_as_they_were_sent() {
             assert_eq!(frame.payload.unwrap(), block(payload));
         }
         consumer.assert_alive().await;
-        let stats = stage.door.stats();
+        let stats = fixture.listener.stats();
         assert!(stats.bytes_in > 5 << 20 && stats.bytes_out > 5 << 20);
         assert_eq!((stats.opened, stats.active, stats.handshakes), (2, 2, 2));
     });
@@ -63,16 +63,16 @@ fn messages_of_every_size_come_back_as_they_were_sent() {
 
 #[test]
 fn peers_before_version_11_get_messages_without_checksum() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.publish(1, 0, b"hello").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
-        let mut old = Client::connect(stage.address).await;
-        old.say(hello(10)).await;
+        let mut old = Client::connect(fixture.address).await;
+        old.send_command(connect_command(10)).await;
         assert_eq!(old.next_type().await, Some(Type::Connected));
         old.open_consumer(1, "t").await;
-        old.say(flow(1, 1)).await;
+        old.send_command(flow(1, 1)).await;
         let Next::Frame(frame) = old.next().await else { panic!("closed") };
         assert_eq!(frame.payload.unwrap().bytes(), &block(b"hello").without_checksum());
     });
@@ -81,29 +81,29 @@ fn peers_before_version_11_get_messages_without_checksum() {
 #[test]
 fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_again() {
     let config = BrokerConfig { max_pending_publishes_per_connection: 10, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
-        let mut other = Client::hello(stage.address).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
+        let mut other = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         for sequence_id in 0..30 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("ten publishes wait", async || stage.bookie.held() == 10).await;
-        until("the connection is paused", async || stage.door.stats().paused == 1).await;
-        client.say(Command::Ping(proto::CommandPing {})).await;
+        until("ten publishes wait", async || fixture.bookie.held() == 10).await;
+        until("the connection is paused", async || fixture.listener.stats().paused == 1).await;
+        client.send_command(Command::Ping(proto::CommandPing {})).await;
         client.assert_silent(Duration::from_millis(50)).await;
         other.assert_alive().await;
 
-        stage.bookie.release(4);
+        fixture.bookie.release(4);
         for _ in 0..4 {
             assert_eq!(client.next_type().await, Some(Type::SendReceipt));
         }
-        assert_eq!(stage.bookie.held(), 6);
-        stage.bookie.release(1);
-        until("ten publishes wait again", async || stage.bookie.held() == 10).await;
+        assert_eq!(fixture.bookie.held(), 6);
+        fixture.bookie.release(1);
+        until("ten publishes wait again", async || fixture.bookie.held() == 10).await;
         let mut receipts = 4;
-        stage.bookie.hold(false);
+        fixture.bookie.hold(false);
         // The PONG comes when the connection is read again.
         let mut pongs = 0;
         while (receipts, pongs) != (30, 1) {
@@ -113,8 +113,10 @@ fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_agai
                 other => panic!("unexpected {other:?}"),
             }
         }
-        until("nothing is pending", async || stage.door.publish_buffer_bytes() == 0 && stage.door.stats().paused == 0)
-            .await;
+        until("nothing is pending", async || {
+            fixture.listener.publish_buffer_bytes() == 0 && fixture.listener.stats().paused == 0
+        })
+        .await;
     });
 }
 
@@ -122,66 +124,69 @@ fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_agai
 #[test]
 fn only_chunks_may_be_larger_than_a_message() {
     let config = BrokerConfig { max_message_bytes: 1000, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         for (is_chunk, size, expected) in
             [(true, 1000, Type::SendReceipt), (false, 1000, Type::SendError), (false, 900, Type::SendReceipt)]
         {
             let send = proto::CommandSend { is_chunk: Some(is_chunk), ..send(1, 0) };
-            client.say_with_payload(send, block(&vec![7; size]).bytes()).await;
+            client.send_with_payload(send, block(&vec![7; size]).bytes()).await;
             assert_eq!(client.next_type().await, Some(expected), "chunk {is_chunk}, {size} bytes");
         }
     });
 }
 
 #[test]
-fn the_publish_buffer_stops_all_who_publish_until_there_is_room() {
+fn a_full_publish_buffer_pauses_all_producers() {
     let config =
         BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let mut clients = Vec::new();
         for _ in 0..8 {
-            let mut client = Client::hello(stage.address).await;
+            let mut client = Client::handshake(fixture.address).await;
             client.open_producer(1, "t").await;
             clients.push(client);
         }
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         for (index, client) in clients.iter_mut().enumerate() {
             client.publish(1, 0, &vec![7; 140_000]).await;
             // Otherwise the partial frames of later clients could take the memory that the second one needs.
             if index < 2 {
-                until("it is read whole", async || stage.bookie.held() == index + 1).await;
+                until("it is read whole", async || fixture.bookie.held() == index + 1).await;
             }
         }
-        until("the buffer is full", async || stage.bookie.held() == 2).await;
-        until("the others are paused", async || stage.door.stats().paused == 7 || stage.door.stats().paused == 8).await;
-        assert!(stage.door.publish_buffer_bytes() <= 400_000);
+        until("the buffer is full", async || fixture.bookie.held() == 2).await;
+        until("the others are paused", async || {
+            fixture.listener.stats().paused == 7 || fixture.listener.stats().paused == 8
+        })
+        .await;
+        assert!(fixture.listener.publish_buffer_bytes() <= 400_000);
         // A connection without producers is not paused.
-        Client::hello(stage.address).await.assert_alive().await;
+        Client::handshake(fixture.address).await.assert_alive().await;
         // Each receipt frees memory for the next client.
         for _ in 0..8 {
-            until("one waits for its receipt", async || stage.bookie.held() > 0).await;
-            stage.bookie.release(1);
+            until("one waits for its receipt", async || fixture.bookie.held() > 0).await;
+            fixture.bookie.release(1);
         }
         for client in &mut clients {
             assert_eq!(client.next_type().await, Some(Type::SendReceipt));
         }
-        until("the buffer is empty", async || stage.door.publish_buffer_bytes() == 0).await;
+        until("the buffer is empty", async || fixture.listener.publish_buffer_bytes() == 0).await;
     });
 }
 
 /// Peers that announce large frames and then stall hold almost no memory and do not block publishing.
 #[test]
-fn announced_frames_that_do_not_come_stop_nobody() {
+fn announced_frames_that_never_arrive_block_no_producer() {
     let config =
         BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut honest = Client::hello(stage.address).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut honest = Client::handshake(fixture.address).await;
         honest.open_producer(1, "t").await;
         let mut silent = Vec::new();
         for sent in [4, 1000, 5000].repeat(5) {
-            let mut client = Client::hello(stage.address).await;
+            let mut client = Client::handshake(fixture.address).await;
             let mut bytes = 140_000u32.to_be_bytes().to_vec();
             bytes.resize(sent, 0);
             client.write(&bytes).await;
@@ -202,17 +207,17 @@ fn announced_frames_that_do_not_come_stop_nobody() {
 fn half_frames_are_given_up_when_others_wait_for_their_memory() {
     let config =
         BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let mut silent = Vec::new();
         for _ in 0..3 {
-            let mut client = Client::hello(stage.address).await;
+            let mut client = Client::handshake(fixture.address).await;
             let mut bytes = 140_000u32.to_be_bytes().to_vec();
             bytes.resize(130_000, 0);
             client.write(&bytes).await;
             silent.push(client);
         }
-        until("the buffer is used up", async || stage.door.publish_buffer_bytes() >= 240_000).await;
-        let mut honest = Client::hello(stage.address).await;
+        until("the buffer is used up", async || fixture.listener.publish_buffer_bytes() >= 240_000).await;
+        let mut honest = Client::handshake(fixture.address).await;
         honest.open_producer(1, "t").await;
         honest.publish(1, 0, &[7; 10]).await;
         assert_eq!(
@@ -224,35 +229,35 @@ fn half_frames_are_given_up_when_others_wait_for_their_memory() {
 
 #[test]
 fn a_lost_connection_gives_back_what_it_held() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         client.publish(1, 0, &[1; 1000]).await;
-        until("a publish waits", async || stage.bookie.held() == 1).await;
+        until("a publish waits", async || fixture.bookie.held() == 1).await;
         // The connection charges the publish at the end of its loop iteration, possibly on another thread.
-        until("it is counted", async || stage.door.publish_buffer_bytes() > 1000).await;
+        until("it is counted", async || fixture.listener.publish_buffer_bytes() > 1000).await;
         drop(client);
-        until("the connection has ended", async || stage.door.stats().active == 0).await;
-        assert_eq!(stage.door.publish_buffer_bytes(), 0);
-        stage.bookie.hold(false); // The receipt has no connection to go to and is dropped.
+        until("the connection has ended", async || fixture.listener.stats().active == 0).await;
+        assert_eq!(fixture.listener.publish_buffer_bytes(), 0);
+        fixture.bookie.hold(false); // The receipt has no connection to go to and is dropped.
         until("its producer and consumer are gone", async || {
-            let stats = stage.stats("t").await;
+            let stats = fixture.stats("t").await;
             stats.publishers.is_empty() && stats.subscriptions["sub"].consumers.is_empty()
         })
         .await;
-        assert_eq!(stage.entries("t").await, 1);
+        assert_eq!(fixture.entries("t").await, 1);
     });
 }
 
 #[test]
-fn whoever_is_closed_by_the_broker_may_still_have_messages_on_the_way() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+fn commands_in_flight_after_a_close_by_the_broker_are_ignored() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
-        stage.unload("t").await;
+        fixture.unload("t").await;
         for _ in 0..2 {
             match client.next_command().await {
                 Command::CloseProducer(close) => assert_eq!((close.producer_id, close.request_id), (1, NO_REQUEST)),
@@ -261,42 +266,42 @@ fn whoever_is_closed_by_the_broker_may_still_have_messages_on_the_way() {
             }
         }
         client.publish(1, 0, b"too late").await;
-        client.say(flow(2, 10)).await;
+        client.send_command(flow(2, 10)).await;
         client.assert_alive().await;
-        assert_eq!(stage.entries("t").await, 0);
+        assert_eq!(fixture.entries("t").await, 0);
         // The client may reopen the producer with the same id.
         client.open_producer(1, "t").await;
         client.publish(1, 0, b"again").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
 
-        let mut old = Client::connect(stage.address).await;
-        old.say(hello(4)).await;
+        let mut old = Client::connect(fixture.address).await;
+        old.send_command(connect_command(4)).await;
         assert_eq!(old.next_type().await, Some(Type::Connected));
         old.open_producer(1, "t").await;
-        stage.unload("t").await;
+        fixture.unload("t").await;
         assert_eq!(old.next().await, Next::Closed);
     });
 }
 
 #[test]
 fn receipts_come_before_a_topic_is_unloaded() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.publish(1, 0, b"x").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         for sequence_id in 1..5 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("all wait", async || stage.bookie.held() == 4).await;
-        let broker = stage.broker.clone();
+        until("all wait", async || fixture.bookie.held() == 4).await;
+        let broker = fixture.broker.clone();
         let name = pulsar_proto::TopicName::parse("t").unwrap();
         let unloading = tokio::spawn(async move { broker.unload_topic(&name).await });
         // The topic accepts no more publishes, so the client resends this one after it reconnects.
         while takes_producers(&mut client).await {}
         client.publish(1, 5, b"x").await;
-        stage.bookie.hold(false);
+        fixture.bookie.hold(false);
         for sequence_id in 1..5 {
             let Command::SendReceipt(receipt) = client.next_command().await else { panic!("not a receipt") };
             assert_eq!(receipt.sequence_id, sequence_id);
@@ -311,11 +316,11 @@ fn receipts_come_before_a_topic_is_unloaded() {
 
 /// Whether the topic accepts a new producer. It does not once it is closing.
 async fn takes_producers(client: &mut Client) -> bool {
-    client.say(producer(2, "t")).await;
+    client.send_command(producer(2, "t")).await;
     match client.next_command().await {
         Command::ProducerSuccess(_) => {
             let close = proto::CommandCloseProducer { producer_id: 2, request_id: 8, ..Default::default() };
-            client.say(Command::CloseProducer(close)).await;
+            client.send_command(Command::CloseProducer(close)).await;
             assert_eq!(client.next_type().await, Some(Type::Success));
             true
         }
@@ -329,18 +334,18 @@ async fn takes_producers(client: &mut Client) -> bool {
 
 #[test]
 fn close_is_answered_after_the_receipts() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         for sequence_id in 0..5 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("all wait", async || stage.bookie.held() == 5).await;
+        until("all wait", async || fixture.bookie.held() == 5).await;
         let close = proto::CommandCloseProducer { producer_id: 1, request_id: 9, ..Default::default() };
-        client.say(Command::CloseProducer(close)).await;
+        client.send_command(Command::CloseProducer(close)).await;
         client.assert_silent(Duration::from_millis(50)).await;
-        stage.bookie.hold(false);
+        fixture.bookie.hold(false);
         let mut got = Vec::new();
         while got.last() != Some(&Type::Success) {
             got.push(client.next_type().await.unwrap());
@@ -354,8 +359,8 @@ fn close_is_answered_after_the_receipts() {
 
 #[test]
 fn two_requests_for_one_id() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         // Send everything in one write, so that each second request arrives while the first is in progress.
         let mut bytes = bytes::BytesMut::new();
         for command in [producer(1, "t"), producer(1, "t"), subscribe(2, "t"), subscribe(2, "t")] {
@@ -382,40 +387,40 @@ fn two_requests_for_one_id() {
     });
 }
 
-fn impatient() -> BrokerConfig {
+fn short_keepalive() -> BrokerConfig {
     BrokerConfig { keep_alive_interval: Duration::from_millis(1500), ..BrokerConfig::default() }
 }
 
 #[test]
 fn silent_peers_are_given_up() {
-    on_stage(impatient(), NativeConfig::default(), async |stage| {
-        let mut mute = Client::connect(stage.address).await;
+    with_fixture(short_keepalive(), PulsarListenerConfig::default(), async |fixture| {
+        let mut mute = Client::connect(fixture.address).await;
         assert_eq!(mute.next().await, Next::Closed);
-        assert_eq!(stage.door.stats().refused, 1);
+        assert_eq!(fixture.listener.stats().refused, 1);
 
-        let mut deaf = Client::hello(stage.address).await;
+        let mut deaf = Client::handshake(fixture.address).await;
         assert_eq!(deaf.next_type().await, Some(Type::Ping));
         assert_eq!(deaf.next().await, Next::Closed);
 
-        let mut alive = Client::hello(stage.address).await;
+        let mut alive = Client::handshake(fixture.address).await;
         for _ in 0..3 {
             assert_eq!(alive.next_type().await, Some(Type::Ping));
-            alive.say(Command::Pong(proto::CommandPong {})).await;
+            alive.send_command(Command::Pong(proto::CommandPong {})).await;
         }
     });
 }
 
 #[test]
-fn a_peer_we_do_not_read_is_not_called_silent() {
-    let config = BrokerConfig { max_pending_publishes_per_connection: 1, ..impatient() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+fn a_paused_connection_does_not_time_out() {
+    let config = BrokerConfig { max_pending_publishes_per_connection: 1, ..short_keepalive() };
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        stage.bookie.hold(true);
+        fixture.bookie.hold(true);
         client.publish(1, 0, b"x").await;
-        until("it is paused", async || stage.door.stats().paused == 1).await;
-        sleep(impatient().keep_alive_interval * 9 / 2).await;
-        stage.bookie.release(1);
+        until("it is paused", async || fixture.listener.stats().paused == 1).await;
+        sleep(short_keepalive().keep_alive_interval * 9 / 2).await;
+        fixture.bookie.release(1);
         let mut got = Vec::new();
         while got.last() != Some(&Type::SendReceipt) {
             got.push(
@@ -430,28 +435,28 @@ fn a_peer_we_do_not_read_is_not_called_silent() {
 
 #[test]
 fn a_stop_does_not_wait_long_for_peers_that_do_not_hang_up() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let _deaf = Client::hello(stage.address).await;
-        let stopped = timeout(Duration::from_millis(700), stage.door.stop()).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let _deaf = Client::handshake(fixture.address).await;
+        let stopped = timeout(Duration::from_millis(700), fixture.listener.stop()).await;
         stopped.expect("a peer must not delay shutdown by a second");
     });
 }
 
 #[test]
-fn who_looks_for_a_coordinator_of_transactions_is_refused_at_once() {
+fn a_coordinator_lookup_is_refused_when_transactions_are_disabled() {
     use proto::command_lookup_topic_response::LookupType;
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         let coordinators = "persistent://pulsar/system/transaction_coordinator_assign";
         for topic in [coordinators.to_owned(), format!("{coordinators}-partition-0")] {
-            client.say(proto::CommandLookupTopic { topic, request_id: 7, ..Default::default() }).await;
+            client.send_command(proto::CommandLookupTopic { topic, request_id: 7, ..Default::default() }).await;
             let Command::LookupTopicResponse(answer) = client.next_command().await else { panic!("not an answer") };
             assert_eq!((answer.request_id, answer.response()), (7, LookupType::Failed));
             // Clients retry after most other error codes.
             assert_eq!(answer.error(), proto::ServerError::NotAllowedError);
         }
         assert_eq!(
-            stage.broker.owned_bundles(),
+            fixture.broker.owned_bundles(),
             [""; 0],
             "the coordinators' bundles must stay free for another broker"
         );
@@ -460,42 +465,42 @@ fn who_looks_for_a_coordinator_of_transactions_is_refused_at_once() {
 
 #[test]
 fn what_is_stored_when_the_broker_stops_has_its_receipt() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
         // The consumer reads nothing yet, so more output than the socket accepts is queued ahead of the receipts.
-        client.say(flow(2, 1000)).await;
+        client.send_command(flow(2, 1000)).await;
         let large = vec![0; 1024 * 1024];
         for sequence_id in 0..10 {
             client.publish(1, sequence_id, &large).await;
         }
         // Otherwise some large messages would be held, and be counted as small ones that have not arrived yet.
-        until("the large ones are stored", async || stage.entries("t").await == 10).await;
-        let Stage { door: server, broker, bookie, .. } = stage;
+        until("the large ones are stored", async || fixture.entries("t").await == 10).await;
+        let Fixture { listener: server, broker, bookie, .. } = fixture;
         bookie.hold(true);
         for sequence_id in 10..20 {
             client.publish(1, sequence_id, b"x").await;
         }
         until("they are on their way", async || bookie.held() >= 10).await;
         let stopping = tokio::spawn(async move {
-            broker.send_clients_away().await;
+            broker.close_clients().await;
             server.stop().await;
         });
         sleep(Duration::from_millis(50)).await;
         client.publish(1, 20, b"too late").await;
         bookie.hold(false);
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Next::Frame(frame) = client.next().await {
             match frame.command {
-                Command::SendReceipt(receipt) => heard.push(receipt.sequence_id.to_string()),
-                Command::CloseProducer(_) => heard.push("closed".to_owned()),
+                Command::SendReceipt(receipt) => received.push(receipt.sequence_id.to_string()),
+                Command::CloseProducer(_) => received.push("closed".to_owned()),
                 Command::Message(_) | Command::CloseConsumer(_) => {}
                 other => panic!("unexpected {other:?}"),
             }
         }
         let expected = (0..20).map(|id| id.to_string()).chain(["closed".to_owned()]);
-        assert_eq!(heard, expected.collect::<Vec<_>>());
+        assert_eq!(received, expected.collect::<Vec<_>>());
         drop(client);
         stopping.await.unwrap();
     });
@@ -503,9 +508,9 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
 
 #[test]
 fn stopping_ends_every_connection() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let Stage { door: server, address, .. } = stage;
-        let mut client = Client::hello(address).await;
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let Fixture { listener: server, address, .. } = fixture;
+        let mut client = Client::handshake(address).await;
         client.open_producer(1, "t").await;
         let idle = Client::connect(address).await;
         until("both are known", async || server.stats().active == 2).await;
@@ -520,54 +525,56 @@ fn stopping_ends_every_connection() {
 }
 
 #[test]
-fn who_is_active_is_told_to_peers_that_know_the_word() {
+fn active_consumer_changes_are_sent_only_to_clients_that_support_them() {
     use proto::command_subscribe::SubType;
     let config = BrokerConfig { active_consumer_failover_delay: Duration::ZERO, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let subscribe = |consumer_id| {
             let Command::Subscribe(mut subscribe) = subscribe(consumer_id, "t") else { panic!("not SUBSCRIBE") };
             subscribe.sub_type = SubType::Failover as i32;
             Command::Subscribe(subscribe)
         };
         for (version, knows) in [(12, true), (11, false)] {
-            let mut client = Client::connect(stage.address).await;
-            client.say(hello(version)).await;
+            let mut client = Client::connect(fixture.address).await;
+            client.send_command(connect_command(version)).await;
             assert_eq!(client.next_type().await, Some(Type::Connected));
-            client.say(subscribe(3)).await;
+            client.send_command(subscribe(3)).await;
             let mut got = vec![client.next_command().await];
             if knows {
                 got.push(client.next_command().await);
             }
-            let told = got.iter().find_map(|command| match command {
+            let notified = got.iter().find_map(|command| match command {
                 Command::ActiveConsumerChange(change) => Some((change.consumer_id, change.is_active())),
                 _ => None,
             });
-            assert_eq!(told, knows.then_some((3, true)));
+            assert_eq!(notified, knows.then_some((3, true)));
             client.assert_alive().await;
         }
     });
 }
 
 #[test]
-fn after_a_seek_only_clients_that_can_are_told_to_come_back_at_once() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+fn after_a_seek_only_the_cpp_client_is_told_to_reconnect_immediately() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         for (client_version, at_once) in
             [("Pulsar-CPP-v4.2.0", true), ("Pulsar-Java-v4.0.1", false), ("Pulsar Go 0.14.0", false)]
         {
-            let mut client = Client::connect(stage.address).await;
-            let Command::Connect(mut connect) = hello(21).into() else { unreachable!("the command is a CONNECT") };
+            let mut client = Client::connect(fixture.address).await;
+            let Command::Connect(mut connect) = connect_command(21).into() else {
+                unreachable!("the command is a CONNECT")
+            };
             connect.client_version = client_version.to_owned();
-            client.say(Command::Connect(connect)).await;
+            client.send_command(Command::Connect(connect)).await;
             assert_eq!(client.next_type().await, Some(Type::Connected));
             client.open_consumer(5, "t").await;
-            client.say(proto::CommandSeek { consumer_id: 5, request_id: 9, ..seek_to_start() }).await;
+            client.send_command(proto::CommandSeek { consumer_id: 5, request_id: 9, ..seek_to_start() }).await;
             let Command::CloseConsumer(close) = client.next_command().await else { panic!("not a close") };
             assert_eq!(close.request_id, NO_REQUEST);
             let url = at_once.then(|| BrokerConfig::default().service_url);
             assert_eq!(close.assigned_broker_service_url, url, "{client_version}");
             // The consumer resubscribes before the seek is answered. It is accepted after that response and starts at
             // the new position.
-            client.say(subscribe(5, "t")).await;
+            client.send_command(subscribe(5, "t")).await;
             assert_eq!(client.next_type().await, Some(Type::Success));
             assert_eq!(client.next_type().await, Some(Type::Success));
         }

@@ -9,9 +9,9 @@ use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST, PayloadBlock};
 
-use super::super::{ConnectionLimits, NativeConfig};
-use super::client::{Client, Next, block, flow, hello, producer, send, subscribe};
-use super::stage::{on_stage, until};
+use super::super::{ConnectionLimits, PulsarListenerConfig};
+use super::client::{Client, Next, block, connect_command, flow, producer, send, subscribe};
+use super::fixture::{until, with_fixture};
 
 /// When the bytes are sent.
 #[derive(Clone, Copy, PartialEq)]
@@ -41,7 +41,7 @@ async fn check(address: std::net::SocketAddr, what: &str, when: When, bytes: &[u
     let mut client = match when {
         AtOnce => Client::connect(address).await,
         Connected => {
-            let mut client = Client::hello(address).await;
+            let mut client = Client::handshake(address).await;
             client.open_producer(1, "hostile").await;
             client.open_consumer(1, "hostile").await;
             client
@@ -49,7 +49,7 @@ async fn check(address: std::net::SocketAddr, what: &str, when: When, bytes: &[u
     };
     client.write(bytes).await;
     // A connection that is still open answers this, because PING is accepted in every state.
-    client.say(Command::Ping(proto::CommandPing {})).await;
+    client.send_command(Command::Ping(proto::CommandPing {})).await;
     // Responses from a shard may arrive before or after the PONG.
     let (mut got, mut end) = (Vec::new(), None);
     while end.is_none() || got.len() + 1 < expected.split(' ').count() {
@@ -116,7 +116,7 @@ fn store_schema(schema_type: i32) -> Command {
     proto::CommandGetOrCreateSchema { request_id: 1, topic, schema: schema(schema_type) }.into()
 }
 
-fn latecomer() -> proto::CommandSubscribe {
+fn second_consumer() -> proto::CommandSubscribe {
     proto::CommandSubscribe {
         topic: "typed".into(),
         subscription: "s".into(),
@@ -127,7 +127,7 @@ fn latecomer() -> proto::CommandSubscribe {
     }
 }
 
-fn said(command: impl Into<Command>) -> Vec<u8> {
+fn encoded(command: impl Into<Command>) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     encode_command(command, &mut bytes);
     bytes.to_vec()
@@ -146,7 +146,7 @@ fn framed(command: &[u8]) -> Vec<u8> {
     [&(size + 4).to_be_bytes()[..], &size.to_be_bytes(), command].concat()
 }
 
-fn damaged() -> PayloadBlock {
+fn corrupt_block() -> PayloadBlock {
     let mut bytes = block(b"hello").bytes().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     PayloadBlock::parse(bytes.into()).unwrap()
@@ -206,29 +206,34 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "a broker's command",
             Connected,
-            said(Command::Success(Box::new(proto::CommandSuccess { request_id: 1, schema: None }))),
+            encoded(Command::Success(Box::new(proto::CommandSuccess { request_id: 1, schema: None }))),
             "closed",
         ),
         (
             "answer to a challenge nobody sent",
             Connected,
-            said(Command::AuthResponse(proto::CommandAuthResponse::default())),
+            encoded(Command::AuthResponse(proto::CommandAuthResponse::default())),
             "closed",
         ),
         // ---- handshake
         (
             "LOOKUP before CONNECT",
             AtOnce,
-            said(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }),
+            encoded(proto::CommandLookupTopic { topic: "t".into(), request_id: 1, ..Default::default() }),
             "closed",
         ),
         ("SEND before CONNECT", AtOnce, message(send(1, 0), &good), "closed"),
-        ("PING before CONNECT", AtOnce, said(Command::Ping(proto::CommandPing {})), "open"),
-        ("second CONNECT", Connected, said(hello(21)), "closed"),
-        ("version from the future", AtOnce, said(hello(1000)), "Connected open"),
-        ("negative version", AtOnce, said(hello(-1)), "Connected open"),
+        ("PING before CONNECT", AtOnce, encoded(Command::Ping(proto::CommandPing {})), "open"),
+        ("second CONNECT", Connected, encoded(connect_command(21)), "closed"),
+        ("version from the future", AtOnce, encoded(connect_command(1000)), "Connected open"),
+        ("negative version", AtOnce, encoded(connect_command(-1)), "Connected open"),
         // ---- publishing
-        ("checksum does not match", Connected, message(send(1, 0), damaged().bytes()), "SendError:ChecksumError open"),
+        (
+            "checksum does not match",
+            Connected,
+            message(send(1, 0), corrupt_block().bytes()),
+            "SendError:ChecksumError open",
+        ),
         ("no checksum at all", Connected, message(send(1, 0), &block(b"hello").without_checksum()), "SendReceipt open"),
         (
             "metadata size beyond the message",
@@ -237,7 +242,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "SendError:MetadataError open",
         ),
         ("payload too short for a checksum", Connected, message(send(1, 0), &[0x0e, 0x01, 1]), "closed"),
-        ("no payload", Connected, said(send(1, 0)), "SendError:MetadataError open"),
+        ("no payload", Connected, encoded(send(1, 0)), "SendError:MetadataError open"),
         ("producer never opened", Connected, message(send(7, 0), &good), "closed"),
         (
             "no messages in it",
@@ -270,26 +275,26 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "SendError:NotAllowedError open",
         ),
         // ---- producers
-        ("producer again", Connected, said(producer(1, "hostile")), "ProducerSuccess open"),
-        ("name in use", Connected, said(named_producer("bystander", "bystander")), "Error:ProducerBusy open"),
+        ("producer again", Connected, encoded(producer(1, "hostile")), "ProducerSuccess open"),
+        ("name in use", Connected, encoded(named_producer("bystander", "bystander")), "Error:ProducerBusy open"),
         (
             "producer, bad domain",
             Connected,
-            said(producer(2, "http://public/default/t")),
+            encoded(producer(2, "http://public/default/t")),
             "Error:InvalidTopicName open",
         ),
-        ("producer, two parts", Connected, said(producer(2, "a/b")), "Error:InvalidTopicName open"),
-        ("producer, no name", Connected, said(producer(2, "")), "Error:InvalidTopicName open"),
+        ("producer, two parts", Connected, encoded(producer(2, "a/b")), "Error:InvalidTopicName open"),
+        ("producer, no name", Connected, encoded(producer(2, "")), "Error:InvalidTopicName open"),
         (
             "producer, bad tenant",
             Connected,
-            said(producer(2, "persistent://a b/default/t")),
+            encoded(producer(2, "persistent://a b/default/t")),
             "Error:InvalidTopicName open",
         ),
         (
             "close a producer never opened",
             Connected,
-            said(Command::CloseProducer(proto::CommandCloseProducer {
+            encoded(Command::CloseProducer(proto::CommandCloseProducer {
                 producer_id: 7,
                 request_id: 1,
                 ..Default::default()
@@ -297,12 +302,12 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "Success open",
         ),
         // ---- consumers
-        ("consumer again", Connected, said(subscribe(1, "hostile")), "Success open"),
-        ("consumer, no topic", Connected, said(subscribe(2, "")), "Error:InvalidTopicName open"),
+        ("consumer again", Connected, encoded(subscribe(1, "hostile")), "Success open"),
+        ("consumer, no topic", Connected, encoded(subscribe(2, "")), "Error:InvalidTopicName open"),
         (
             "unknown subscription type",
             Connected,
-            said(proto::CommandSubscribe {
+            encoded(proto::CommandSubscribe {
                 topic: "t".into(),
                 subscription: "s".into(),
                 sub_type: 9,
@@ -313,7 +318,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "large consumer metadata",
             Connected,
-            said(proto::CommandSubscribe {
+            encoded(proto::CommandSubscribe {
                 topic: "t".into(),
                 subscription: "s".into(),
                 consumer_id: 2,
@@ -322,16 +327,16 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             }),
             "Error:MetadataError open",
         ),
-        ("FLOW of nothing", Connected, said(flow(1, 0)), "closed"),
-        ("FLOW for nobody", Connected, said(flow(7, 0)), "open"),
-        ("ACK for nobody", Connected, said(Command::Ack(ack(7, 1, 0))), "AckResponse:ServiceNotReady open"),
-        ("ACK of nothing", Connected, said(Command::Ack(ack(1, 0, 0))), "AckResponse open"),
-        ("ACK of an unknown kind", Connected, said(Command::Ack(ack(1, 1, 5))), "closed"),
-        ("cumulative ACK of two", Connected, said(Command::Ack(ack(1, 2, 1))), "AckResponse open"),
+        ("FLOW of nothing", Connected, encoded(flow(1, 0)), "closed"),
+        ("FLOW for nobody", Connected, encoded(flow(7, 0)), "open"),
+        ("ACK for nobody", Connected, encoded(Command::Ack(ack(7, 1, 0))), "AckResponse:ServiceNotReady open"),
+        ("ACK of nothing", Connected, encoded(Command::Ack(ack(1, 0, 0))), "AckResponse open"),
+        ("ACK of an unknown kind", Connected, encoded(Command::Ack(ack(1, 1, 5))), "closed"),
+        ("cumulative ACK of two", Connected, encoded(Command::Ack(ack(1, 2, 1))), "AckResponse open"),
         (
             "ACK in a transaction",
             Connected,
-            said(Command::Ack(proto::CommandAck {
+            encoded(Command::Ack(proto::CommandAck {
                 txnid_least_bits: Some(1),
                 txnid_most_bits: Some(0),
                 ..ack(1, 1, 0)
@@ -341,7 +346,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "redelivery for nobody",
             Connected,
-            said(Command::RedeliverUnacknowledgedMessages(proto::CommandRedeliverUnacknowledgedMessages {
+            encoded(Command::RedeliverUnacknowledgedMessages(proto::CommandRedeliverUnacknowledgedMessages {
                 consumer_id: 7,
                 ..Default::default()
             })),
@@ -350,29 +355,29 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "unsubscribe nobody",
             Connected,
-            said(Command::Unsubscribe(proto::CommandUnsubscribe { consumer_id: 7, request_id: 1, force: None })),
+            encoded(Command::Unsubscribe(proto::CommandUnsubscribe { consumer_id: 7, request_id: 1, force: None })),
             "Error:MetadataError open",
         ),
-        ("seek nobody", Connected, said(seek(7, Some(1))), "Error:MetadataError open"),
-        ("seek before all time", Connected, said(seek(1, Some(0))), "CloseConsumer Success open"),
-        ("seek to the end of time", Connected, said(seek(1, Some(u64::MAX))), "CloseConsumer Success open"),
-        ("seek nowhere", Connected, said(seek(1, None)), "Error:MetadataError open"),
+        ("seek nobody", Connected, encoded(seek(7, Some(1))), "Error:MetadataError open"),
+        ("seek before all time", Connected, encoded(seek(1, Some(0))), "CloseConsumer Success open"),
+        ("seek to the end of time", Connected, encoded(seek(1, Some(u64::MAX))), "CloseConsumer Success open"),
+        ("seek nowhere", Connected, encoded(seek(1, None)), "Error:MetadataError open"),
         (
             "last message of nobody",
             Connected,
-            said(Command::GetLastMessageId(proto::CommandGetLastMessageId { consumer_id: 7, request_id: 1 })),
+            encoded(Command::GetLastMessageId(proto::CommandGetLastMessageId { consumer_id: 7, request_id: 1 })),
             "Error:MetadataError open",
         ),
         (
             "stats of nobody",
             Connected,
-            said(Command::ConsumerStats(proto::CommandConsumerStats { consumer_id: 7, request_id: 1 })),
+            encoded(Command::ConsumerStats(proto::CommandConsumerStats { consumer_id: 7, request_id: 1 })),
             "ConsumerStatsResponse:ConsumerNotFound open",
         ),
         (
             "close a consumer never opened",
             Connected,
-            said(Command::CloseConsumer(proto::CommandCloseConsumer {
+            encoded(Command::CloseConsumer(proto::CommandCloseConsumer {
                 consumer_id: 7,
                 request_id: 1,
                 ..Default::default()
@@ -383,13 +388,13 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "lookup, bad name",
             Connected,
-            said(proto::CommandLookupTopic { topic: "a/b".into(), request_id: 1, ..Default::default() }),
+            encoded(proto::CommandLookupTopic { topic: "a/b".into(), request_id: 1, ..Default::default() }),
             "LookupResponse:InvalidTopicName open",
         ),
         (
             "partitions, bad name",
             Connected,
-            said(proto::CommandPartitionedTopicMetadata {
+            encoded(proto::CommandPartitionedTopicMetadata {
                 topic: "persistent://x".into(),
                 request_id: 1,
                 ..Default::default()
@@ -399,13 +404,13 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "topics of a bad name",
             Connected,
-            said(proto::CommandGetTopicsOfNamespace { request_id: 1, namespace: "a".into(), ..Default::default() }),
+            encoded(proto::CommandGetTopicsOfNamespace { request_id: 1, namespace: "a".into(), ..Default::default() }),
             "closed",
         ),
         (
             "lookup through a listener",
             Connected,
-            said(proto::CommandLookupTopic {
+            encoded(proto::CommandLookupTopic {
                 topic: "t".into(),
                 request_id: 1,
                 advertised_listener_name: Some("external".into()),
@@ -414,38 +419,38 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
             "LookupResponse:ServiceNotReady open",
         ),
         // ---- schemas, unsupported features and watchers
-        ("producer with a schema", Connected, said(with_schema(text)), "ProducerSuccess open"),
+        ("producer with a schema", Connected, encoded(with_schema(text)), "ProducerSuccess open"),
         (
             "producer with a schema without its text",
             Connected,
-            said(with_schema(json)),
+            encoded(with_schema(json)),
             "Error:IncompatibleSchema open",
         ),
-        ("producer of bytes", Connected, said(with_schema(none)), "ProducerSuccess open"),
-        ("producer with a schema of a later version", Connected, said(with_schema(1000)), "closed"),
-        ("producer for all schemas", Connected, said(with_schema(any)), "Error:IncompatibleSchema open"),
+        ("producer of bytes", Connected, encoded(with_schema(none)), "ProducerSuccess open"),
+        ("producer with a schema of a later version", Connected, encoded(with_schema(1000)), "closed"),
+        ("producer for all schemas", Connected, encoded(with_schema(any)), "Error:IncompatibleSchema open"),
         (
             "consumer with a schema of an unused topic",
             Connected,
-            said(proto::CommandSubscribe { schema: Some(schema(text)), ..latecomer() }),
+            encoded(proto::CommandSubscribe { schema: Some(schema(text)), ..second_consumer() }),
             "Success open",
         ),
         (
             "consumer of all schemas",
             Connected,
-            said(proto::CommandSubscribe { schema: Some(schema(any)), ..latecomer() }),
+            encoded(proto::CommandSubscribe { schema: Some(schema(any)), ..second_consumer() }),
             "Success open",
         ),
         (
             "consumer from an hour ago",
             Connected,
-            said(proto::CommandSubscribe { start_message_rollback_duration_sec: Some(3600), ..latecomer() }),
+            encoded(proto::CommandSubscribe { start_message_rollback_duration_sec: Some(3600), ..second_consumer() }),
             "Success open",
         ),
         (
             "cumulative ACK with properties",
             Connected,
-            said(Command::Ack(proto::CommandAck {
+            encoded(Command::Ack(proto::CommandAck {
                 properties: vec![proto::KeyLongValue { key: "k".into(), value: 1 }],
                 ..ack(1, 1, 1)
             })),
@@ -454,7 +459,7 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "schema",
             Connected,
-            said(Command::GetSchema(proto::CommandGetSchema {
+            encoded(Command::GetSchema(proto::CommandGetSchema {
                 request_id: 1,
                 topic: "t".into(),
                 schema_version: None,
@@ -464,14 +469,14 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "a schema to be stored without its text",
             Connected,
-            said(store_schema(json)),
+            encoded(store_schema(json)),
             "GetOrCreateSchemaResponse:IncompatibleSchema open",
         ),
-        ("bytes to be stored as a schema", Connected, said(store_schema(none)), "GetOrCreateSchemaResponse open"),
+        ("bytes to be stored as a schema", Connected, encoded(store_schema(none)), "GetOrCreateSchemaResponse open"),
         (
             "schema of a version that is none",
             Connected,
-            said(Command::GetSchema(proto::CommandGetSchema {
+            encoded(Command::GetSchema(proto::CommandGetSchema {
                 request_id: 1,
                 topic: "t".into(),
                 schema_version: Some(Default::default()),
@@ -481,70 +486,75 @@ fn cases() -> Vec<(&'static str, When, Vec<u8>, &'static str)> {
         (
             "transaction",
             Connected,
-            said(Command::NewTxn(proto::CommandNewTxn { request_id: 1, ..Default::default() })),
+            encoded(Command::NewTxn(proto::CommandNewTxn { request_id: 1, ..Default::default() })),
             "Error:NotAllowedError open",
         ),
         (
             "coordinator",
             Connected,
-            said(Command::TcClientConnectRequest(proto::CommandTcClientConnectRequest { request_id: 1, tc_id: 0 })),
+            encoded(Command::TcClientConnectRequest(proto::CommandTcClientConnectRequest { request_id: 1, tc_id: 0 })),
             "Error:NotAllowedError open",
         ),
-        ("topic list watcher", Connected, said(watcher("public/default", ".*")), "WatchTopicListSuccess open"),
-        ("watcher, bad pattern", Connected, said(watcher("public/default", "(")), "Error:UnknownError open"),
+        ("topic list watcher", Connected, encoded(watcher("public/default", ".*")), "WatchTopicListSuccess open"),
+        ("watcher, bad pattern", Connected, encoded(watcher("public/default", "(")), "Error:UnknownError open"),
         (
             "watcher, large pattern",
             Connected,
-            said(watcher("public/default", r"(\w{99}){99}")),
+            encoded(watcher("public/default", r"(\w{99}){99}")),
             "Error:UnknownError open",
         ),
         (
             "watcher, long pattern",
             Connected,
-            said(watcher("public/default", &"a".repeat(51))),
+            encoded(watcher("public/default", &"a".repeat(51))),
             "Error:NotAllowedError open",
         ),
-        ("watcher, no such namespace", Connected, said(watcher("public/nowhere", ".*")), "WatchTopicListSuccess open"),
-        ("watcher, bad namespace", Connected, said(watcher("a", ".*")), "closed"),
+        (
+            "watcher, no such namespace",
+            Connected,
+            encoded(watcher("public/nowhere", ".*")),
+            "WatchTopicListSuccess open",
+        ),
+        ("watcher, bad namespace", Connected, encoded(watcher("a", ".*")), "closed"),
     ]
 }
 
 #[test]
-fn each_gets_what_it_deserves_and_nobody_else_notices() {
+fn invalid_input_is_refused_without_affecting_other_clients() {
     // The bystander does not answer pings, so liveness checks are disabled.
     let config = BrokerConfig { connection_liveness_check_timeout: Duration::ZERO, ..BrokerConfig::default() };
-    on_stage(config, NativeConfig::default(), async |stage| {
-        let mut bystander = Client::hello(stage.address).await;
-        bystander.say(named_producer("bystander", "bystander")).await;
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let mut bystander = Client::handshake(fixture.address).await;
+        bystander.send_command(named_producer("bystander", "bystander")).await;
         assert_eq!(bystander.next_type().await, Some(Type::ProducerSuccess));
         let cases = cases();
         for (index, (what, when, bytes, expected)) in cases.iter().enumerate() {
-            check(stage.address, what, *when, bytes, expected).await;
+            check(fixture.address, what, *when, bytes, expected).await;
             bystander.publish(9, index as u64, b"still here").await;
             assert_eq!(bystander.next_type().await, Some(Type::SendReceipt), "after {what}");
         }
-        assert_eq!(stage.entries("bystander").await, cases.len() as u64);
+        assert_eq!(fixture.entries("bystander").await, cases.len() as u64);
         // Only what was answered with a receipt was stored.
         let stored = cases.iter().filter(|case| case.3.starts_with("SendReceipt")).count();
-        assert_eq!(stage.entries("hostile").await, stored as u64);
-        assert_eq!(stage.door.stats().checksum_errors, 1);
+        assert_eq!(fixture.entries("hostile").await, stored as u64);
+        assert_eq!(fixture.listener.stats().checksum_errors, 1);
     });
 }
 
 #[test]
 fn where_encryption_is_required_plain_messages_are_refused() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let namespace = pulsar_proto::NamespaceName::parse("public/default").unwrap();
-        stage
+        fixture
             .broker
             .update_namespace(&namespace, |policies| {
                 policies.encryption_required = true;
-                Ok::<(), broker::door::BrokerError>(())
+                Ok::<(), broker::api::BrokerError>(())
             })
             .await
             .unwrap();
-        let mut client = Client::hello(stage.address).await;
-        client.say(producer(1, "secret")).await;
+        let mut client = Client::handshake(fixture.address).await;
+        client.send_command(producer(1, "secret")).await;
         assert_eq!(client.next_type().await, Some(Type::Error), "a producer that does not encrypt");
         let request = |encrypted| proto::CommandProducer {
             topic: "secret".into(),
@@ -553,7 +563,7 @@ fn where_encryption_is_required_plain_messages_are_refused() {
             encrypted: Some(encrypted),
             ..Default::default()
         };
-        client.say(request(true)).await;
+        client.send_command(request(true)).await;
         assert_eq!(client.next_type().await, Some(Type::ProducerSuccess));
         client.publish(1, 0, b"plain").await;
         assert_eq!(name(&client.next_command().await), "SendError:MetadataError");
@@ -563,24 +573,26 @@ fn where_encryption_is_required_plain_messages_are_refused() {
             ..Default::default()
         };
         let block = PayloadBlock::build(&metadata, b"cipher");
-        client.say_with_payload(send(1, 1), block.bytes()).await;
+        client.send_with_payload(send(1, 1), block.bytes()).await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
     });
 }
 
 #[test]
-fn a_frame_cut_anywhere_harms_nobody() {
-    on_stage(BrokerConfig::default(), NativeConfig::default(), async |stage| {
-        let whole = [said(hello(21)), said(producer(1, "cut")), message(send(1, 0), block(b"hello").bytes())].concat();
+fn a_frame_truncated_at_any_byte_is_harmless() {
+    with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
+        let whole =
+            [encoded(connect_command(21)), encoded(producer(1, "cut")), message(send(1, 0), block(b"hello").bytes())]
+                .concat();
         for cut in 0..whole.len() {
-            let mut client = Client::connect(stage.address).await;
+            let mut client = Client::connect(fixture.address).await;
             client.write(&whole[..cut]).await;
             client.finish().await;
             while client.next().await != Next::Closed {}
         }
-        assert_eq!(stage.entries("cut").await, 0);
+        assert_eq!(fixture.entries("cut").await, 0);
         // Sending the same bytes one at a time works like sending them all at once.
-        let mut client = Client::connect(stage.address).await;
+        let mut client = Client::connect(fixture.address).await;
         for byte in &whole {
             client.write(&[*byte]).await;
         }
@@ -591,15 +603,15 @@ fn a_frame_cut_anywhere_harms_nobody() {
 }
 
 #[test]
-fn the_limit_of_connections_is_told_and_a_place_is_free_again() {
-    let native = NativeConfig {
+fn the_connection_limit_is_reported_and_permits_are_released() {
+    let listener_config = PulsarListenerConfig {
         limits: ConnectionLimits { total: Some(1), ..ConnectionLimits::default() },
-        ..NativeConfig::default()
+        ..PulsarListenerConfig::default()
     };
-    on_stage(BrokerConfig::default(), native, async |stage| {
-        let mut first = Client::hello(stage.address).await;
-        let mut second = Client::connect(stage.address).await;
-        second.say(hello(21)).await;
+    with_fixture(BrokerConfig::default(), listener_config, async |fixture| {
+        let mut first = Client::handshake(fixture.address).await;
+        let mut second = Client::connect(fixture.address).await;
+        second.send_command(connect_command(21)).await;
         match second.next_command().await {
             Command::Error(error) => {
                 assert_eq!(error.request_id, NO_REQUEST);
@@ -612,36 +624,36 @@ fn the_limit_of_connections_is_told_and_a_place_is_free_again() {
         first.assert_alive().await;
         first.finish().await;
         assert_eq!(first.next().await, Next::Closed);
-        let _third = Client::hello(stage.address).await;
+        let _third = Client::handshake(fixture.address).await;
     });
 }
 
 #[test]
-fn whoever_says_nothing_keeps_nobody_out() {
+fn silent_connections_do_not_lock_out_clients() {
     const HALF_OPEN: usize = 20;
     let limits = ConnectionLimits { total: Some(30), per_ip: None, half_open: Some(HALF_OPEN) };
-    let native = NativeConfig { limits, ..NativeConfig::default() };
-    on_stage(BrokerConfig::default(), native, async |stage| {
-        let mut first = Client::hello(stage.address).await;
+    let listener_config = PulsarListenerConfig { limits, ..PulsarListenerConfig::default() };
+    with_fixture(BrokerConfig::default(), listener_config, async |fixture| {
+        let mut first = Client::handshake(fixture.address).await;
         let mut silent = Vec::new();
         for count in 0..500 {
-            let mut client = Client::connect(stage.address).await;
+            let mut client = Client::connect(fixture.address).await;
             // Some of them send the start of a CONNECT.
-            client.write(&said(hello(21))[..count % 10]).await;
+            client.write(&encoded(connect_command(21))[..count % 10]).await;
             silent.push(client);
         }
-        let mut second = Client::hello(stage.address).await;
+        let mut second = Client::handshake(fixture.address).await;
         first.open_producer(1, "among-strangers").await;
         second.open_consumer(1, "among-strangers").await;
         // The oldest connections were evicted for the newest.
         for client in &mut silent[..500 - HALF_OPEN] {
             assert_eq!(client.next().await, Next::Closed);
         }
-        let few = || async { stage.door.stats().active <= 2 + HALF_OPEN as u64 };
+        let few = || async { fixture.listener.stats().active <= 2 + HALF_OPEN as u64 };
         until("only the newest are left", few).await;
         // The newest connection has already sent nine bytes.
         let last = silent.last_mut().unwrap();
-        last.write(&said(hello(21))[9..]).await;
+        last.write(&encoded(connect_command(21))[9..]).await;
         assert_eq!(last.next_type().await, Some(Type::Connected));
     });
 }

@@ -4,23 +4,25 @@ use broker::{BrokerConfig, TransactionsConfig};
 use pulsar_proto::proto::{self, ServerError, TxnAction};
 use pulsar_proto::{Command, PayloadBlock};
 
-use super::super::NativeConfig;
+use super::super::PulsarListenerConfig;
 use super::client::{Client, Next, flow, send};
-use super::stage::on_stage;
+use super::fixture::with_fixture;
 
 fn with_coordinators() -> BrokerConfig {
     BrokerConfig { transactions: Some(TransactionsConfig { max_active: Some(1) }), ..BrokerConfig::default() }
 }
 
 pub(super) async fn connect(client: &mut Client, tc_id: u64) -> Option<ServerError> {
-    client.say(Command::TcClientConnectRequest(proto::CommandTcClientConnectRequest { request_id: 1, tc_id })).await;
+    client
+        .send_command(Command::TcClientConnectRequest(proto::CommandTcClientConnectRequest { request_id: 1, tc_id }))
+        .await;
     let Command::TcClientConnectResponse(answer) = client.next_command().await else { panic!("not an answer") };
     answer.error.is_some().then(|| answer.error())
 }
 
 pub(super) async fn begin(client: &mut Client) -> u64 {
     let begin = proto::CommandNewTxn { request_id: 2, txn_ttl_millis: Some(60_000), tc_id: Some(0) };
-    client.say(Command::NewTxn(begin)).await;
+    client.send_command(Command::NewTxn(begin)).await;
     let Command::NewTxnResponse(answer) = client.next_command().await else { panic!("not an answer") };
     assert_eq!((answer.request_id, answer.txnid_most_bits, answer.error), (2, Some(0), None));
     answer.txnid_least_bits.unwrap()
@@ -33,7 +35,7 @@ pub(super) async fn join(client: &mut Client, id: u64, topic: &str) -> Option<Se
         txnid_most_bits: Some(0),
         partitions: vec![topic.to_owned()],
     };
-    client.say(Command::AddPartitionToTxn(join)).await;
+    client.send_command(Command::AddPartitionToTxn(join)).await;
     let Command::AddPartitionToTxnResponse(answer) = client.next_command().await else { panic!("not an answer") };
     answer.error.is_some().then(|| answer.error())
 }
@@ -45,7 +47,7 @@ pub(super) async fn join_subscription(client: &mut Client, id: u64, topic: &str)
         txnid_most_bits: Some(0),
         subscription: vec![proto::Subscription { topic: topic.to_owned(), subscription: "s".to_owned() }],
     };
-    client.say(Command::AddSubscriptionToTxn(join)).await;
+    client.send_command(Command::AddSubscriptionToTxn(join)).await;
     let Command::AddSubscriptionToTxnResponse(answer) = client.next_command().await else { panic!("not an answer") };
     assert_eq!(answer.request_id, 10);
     answer.error.is_some().then(|| answer.error())
@@ -58,44 +60,44 @@ pub(super) async fn end(client: &mut Client, id: u64, action: TxnAction) -> Opti
         txnid_most_bits: Some(0),
         txn_action: Some(action as i32),
     };
-    client.say(Command::EndTxn(end)).await;
+    client.send_command(Command::EndTxn(end)).await;
     let Command::EndTxnResponse(answer) = client.next_command().await else { panic!("not an answer") };
     answer.error.is_some().then(|| answer.error())
 }
 
 /// Where a client puts the transaction id of a message.
 #[derive(Clone, Copy, PartialEq)]
-enum Named {
+enum TxnIdLocation {
     Everywhere,
     /// Only in the SEND command and not in the message metadata, as the Go client does.
     InCommandOnly,
 }
 
-async fn publish(client: &mut Client, id: u64, payload: &[u8], named: Named) -> Command {
+async fn publish(client: &mut Client, id: u64, payload: &[u8], named: TxnIdLocation) -> Command {
     let ids = (Some(0), Some(id));
     let metadata = proto::MessageMetadata {
         producer_name: "p".into(),
-        txnid_most_bits: ids.0.filter(|_| named == Named::Everywhere),
-        txnid_least_bits: ids.1.filter(|_| named == Named::Everywhere),
+        txnid_most_bits: ids.0.filter(|_| named == TxnIdLocation::Everywhere),
+        txnid_least_bits: ids.1.filter(|_| named == TxnIdLocation::Everywhere),
         ..Default::default()
     };
     let block = PayloadBlock::build(&metadata, payload);
     let send = proto::CommandSend { txnid_most_bits: ids.0, txnid_least_bits: ids.1, ..send(1, 0) };
-    client.say_with_payload(send, block.bytes()).await;
+    client.send_with_payload(send, block.bytes()).await;
     client.next_command().await
 }
 
 #[test]
 fn a_client_goes_through_a_transaction() {
-    go_through(Named::Everywhere);
-    go_through(Named::InCommandOnly);
+    go_through(TxnIdLocation::Everywhere);
+    go_through(TxnIdLocation::InCommandOnly);
 }
 
-fn go_through(named: Named) {
-    on_stage(with_coordinators(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+fn go_through(named: TxnIdLocation) {
+    with_fixture(with_coordinators(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         let assign = "persistent://pulsar/system/transaction_coordinator_assign".to_owned();
-        client.say(proto::CommandLookupTopic { topic: assign, request_id: 7, ..Default::default() }).await;
+        client.send_command(proto::CommandLookupTopic { topic: assign, request_id: 7, ..Default::default() }).await;
         let Command::LookupTopicResponse(found) = client.next_command().await else { panic!("not an answer") };
         assert_eq!(found.response(), proto::command_lookup_topic_response::LookupType::Connect);
         assert_eq!(connect(&mut client, 0).await, None);
@@ -103,7 +105,7 @@ fn go_through(named: Named) {
         let topic = "persistent://public/default/t";
         client.open_producer(1, topic).await;
         client.open_consumer(2, topic).await;
-        client.say(flow(2, 10)).await;
+        client.send_command(flow(2, 10)).await;
         for (payload, action) in [(b"a", TxnAction::Abort), (b"b", TxnAction::Commit)] {
             let id = begin(&mut client).await;
             assert_eq!(join(&mut client, id, topic).await, None);
@@ -126,7 +128,7 @@ fn go_through(named: Named) {
             txnid_most_bits: Some(0),
             txn_action: Some(TxnAction::Commit as i32),
         };
-        client.say(Command::EndTxn(end)).await;
+        client.send_command(Command::EndTxn(end)).await;
         let (mut seen, mut ended) = (Vec::new(), false);
         while seen.is_empty() || !ended {
             let Next::Frame(frame) = client.next().await else { panic!("closed") };
@@ -141,9 +143,9 @@ fn go_through(named: Named) {
 }
 
 #[test]
-fn what_is_wrong_has_the_code_that_clients_act_on() {
-    on_stage(with_coordinators(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+fn errors_have_the_codes_that_clients_act_on() {
+    with_fixture(with_coordinators(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         assert_eq!(end(&mut client, 0, TxnAction::Commit).await, Some(ServerError::TransactionCoordinatorNotFound));
         assert_eq!(connect(&mut client, 5).await, Some(ServerError::TransactionCoordinatorNotFound));
         assert_eq!(connect(&mut client, 0).await, None);
@@ -153,7 +155,7 @@ fn what_is_wrong_has_the_code_that_clients_act_on() {
         let gone = "persistent://public/default/gone";
         assert_eq!(join(&mut client, id, gone).await, None);
         // A NEW_TXN over the limit of open transactions gets no response, but the next command does.
-        client.say(Command::NewTxn(proto::CommandNewTxn { request_id: 9, ..Default::default() })).await;
+        client.send_command(Command::NewTxn(proto::CommandNewTxn { request_id: 9, ..Default::default() })).await;
         assert_eq!(join_subscription(&mut client, id, gone).await, None);
         let log = "persistent://pulsar/system/__transaction_log_0";
         assert_eq!(join(&mut client, id, log).await, Some(ServerError::InvalidTopicName));
@@ -169,11 +171,11 @@ fn what_is_wrong_has_the_code_that_clients_act_on() {
 fn metadata_alone_neither_join_nor_end_a_transaction() {
     use pulsar_proto::transaction::{Outcome, TxnId, in_transaction, marker};
     for config in [with_coordinators(), BrokerConfig::default()] {
-        on_stage(config, NativeConfig::default(), async |stage| {
-            let (mut client, id) = (Client::hello(stage.address).await, TxnId::new(0, 0));
+        with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+            let (mut client, id) = (Client::handshake(fixture.address).await, TxnId::new(0, 0));
             client.open_producer(1, "t").await;
             for forged in [marker(id, Outcome::Aborted, 1), in_transaction(&super::client::block(b"x"), id).unwrap()] {
-                client.say_with_payload(super::client::send(1, 0), forged.bytes()).await;
+                client.send_with_payload(super::client::send(1, 0), forged.bytes()).await;
                 let Command::SendError(refusal) = client.next_command().await else { panic!("stored") };
                 assert_eq!(refusal.error(), ServerError::NotAllowedError);
             }
@@ -182,15 +184,15 @@ fn metadata_alone_neither_join_nor_end_a_transaction() {
 }
 
 #[test]
-fn an_id_that_was_never_given_out_holds_up_nobody() {
-    on_stage(with_coordinators(), NativeConfig::default(), async |stage| {
-        let mut client = Client::hello(stage.address).await;
+fn an_unknown_transaction_id_is_refused() {
+    with_fixture(with_coordinators(), PulsarListenerConfig::default(), async |fixture| {
+        let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
         assert_eq!(connect(&mut client, 0).await, None);
         let unknown = begin(&mut client).await + 1;
         let why = "no coordinator has begun a transaction with this id";
-        let Command::SendError(refusal) = publish(&mut client, unknown, b"x", Named::Everywhere).await else {
+        let Command::SendError(refusal) = publish(&mut client, unknown, b"x", TxnIdLocation::Everywhere).await else {
             panic!("stored")
         };
         assert_eq!((refusal.error(), &*refusal.message), (ServerError::NotAllowedError, why));
@@ -201,7 +203,7 @@ fn an_id_that_was_never_given_out_holds_up_nobody() {
             txnid_least_bits: Some(unknown),
             ..Default::default()
         };
-        client.say(ack).await;
+        client.send_command(ack).await;
         let Command::AckResponse(refusal) = client.next_command().await else { panic!("not an answer") };
         assert_eq!((refusal.error(), refusal.message()), (ServerError::NotAllowedError, why));
     });

@@ -154,7 +154,7 @@ impl Availability {
             let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| group[at + i]));
             let group = EntryRuns { first: long(0), last: long(8), len: int(16), period: int(20) };
             let is_sorted = found.groups.last().is_none_or(|before| before.first < group.first);
-            if !is_sorted || !group.is_sound() {
+            if !is_sorted || !group.is_valid() {
                 return Err(AvailabilityError::BadGroup { index });
             }
             found.groups.push(group);
@@ -178,7 +178,7 @@ impl Availability {
 }
 
 impl EntryRuns {
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let spread = self.last.checked_sub(self.first);
         let runs_fit = match (spread, self.period) {
             (Some(0), 0) => true,

@@ -18,7 +18,7 @@ const KEPT_WHEN_EMPTY: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub struct Output {
     head: BytesMut,
-    parts: VecDeque<Part>,
+    parts: VecDeque<OutputPart>,
     /// The number of bytes of `head` after the last part.
     tail: usize,
     len: usize,
@@ -26,7 +26,7 @@ pub struct Output {
 
 /// A number of bytes of the head buffer, followed by a payload that is referenced rather than copied.
 #[derive(Debug)]
-struct Part {
+struct OutputPart {
     head: usize,
     payload: Bytes,
     /// Whether the payload has its own allocation, rather than being a slice of a larger buffer.
@@ -59,7 +59,7 @@ impl Output {
         }
         self.len += payload.len();
         let head = std::mem::take(&mut self.tail);
-        self.parts.push_back(Part { head, payload: payload.clone(), is_own: false });
+        self.parts.push_back(OutputPart { head, payload: payload.clone(), is_own: false });
     }
 
     /// Fills `slices` with the next bytes to write and returns how many slices were used. That is at least one if there

@@ -118,16 +118,18 @@ fn decode_auth(bytes: Bytes) -> Result<AuthMessage, WireError> {
 }
 
 pub(super) fn encode_request(version: u8, frame: &RequestFrame, out: &mut Output) -> Result<(), NotInVersion> {
-    let no = |what| Err(NotInVersion { what, version });
+    let unsupported = |what| Err(NotInVersion { what, version });
     let urgent = if frame.priority > 0 { URGENT } else { 0 };
     match &frame.request {
-        Request::Add(AddRequest { deferred_sync: true, .. }) => return no("ADD without waiting for durability"),
+        Request::Add(AddRequest { deferred_sync: true, .. }) => {
+            return unsupported("ADD without waiting for durability");
+        }
         Request::Add(add) => encode_add(version, frame.priority, add, &[], &add.body, out),
         Request::Read(read) => {
             let fence = match &read.how {
                 ReadAs::Plain => None,
                 ReadAs::Fence(fence) => Some(*fence),
-                ReadAs::LongPoll(_) => return no("waiting for the LAC"),
+                ReadAs::LongPoll(_) => return unsupported("waiting for the LAC"),
             };
             let fields = [&read.ledger.0.to_be_bytes()[..], &read.entry.0.to_be_bytes()];
             encode_read(version, READ, urgent, fence, &fields, out)?;
@@ -143,13 +145,13 @@ pub(super) fn encode_request(version: u8, frame: &RequestFrame, out: &mut Output
             encode_read(version, BATCH_READ, urgent, read.fence, &fields, out)?;
         }
         Request::Auth(message) => encode_auth(version, urgent, message, out),
-        Request::StartTls => return no("START_TLS"),
-        Request::WriteLac(_) => return no("WRITE_LAC"),
-        Request::ReadLac { .. } => return no("READ_LAC"),
-        Request::ForceLedger { .. } => return no("FORCE_LEDGER"),
-        Request::BookieInfo(_) => return no("GET_BOOKIE_INFO"),
-        Request::ListEntries { .. } => return no("GET_LIST_OF_ENTRIES"),
-        Request::Unknown { .. } => return no("an unknown operation"),
+        Request::StartTls => return unsupported("START_TLS"),
+        Request::WriteLac(_) => return unsupported("WRITE_LAC"),
+        Request::ReadLac { .. } => return unsupported("READ_LAC"),
+        Request::ForceLedger { .. } => return unsupported("FORCE_LEDGER"),
+        Request::BookieInfo(_) => return unsupported("GET_BOOKIE_INFO"),
+        Request::ListEntries { .. } => return unsupported("GET_LIST_OF_ENTRIES"),
+        Request::Unknown { .. } => return unsupported("an unknown operation"),
     }
     Ok(())
 }
@@ -201,7 +203,7 @@ fn encode_auth(version: u8, flags: u16, message: &AuthMessage, out: &mut Output)
 // ---- responses
 
 pub(super) fn encode_response(version: u8, response: &Response, out: &mut Output) -> Result<(), NotInVersion> {
-    let no = |what| Err(NotInVersion { what, version });
+    let unsupported = |what| Err(NotInVersion { what, version });
     match response {
         Response::Add { status, ledger, entry } => {
             out.put(&response_head(version, ADD, *status, *ledger, *entry, 0));
@@ -223,13 +225,13 @@ pub(super) fn encode_response(version: u8, response: &Response, out: &mut Output
             }
         }
         Response::Auth { message, .. } => encode_auth(version, 0, message, out),
-        Response::StartTls { .. } => return no("the answer to START_TLS"),
-        Response::WriteLac { .. } => return no("the answer to WRITE_LAC"),
-        Response::ReadLac { .. } => return no("the answer to READ_LAC"),
-        Response::ForceLedger { .. } => return no("the answer to FORCE_LEDGER"),
-        Response::BookieInfo { .. } => return no("the answer to GET_BOOKIE_INFO"),
-        Response::ListEntries { .. } => return no("the answer to GET_LIST_OF_ENTRIES"),
-        Response::Refused { .. } => return no("a bare status"),
+        Response::StartTls { .. } => return unsupported("the answer to START_TLS"),
+        Response::WriteLac { .. } => return unsupported("the answer to WRITE_LAC"),
+        Response::ReadLac { .. } => return unsupported("the answer to READ_LAC"),
+        Response::ForceLedger { .. } => return unsupported("the answer to FORCE_LEDGER"),
+        Response::BookieInfo { .. } => return unsupported("the answer to GET_BOOKIE_INFO"),
+        Response::ListEntries { .. } => return unsupported("the answer to GET_LIST_OF_ENTRIES"),
+        Response::Refused { .. } => return unsupported("a bare status"),
     }
     Ok(())
 }

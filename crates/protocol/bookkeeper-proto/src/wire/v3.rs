@@ -447,7 +447,7 @@ pub(super) fn decode_response(frame: &Bytes) -> Result<ResponseFrame, WireError>
 }
 
 /// A response has a status in both its outer and its inner message. The inner status applies if the outer one is OK.
-fn joined(outer: Status, inner: Option<i32>, message: &'static str) -> Result<Status, WireError> {
+fn combined_status(outer: Status, inner: Option<i32>, message: &'static str) -> Result<Status, WireError> {
     let inner = Status::from_v3(required(inner, message, 1)? as u32);
     Ok(if outer.is_ok() { inner } else { outer })
 }
@@ -469,7 +469,7 @@ fn decode_read_response(frame: &Bytes, outer: Status, bytes: &[u8]) -> Result<Re
         }
     }
     Ok(Response::Read {
-        status: joined(outer, status, message)?,
+        status: combined_status(outer, status, message)?,
         ledger: ledger(ledger_id, message, 2)?,
         entry: EntryId(required(entry, message, 3)?),
         body,
@@ -490,7 +490,7 @@ fn decode_add_response(outer: Status, bytes: &[u8]) -> Result<Response, WireErro
             _ => {}
         }
     }
-    let status = joined(outer, status, message)?;
+    let status = combined_status(outer, status, message)?;
     let ledger = ledger(ledger_id, message, 2)?;
     Ok(Response::Add { status, ledger, entry: EntryId(required(entry, message, 3)?) })
 }
@@ -498,7 +498,7 @@ fn decode_add_response(outer: Status, bytes: &[u8]) -> Result<Response, WireErro
 fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Result<Response, WireError> {
     let response = proto::Response::decode(frame).map_err(|_| WireError::BadField)?;
     let of_ledger = |response: proto::LedgerResponse, message| {
-        Ok((joined(outer, response.status, message)?, ledger(response.ledger_id, message, 2)?))
+        Ok((combined_status(outer, response.status, message)?, ledger(response.ledger_id, message, 2)?))
     };
     let refused = Response::Refused { operation, status: outer };
     Ok(match operation {
@@ -518,7 +518,7 @@ fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Re
             Some(response) => {
                 let message = "ReadLacResponse";
                 Response::ReadLac {
-                    status: joined(outer, response.status, message)?,
+                    status: combined_status(outer, response.status, message)?,
                     ledger: ledger(response.ledger_id, message, 2)?,
                     explicit: response.lac_body,
                     last_entry: response.last_entry_body,
@@ -528,7 +528,7 @@ fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Re
         },
         Operation::GET_BOOKIE_INFO => match response.get_bookie_info_response {
             Some(response) => Response::BookieInfo {
-                status: joined(outer, response.status, "GetBookieInfoResponse")?,
+                status: combined_status(outer, response.status, "GetBookieInfoResponse")?,
                 info: BookieInfo {
                     total_disk_bytes: response.total_disk_capacity,
                     free_disk_bytes: response.free_disk_space,
@@ -547,7 +547,7 @@ fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Re
             Some(response) => {
                 let message = "GetListOfEntriesOfLedgerResponse";
                 Response::ListEntries {
-                    status: joined(outer, response.status, message)?,
+                    status: combined_status(outer, response.status, message)?,
                     ledger: ledger(response.ledger_id, message, 2)?,
                     entries: response.availability_of_entries_of_ledger,
                 }

@@ -17,65 +17,65 @@ use crate::credentials::Credentials;
 use crate::error::ConnectError;
 
 /// The result of a successful handshake.
-pub(super) struct Greeted {
+pub(super) struct Established {
     pub(super) socket: Socket,
     /// Bytes that were received after the CONNECTED frame.
     pub(super) buffer: BytesMut,
     pub(super) max_message_bytes: usize,
     /// The authentication data that the server accepted.
-    pub(super) shown: Bytes,
+    pub(super) auth_data: Bytes,
 }
 
 pub(super) enum Socket {
-    Clear(TcpStream),
-    Secured(Box<TlsStream<TcpStream>>),
+    Plaintext(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
 }
 
 const CLIENT_VERSION: &str = concat!("hulse-", env!("CARGO_PKG_VERSION"));
 
 /// Connects to `target` and authenticates. `tls` is `None` for a plaintext connection.
-pub(super) async fn shake_hands(
+pub(super) async fn establish(
     target: &Target,
     tls: Option<&ClientTls>,
     credentials: &Credentials,
-) -> Result<Greeted, ConnectError> {
+) -> Result<Established, ConnectError> {
     let address = &target.physical;
     let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
     let mut socket = TcpStream::connect(address).await.map_err(failed)?;
     // The layers above already batch, so Nagle's algorithm would only delay the last small packet.
     socket.set_nodelay(true).map_err(failed)?;
     let Some(tls) = tls else {
-        let (buffer, max_message_bytes, shown) = greet(&mut socket, target, credentials).await?;
-        return Ok(Greeted { socket: Socket::Clear(socket), buffer, max_message_bytes, shown });
+        let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
+        return Ok(Established { socket: Socket::Plaintext(socket), buffer, max_message_bytes, auth_data });
     };
     let failed = |source: std::io::Error| ConnectError::Tls { address: address.clone(), source: Arc::new(source) };
     let host = address.rsplit_once(':').map_or(&**address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let host = ServerName::try_from(host).map_err(|error| failed(std::io::Error::other(error)))?;
     let mut socket = tls.connector().connect(host, socket).await.map_err(failed)?;
-    let (buffer, max_message_bytes, shown) = greet(&mut socket, target, credentials).await?;
-    Ok(Greeted { socket: Socket::Secured(Box::new(socket)), buffer, max_message_bytes, shown })
+    let (buffer, max_message_bytes, auth_data) = exchange_connect(&mut socket, target, credentials).await?;
+    Ok(Established { socket: Socket::Tls(Box::new(socket)), buffer, max_message_bytes, auth_data })
 }
 
-async fn greet(
+async fn exchange_connect(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     target: &Target,
     credentials: &Credentials,
 ) -> Result<(BytesMut, usize, Bytes), ConnectError> {
     let address = &target.physical;
     let failed = |source: std::io::Error| ConnectError::Connect { address: address.clone(), source: Arc::new(source) };
-    let nothing = |source| ConnectError::Credentials { address: address.clone(), source };
-    let mut shown = credentials.shown(None).await.map_err(nothing)?;
+    let no_credentials = |source| ConnectError::Credentials { address: address.clone(), source };
+    let mut auth_data = credentials.auth_data(None).await.map_err(no_credentials)?;
     let connect = CommandConnect {
         client_version: CLIENT_VERSION.to_owned(),
         protocol_version: Some(PROTOCOL_VERSION),
         auth_method_name: Some(credentials.method().to_owned()),
-        auth_data: (!shown.is_empty()).then(|| shown.clone()),
+        auth_data: (!auth_data.is_empty()).then(|| auth_data.clone()),
         proxy_to_broker_url: target.behind_proxy.clone(),
         feature_flags: Some(FeatureFlags { supports_auth_refresh: Some(true), ..Default::default() }),
         ..Default::default()
     };
-    say(socket, connect.into()).await.map_err(failed)?;
+    write_command(socket, connect.into()).await.map_err(failed)?;
     let decoder = FrameDecoder::new(DEFAULT_MAX_MESSAGE_BYTES);
     let mut buffer = BytesMut::with_capacity(READ_BYTES);
     loop {
@@ -83,15 +83,15 @@ async fn greet(
         match frame.map_err(|_| ConnectError::Handshake { address: address.clone() })? {
             Some(Frame { command: Command::Connected(connected), .. }) => {
                 let max = connected.max_message_size.and_then(|max| usize::try_from(max).ok()).filter(|max| *max > 0);
-                return Ok((buffer, max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES), shown));
+                return Ok((buffer, max.unwrap_or(DEFAULT_MAX_MESSAGE_BYTES), auth_data));
             }
             Some(Frame { command: Command::Error(error), .. }) => {
                 let (code, message) = (error.error(), error.message.clone());
                 return Err(ConnectError::Refused { address: address.clone(), code, message });
             }
             Some(Frame { command: Command::AuthChallenge(_), .. }) => {
-                shown = credentials.shown(Some(&shown)).await.map_err(nothing)?;
-                say(socket, answer(credentials, shown.clone())).await.map_err(failed)?;
+                auth_data = credentials.auth_data(Some(&auth_data)).await.map_err(no_credentials)?;
+                write_command(socket, auth_response(credentials, auth_data.clone())).await.map_err(failed)?;
             }
             Some(_) => return Err(ConnectError::Handshake { address: address.clone() }),
             None if socket.read_buf(&mut buffer).await.map_err(failed)? == 0 => {
@@ -102,7 +102,7 @@ async fn greet(
     }
 }
 
-async fn say(socket: &mut (impl AsyncWrite + Unpin), command: Command) -> std::io::Result<()> {
+async fn write_command(socket: &mut (impl AsyncWrite + Unpin), command: Command) -> std::io::Result<()> {
     let mut bytes = BytesMut::new();
     encode_command(command, &mut bytes);
     socket.write_all(&bytes).await?;
@@ -110,8 +110,8 @@ async fn say(socket: &mut (impl AsyncWrite + Unpin), command: Command) -> std::i
 }
 
 /// Builds the AUTH_RESPONSE to a server's AUTH_CHALLENGE.
-pub(super) fn answer(credentials: &Credentials, shown: Bytes) -> Command {
-    let response = AuthData { auth_method_name: Some(credentials.method().to_owned()), auth_data: Some(shown) };
+pub(super) fn auth_response(credentials: &Credentials, auth_data: Bytes) -> Command {
+    let response = AuthData { auth_method_name: Some(credentials.method().to_owned()), auth_data: Some(auth_data) };
     let answer = CommandAuthResponse {
         client_version: Some(CLIENT_VERSION.to_owned()),
         response: Some(response),

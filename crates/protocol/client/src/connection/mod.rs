@@ -22,7 +22,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::{debug, warn};
 
-use self::handshake::{Greeted, Socket, shake_hands};
+use self::handshake::{Established, Socket, establish};
 use self::outgoing::Outgoing;
 use crate::client::ClientOptions;
 use crate::credentials::Credentials;
@@ -82,7 +82,7 @@ struct Inner {
     routes: Mutex<Routes>,
     next_request_id: AtomicU64,
     /// Whether any data has arrived since the last keep-alive check.
-    heard: AtomicBool,
+    received_data: AtomicBool,
     credentials: Credentials,
     /// Notified when the server sends an AUTH_CHALLENGE to request fresh credentials.
     challenged: Notify,
@@ -111,8 +111,8 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let after = options.connect_timeout;
         let late = |_| ConnectError::Timeout { address: target.physical.clone(), after };
-        let greeted = timeout(after, shake_hands(target, tls, &options.credentials)).await;
-        let Greeted { socket, buffer, max_message_bytes, shown } = greeted.map_err(late)??;
+        let greeted = timeout(after, establish(target, tls, &options.credentials)).await;
+        let Established { socket, buffer, max_message_bytes, auth_data } = greeted.map_err(late)??;
         let inner = Arc::new(Inner {
             address: target.physical.clone(),
             max_message_bytes,
@@ -121,15 +121,15 @@ impl Connection {
             outgoing_ready: Notify::new(),
             routes: Mutex::default(),
             next_request_id: AtomicU64::new(1),
-            heard: AtomicBool::new(true),
+            received_data: AtomicBool::new(true),
             credentials: options.credentials.clone(),
             challenged: Notify::new(),
             closing: AtomicBool::new(false),
         });
         // The task ends by itself when the peer disconnects or after `close`.
         match socket {
-            Socket::Clear(socket) => tokio::spawn(run(inner.clone(), socket.into_split(), buffer, shown)),
-            Socket::Secured(socket) => tokio::spawn(run(inner.clone(), tokio::io::split(socket), buffer, shown)),
+            Socket::Plaintext(socket) => tokio::spawn(run(inner.clone(), socket.into_split(), buffer, auth_data)),
+            Socket::Tls(socket) => tokio::spawn(run(inner.clone(), tokio::io::split(socket), buffer, auth_data)),
         };
         Ok(Connection { inner })
     }
@@ -222,14 +222,14 @@ async fn run(
     inner: Arc<Inner>,
     (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     buffer: BytesMut,
-    shown: Bytes,
+    auth_data: Bytes,
 ) {
     // The first branch to finish ends the connection, because a half-open connection is useless. Unfinished work of the
     // other branches is dropped.
     let why = tokio::select! {
         why = read(&inner, reader, buffer) => why,
         why = write(&inner, writer) => why,
-        why = prove_again(&inner, shown) => why,
+        why = refresh_authentication(&inner, auth_data) => why,
     };
     if inner.closing.load(Ordering::Acquire) {
         debug!(address = inner.address, "connection closed");
@@ -251,14 +251,14 @@ const READ_BYTES: usize = 256 << 10;
 
 /// Answers each AUTH_CHALLENGE with fresh credentials, without which the server would close the connection. Returns the
 /// reason for failure if they cannot be obtained.
-async fn prove_again(inner: &Inner, mut shown: Bytes) -> String {
+async fn refresh_authentication(inner: &Inner, mut auth_data: Bytes) -> String {
     loop {
         inner.challenged.notified().await;
-        shown = match inner.credentials.shown(Some(&shown)).await {
+        auth_data = match inner.credentials.auth_data(Some(&auth_data)).await {
             Ok(shown) => shown,
             Err(error) => return format!("cannot refresh the credentials: {error}"),
         };
-        inner.outgoing.lock().command(handshake::answer(&inner.credentials, shown.clone()));
+        inner.outgoing.lock().command(handshake::auth_response(&inner.credentials, auth_data.clone()));
         inner.outgoing_ready.notify_one();
     }
 }
@@ -286,7 +286,7 @@ async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: Byt
         }
         match socket.read_buf(&mut buffer).await {
             Ok(0) => return "closed by the server".to_owned(),
-            Ok(_) => inner.heard.store(true, Ordering::Relaxed),
+            Ok(_) => inner.received_data.store(true, Ordering::Relaxed),
             Err(error) => return error.to_string(),
         }
     }
@@ -315,7 +315,7 @@ async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
         // Both branches only wake this loop, so nothing is lost when one is dropped.
         tokio::select! {
             () = inner.outgoing_ready.notified() => {}
-            _ = keep_alive.tick() => match (inner.heard.swap(false, Ordering::Relaxed), asked) {
+            _ = keep_alive.tick() => match (inner.received_data.swap(false, Ordering::Relaxed), asked) {
                 (true, _) => {
                     asked = false;
                 }

@@ -25,7 +25,7 @@ impl Outgoing {
 
     pub(super) fn block(&mut self, head: &[u8], payload: Bytes) {
         self.tail.extend_from_slice(head);
-        if payload.len() < COPIED {
+        if payload.len() < COPY_THRESHOLD_BYTES {
             self.tail.extend_from_slice(&payload);
             return;
         }
@@ -34,27 +34,27 @@ impl Outgoing {
     }
 
     /// Removes and returns all queued bytes.
-    pub(super) fn take(&mut self) -> Pieces {
+    pub(super) fn take(&mut self) -> WriteBuffers {
         let mut pieces = std::mem::take(&mut self.pieces);
         if !self.tail.is_empty() {
             pieces.push_back(self.tail.split().freeze());
         }
         let remaining = pieces.iter().map(Bytes::len).sum();
-        Pieces { pieces, remaining }
+        WriteBuffers { pieces, remaining }
     }
 }
 
 /// Payloads smaller than this many bytes are copied, which is cheaper than a separate buffer in a vectored write.
-const COPIED: usize = 512;
+const COPY_THRESHOLD_BYTES: usize = 512;
 
 /// A list of buffers for vectored writes.
 #[derive(Debug)]
-pub(super) struct Pieces {
+pub(super) struct WriteBuffers {
     pieces: VecDeque<Bytes>,
     remaining: usize,
 }
 
-impl Buf for Pieces {
+impl Buf for WriteBuffers {
     fn remaining(&self) -> usize {
         self.remaining
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::Outgoing;
 
     #[test]
-    fn everything_comes_out_in_order_whatever_the_steps() {
+    fn output_is_in_order_for_any_write_size() {
         let mut expected = BytesMut::new();
         pulsar_proto::frame::encode_command(CommandPing {}, &mut expected);
         expected.extend_from_slice(b"headsmall");

@@ -27,7 +27,7 @@ pub(super) enum AckCommand {
 }
 
 /// The number of acknowledgements that fills a group, as in Pulsar's clients.
-const GROUP: usize = 1000;
+const MAX_GROUP_SIZE: usize = 1000;
 
 #[derive(Debug)]
 pub(super) struct Acks {
@@ -108,7 +108,7 @@ impl Acks {
                 }
             }
         }
-        self.owe(now)
+        self.schedule_flush(now)
     }
 
     /// Queues acknowledgements for whole entries. They are sent with the next acknowledged message.
@@ -143,18 +143,18 @@ impl Acks {
             }
         };
         // The highest position wins, regardless of call order. An empty ack set covers the whole entry.
-        let is_behind = |owed: &MessageIdData| {
+        let is_behind = |pending: &MessageIdData| {
             // Compare as signed numbers, because the position before the first entry of a ledger is -1.
             let at = |id: &MessageIdData| (id.ledger_id as i64, id.entry_id as i64);
-            at(owed) > at(&up_to) || (at(owed) == at(&up_to) && owed.ack_set.is_empty())
+            at(pending) > at(&up_to) || (at(pending) == at(&up_to) && pending.ack_set.is_empty())
         };
         if !self.cumulative.as_ref().is_some_and(is_behind) {
             self.cumulative = Some(up_to);
         }
-        self.owe(now)
+        self.schedule_flush(now)
     }
 
-    fn owe(&mut self, now: impl FnOnce() -> Instant) -> bool {
+    fn schedule_flush(&mut self, now: impl FnOnce() -> Instant) -> bool {
         if self.due.is_none() {
             self.due = Some(now() + self.grouping.delay);
         }
@@ -179,7 +179,7 @@ impl Acks {
     }
 
     pub(super) fn is_group_full(&self) -> bool {
-        self.grouping.delay.is_zero() || self.individual.len() >= GROUP
+        self.grouping.delay.is_zero() || self.individual.len() >= MAX_GROUP_SIZE
     }
 
     /// Moves all pending acknowledgements into `out` as commands.
@@ -255,7 +255,7 @@ mod tests {
     }
 
     /// Events: `b1=3` starts a batch of 3 messages in entry 1, `a1` acknowledges entry 1, `a1.2` acknowledges its
-    /// message 2, `c…` acknowledges cumulatively, and `!` takes the pending commands. Expected: `i` is an individual
+    /// message 2, `c…` acknowledges cumulative_acknowledgements, and `!` takes the pending commands. Expected: `i` is an individual
     /// and `c` a cumulative acknowledgement; `/` is followed by the batch's unacknowledged bits.
     fn check(batch_index: bool, events: &str, expected: &str) {
         let mut acks = Acks::new(Grouping { delay: Duration::from_millis(100), batch_index });
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_batches_are_told_on_request() {
+    fn partial_batches_are_sent_with_batch_index_ack() {
         check(true, "b1=3 a1.0 !", "i1/110");
         check(true, "b1=3 a1.0 a1.2 ! a1.1 !", "i1/10 i1");
         check(true, "b1=3 c1.1 !", "c1/100");
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_acknowledged_here_or_there_is_not_handed_out_again() {
+    fn messages_acknowledged_locally_or_on_the_server_are_not_redelivered() {
         let mut acks = Acks::new(Grouping { delay: Duration::ZERO, batch_index: false });
         let id = Id::new(5, 1, -1);
         acks.begin_batch(id, 70, &[]);

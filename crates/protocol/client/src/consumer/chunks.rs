@@ -21,33 +21,33 @@ pub(super) struct Chunk<'a> {
 
 /// The result of adding a chunk.
 #[derive(Debug, PartialEq)]
-pub(super) enum Joined {
+pub(super) enum ChunkOutcome {
     /// The chunk was the last one. The value is the reassembled payload.
     Whole(Bytes),
     /// More chunks are expected.
     More,
     /// The chunk is not the next expected one. It is either a duplicate or will be redelivered with the other chunks.
-    Stray,
+    OutOfOrder,
     /// The message would exceed the size limit and has been discarded.
     TooLarge,
 }
 
 /// The maximum number of messages being reassembled at once, as in Pulsar's clients. Beyond it, the oldest is dropped
 /// and later redelivered.
-const MAX_JOINING: usize = 10;
+const MAX_PARTIAL_MESSAGES: usize = 10;
 
 #[derive(Debug)]
 pub(super) struct Chunks {
     limit_bytes: usize,
     /// The incomplete messages, oldest first.
-    joining: VecDeque<Joining>,
+    joining: VecDeque<PartialMessage>,
     /// The ids of the earlier chunks of each complete message, keyed by the entry of its last chunk. They are
     /// acknowledged together.
     whole: FxHashMap<Entry, Vec<Id>>,
 }
 
 #[derive(Debug)]
-struct Joining {
+struct PartialMessage {
     uuid: String,
     payload: BytesMut,
     ids: Vec<Id>,
@@ -61,49 +61,49 @@ impl Chunks {
 
     /// Adds a chunk. The ids of entries that duplicate another entry, because the producer resent them, are appended to
     /// `copies`.
-    pub(super) fn add(&mut self, chunk: Chunk<'_>, payload: &[u8], copies: &mut Vec<Id>) -> Joined {
+    pub(super) fn add(&mut self, chunk: Chunk<'_>, payload: &[u8], copies: &mut Vec<Id>) -> ChunkOutcome {
         if chunk.index == 0 {
             // The message restarts from its first chunk, because it was redelivered or resent.
-            if let Some(place) = self.place(chunk.uuid) {
+            if let Some(place) = self.index_of(chunk.uuid) {
                 let ids = self.joining.remove(place).map(|joining| joining.ids).unwrap_or_default();
                 if !ids.contains(&chunk.id) {
                     copies.extend(ids);
                 }
             }
-            if self.joining.len() == MAX_JOINING {
+            if self.joining.len() == MAX_PARTIAL_MESSAGES {
                 self.joining.pop_front();
             }
             let uuid = chunk.uuid.to_owned();
-            self.joining.push_back(Joining { uuid, payload: BytesMut::new(), ids: Vec::new() });
+            self.joining.push_back(PartialMessage { uuid, payload: BytesMut::new(), ids: Vec::new() });
         }
-        let Some(place) = self.place(chunk.uuid) else { return Joined::Stray };
+        let Some(place) = self.index_of(chunk.uuid) else { return ChunkOutcome::OutOfOrder };
         let joining = &mut self.joining[place];
         if usize::try_from(chunk.index) != Ok(joining.ids.len()) {
             let is_known = usize::try_from(chunk.index).is_ok_and(|index| index < joining.ids.len());
             if is_known && !joining.ids.contains(&chunk.id) {
                 copies.push(chunk.id);
             }
-            return Joined::Stray;
+            return ChunkOutcome::OutOfOrder;
         }
         if joining.payload.len().saturating_add(payload.len()) > self.limit_bytes {
             self.joining.remove(place);
-            return Joined::TooLarge;
+            return ChunkOutcome::TooLarge;
         }
         joining.payload.extend_from_slice(payload);
         if chunk.index + 1 < chunk.count {
             joining.ids.push(chunk.id);
-            return Joined::More;
+            return ChunkOutcome::More;
         }
         match self.joining.remove(place) {
-            None => Joined::Stray,
-            Some(Joining { payload, ids, .. }) => {
+            None => ChunkOutcome::OutOfOrder,
+            Some(PartialMessage { payload, ids, .. }) => {
                 self.whole.insert((chunk.id.ledger_id, chunk.id.entry_id), ids);
-                Joined::Whole(payload.freeze())
+                ChunkOutcome::Whole(payload.freeze())
             }
         }
     }
 
-    fn place(&self, uuid: &str) -> Option<usize> {
+    fn index_of(&self, uuid: &str) -> Option<usize> {
         self.joining.iter().position(|joining| joining.uuid == uuid)
     }
 
@@ -128,10 +128,10 @@ impl Chunks {
 mod tests {
     use pulsar_proto::MessageId as Id;
 
-    use super::{Chunk, Chunks, Joined};
+    use super::{Chunk, ChunkOutcome, Chunks};
 
     /// Input: `a0/3` is chunk 0 of 3 of message `a`, each in its own entry. Expected: `=` with the reassembled payload,
-    /// `.` for more to come, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
+    /// `.` for more to arrived, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
     fn check(chunks: &str, expected: &str) {
         let mut joiner = Chunks::new(8);
         let told: Vec<String> = chunks
@@ -148,10 +148,10 @@ mod tests {
                 };
                 let mut copies = Vec::new();
                 let told = match joiner.add(chunk, name.as_bytes(), &mut copies) {
-                    Joined::Whole(payload) => format!("={}", String::from_utf8(payload.to_vec()).unwrap()),
-                    Joined::More => ".".to_owned(),
-                    Joined::Stray => "?".to_owned(),
-                    Joined::TooLarge => "!".to_owned(),
+                    ChunkOutcome::Whole(payload) => format!("={}", String::from_utf8(payload.to_vec()).unwrap()),
+                    ChunkOutcome::More => ".".to_owned(),
+                    ChunkOutcome::OutOfOrder => "?".to_owned(),
+                    ChunkOutcome::TooLarge => "!".to_owned(),
                 };
                 copies.iter().fold(told, |told, copy| format!("{told}-{}", copy.entry_id))
             })
@@ -160,14 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_joined_whatever_comes_between() {
+    fn interleaved_chunks_are_reassembled() {
         check("a0/3 a1/3 a2/3", ". . =a0a1a2");
         check("a0/2 b0/2 b1/2 a1/2", ". . =b0b1 =a0a1");
         check("a0/1", "=a0");
     }
 
     #[test]
-    fn what_is_sent_again_is_not_joined_twice() {
+    fn resent_chunks_are_not_appended_twice() {
         check("a0/3 a1/3 a1/3 a2/3", ". . ?-2 =a0a1a2");
         check("a0/3 a1/3 a0/3 a1/3 a2/3", ". . .-0-1 . =a0a1a2");
         check("a0/2 a1/2 a1/2", ". =a0a1 ?");

@@ -2,8 +2,8 @@
 
 mod acks;
 mod chunks;
-mod core;
-mod part;
+mod driver;
+mod state_machine;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,13 +17,13 @@ use rand::Rng;
 use tokio::sync::Notify;
 
 use self::acks::Grouping;
-use self::core::Rules;
-use self::part::{Part, Subscribing};
+use self::driver::{PartitionConsumer, SubscribeParams};
+use self::state_machine::PartitionConfig;
 use crate::client::{Client, random};
 use crate::error::{AckError, OpenError, ReceiveError, RequestError};
 use crate::message::{Message, MessageId};
 
-pub(crate) use self::core::Start;
+pub(crate) use self::state_machine::Start;
 
 /// The subscription type, which determines how messages are distributed among consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -81,7 +81,7 @@ pub struct ConsumerOptions {
     pub receiver_queue: u32,
     /// The limit on in-flight and buffered messages across all partitions. Each partition gets an equal share, but at
     /// least 1.
-    pub receiver_queue_of_all: u32,
+    pub total_receiver_queue: u32,
     /// How long acknowledgements are grouped before they are sent. Zero sends each one immediately.
     pub ack_delay: Duration,
     /// Whether to acknowledge individual messages of a batch to the server (batch index acknowledgement).
@@ -101,7 +101,7 @@ impl Default for ConsumerOptions {
             name: None,
             priority: 0,
             receiver_queue: 1000,
-            receiver_queue_of_all: 50_000,
+            total_receiver_queue: 50_000,
             ack_delay: Duration::from_millis(100),
             batch_index_ack: false,
             redelivery_delay: Duration::from_secs(60),
@@ -123,10 +123,10 @@ pub enum Acknowledged {
 /// Receives messages from one or more topics. Dropping a consumer closes it without waiting, so grouped
 /// acknowledgements may be lost and their messages redelivered.
 pub struct Consumer {
-    parts: Vec<Arc<Part>>,
+    partitions: Vec<Arc<PartitionConsumer>>,
     arrived: Arc<Notify>,
     /// The index of the partition that is polled first.
-    turn: AtomicUsize,
+    next_partition: AtomicUsize,
     is_shared: bool,
 }
 
@@ -159,7 +159,7 @@ impl Consumer {
             (Durability::NonDurable, InitialPosition::Latest) => Some(Start { id: Id::LATEST, inclusive: false }),
             (Durability::NonDurable, InitialPosition::Earliest) => Some(Start { id: Id::EARLIEST, inclusive: false }),
         });
-        let subscribing = Subscribing {
+        let subscribing = SubscribeParams {
             subscription: subscription.to_owned(),
             subscription_type: options.subscription_type,
             initial_position: options.initial_position,
@@ -170,11 +170,15 @@ impl Consumer {
         let arrived = Arc::new(Notify::new());
         let is_shared = options.subscription_type.is_shared();
         // From here on, a failure drops `consumer`, which closes the partitions that are already open.
-        let mut consumer =
-            Consumer { parts: Vec::new(), arrived: arrived.clone(), turn: AtomicUsize::new(0), is_shared };
-        let share = (options.receiver_queue_of_all / count).max(1);
+        let mut consumer = Consumer {
+            partitions: Vec::new(),
+            arrived: arrived.clone(),
+            next_partition: AtomicUsize::new(0),
+            is_shared,
+        };
+        let share = (options.total_receiver_queue / count).max(1);
         for (topic, part) in names.into_iter().zip(0..) {
-            let rules = Rules {
+            let rules = PartitionConfig {
                 topic: topic.as_str().into(),
                 part,
                 receiver_queue: options.receiver_queue.clamp(1, share),
@@ -183,7 +187,9 @@ impl Consumer {
                 is_shared,
                 max_message_bytes: LARGEST_PAYLOAD_BYTES,
             };
-            consumer.parts.push(Part::open(client, rules, start, subscribing.clone(), arrived.clone()).await?);
+            consumer
+                .partitions
+                .push(PartitionConsumer::open(client, rules, start, subscribing.clone(), arrived.clone()).await?);
         }
         Ok(consumer)
     }
@@ -194,7 +200,7 @@ impl Consumer {
     /// # Errors
     /// [`RequestError`] if the request fails; it can be retried.
     pub async fn last_message_id(&self) -> Result<Id, RequestError> {
-        match self.parts.first() {
+        match self.partitions.first() {
             Some(part) => part.last_message_id().await,
             None => Ok(Id::EARLIEST),
         }
@@ -202,7 +208,7 @@ impl Consumer {
 
     /// Returns the full names of the subscribed topics, with each partition listed separately.
     pub fn topics(&self) -> impl Iterator<Item = &str> {
-        self.parts.iter().map(|part| part.topic())
+        self.partitions.iter().map(|part| part.topic())
     }
 
     /// Waits for the next message. This method is cancellation safe.
@@ -225,12 +231,12 @@ impl Consumer {
 
     /// Returns the next message if one is already buffered.
     pub fn try_receive(&self) -> Option<Result<Message, ReceiveError>> {
-        let count = self.parts.len();
-        let first = self.turn.load(Ordering::Relaxed);
+        let count = self.partitions.len();
+        let first = self.next_partition.load(Ordering::Relaxed);
         for index in first..first + count {
-            if let Some(received) = self.parts[index % count].next() {
+            if let Some(received) = self.partitions[index % count].next() {
                 // The next call starts at the next partition, so that no partition starves.
-                self.turn.store((index + 1) % count, Ordering::Relaxed);
+                self.next_partition.store((index + 1) % count, Ordering::Relaxed);
                 return Some(received);
             }
         }
@@ -242,7 +248,7 @@ impl Consumer {
     /// # Errors
     /// [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn acknowledge(&self, id: MessageId) -> Result<(), AckError> {
-        self.part(id)?.acknowledge(id)
+        self.partition_of(id)?.acknowledge(id)
     }
 
     /// Acknowledges a message, flushes the current group, and waits for the server to confirm that it is stored.
@@ -250,7 +256,7 @@ impl Consumer {
     /// # Errors
     /// [`AckError::Request`] if the outcome is unknown; the message may be redelivered.
     pub async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
-        self.part(id)?.acknowledge_confirmed(id).await
+        self.partition_of(id)?.acknowledge_confirmed(id).await
     }
 
     /// Acknowledges a message and all earlier messages of its partition. The acknowledgement is sent with the next
@@ -262,7 +268,7 @@ impl Consumer {
         if self.is_shared {
             return Err(AckError::NotCumulative);
         }
-        self.part(id)?.acknowledge_cumulative(id)
+        self.partition_of(id)?.acknowledge_cumulative(id)
     }
 
     /// Acknowledges cumulatively and waits for the server to confirm that the acknowledgement is stored.
@@ -274,7 +280,7 @@ impl Consumer {
         if self.is_shared {
             return Err(AckError::NotCumulative);
         }
-        self.part(id)?.acknowledge_cumulative_confirmed(id).await
+        self.partition_of(id)?.acknowledge_cumulative_confirmed(id).await
     }
 
     /// Negatively acknowledges a message. The message and its whole batch are redelivered after the redelivery delay.
@@ -282,7 +288,7 @@ impl Consumer {
     /// # Errors
     /// [`AckError::Closed`], [`AckError::OtherTopic`].
     pub fn negative_acknowledge(&self, id: MessageId) -> Result<(), AckError> {
-        self.part(id)?.negative_acknowledge(id)
+        self.partition_of(id)?.negative_acknowledge(id)
     }
 
     /// Parses the output of [`MessageId::to_bytes`], which may come from an earlier consumer. Returns `None` if the id
@@ -300,12 +306,12 @@ impl Consumer {
 
     /// Returns whether all subscribed topics are terminated and their last messages have arrived.
     pub fn has_ended(&self) -> bool {
-        self.parts.iter().all(|part| part.has_ended())
+        self.partitions.iter().all(|part| part.has_ended())
     }
 
     /// Requests immediate redelivery of all unacknowledged messages.
     pub fn redeliver_unacknowledged(&self) {
-        self.parts.iter().for_each(|part| part.redeliver_all());
+        self.partitions.iter().for_each(|part| part.redeliver_all());
     }
 
     /// Deletes the subscription and closes the consumer.
@@ -321,7 +327,7 @@ impl Consumer {
     /// # Errors
     /// As [`unsubscribe`](Self::unsubscribe).
     pub async fn unsubscribe_all(&self) -> Result<(), AckError> {
-        for part in &self.parts {
+        for part in &self.partitions {
             part.unsubscribe().await?;
         }
         Ok(())
@@ -329,19 +335,19 @@ impl Consumer {
 
     /// Sends the pending acknowledgements and closes the consumer.
     pub async fn close(self) {
-        for part in &self.parts {
+        for part in &self.partitions {
             part.close().await;
         }
     }
 
-    fn part(&self, id: MessageId) -> Result<&Arc<Part>, AckError> {
-        self.parts.get(id.part as usize).ok_or(AckError::OtherTopic)
+    fn partition_of(&self, id: MessageId) -> Result<&Arc<PartitionConsumer>, AckError> {
+        self.partitions.get(id.part as usize).ok_or(AckError::OtherTopic)
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.parts.iter().for_each(|part| part.abandon());
+        self.partitions.iter().for_each(|part| part.abandon());
     }
 }
 

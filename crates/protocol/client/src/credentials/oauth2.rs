@@ -20,13 +20,13 @@ use super::plugin::{PluginError, file};
 pub(super) struct OAuth2 {
     issuer: String,
     /// The URL of the issuer's discovery document, which lists its endpoints.
-    about: String,
+    discovery_url: String,
     key: KeySource,
     audience: Option<String>,
     scope: Option<String>,
     tls: Option<ClientTls>,
     /// The cached token. The task that holds the lock fetches a token, while the others wait and then share it.
-    kept: Mutex<Option<Kept>>,
+    cached: Mutex<Option<CachedToken>>,
 }
 
 /// The source of the client id and secret. It is read again for each token request.
@@ -35,7 +35,7 @@ enum KeySource {
     Text(String),
 }
 
-struct Kept {
+struct CachedToken {
     token: String,
     until: Instant,
 }
@@ -48,12 +48,12 @@ struct KeyFile {
 }
 
 #[derive(Deserialize)]
-struct About {
+struct DiscoveryDocument {
     token_endpoint: String,
 }
 
 #[derive(Deserialize)]
-struct Granted {
+struct TokenResponse {
     access_token: String,
     /// The lifetime of the token in seconds.
     #[serde(default)]
@@ -61,7 +61,7 @@ struct Granted {
 }
 
 #[derive(Deserialize)]
-struct Denied {
+struct ErrorResponse {
     error: String,
     #[serde(default)]
     error_description: Option<String>,
@@ -69,9 +69,9 @@ struct Denied {
 
 const PLUGIN: &str = "oauth2";
 const EXPECTED: &str = "{\"issuerUrl\":\"https://…\",\"privateKey\":\"file:///PATH\",\"audience\":\"…\"}";
-const LIMITS: Limits = Limits { time: Duration::from_secs(30), answer_bytes: 1 << 20 };
+const LIMITS: Limits = Limits { time: Duration::from_secs(30), response_bytes: 1 << 20 };
 /// The lifetime assumed for a token whose response has no `expires_in`.
-const SHORT_LIFE: Duration = Duration::from_secs(60);
+const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 
 impl OAuth2 {
     pub(super) fn new(params: &BTreeMap<String, String>) -> Result<Self, PluginError> {
@@ -102,38 +102,39 @@ impl OAuth2 {
         };
         let wellknown =
             value("wellKnownMetadataPath").unwrap_or_else(|| "/.well-known/openid-configuration".to_owned());
-        let about = format!("{}/{}", issuer.trim_end_matches('/'), wellknown.trim_start_matches('/'));
+        let discovery_url = format!("{}/{}", issuer.trim_end_matches('/'), wellknown.trim_start_matches('/'));
         let key = KeySource::parse(&needed("privateKey")?)?;
         Ok(OAuth2 {
             issuer,
-            about,
+            discovery_url,
             key,
             audience: value("audience"),
             scope: value("scope"),
             tls,
-            kept: Mutex::default(),
+            cached: Mutex::default(),
         })
     }
 
     /// Returns a token that is not about to expire. A cached token equal to `rejected` is replaced.
-    pub(super) async fn token(&self, spent: Option<&[u8]>) -> Result<String, CredentialsError> {
-        let mut kept = self.kept.lock().await;
-        let is_good = |kept: &&Kept| Instant::now() < kept.until && Some(kept.token.as_bytes()) != spent;
+    pub(super) async fn token(&self, rejected: Option<&[u8]>) -> Result<String, CredentialsError> {
+        let mut kept = self.cached.lock().await;
+        let is_good = |kept: &&CachedToken| Instant::now() < kept.until && Some(kept.token.as_bytes()) != rejected;
         if let Some(kept) = kept.as_ref().filter(is_good) {
             return Ok(kept.token.clone());
         }
         let asked_at = Instant::now();
-        let Granted { access_token: token, expires_in } = self.fetch().await?;
-        let life = expires_in.map_or(SHORT_LIFE, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
+        let TokenResponse { access_token: token, expires_in } = self.fetch().await?;
+        let life =
+            expires_in.map_or(DEFAULT_TOKEN_LIFETIME, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
         // Stop using a token in the last tenth of its lifetime, when it could expire in transit.
-        *kept = Some(Kept { token: token.clone(), until: asked_at + life * 9 / 10 });
+        *kept = Some(CachedToken { token: token.clone(), until: asked_at + life * 9 / 10 });
         Ok(token)
     }
 
-    async fn fetch(&self) -> Result<Granted, CredentialsError> {
+    async fn fetch(&self) -> Result<TokenResponse, CredentialsError> {
         let key = self.key.read()?;
-        let (status, about) = self.ask(Request::get(&self.about)).await?;
-        let about: Option<About> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
+        let (status, about) = self.send(Request::get(&self.discovery_url)).await?;
+        let about: Option<DiscoveryDocument> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
         let about = about.ok_or_else(|| {
             self.refused(format!("its discovery document is unavailable or has no token_endpoint ({status})"))
         })?;
@@ -155,21 +156,21 @@ impl OAuth2 {
         }
         let mut request = Request { method: Method::POST, body: form.into(), ..Request::get(&endpoint) };
         request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
-        let (status, answer) = self.ask(request).await?;
+        let (status, answer) = self.send(request).await?;
         if !status.is_success() {
-            let denied: Option<Denied> = serde_json::from_slice(&answer).ok();
-            let reason = denied.map(|Denied { error, error_description }| match error_description {
+            let denied: Option<ErrorResponse> = serde_json::from_slice(&answer).ok();
+            let reason = denied.map(|ErrorResponse { error, error_description }| match error_description {
                 Some(description) => format!("{error}, {description}"),
                 None => error,
             });
             return Err(self.refused(reason.unwrap_or_else(|| status.to_string())));
         }
-        let granted: Option<Granted> = serde_json::from_slice(&answer).ok();
+        let granted: Option<TokenResponse> = serde_json::from_slice(&answer).ok();
         let granted = granted.filter(|granted| !granted.access_token.is_empty());
         granted.ok_or_else(|| self.refused("its response contains no access_token".to_owned()))
     }
 
-    async fn ask(&self, mut request: Request<'_>) -> Result<(StatusCode, bytes::Bytes), CredentialsError> {
+    async fn send(&self, mut request: Request<'_>) -> Result<(StatusCode, bytes::Bytes), CredentialsError> {
         request.headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
         let answer = http_client::send(request, LIMITS, self.tls.as_ref()).await;
         let failed = |source| CredentialsError::Issuer { issuer: self.issuer.clone(), source: Arc::new(source) };

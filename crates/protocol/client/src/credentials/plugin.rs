@@ -10,7 +10,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::oauth2::OAuth2;
-use super::{Credentials, Proof, TokenSource};
+use super::{AuthMethod, Credentials, TokenSource};
 
 /// An error in an authentication plugin's name or parameters. It never includes parameter values, because they are
 /// secret.
@@ -45,15 +45,15 @@ impl Credentials {
         let params = params.trim();
         let class = plugin.trim().rsplit('.').next().unwrap_or_default();
         let proof = match class.to_ascii_lowercase().as_str() {
-            "" | "none" | "authenticationdisabled" => Proof::Nothing,
-            "token" | "authenticationtoken" => Proof::Token(token(params)?),
+            "" | "none" | "authenticationdisabled" => AuthMethod::Nothing,
+            "token" | "authenticationtoken" => AuthMethod::Token(token(params)?),
             "basic" | "authenticationbasic" => {
                 let params = pairs(params);
                 let value = |missing: &'static str| {
                     let lacking = || PluginError::Missing { plugin: "basic", missing, expected: BASIC };
                     params.get(missing).cloned().ok_or_else(lacking)
                 };
-                Proof::Basic { user: value("userId")?, password: value("password")? }
+                AuthMethod::Basic { user: value("userId")?, password: value("password")? }
             }
             "tls" | "authenticationtls" => {
                 let params = pairs(params);
@@ -61,9 +61,9 @@ impl Credentials {
                     let lacking = || PluginError::Missing { plugin: "tls", missing, expected: TLS };
                     params.get(missing).filter(|path| !path.is_empty()).map(PathBuf::from).ok_or_else(lacking)
                 };
-                Proof::Certificate(tls::Identity { certificates: file("tlsCertFile")?, key: file("tlsKeyFile")? })
+                AuthMethod::Certificate(tls::Identity { certificates: file("tlsCertFile")?, key: file("tlsKeyFile")? })
             }
-            "oauth2" | "authenticationoauth2" => Proof::OAuth2(Box::new(OAuth2::new(&pairs(params))?)),
+            "oauth2" | "authenticationoauth2" => AuthMethod::OAuth2(Box::new(OAuth2::new(&pairs(params))?)),
             "authenticationkeystoretls" => {
                 let way_out = "convert the certificate and key to PEM (`keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`), and use the `tls` authentication plugin";
                 return Err(PluginError::KeyStore { plugin: plugin.to_owned(), way_out });

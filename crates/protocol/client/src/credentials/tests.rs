@@ -11,15 +11,15 @@ use super::Credentials;
 const CLASSES: &str = "org.apache.pulsar.client.impl.auth.";
 
 /// Returns the authentication method and data that `CONNECT` would carry, or the error message.
-async fn shown(plugin: &str, params: &str) -> Result<(&'static str, String), String> {
+async fn method_and_data(plugin: &str, params: &str) -> Result<(&'static str, String), String> {
     let credentials = Credentials::from_plugin(plugin, params).map_err(|error| error.to_string())?;
     assert_eq!(format!("{credentials:?}"), format!("Credentials({})", credentials.method()));
-    let data = credentials.shown(None).await.map_err(|error| error.to_string())?;
+    let data = credentials.auth_data(None).await.map_err(|error| error.to_string())?;
     Ok((credentials.method(), String::from_utf8(data.to_vec()).unwrap()))
 }
 
 #[tokio::test]
-async fn plugins_and_what_they_show() {
+async fn plugins_produce_the_expected_method_and_data() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a token");
     std::fs::write(&path, "a.b.c\n").unwrap();
@@ -52,7 +52,7 @@ async fn plugins_and_what_they_show() {
         (&*class("AuthenticationKeyStoreTls"), "", Err("keytool")),
         (&*class("AuthenticationAthenz"), "", Err("expected token, basic, tls or oauth2")),
     ] {
-        match (shown(plugin, params).await, expected) {
+        match (method_and_data(plugin, params).await, expected) {
             (Ok((method, data)), Ok(expected)) => assert_eq!((method, &*data), expected, "{plugin} {params}"),
             (Err(error), Err(expected)) => assert!(error.contains(expected), "{plugin} {params}: {error}"),
             (got, expected) => panic!("{plugin} {params}: {got:?} instead of {expected:?}"),
@@ -61,7 +61,7 @@ async fn plugins_and_what_they_show() {
 }
 
 #[tokio::test]
-async fn over_http_they_are_a_header() {
+async fn credentials_map_to_an_authorization_header() {
     for (plugin, params, expected) in [
         ("", "", None),
         ("token", "a.b.c", Some("Bearer a.b.c")),
@@ -125,32 +125,32 @@ fn client_of(issuer: &str, folder: &tempfile::TempDir) -> Credentials {
 }
 
 #[tokio::test]
-async fn tokens_of_an_issuer_are_kept_while_they_hold() {
+async fn oauth2_tokens_are_cached_while_valid() {
     let folder = tempfile::tempdir().unwrap();
     let (url, granted) = issuer(3600, None).await;
     let credentials = client_of(&url, &folder);
-    let (one, two) = tokio::join!(credentials.shown(None), credentials.shown(None));
+    let (one, two) = tokio::join!(credentials.auth_data(None), credentials.auth_data(None));
     assert_eq!((&*one.unwrap(), &*two.unwrap(), credentials.method()), (&b"1"[..], &b"1"[..], "token"));
     // A rejected token is replaced. A second caller that reports the same rejection shares the replacement.
-    assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
-    assert_eq!(credentials.shown(Some(b"1")).await.unwrap(), "2");
+    assert_eq!(credentials.auth_data(Some(b"1")).await.unwrap(), "2");
+    assert_eq!(credentials.auth_data(Some(b"1")).await.unwrap(), "2");
     assert_eq!(granted.load(Ordering::Relaxed), 2);
     let (url, _) = issuer(0, None).await;
     let credentials = client_of(&url, &folder);
     for expected in ["1", "2"] {
-        assert_eq!(credentials.shown(None).await.unwrap(), expected.as_bytes());
+        assert_eq!(credentials.auth_data(None).await.unwrap(), expected.as_bytes());
     }
 }
 
 #[tokio::test]
-async fn an_issuer_that_refuses_says_why() {
+async fn an_oauth2_rejection_includes_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     for (denied, expected) in [
         ("{\"error\":\"invalid_client\",\"error_description\":\"who?\"}", "gave no token: invalid_client, who?"),
         ("no JSON", "gave no token: 401 Unauthorized"),
     ] {
         let (url, _) = issuer(0, Some(denied)).await;
-        let error = client_of(&url, &folder).shown(None).await.unwrap_err().to_string();
+        let error = client_of(&url, &folder).auth_data(None).await.unwrap_err().to_string();
         assert!(error.ends_with(expected) && !error.contains("s&t"), "{error}");
     }
 }

@@ -8,7 +8,7 @@ use pulsar_proto::proto::{CommandSend, MessageMetadata};
 /// Encodes the part of the frame that precedes `payload`, including the checksum over metadata and payload.
 pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]) -> Bytes {
     let metadata_len = metadata.encoded_len();
-    let mut out = BytesMut::with_capacity(COMMAND_ROOM + BLOCK_HEAD_LEN + metadata_len);
+    let mut out = BytesMut::with_capacity(MAX_COMMAND_BYTES + BLOCK_HEAD_LEN + metadata_len);
     encode_payload_command(send, BLOCK_HEAD_LEN + metadata_len + payload.len(), &mut out);
     out.extend_from_slice(&CHECKSUM_MAGIC);
     let checksum_at = out.len();
@@ -21,7 +21,7 @@ pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]
 }
 
 /// An upper bound on the size of a SEND command with its size fields, in bytes.
-const COMMAND_ROOM: usize = 64;
+const MAX_COMMAND_BYTES: usize = 64;
 
 /// The combined length of the magic, checksum and metadata size fields.
 const BLOCK_HEAD_LEN: usize = 2 + 4 + 4;
@@ -36,7 +36,7 @@ mod tests {
     use super::head;
 
     #[test]
-    fn a_frame_is_one_that_servers_take() {
+    fn header_and_payload_form_a_valid_frame() {
         let metadata = MessageMetadata {
             producer_name: "p".to_owned(),
             sequence_id: 7,

@@ -1,9 +1,9 @@
 //! Producers. Each partition has one state machine and one driver that keeps it connected.
 
 mod block;
-mod core;
-mod part;
+mod driver;
 mod routing;
+mod state_machine;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use rand::Rng;
 use tokio::sync::futures::Notified;
 use tokio::sync::oneshot;
 
-use self::core::{Refused, Rules};
-use self::part::Part;
+use self::driver::PartitionProducer;
 use self::routing::Router;
+use self::state_machine::{PartitionConfig, PushError};
 use crate::client::{Client, random};
 use crate::error::{OpenError, SendError};
 use crate::message::OutgoingMessage;
 
-pub use self::core::Batching;
 pub use self::routing::Routing;
+pub use self::state_machine::Batching;
 
 /// The settings of a [`Producer`].
 #[derive(Clone)]
@@ -87,7 +87,7 @@ pub struct Receipt {
 /// Sends messages to one topic. Dropping a producer abandons its pending messages; [`close`](Self::close) flushes them
 /// first.
 pub struct Producer {
-    parts: Vec<Arc<Part>>,
+    parts: Vec<Arc<PartitionProducer>>,
     router: Mutex<Router>,
 }
 
@@ -108,7 +108,7 @@ impl Producer {
         let mut producer = Producer { parts: Vec::new(), router: Mutex::new(router) };
         let max_pending_bytes = options.max_pending_bytes / topics.len().max(1);
         for (index, topic) in topics.into_iter().enumerate() {
-            let rules = Rules {
+            let rules = PartitionConfig {
                 producer_id: client.new_id(),
                 partition: topic.partition_index().map_or(-1, |index| i32::try_from(index).unwrap_or(-1)),
                 batching: options.batching,
@@ -117,7 +117,7 @@ impl Producer {
                 max_pending_bytes,
                 send_timeout: options.send_timeout,
             };
-            let part = Part::open(client, topic, index as u32, rules, &options).await?;
+            let part = PartitionProducer::open(client, topic, index as u32, rules, &options).await?;
             producer.parts.push(part);
         }
         Ok(producer)
@@ -161,25 +161,25 @@ impl Producer {
             [only] => only,
             all => &all[self.router.lock().partition(message.key.as_deref()) as usize],
         };
-        let mut room = None;
+        let mut capacity_freed = None;
         loop {
             match part.push(message, waiter) {
                 Ok(pushed) => {
-                    if pushed.let_others_run {
+                    if pushed.should_yield {
                         tokio::task::yield_now().await;
                     }
                     return Ok(pushed.sequence_id);
                 }
-                Err(Refused::Error(error)) => return Err(error),
-                Err(Refused::Full(back)) => (message, waiter) = *back,
+                Err(PushError::Error(error)) => return Err(error),
+                Err(PushError::Full(back)) => (message, waiter) = *back,
             }
             self.router.lock().end_turn();
-            if let Some(room) = room.take() {
-                let room: Notified<'_> = room;
-                room.await;
+            if let Some(capacity_freed) = capacity_freed.take() {
+                let capacity_freed: Notified<'_> = capacity_freed;
+                capacity_freed.await;
             }
             // Register before trying again, so that capacity freed in between is not missed.
-            room = Some(part.room());
+            capacity_freed = Some(part.capacity_freed());
         }
     }
 

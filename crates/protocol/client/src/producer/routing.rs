@@ -57,7 +57,7 @@ mod tests {
     use super::{Router, Routing};
 
     #[test]
-    fn turns_are_as_long_as_a_batch() {
+    fn round_robin_switches_partition_after_each_batch() {
         let mut router = Router::new(Routing::RoundRobin, 3, 4, 2);
         let got: Vec<u32> = (0..7).map(|_| router.partition(None)).collect();
         assert_eq!(got, [1, 1, 2, 2, 0, 0, 1]);

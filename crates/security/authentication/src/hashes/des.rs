@@ -15,8 +15,8 @@ pub(super) fn value(char: u8) -> Option<u8> {
 
 /// Hashes `password` with the salt in the first two characters of `stored`. Only the low seven bits of the first eight
 /// bytes of the password count.
-pub(super) fn hash(password: &[u8], kept: &str) -> String {
-    let salt: Vec<u8> = kept.bytes().take(2).collect();
+pub(super) fn hash(password: &[u8], stored: &str) -> String {
+    let salt: Vec<u8> = stored.bytes().take(2).collect();
     let mut expansion = EXPANSION;
     for (at, char) in salt.iter().enumerate() {
         let bits = value(*char).unwrap_or(0);

@@ -16,7 +16,7 @@ struct Mock {
     url: String,
     keys: Arc<std::sync::Mutex<Vec<(String, EcdsaKeyPair)>>>,
     /// The number of requests for the issuer's keys.
-    asked: Arc<AtomicUsize>,
+    key_requests: Arc<AtomicUsize>,
 }
 
 fn key_pair() -> EcdsaKeyPair {
@@ -31,7 +31,7 @@ impl Mock {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (called, own) = (called.unwrap_or(&url).to_owned(), url.clone());
         let (keys, asked) = (Arc::new(std::sync::Mutex::new(Vec::new())), Arc::new(AtomicUsize::new(0)));
-        let mock = Mock { url, keys: Arc::clone(&keys), asked: Arc::clone(&asked) };
+        let mock = Mock { url, keys: Arc::clone(&keys), key_requests: Arc::clone(&asked) };
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
                 let mut request = [0; 4096];
@@ -50,11 +50,11 @@ impl Mock {
                 socket.write_all(answer.as_bytes()).await.unwrap();
             }
         });
-        mock.exchange("first");
+        mock.rotate_key("first");
         mock
     }
 
-    fn exchange(&self, id: &str) {
+    fn rotate_key(&self, id: &str) {
         *self.keys.lock().unwrap() = vec![(id.to_owned(), key_pair())];
     }
 
@@ -62,7 +62,7 @@ impl Mock {
         OpenIdSettings {
             issuers: vec![self.url.clone()],
             audiences: vec!["us".to_owned()],
-            must_be_encrypted: false,
+            require_https: false,
             ..Default::default()
         }
     }
@@ -88,7 +88,7 @@ async fn outcome(open_id: &OpenId, token: &str) -> Result<String, String> {
 const FAR: u64 = 10_000_000_000;
 
 #[tokio::test]
-async fn tokens_of_allowed_issuers_hold() {
+async fn tokens_of_allowed_issuers_are_accepted() {
     let mock = Mock::start(None).await;
     let open_id = OpenId::new(&mock.settings()).unwrap();
     let header = |kid: &str| json!({ "alg": "ES256", "kid": kid });
@@ -117,21 +117,21 @@ async fn tokens_of_allowed_issuers_hold() {
         assert_eq!(outcome(&open_id, &token).await, expected.map(str::to_owned).map_err(str::to_owned), "{token}");
     }
     // Unknown key ids do not cause repeated requests to the issuer.
-    assert_eq!(mock.asked.load(SeqCst), 1);
+    assert_eq!(mock.key_requests.load(SeqCst), 1);
     let forged = mock.token(header("first"), ours.clone());
-    mock.exchange("first");
+    mock.rotate_key("first");
     let another = "the token is signed with another key, or was changed";
     assert_eq!(outcome(&open_id, &mock.token(header("first"), ours)).await, Err(another.to_owned()));
     assert_eq!(outcome(&open_id, &forged).await, Ok("reader".to_owned()));
 }
 
 #[tokio::test]
-async fn keys_are_changed_over() {
+async fn rotated_keys_are_fetched() {
     let mock = Mock::start(None).await;
-    let upkeep = Upkeep { unknown_key: Duration::ZERO, ..OpenIdSettings::default().upkeep };
-    let open_id = OpenId::new(&OpenIdSettings { upkeep, ..mock.settings() }).unwrap();
+    let key_cache = KeyCacheSettings { unknown_key: Duration::ZERO, ..OpenIdSettings::default().key_cache };
+    let open_id = OpenId::new(&OpenIdSettings { key_cache, ..mock.settings() }).unwrap();
     for id in ["first", "second"] {
-        mock.exchange(id);
+        mock.rotate_key(id);
         let claims = json!({ "iss": mock.url, "aud": ["them", "us"], "sub": "reader", "exp": FAR });
         let token = mock.token(json!({ "alg": "ES256", "kid": id }), claims);
         assert_eq!(outcome(&open_id, &token).await, Ok("reader".to_owned()), "{id}");
@@ -144,11 +144,11 @@ async fn keys_are_changed_over() {
 }
 
 #[test]
-fn when_an_issuer_is_asked() {
+fn keys_are_fetched_when_stale_or_unknown() {
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
     let ago = |seconds: Option<u64>| seconds.map(|seconds| now - Duration::from_secs(seconds));
     let seconds = Duration::from_secs;
-    let upkeep = Upkeep { refresh: seconds(1000), expiry: seconds(2000), unknown_key: seconds(300) };
+    let settings = KeyCacheSettings { refresh: seconds(1000), expiry: seconds(2000), unknown_key: seconds(300) };
     let point = [4; 65];
     // Columns: seconds since the last fetch and since the last attempt; whether a known and an unknown key id cause a
     // fetch; whether the keys are usable.
@@ -164,14 +164,18 @@ fn when_an_issuer_is_asked() {
         (Some(2000), Some(5), false, false, false),
     ] {
         let key = IssuedKey { id: "known".to_owned(), algorithm: None, key: Key::P256(point.to_vec()) };
-        let kept = Kept { keys: [key].into(), fetched: ago(fetched), tried: ago(tried) };
-        let asked = ["known", "unknown"].map(|id| kept.is_to_be_fetched(&upkeep, id, now));
-        assert_eq!((asked, !kept.usable(&upkeep, now).is_empty()), ([known, unknown], usable), "{fetched:?} {tried:?}");
+        let cached = CachedKeys { keys: [key].into(), fetched: ago(fetched), tried: ago(tried) };
+        let asked = ["known", "unknown"].map(|id| cached.needs_fetch(&settings, id, now));
+        assert_eq!(
+            (asked, !cached.usable(&settings, now).is_empty()),
+            ([known, unknown], usable),
+            "{fetched:?} {tried:?}"
+        );
     }
 }
 
 #[test]
-fn settings_that_cannot_be_meant() {
+fn invalid_settings_are_rejected() {
     let settings = |issuers: &[&str], audiences: &[&str]| OpenIdSettings {
         issuers: issuers.iter().map(|name| (*name).to_owned()).collect(),
         audiences: audiences.iter().map(|name| (*name).to_owned()).collect(),
@@ -187,11 +191,11 @@ fn settings_that_cannot_be_meant() {
 }
 
 #[test]
-fn keys_come_as_safely_as_the_word_of_where_they_are() {
+fn an_https_issuer_must_serve_its_keys_over_https() {
     for (issuer, keys, is_followed) in
         [("https://a", "https://b", true), ("https://a", "http://a", false), ("http://a", "http://a", true)]
     {
-        let about = About { issuer: issuer.to_owned(), jwks_uri: keys.to_owned() };
-        assert_eq!(about.place_of_keys(issuer).is_ok(), is_followed, "{issuer} {keys}");
+        let about = DiscoveryDocument { issuer: issuer.to_owned(), jwks_uri: keys.to_owned() };
+        assert_eq!(about.jwks_url(issuer).is_ok(), is_followed, "{issuer} {keys}");
     }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use super::{CheckingKey, SigningKey, new_key_pair, new_secret_key};
+use super::{SigningKey, VerifyingKey, new_key_pair, new_secret_key};
 
-fn original(kind: &str, algorithm: &str) -> &'static str {
+fn pulsar_fixture(kind: &str, algorithm: &str) -> &'static str {
     let rows = include_str!("original.tsv").lines().filter(|line| !line.starts_with('#'));
     let mut rows = rows.map(|line| line.split('\t').collect::<Vec<_>>());
     rows.find(|row| row[..2] == [kind, algorithm]).unwrap()[2]
@@ -16,15 +16,15 @@ fn original(kind: &str, algorithm: &str) -> &'static str {
 const NOON: Duration = Duration::from_secs(1_798_148_706);
 
 #[test]
-fn tokens_are_those_of_the_original_byte_for_byte() {
-    let secret = SigningKey::secret(original("key", "secret")).unwrap();
+fn tokens_match_pulsar_byte_for_byte() {
+    let secret = SigningKey::secret(pulsar_fixture("key", "secret")).unwrap();
     let headers = [("kid", "7"), ("b", "x")].map(|(name, value)| (name.to_owned(), value.to_owned()));
     assert_eq!(
         secret.sign("a-b", Some(UNIX_EPOCH + NOON + Duration::from_millis(999)), &headers).unwrap(),
         "eyJraWQiOiI3IiwiYiI6IngiLCJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhLWIiLCJleHAiOjE3OTgxNDg3MDZ9.\
          gnITA30c0s4-dc9ISSsNemwyrggSLn4LRIFN3LuPvtA"
     );
-    let rsa = SigningKey::private(original("key", "RS256")).unwrap();
+    let rsa = SigningKey::private(pulsar_fixture("key", "RS256")).unwrap();
     assert_eq!(
         rsa.sign("reader", None, &[]).unwrap(),
         "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJyZWFkZXIifQ.DbaG5kE49s7unLkn7JJK8EZAzN9qAZic0fLOLoGKG3qNhj9Doml8VG_cXzfGjUOgoC8HLhT5kX_b\
@@ -36,24 +36,28 @@ fn tokens_are_those_of_the_original_byte_for_byte() {
 
 /// Covers keys from Pulsar, whose elliptic curve keys omit the public key, and keys that Hulse generated.
 #[test]
-fn what_is_signed_holds_until_it_ends() {
+fn signed_tokens_are_valid_until_they_expire() {
     let mut pairs = Vec::new();
     for algorithm in ["RS256", "ES256", "ES384"] {
-        pairs.push((algorithm, original("key", algorithm).to_owned(), original("public", algorithm).to_owned()));
+        pairs.push((
+            algorithm,
+            pulsar_fixture("key", algorithm).to_owned(),
+            pulsar_fixture("public", algorithm).to_owned(),
+        ));
     }
     for algorithm in ["RS256", "ES256", "ES384", "ES512"] {
         let own = new_key_pair(algorithm).unwrap();
         pairs.push((algorithm, BASE64_STANDARD.encode(own.private), BASE64_STANDARD.encode(own.public)));
     }
-    let mut keys: Vec<(&str, SigningKey, CheckingKey)> = pairs
+    let mut keys: Vec<(&str, SigningKey, VerifyingKey)> = pairs
         .iter()
         .map(|(algorithm, private, public)| {
-            (*algorithm, SigningKey::private(private).unwrap(), CheckingKey::public(public).unwrap())
+            (*algorithm, SigningKey::private(private).unwrap(), VerifyingKey::public(public).unwrap())
         })
         .collect();
     for algorithm in ["HS256", "HS384", "HS512"] {
         let key = format!("data:;base64,{}", BASE64_STANDARD.encode(new_secret_key(algorithm).unwrap()));
-        keys.push((algorithm, SigningKey::secret(&key).unwrap(), CheckingKey::secret(&key).unwrap()));
+        keys.push((algorithm, SigningKey::secret(&key).unwrap(), VerifyingKey::secret(&key).unwrap()));
     }
     let end = UNIX_EPOCH + NOON;
     for (index, (algorithm, signing, checking)) in keys.iter().enumerate() {
@@ -71,8 +75,8 @@ fn what_is_signed_holds_until_it_ends() {
 }
 
 #[test]
-fn keys_that_are_none() {
-    let (rsa, public) = (original("key", "RS256"), original("public", "RS256"));
+fn invalid_keys_are_rejected() {
+    let (rsa, public) = (pulsar_fixture("key", "RS256"), pulsar_fixture("public", "RS256"));
     for (made, expected) in [
         (SigningKey::secret("AAAA").err(), "too short"),
         (SigningKey::private(public).err(), "not a private key"),
@@ -80,7 +84,7 @@ fn keys_that_are_none() {
         (SigningKey::private("keys").err(), "file that does not exist"),
         (SigningKey::private("/no/such/key").err(), "cannot read the key"),
         (SigningKey::private("/no/such.key").err(), "cannot read the key"),
-        (CheckingKey::public(rsa).err(), "not a public key"),
+        (VerifyingKey::public(rsa).err(), "not a public key"),
         (new_secret_key("RS256").err(), "expected HS256"),
         (new_key_pair("HS256").err(), "expected RS256"),
     ] {
@@ -90,15 +94,18 @@ fn keys_that_are_none() {
 }
 
 #[test]
-fn an_algorithm_that_is_asked_for_signs_or_is_refused() {
+fn a_requested_algorithm_must_fit_the_key() {
     let secret = format!("data:,{}", "k".repeat(48));
     for (kind, fitting) in
         [("secret", "HS256 HS384"), ("RS256", "RS256 RS384 RS512 PS256 PS384 PS512"), ("ES384", "ES384")]
     {
         for algorithm in "HS256 HS384 HS512 RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 ES512".split(' ') {
             let (signing, checking) = match kind {
-                "secret" => (SigningKey::secret(&secret), CheckingKey::secret(&secret)),
-                _ => (SigningKey::private(original("key", kind)), CheckingKey::public(original("public", kind))),
+                "secret" => (SigningKey::secret(&secret), VerifyingKey::secret(&secret)),
+                _ => (
+                    SigningKey::private(pulsar_fixture("key", kind)),
+                    VerifyingKey::public(pulsar_fixture("public", kind)),
+                ),
             };
             let (signing, checking) = (signing.unwrap().using(algorithm), checking.unwrap());
             assert_eq!(

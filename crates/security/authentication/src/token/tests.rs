@@ -13,7 +13,7 @@ fn secret() -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn of_original(kind: &str, algorithm: &str) -> &'static str {
+fn pulsar_fixture(kind: &str, algorithm: &str) -> &'static str {
     let lines = include_str!("original.tsv").lines().map(|line| line.split('\t').collect::<Vec<_>>());
     lines.into_iter().find(|line| line.get(..2) == Some(&[kind, algorithm][..])).unwrap()[2]
 }
@@ -23,12 +23,12 @@ fn with_secret() -> TokenSettings {
 }
 
 fn with_public(algorithm: &str) -> TokenSettings {
-    TokenSettings { public_key: of_original("key", algorithm).to_owned(), ..Default::default() }
+    TokenSettings { public_key: pulsar_fixture("key", algorithm).to_owned(), ..Default::default() }
 }
 
 fn check(settings: &TokenSettings, token: impl AsRef<[u8]>) -> Result<String, String> {
     let now = UNIX_EPOCH + Duration::from_secs(NOW);
-    let found = Tokens::new(settings).unwrap().check(token.as_ref(), now);
+    let found = TokenProvider::new(settings).unwrap().check(token.as_ref(), now);
     found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string())
 }
 
@@ -44,7 +44,7 @@ fn sign_claims(claims: &str) -> String {
 }
 
 #[test]
-fn what_the_original_has_signed_holds() {
+fn tokens_signed_by_pulsar_are_accepted() {
     let cases = [
         (with_secret(), &["HS256", "HS384", "HS512"][..]),
         (with_public("RS256"), &["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"]),
@@ -54,23 +54,23 @@ fn what_the_original_has_signed_holds() {
     ];
     for (settings, algorithms) in &cases {
         for algorithm in *algorithms {
-            let token = of_original("token", algorithm);
+            let token = pulsar_fixture("token", algorithm);
             assert_eq!(check(settings, token).as_deref(), Ok("reader"), "{algorithm}");
             assert_eq!(check(settings, format!(" {token}\n")).as_deref(), Ok("reader"), "{algorithm}");
         }
         for (other, _) in cases.iter().filter(|(_, others)| others != algorithms) {
             for algorithm in *algorithms {
                 let error = "the token's algorithm does not match the key";
-                assert_eq!(check(other, of_original("token", algorithm)), Err(error.to_owned()), "{algorithm}");
+                assert_eq!(check(other, pulsar_fixture("token", algorithm)), Err(error.to_owned()), "{algorithm}");
             }
         }
     }
 }
 
 #[test]
-fn forged_and_damaged_tokens() {
+fn forged_and_corrupt_tokens_are_rejected() {
     let secret_key = source::decode(&secret()).unwrap();
-    let public_key = source::decode(of_original("key", "RS256")).unwrap();
+    let public_key = source::decode(pulsar_fixture("key", "RS256")).unwrap();
     let (good, claims) = (sign_claims(r#"{"sub":"reader"}"#), r#"{"sub":"admin"}"#);
     let (signed, signature) = good.rsplit_once('.').unwrap();
     let (header, _) = signed.split_once('.').unwrap();
@@ -111,7 +111,7 @@ fn forged_and_damaged_tokens() {
     assert_eq!(check(&with_public("RS256"), forged), Err(wrong_algorithm.to_owned()));
     let short = TokenSettings { secret_key: source_of(&secret_key[..32]), ..Default::default() };
     let weak = "the key is too short for the token's algorithm";
-    assert_eq!(check(&short, of_original("token", "HS512")), Err(weak.to_owned()));
+    assert_eq!(check(&short, pulsar_fixture("token", "HS512")), Err(weak.to_owned()));
     assert_eq!(check(&with_secret(), [0xff, b'.', b'.']), Err("the token is not valid UTF-8".to_owned()));
 }
 
@@ -170,10 +170,10 @@ fn claims() {
 }
 
 #[test]
-fn keys_in_the_forms_that_people_have() {
+fn public_keys_are_read_as_der_and_pem() {
     let folder = tempfile::tempdir().unwrap();
     let (der, pem) = (folder.path().join("public.key"), folder.path().join("public.pem"));
-    let key = of_original("key", "RS256");
+    let key = pulsar_fixture("key", "RS256");
     std::fs::write(&der, source::decode(key).unwrap()).unwrap();
     std::fs::write(
         &pem,
@@ -183,15 +183,15 @@ fn keys_in_the_forms_that_people_have() {
     for path in [der, pem] {
         for public_key in [path.display().to_string(), format!("file://{}", path.display())] {
             let settings = TokenSettings { public_key, ..Default::default() };
-            assert_eq!(check(&settings, of_original("token", "RS256")).as_deref(), Ok("reader"), "{path:?}");
+            assert_eq!(check(&settings, pulsar_fixture("token", "RS256")).as_deref(), Ok("reader"), "{path:?}");
         }
     }
 }
 
 #[test]
-fn settings_that_cannot_be_meant() {
+fn invalid_settings_are_rejected() {
     let explicit = |algorithm: &str| TokenSettings { public_algorithm: algorithm.into(), ..with_public("ES256") };
-    assert!(Tokens::new(&explicit("es256")).is_ok());
+    assert!(TokenProvider::new(&explicit("es256")).is_ok());
     for (settings, expected) in [
         (TokenSettings::default(), "tokenSecretKey or tokenPublicKey is needed by AuthenticationProviderToken"),
         (TokenSettings { secret_key: "/nowhere/key".into(), ..Default::default() }, "cannot read tokenSecretKey"),
@@ -212,13 +212,13 @@ fn settings_that_cannot_be_meant() {
             "tokenAudience is needed by tokenAudienceClaim",
         ),
     ] {
-        assert_eq!(Tokens::new(&settings).err().unwrap().to_string(), expected);
+        assert_eq!(TokenProvider::new(&settings).err().unwrap().to_string(), expected);
     }
 }
 
 #[test]
-fn nothing_but_the_signed_token_holds() {
-    let tokens = Tokens::new(&with_secret()).unwrap();
+fn any_change_to_a_token_invalidates_it() {
+    let tokens = TokenProvider::new(&with_secret()).unwrap();
     let now = UNIX_EPOCH + Duration::from_secs(NOW);
     let good = sign_claims(r#"{"sub":"reader"}"#);
     proptest!(|(at in 0..good.len(), byte in 0x21..0x7fu8, any: Vec<u8>)| {

@@ -43,7 +43,7 @@ fn caller(who: &str) -> Caller {
 
 fn decide(
     who: &str,
-    right: Right,
+    permission: Permission,
     topic: &str,
     subscription: &str,
     wildcards: bool,
@@ -51,34 +51,34 @@ fn decide(
 ) -> Result<(), Denied> {
     let stored = Stored::new(prefix);
     let topic = TopicName::parse(&format!("t/n/{topic}")).unwrap();
-    let facts = Facts {
+    let facts = ResourceContext {
         tenant: Some(&stored.tenant),
         grants: Some(&stored.grants),
         is_system_topic: topic.local_name().starts_with("__"),
         topic: Some(&topic),
         subscription: Some(subscription).filter(|name| !name.is_empty()),
     };
-    settings(wildcards).decide(&caller(who), right, facts)
+    settings(wildcards).decide(&caller(who), permission, facts)
 }
 
 /// Checks that, of the six standard roles, exactly those in `yes` have the permission.
-fn check(right: Right, topic: &str, yes: &str) {
+fn check(permission: Permission, topic: &str, yes: &str) {
     for who in ["nobody", "producer", "consumer", "of-one", "admin", "root"] {
-        let may = decide(who, right, topic, "", false, false).is_ok();
-        assert_eq!(may, yes.split(' ').any(|one| one == who), "{who}: {right} on {topic}");
+        let is_allowed = decide(who, permission, topic, "", false, false).is_ok();
+        assert_eq!(is_allowed, yes.split(' ').any(|one| one == who), "{who}: {permission} on {topic}");
     }
 }
 
 #[test]
-fn rights_follow_grants() {
-    use Right::{Namespace, Tenant, Topic};
+fn permissions_follow_grants() {
+    use Permission::{Namespace, Tenant, Topic};
     let everybody = "nobody producer consumer of-one admin root";
-    check(Right::Open, "x", everybody);
-    check(Right::SuperUser, "x", "root");
-    check(Right::Broker(crate::BrokerOperation::ListBrokers), "x", "root");
-    check(Right::TenantAdmin, "x", "admin root");
-    check(Right::NamespacePolicy(PolicyName::Ttl, crate::Access::Read), "x", "admin root");
-    check(Right::TopicPolicy(PolicyName::Ttl, crate::Access::Read), "one", "admin root");
+    check(Permission::Open, "x", everybody);
+    check(Permission::SuperUser, "x", "root");
+    check(Permission::Broker(crate::BrokerOperation::ListBrokers), "x", "root");
+    check(Permission::TenantAdmin, "x", "admin root");
+    check(Permission::NamespacePolicy(PolicyName::Ttl, crate::Access::Read), "x", "admin root");
+    check(Permission::TopicPolicy(PolicyName::Ttl, crate::Access::Read), "one", "admin root");
 
     for operation in TenantOperation::ALL {
         let only_root = matches!(operation, TenantOperation::ListTenants | TenantOperation::CreateTenant);
@@ -112,8 +112,8 @@ fn rights_follow_grants() {
 
 #[test]
 fn a_partition_has_its_own_grants_and_those_of_its_topic() {
-    let produce = Right::Topic(TopicOperation::Produce);
-    for (who, topic, may) in [
+    let produce = Permission::Topic(TopicOperation::Produce);
+    for (who, topic, is_allowed) in [
         ("of-three", "one-partition-3", true),
         ("of-three", "one-partition-4", false),
         ("of-three", "one", false),
@@ -121,13 +121,13 @@ fn a_partition_has_its_own_grants_and_those_of_its_topic() {
         ("of-one", "one-partition-x", false),
         ("of-one", "one2", false),
     ] {
-        assert_eq!(decide(who, produce, topic, "", false, false).is_ok(), may, "{who} on {topic}");
+        assert_eq!(decide(who, produce, topic, "", false, false).is_ok(), is_allowed, "{who} on {topic}");
     }
 }
 
 #[test]
-fn patterns_count_when_they_are_switched_on() {
-    for (who, right, topic, may) in [
+fn wildcards_match_only_when_enabled() {
+    for (who, right, topic, is_allowed) in [
         ("team-a", TopicOperation::Produce, "x", true),
         ("team-", TopicOperation::Produce, "x", true),
         ("team", TopicOperation::Produce, "x", false),
@@ -137,15 +137,15 @@ fn patterns_count_when_they_are_switched_on() {
         ("one-a", TopicOperation::Consume, "one-partition-0", true),
         ("one-a", TopicOperation::Consume, "x", false),
     ] {
-        let right = Right::Topic(right);
-        assert_eq!(decide(who, right, topic, "", true, false).is_ok(), may, "{who}: {right} on {topic}");
+        let right = Permission::Topic(right);
+        assert_eq!(decide(who, right, topic, "", true, false).is_ok(), is_allowed, "{who}: {right} on {topic}");
         assert!(decide(who, right, topic, "", false, false).is_err(), "{who}: patterns are off");
     }
 }
 
 #[test]
-fn subscriptions_may_be_kept_for_some() {
-    let consume = Right::Topic(TopicOperation::Consume);
+fn subscriptions_can_be_restricted_to_roles() {
+    let consume = Permission::Topic(TopicOperation::Consume);
     for (who, subscription, prefix, expected) in [
         ("consumer", "kept", false, "yes"),
         ("of-one", "kept", false, "no"),
@@ -168,18 +168,18 @@ fn subscriptions_may_be_kept_for_some() {
 }
 
 #[test]
-fn behind_a_proxy_both_have_to_have_the_right() {
-    let produce = Right::Topic(TopicOperation::Produce);
-    for (who, may) in [
+fn behind_a_proxy_both_roles_need_the_permission() {
+    let produce = Permission::Topic(TopicOperation::Produce);
+    for (who, is_allowed) in [
         ("producer@proxy", true),
         ("nobody@proxy", false),
         ("producer@nobody", false),
         ("root@nobody", false),
         ("admin@producer", true),
     ] {
-        assert_eq!(decide(who, produce, "x", "", false, false).is_ok(), may, "{who}");
+        assert_eq!(decide(who, produce, "x", "", false, false).is_ok(), is_allowed, "{who}");
     }
-    assert!(decide("producer@proxy", Right::SuperUser, "x", "", false, false).is_err());
+    assert!(decide("producer@proxy", Permission::SuperUser, "x", "", false, false).is_err());
 }
 
 #[test]
@@ -187,25 +187,32 @@ fn what_cannot_be_decided_is_refused() {
     let settings = settings(true);
     let stored = Stored::new(false);
     let topic = TopicName::parse("t/n/x").unwrap();
-    let whole =
-        Facts { tenant: Some(&stored.tenant), grants: Some(&stored.grants), topic: Some(&topic), ..Facts::default() };
-    let produce = Right::Topic(TopicOperation::Produce);
-    let no_right = Err(Denied::NoRight { role: "producer".to_owned() });
+    let whole = ResourceContext {
+        tenant: Some(&stored.tenant),
+        grants: Some(&stored.grants),
+        topic: Some(&topic),
+        ..ResourceContext::default()
+    };
+    let produce = Permission::Topic(TopicOperation::Produce);
+    let denied = Err(Denied::NoPermission { role: "producer".to_owned() });
     assert_eq!(settings.decide(&caller("producer"), produce, whole), Ok(()));
-    assert_eq!(settings.decide(&caller("producer"), produce, Facts { tenant: None, ..whole }), Err(Denied::NoTenant));
-    assert_eq!(settings.decide(&caller("producer"), produce, Facts { grants: None, ..whole }), no_right);
-    assert_eq!(settings.decide(&caller("producer"), produce, Facts { topic: None, ..whole }), no_right);
-    assert_eq!(settings.decide(&Caller::default(), Right::Open, whole), Err(Denied::NoRole));
+    assert_eq!(
+        settings.decide(&caller("producer"), produce, ResourceContext { tenant: None, ..whole }),
+        Err(Denied::NoTenant)
+    );
+    assert_eq!(settings.decide(&caller("producer"), produce, ResourceContext { grants: None, ..whole }), denied);
+    assert_eq!(settings.decide(&caller("producer"), produce, ResourceContext { topic: None, ..whole }), denied);
+    assert_eq!(settings.decide(&Caller::default(), Permission::Open, whole), Err(Denied::NoRole));
 }
 
 proptest! {
     /// A role that appears in no grant has no permission, whatever its name.
     #[test]
-    fn strangers_have_nothing(name in "[^*]{0,12}") {
+    fn unknown_roles_have_no_permissions(name in "[^*]{0,12}") {
         let named = ["producer", "consumer", "of-one", "of-three", "admin", "root", "proxy"];
         prop_assume!(!named.contains(&name.as_str()));
         for operation in TopicOperation::ALL {
-            prop_assert!(decide(&name.replace('@', ""), Right::Topic(*operation), "one", "", false, false).is_err());
+            prop_assert!(decide(&name.replace('@', ""), Permission::Topic(*operation), "one", "", false, false).is_err());
         }
     }
 }

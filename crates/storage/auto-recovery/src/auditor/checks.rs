@@ -8,29 +8,29 @@ use bookkeeper_proto::wire::Availability;
 use bookkeeper_proto::{BookieId, LedgerId, LedgerMetadata, LedgerState};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ledger::placement::Adherence;
-use ledger::{Chain, Quorums};
+use ledger::{ErrorChain, Quorums};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-use super::{AuditError, Auditing, Check, Done, wall_clock_ms};
+use super::{AuditError, AuditorDriver, Check, JobResult, wall_clock_ms};
 use crate::catalog::{CatalogError, Registered};
 use crate::fragments::{Presence, bookie_at};
 use crate::inspect::inspect;
-use crate::replicas::{Gap, gap};
+use crate::replicas::{MissingReplicas, missing_replicas};
 use crate::sites::Sites;
 use crate::stats::count;
 
 /// Number of ledgers that are checked concurrently.
-const CHECKS_AT_ONCE: usize = 8;
+const CONCURRENT_CHECKS: usize = 8;
 
 /// Number of bookies of one ledger that are asked for their entry lists concurrently.
-const LISTS_AT_ONCE: usize = 8;
+const CONCURRENT_LISTS: usize = 8;
 
-impl Auditing {
-    pub(super) async fn check(self, check: Check) -> Done {
+impl AuditorDriver {
+    pub(super) async fn check(self, check: Check) -> JobResult {
         let began = Instant::now();
         let stats = &self.stats.auditor;
         let (result, timed) = match check {
@@ -42,12 +42,12 @@ impl Auditing {
             Ok(()) => self.nodes.set_checked_ms(check, wall_clock_ms()).await.map_err(AuditError::from),
             failed => failed,
         };
-        timed.note(began.elapsed(), result.is_ok());
+        timed.record(began.elapsed(), result.is_ok());
         match result {
-            Ok(()) => Done::Checked,
+            Ok(()) => JobResult::Checked,
             Err(error) => {
-                warn!(?check, error = %Chain(&error), "a periodic check of all ledgers failed; retrying");
-                Done::Failed
+                warn!(?check, error = %ErrorChain(&error), "a periodic check of all ledgers failed; retrying");
+                JobResult::Failed
             }
         }
     }
@@ -60,7 +60,7 @@ impl Auditing {
             let (ledger, metadata) = found?;
             let missing = inspect(&*self.bookies, ledger, &metadata, registered).await;
             count(&self.stats.auditor.ledgers_checked, 1);
-            let bookies = missing.repairs.keys().map(|place| bookie_at(&metadata, *place));
+            let bookies = missing.repairs.keys().map(|fragment| bookie_at(&metadata, *fragment));
             let bookies = bookies.filter(|bookie| registered.presence(bookie) != Presence::Gone);
             let bookies: BTreeSet<BookieId> = bookies.cloned().collect();
             if !bookies.is_empty() {
@@ -71,7 +71,7 @@ impl Auditing {
             }
             Ok::<_, AuditError>(())
         };
-        let mut checks = pin!(self.catalog.all().await?.map(check).buffer_unordered(CHECKS_AT_ONCE));
+        let mut checks = pin!(self.catalog.all().await?.map(check).buffer_unordered(CONCURRENT_CHECKS));
         while let Some(result) = checks.next().await {
             result?;
         }
@@ -125,9 +125,11 @@ impl Auditing {
             Ok::<_, AuditError>(found.map(|gap| (ledger, quorums, gap)))
         };
         let (mut without_replica, mut below_ack_quorum, mut below_write_quorum) = (0, 0, 0);
-        let mut checks = pin!(self.catalog.all().await?.map(check).buffer_unordered(CHECKS_AT_ONCE));
+        let mut checks = pin!(self.catalog.all().await?.map(check).buffer_unordered(CONCURRENT_CHECKS));
         while let Some(result) = checks.next().await {
-            let Some((ledger, quorums, Gap { entries, worst, replicas, bookies })) = result? else { continue };
+            let Some((ledger, quorums, MissingReplicas { entries, worst, replicas, bookies })) = result? else {
+                continue;
+            };
             error!(%ledger, entries, %worst, replicas, ?bookies, "entries lack replicas");
             match replicas {
                 0 => without_replica += 1,
@@ -153,7 +155,7 @@ impl Auditing {
         metadata: &LedgerMetadata,
         registered: &Registered,
         silent: &Mutex<BTreeSet<BookieId>>,
-    ) -> Option<Gap> {
+    ) -> Option<MissingReplicas> {
         let bookies: BTreeSet<&BookieId> = metadata.segments.iter().flat_map(|segment| &segment.bookies).collect();
         let ask = |bookie: &BookieId| registered.presence(bookie) != Presence::Gone && !silent.lock().contains(bookie);
         let list = |bookie: BookieId| async move {
@@ -164,9 +166,9 @@ impl Auditing {
             Some((bookie, entries?))
         };
         let to_ask: Vec<BookieId> = bookies.into_iter().filter(|bookie| ask(bookie)).cloned().collect();
-        let told = stream::iter(to_ask).map(list).buffer_unordered(LISTS_AT_ONCE);
-        let held: BTreeMap<BookieId, Availability> = told.filter_map(std::future::ready).collect().await;
-        gap(quorums, metadata, &held)
+        let lists = stream::iter(to_ask).map(list).buffer_unordered(CONCURRENT_LISTS);
+        let held: BTreeMap<BookieId, Availability> = lists.filter_map(std::future::ready).collect().await;
+        missing_replicas(quorums, metadata, &held)
     }
 }
 

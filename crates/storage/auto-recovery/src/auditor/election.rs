@@ -4,20 +4,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bookkeeper_proto::under_replication::{decode_holder, encode_holder};
-use ledger::Chain;
+use ledger::ErrorChain;
 use metadata::{CreateMode, Event, Expected, SessionState};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::{Auditing, PAUSE};
+use super::{AuditorDriver, RETRY_DELAY};
 use crate::nodes::{NodeError, failed};
 
 /// Interval at which a candidate rechecks the election, in case it missed an event.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A candidate's status in the election.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum ElectionStatus {
     Auditor,
     /// The candidate is waiting behind the candidate with this node name.
     Behind(String),
@@ -27,20 +27,20 @@ pub enum Standing {
 
 /// Determines the status of candidate `own` from the children of the election node. The lowest sequence number is the
 /// auditor.
-pub fn standing(children: &[String], own: &str) -> Standing {
+pub fn election_status(children: &[String], own: &str) -> ElectionStatus {
     let number = |name: &str| name.strip_prefix("V_").and_then(|digits| digits.parse::<u64>().ok());
     let mut candidates: Vec<(u64, &String)> = children.iter().filter_map(|name| Some((number(name)?, name))).collect();
     candidates.sort_unstable();
     match candidates.iter().position(|(_, name)| *name == own) {
-        None => Standing::Out,
-        Some(0) => Standing::Auditor,
-        Some(at) => Standing::Behind(candidates[at - 1].1.clone()),
+        None => ElectionStatus::Out,
+        Some(0) => ElectionStatus::Auditor,
+        Some(at) => ElectionStatus::Behind(candidates[at - 1].1.clone()),
     }
 }
 
 /// A daemon's participation in the auditor election.
 pub struct Candidate {
-    auditing: Auditing,
+    driver: AuditorDriver,
     /// The daemon's bookie id.
     id: String,
     /// The path of this candidate's election node, once it is created.
@@ -49,32 +49,32 @@ pub struct Candidate {
 
 impl Candidate {
     /// Creates a candidate that runs `driver` while it is elected. `id` is the daemon's bookie id.
-    pub fn new(auditing: Auditing, id: String) -> Candidate {
-        Candidate { auditing, id, own: None }
+    pub fn new(driver: AuditorDriver, id: String) -> Candidate {
+        Candidate { driver, id, own: None }
     }
 
     /// Takes part in the election and audits while elected, until `stop` is set. A lost session ends the audit
     /// immediately, because the election node is lost with it and another daemon may be the auditor.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
-        let store = self.auditing.catalog.store.clone();
+        let store = self.driver.catalog.store.clone();
         let mut session = store.session();
-        let mut votes = store.watch(&self.auditing.nodes.paths().election());
+        let mut votes = store.watch(&self.driver.nodes.paths().election());
         loop {
-            let standing = self.stand().await;
+            let status = self.check_election().await;
             let generation = session.current();
-            let is_auditor = matches!(standing, Ok(Standing::Auditor)) && generation.state == SessionState::Alive;
-            self.auditing.stats.auditor.is_auditor.store(u64::from(is_auditor), Ordering::Relaxed);
-            if let Err(error) = &standing {
-                warn!(error = %Chain(error), "cannot join the auditor election; retrying");
+            let is_auditor = matches!(status, Ok(ElectionStatus::Auditor)) && generation.state == SessionState::Alive;
+            self.driver.stats.auditor.is_auditor.store(u64::from(is_auditor), Ordering::Relaxed);
+            if let Err(error) = &status {
+                warn!(error = %ErrorChain(error), "cannot join the auditor election; retrying");
             }
-            let office = async {
+            let audit_or_wait = async {
                 if !is_auditor {
-                    return tokio::time::sleep(if standing.is_ok() { LOOK_AGAIN } else { PAUSE }).await;
+                    return tokio::time::sleep(if status.is_ok() { RECHECK_INTERVAL } else { RETRY_DELAY }).await;
                 }
                 info!(bookie = self.id, "this process was elected as the auditor");
-                if let Err(error) = self.auditing.run().await {
-                    warn!(error = %Chain(&error), "the auditor cannot start; retrying");
-                    tokio::time::sleep(PAUSE).await;
+                if let Err(error) = self.driver.run().await {
+                    warn!(error = %ErrorChain(&error), "the auditor cannot start; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
             let own = self.own.clone();
@@ -83,12 +83,12 @@ impl Candidate {
             let deposed = async {
                 loop {
                     let Some(event) = votes.next().await else { return false };
-                    let is_news = match &event {
+                    let is_relevant = match &event {
                         Event::Resync => true,
                         Event::Deleted { path } => !is_auditor || own.as_deref() == Some(&**path),
                         Event::Created { .. } | Event::Modified { .. } | Event::ChildrenChanged { .. } => false,
                     };
-                    if is_news {
+                    if is_relevant {
                         return true;
                     }
                 }
@@ -97,10 +97,10 @@ impl Candidate {
                 _ = stop.wait_for(|stop| *stop) => break,
                 _ = session.changed() => {}
                 is_open = deposed => if !is_open { return },
-                () = office => {}
+                () = audit_or_wait => {}
             }
         }
-        self.auditing.stats.auditor.is_auditor.store(0, Ordering::Relaxed);
+        self.driver.stats.auditor.is_auditor.store(0, Ordering::Relaxed);
         if let Some(own) = self.own.take()
             && let Err(error) = store.delete(&own, Expected::Any).await
             && !error.is_not_found()
@@ -109,9 +109,9 @@ impl Candidate {
         }
     }
 
-    async fn stand(&mut self) -> Result<Standing, NodeError> {
-        let nodes = &self.auditing.nodes;
-        let store = &self.auditing.catalog.store;
+    async fn check_election(&mut self) -> Result<ElectionStatus, NodeError> {
+        let nodes = &self.driver.nodes;
+        let store = &self.driver.catalog.store;
         let election = nodes.paths().election();
         let own = match self.own.take() {
             Some(own) => own,
@@ -120,11 +120,11 @@ impl Candidate {
         // A node from a lost session no longer belongs to this candidate and will disappear.
         let node = store.get(&own).await.map_err(failed("read", &own))?;
         if !node.is_some_and(|node| node.stat.mine) {
-            return Ok(Standing::Out);
+            return Ok(ElectionStatus::Out);
         }
         let children = store.children(&election).await.map_err(failed("list", &election))?;
-        let found = standing(&children, own.rsplit('/').next().unwrap_or_default());
-        if found == Standing::Auditor {
+        let found = election_status(&children, own.rsplit('/').next().unwrap_or_default());
+        if found == ElectionStatus::Auditor {
             let written = store.put(&election, encode_holder(&self.id), Expected::Any).await;
             written.map_err(failed("write", &election))?;
         }
@@ -135,8 +135,8 @@ impl Candidate {
     /// Creates this candidate's election node. After an unknown outcome an existing node is reused, because a duplicate
     /// would stay behind when the other is deleted.
     async fn nominate(&self) -> Result<String, NodeError> {
-        let store = &self.auditing.catalog.store;
-        let paths = self.auditing.nodes.paths();
+        let store = &self.driver.catalog.store;
+        let paths = self.driver.nodes.paths();
         let (prefix, election) = (paths.candidate(), paths.election());
         match store.create(&prefix, encode_holder(&self.id), CreateMode::EphemeralSequential).await {
             Ok(created) => return Ok(created.path),
@@ -162,16 +162,16 @@ mod tests {
 
     #[test]
     fn the_lowest_number_is_the_auditor() {
-        let check = |children: &str, own: &str, expected: Standing| {
+        let check = |children: &str, own: &str, expected: ElectionStatus| {
             let children: Vec<String> = children.split(' ').map(str::to_owned).collect();
-            assert_eq!(standing(&children, own), expected, "{children:?} {own}");
+            assert_eq!(election_status(&children, own), expected, "{children:?} {own}");
         };
-        check("V_0000000003", "V_0000000003", Standing::Auditor);
-        check("V_0000000010 V_0000000009", "V_0000000009", Standing::Auditor);
-        check("V_0000000010 V_0000000009 x", "V_0000000010", Standing::Behind("V_0000000009".to_owned()));
+        check("V_0000000003", "V_0000000003", ElectionStatus::Auditor);
+        check("V_0000000010 V_0000000009", "V_0000000009", ElectionStatus::Auditor);
+        check("V_0000000010 V_0000000009 x", "V_0000000010", ElectionStatus::Behind("V_0000000009".to_owned()));
         // Sequence numbers are compared numerically, not as text.
-        check("V_10000000000 V_9999999999", "V_10000000000", Standing::Behind("V_9999999999".to_owned()));
-        check("V_0000000003", "V_0000000004", Standing::Out);
-        check("x", "V_0000000004", Standing::Out);
+        check("V_10000000000 V_9999999999", "V_10000000000", ElectionStatus::Behind("V_9999999999".to_owned()));
+        check("V_0000000003", "V_0000000004", ElectionStatus::Out);
+        check("x", "V_0000000004", ElectionStatus::Out);
     }
 }

@@ -38,10 +38,10 @@ fn ledger(text: &str) -> LedgerMetadata {
 #[test]
 fn what_a_bookie_should_hold() {
     let check = |text: &str, segment: usize, position: usize, expected: &[i64]| {
-        let (metadata, place) = (ledger(text), Place { segment, position });
-        let entries: Vec<i64> = entries_at(&metadata, place).map(|entry| entry.0).collect();
-        assert_eq!(entries, expected, "{text} {place:?}");
-        let edges = edges_at(&metadata, place).map(|(first, last)| (first.0, last.0));
+        let (metadata, fragment) = (ledger(text), Fragment { segment, position });
+        let entries: Vec<i64> = entries_at(&metadata, fragment).map(|entry| entry.0).collect();
+        assert_eq!(entries, expected, "{text} {fragment:?}");
+        let edges = edges_at(&metadata, fragment).map(|(first, last)| (first.0, last.0));
         assert_eq!(edges, expected.first().map(|first| (*first, *expected.last().unwrap())));
     };
     check("2/2/2 closed@3 0=ab", 0, 1, &[0, 1, 2, 3]);
@@ -72,19 +72,22 @@ fn what_is_missing() {
             let digit = |at: usize| probe[at..=at].parse().unwrap();
             let found = match &probe[3..] {
                 "L" => Probe::Lacks,
-                "D" => Probe::Damaged,
+                "D" => Probe::Corrupt,
                 _ => Probe::Unknown,
             };
-            (Place { segment: digit(0), position: digit(2) }, found)
+            (Fragment { segment: digit(0), position: digit(2) }, found)
         });
         let found = assess(&metadata, presence, &probes.collect());
-        let shown = |place: &Place, sign: &str| format!("{sign}{}.{}", place.segment, place.position);
+        let shown = |fragment: &Fragment, sign: &str| format!("{sign}{}.{}", fragment.segment, fragment.position);
         let mut all: Vec<String> = Vec::new();
         all.extend(
-            found.repairs.iter().map(|(place, repair)| shown(place, if *repair == Repair::Refill { "~" } else { "!" })),
+            found
+                .repairs
+                .iter()
+                .map(|(fragment, repair)| shown(fragment, if *repair == Repair::Refill { "~" } else { "!" })),
         );
-        all.extend(found.uncertain.iter().map(|place| shown(place, "?")));
-        all.extend(found.is_open_without_bookies.then(|| "open".to_owned()));
+        all.extend(found.uncertain.iter().map(|fragment| shown(fragment, "?")));
+        all.extend(found.is_open_with_lost_bookies.then(|| "open".to_owned()));
         assert_eq!(all.join(" "), expected, "{text}");
         assert_eq!(found.is_complete(), expected.is_empty());
     };

@@ -11,7 +11,7 @@ use metadata::{Created, Expected, MemoryStore, MetadataError, MetadataStore, Nod
 use super::*;
 
 /// A store that loses the responses to lock requests, although writes take effect.
-pub(crate) struct Unanswering {
+pub(crate) struct LossyStore {
     pub(crate) inner: MemoryStore,
     /// Number of upcoming lock requests that get no response.
     pub(crate) unanswered: AtomicU32,
@@ -19,9 +19,9 @@ pub(crate) struct Unanswering {
     pub(crate) requests: AtomicU64,
 }
 
-impl Unanswering {
-    pub(crate) fn new() -> Arc<Unanswering> {
-        Arc::new(Unanswering { inner: MemoryStore::new(), unanswered: AtomicU32::new(0), requests: AtomicU64::new(0) })
+impl LossyStore {
+    pub(crate) fn new() -> Arc<LossyStore> {
+        Arc::new(LossyStore { inner: MemoryStore::new(), unanswered: AtomicU32::new(0), requests: AtomicU64::new(0) })
     }
 
     fn is_answered(&self, path: &str) -> bool {
@@ -33,7 +33,7 @@ impl Unanswering {
 }
 
 #[async_trait]
-impl MetadataStore for Unanswering {
+impl MetadataStore for LossyStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         match self.is_answered(path) {
             true => self.inner.get(path).await,
@@ -76,8 +76,8 @@ impl MetadataStore for Unanswering {
 const LEDGER: LedgerId = LedgerId(12);
 
 /// A store with a marked ledger, and its nodes.
-async fn marked() -> (Arc<Unanswering>, UnderReplication) {
-    let store = Unanswering::new();
+async fn marked() -> (Arc<LossyStore>, UnderReplication) {
+    let store = LossyStore::new();
     let nodes = UnderReplication::new(store.clone(), &LedgersRoot::default());
     nodes.prepare().await.unwrap();
     nodes.mark(LEDGER, &["a:1".into()], None).await.unwrap();
@@ -145,7 +145,7 @@ async fn a_lock_that_another_took_meanwhile_is_not_ours() {
 }
 
 #[tokio::test]
-async fn whoever_leaves_keeps_nobody_waiting() {
+async fn release_all_releases_held_and_doubtful_locks() {
     let (store, nodes) = marked().await;
     let mut one = locks(&nodes, 1);
     assert!(one.claim(LedgerId(1)).await.unwrap());

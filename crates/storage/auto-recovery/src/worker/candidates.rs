@@ -17,7 +17,7 @@ pub struct Candidates {
     /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
     order: u64,
-    may_lack_some: bool,
+    may_be_incomplete: bool,
 }
 
 impl Candidates {
@@ -25,7 +25,7 @@ impl Candidates {
     pub fn new(paths: &UnderReplicationPaths, order: u64) -> Candidates {
         let (marks, locks) = (format!("{}/", paths.ledgers()), format!("{}/", paths.locks()));
         // An odd multiplier gives every ledger a distinct sort key.
-        Candidates { marks, locks, untried: BTreeSet::new(), order: order | 1, may_lack_some: true }
+        Candidates { marks, locks, untried: BTreeSet::new(), order: order | 1, may_be_incomplete: true }
     }
 
     /// Adds a ledger to try, unless it is already a candidate.
@@ -34,13 +34,13 @@ impl Candidates {
     }
 
     /// Handles a watch event for the auto-recovery nodes.
-    pub fn hear(&mut self, event: &Event) {
+    pub fn on_watch_event(&mut self, event: &Event) {
         let (path, among) = match event {
             Event::Created { path } | Event::Modified { path } => (path, &self.marks),
             // The lock's holder may have given up on the ledger.
             Event::Deleted { path } => (path, &self.locks),
             Event::ChildrenChanged { .. } => return,
-            Event::Resync => return self.suspect(),
+            Event::Resync => return self.request_listing(),
         };
         let name = path.strip_prefix(among.as_str()).and_then(|below| below.rsplit('/').next());
         if let Some(ledger) = name.and_then(UnderReplicationPaths::parse_name) {
@@ -49,18 +49,18 @@ impl Candidates {
     }
 
     /// Records that events may have been missed, so that the markers are listed again.
-    pub fn suspect(&mut self) {
-        self.may_lack_some = true;
+    pub fn request_listing(&mut self) {
+        self.may_be_incomplete = true;
     }
 
     /// Whether the worker should list all markers now.
     pub fn wants_list(&self) -> bool {
-        self.may_lack_some && self.untried.is_empty()
+        self.may_be_incomplete && self.untried.is_empty()
     }
 
     /// Adds the ledgers from a complete listing of the markers.
     pub fn listed(&mut self, ledgers: Vec<LedgerId>) {
-        self.may_lack_some = false;
+        self.may_be_incomplete = false;
         ledgers.into_iter().for_each(|ledger| self.add(ledger));
     }
 
@@ -89,12 +89,12 @@ mod tests {
             let ledgers: Vec<LedgerId> = ledgers.split(',').filter_map(|id| id.parse().ok().map(LedgerId)).collect();
             let path = |path: fn(&UnderReplicationPaths, LedgerId) -> String| path(&paths, ledgers[0]).into();
             match what {
-                "m" => candidates.hear(&Event::Created { path: path(UnderReplicationPaths::ledger) }),
-                "M" => candidates.hear(&Event::Modified { path: path(UnderReplicationPaths::ledger) }),
-                "d" => candidates.hear(&Event::Deleted { path: path(UnderReplicationPaths::ledger) }),
-                "l" => candidates.hear(&Event::Created { path: path(UnderReplicationPaths::lock) }),
-                "u" => candidates.hear(&Event::Deleted { path: path(UnderReplicationPaths::lock) }),
-                "?" => candidates.hear(&Event::Resync),
+                "m" => candidates.on_watch_event(&Event::Created { path: path(UnderReplicationPaths::ledger) }),
+                "M" => candidates.on_watch_event(&Event::Modified { path: path(UnderReplicationPaths::ledger) }),
+                "d" => candidates.on_watch_event(&Event::Deleted { path: path(UnderReplicationPaths::ledger) }),
+                "l" => candidates.on_watch_event(&Event::Created { path: path(UnderReplicationPaths::lock) }),
+                "u" => candidates.on_watch_event(&Event::Deleted { path: path(UnderReplicationPaths::lock) }),
+                "?" => candidates.on_watch_event(&Event::Resync),
                 "L" => candidates.listed(ledgers),
                 _ if candidates.wants_list() => seen.push("L".to_owned()),
                 _ => seen.push(candidates.take().map_or("-".to_owned(), |ledger| ledger.to_string())),

@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, EntryBuf, EntryError, EntryId, EntryView, LedgerId, LedgerMetadata,
-    MasterKey, Seat,
+    AddDone, AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryError, EntryId, EntryView, LedgerId,
+    LedgerMetadata, MasterKey,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ledger::{BookieAccess, Quorums};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::pace::Pace;
+use super::throttle::ReplicationThrottle;
 use crate::bookies::Bookies;
 use crate::catalog::Registered;
-use crate::fragments::{Place, Presence, entries_at};
+use crate::fragments::{Fragment, Presence, entries_at};
 use crate::inspect::{ENTRY_BYTES, Verifier};
 use crate::stats::{WorkerStats, count};
 
@@ -60,23 +60,28 @@ impl Copier<'_> {
     ///
     /// Entries are copied byte for byte after their digest is verified, so that all replicas stay identical.
     /// Idempotent: entries that the target already has are written again.
-    pub(super) async fn copy(&self, place: Place, target: &BookieId, pace: &mut Pace) -> Result<usize, CopyError> {
+    pub(super) async fn copy(
+        &self,
+        fragment: Fragment,
+        target: &BookieId,
+        throttle: &mut ReplicationThrottle,
+    ) -> Result<usize, CopyError> {
         let verifier = Verifier::new(self.ledger, self.metadata);
         let unreachable = || CopyError::Unreachable { bookie: target.clone() };
         let access = self.bookies.reach(target).await.ok_or_else(unreachable)?;
-        let mut entries = entries_at(self.metadata, place);
+        let mut entries = entries_at(self.metadata, fragment);
         let mut copied = 0;
-        let mut views = self.read_next(&verifier, (place, target), &mut entries).await?;
+        let mut views = self.read_next(&verifier, (fragment, target), &mut entries).await?;
         while !views.is_empty() {
             let bytes = views.iter().map(|view| view.bytes().len() as u64).sum();
-            let wait = pace.take(self.began.elapsed(), bytes);
+            let wait = throttle.take(self.began.elapsed(), bytes);
             if wait > Duration::ZERO {
                 tokio::time::sleep(wait).await;
             }
             copied += views.len();
             // The next batch is read while this one is written. An error in one does not cancel the other.
             let write = self.write(target, &access, views);
-            let (written, next) = tokio::join!(write, self.read_next(&verifier, (place, target), &mut entries));
+            let (written, next) = tokio::join!(write, self.read_next(&verifier, (fragment, target), &mut entries));
             written?;
             views = next?;
         }
@@ -87,7 +92,7 @@ impl Copier<'_> {
     async fn read_next(
         &self,
         verifier: &Verifier,
-        at: (Place, &BookieId),
+        at: (Fragment, &BookieId),
         entries: &mut (impl Iterator<Item = EntryId> + Clone),
     ) -> Result<Vec<EntryView>, CopyError> {
         let Some(first) = entries.clone().next() else { return Ok(Vec::new()) };
@@ -109,11 +114,11 @@ impl Copier<'_> {
     async fn read(
         &self,
         verifier: &Verifier,
-        (place, target): (Place, &BookieId),
+        (fragment, target): (Fragment, &BookieId),
         first: EntryId,
         last: EntryId,
     ) -> Result<Vec<EntryView>, CopyError> {
-        let ensemble = &self.metadata.segments[place.segment].bookies;
+        let ensemble = &self.metadata.segments[fragment.segment].bookies;
         let mut failed = CopyError::NoSource { entry: first };
         let (itself, others): (Vec<&BookieId>, Vec<&BookieId>) =
             self.quorums.write_set(first).map(|position| &ensemble[position]).partition(|bookie| *bookie == target);
@@ -162,20 +167,22 @@ impl Copier<'_> {
         views: Vec<EntryView>,
     ) -> Result<(), CopyError> {
         let key = MasterKey::from_password(&self.metadata.password.clone().unwrap_or_default());
-        let (sender, mut ends) = mpsc::unbounded_channel();
-        let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
+        let (sender, mut completions) = mpsc::unbounded_channel();
+        let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
         let (wanted, bytes) = (views.len(), views.iter().map(|view| view.bytes().len()).sum());
         let first = views.first().map_or(EntryId::NONE, |view| view.header.entry);
         for view in views {
             let entry = view.header.entry;
             let bytes = EntryBuf::verbatim(view.bytes().clone()).expect("a parsed entry has a header");
-            access
-                .add(AddOp { ledger: self.ledger, entry, key, recovery: true, bytes, owner: 0, seat: Seat(0) }, &sink);
+            access.add(
+                AddOp { ledger: self.ledger, entry, key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) },
+                &sink,
+            );
         }
         // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
         drop(sink);
         let mut written = 0;
-        while let Some(AddDone { entry, result, .. }) = ends.recv().await {
+        while let Some(AddDone { entry, result, .. }) = completions.recv().await {
             result.map_err(|source| CopyError::Write { entry, bookie: target.clone(), source })?;
             written += 1;
         }
@@ -190,9 +197,9 @@ impl Copier<'_> {
 }
 
 /// Forwards the results of adds to the copier.
-struct Ends(mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
             // The send fails only if the copier has already failed.

@@ -9,7 +9,7 @@ use crate::auditor::Now;
 
 /// How long a ledger is deferred before the next attempt.
 #[derive(Clone, Copy, Debug)]
-pub struct Waits {
+pub struct DeferralConfig {
     /// `openLedgerRereplicationGracePeriod`: how long the writer of an open ledger has to replace lost bookies.
     pub open_ledger: Duration,
     /// `rwRereplicateBackoffMs`: the backoff after a ledger's first failure. It doubles with each further failure.
@@ -24,14 +24,14 @@ pub enum Outcome {
     /// Nothing is missing, or the ledger is gone.
     Complete,
     /// The ledger is open, and its current ensemble has lost bookies.
-    OpenWithoutBookies,
+    OpenWithLostBookies,
     /// Something is missing and cannot be copied now.
     Incomplete,
 }
 
 /// What to do with a ledger's lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum LockAction {
     /// Remove the marker and release the lock.
     Finish,
     /// Keep the lock, so that no other worker tries the ledger before it is due.
@@ -49,7 +49,7 @@ pub enum Due {
 
 /// The locked ledgers that wait for a later attempt, and the failure count of each ledger.
 pub struct Deferrals {
-    waits: Waits,
+    waits: DeferralConfig,
     waiting: BTreeMap<LedgerId, (Now, Wait)>,
     failures: BTreeMap<LedgerId, u32>,
 }
@@ -61,22 +61,22 @@ enum Wait {
 }
 
 impl Deferrals {
-    pub fn new(waits: Waits) -> Self {
+    pub fn new(waits: DeferralConfig) -> Self {
         Self { waits, waiting: BTreeMap::new(), failures: BTreeMap::new() }
     }
 
     /// Records the outcome of a repair attempt, defers the ledger if it is not complete, and returns what to do with
     /// its lock.
-    pub fn decide(&mut self, now: Now, ledger: LedgerId, outcome: Outcome) -> Order {
+    pub fn decide(&mut self, now: Now, ledger: LedgerId, outcome: Outcome) -> LockAction {
         match outcome {
             Outcome::Complete => {
                 self.failures.remove(&ledger);
                 self.waiting.remove(&ledger);
-                Order::Finish
+                LockAction::Finish
             }
-            Outcome::OpenWithoutBookies => {
+            Outcome::OpenWithLostBookies => {
                 self.waiting.insert(ledger, (now + self.waits.open_ledger, Wait::ForWriter));
-                Order::Hold
+                LockAction::Hold
             }
             Outcome::Incomplete => {
                 let failures = self.failures.entry(ledger).or_default();
@@ -84,7 +84,7 @@ impl Deferrals {
                 *failures += 1;
                 let until = now + doubled.min(self.waits.longest_failure);
                 self.waiting.insert(ledger, (until, Wait::AfterFailure));
-                Order::Hold
+                LockAction::Hold
             }
         }
     }
@@ -113,11 +113,12 @@ mod tests {
     #[test]
     fn ledgers_wait_for_their_writer_or_after_a_failure() {
         let seconds = Duration::from_secs;
-        let waits = Waits { open_ledger: seconds(30), first_failure: seconds(5), longest_failure: seconds(60) };
+        let waits =
+            DeferralConfig { open_ledger: seconds(30), first_failure: seconds(5), longest_failure: seconds(60) };
         let mut deferrals = Deferrals::new(waits);
         let (a, b) = (LedgerId(1), LedgerId(2));
-        assert_eq!(deferrals.decide(seconds(0), a, Outcome::OpenWithoutBookies), Order::Hold);
-        assert_eq!(deferrals.decide(seconds(10), b, Outcome::Incomplete), Order::Hold);
+        assert_eq!(deferrals.decide(seconds(0), a, Outcome::OpenWithLostBookies), LockAction::Hold);
+        assert_eq!(deferrals.decide(seconds(10), b, Outcome::Incomplete), LockAction::Hold);
         assert_eq!((deferrals.next_at(), deferrals.due(seconds(14))), (Some(seconds(15)), None));
         assert_eq!(deferrals.due(seconds(40)), Some(Due::Recover(a)));
         assert_eq!(deferrals.due(seconds(40)), Some(Due::Release(b)));
@@ -127,7 +128,7 @@ mod tests {
             deferrals.decide(seconds(now), b, Outcome::Incomplete);
             assert_eq!(deferrals.next_at(), Some(seconds(until)));
         }
-        assert_eq!(deferrals.decide(seconds(600), b, Outcome::Complete), Order::Finish);
+        assert_eq!(deferrals.decide(seconds(600), b, Outcome::Complete), LockAction::Finish);
         assert_eq!(deferrals.next_at(), None);
         deferrals.decide(seconds(700), b, Outcome::Incomplete);
         assert_eq!(deferrals.next_at(), Some(seconds(705)));

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::copy::{Copier, CopyError};
-use super::pace::Pace;
+use super::throttle::ReplicationThrottle;
 use super::{Outcome, WorkerConfig};
 use crate::bookies::Bookies;
-use crate::catalog::{Catalog, CatalogError, Found, Registered};
-use crate::fragments::{Place, Repair, Takeover, bookie_at, with_takeovers};
+use crate::catalog::{Catalog, CatalogError, Registered, VersionedMetadata};
+use crate::fragments::{Fragment, Repair, Takeover, bookie_at, with_takeovers};
 use crate::inspect::inspect;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::sites::Sites;
@@ -35,9 +35,9 @@ pub struct Repairer {
     bookies: Arc<dyn Bookies>,
     stats: Arc<Stats>,
     policy: Policy,
-    moves_apart: bool,
+    repairs_placement: bool,
     batch: usize,
-    pace: Pace,
+    throttle: ReplicationThrottle,
     rng: StdRng,
     began: Instant,
     /// Bookies whose replicas must be moved to other bookies.
@@ -89,9 +89,9 @@ impl Repairer {
             bookies,
             stats,
             policy: config.policy.clone(),
-            moves_apart: config.moves_apart,
+            repairs_placement: config.repairs_placement,
             batch: config.batch.max(1),
-            pace: Pace::new(config.bytes_per_second),
+            throttle: ReplicationThrottle::new(config.bytes_per_second),
             rng: StdRng::from_os_rng(),
             began: Instant::now(),
             leaving: Vec::new(),
@@ -107,7 +107,7 @@ impl Repairer {
 
     /// Uses `rng` to choose replacement bookies, instead of a generator seeded by the operating system.
     #[must_use]
-    pub fn choosing_by(mut self, rng: StdRng) -> Repairer {
+    pub fn with_rng(mut self, rng: StdRng) -> Repairer {
         self.rng = rng;
         self
     }
@@ -136,7 +136,7 @@ impl Repairer {
             let missing = inspect(&*self.bookies, ledger, &found.metadata, &registered).await;
             let before = done.fragments;
             if missing.is_complete() {
-                self.move_apart(ledger, &found, (&registered, &sources), &mut done).await?;
+                self.repair_placement(ledger, &found, (&registered, &sources), &mut done).await?;
                 if done.fragments > before {
                     continue;
                 }
@@ -147,9 +147,9 @@ impl Repairer {
             if repaired.is_ok() && done.fragments > before {
                 continue;
             }
-            if missing.is_open_without_bookies {
+            if missing.is_open_with_lost_bookies {
                 if !may_recover {
-                    done.outcome = Outcome::OpenWithoutBookies;
+                    done.outcome = Outcome::OpenWithLostBookies;
                     return Ok(done);
                 }
                 self.recover(ledger, &found).await?;
@@ -166,17 +166,17 @@ impl Repairer {
     async fn repair_all(
         &mut self,
         ledger: LedgerId,
-        found: &Found,
+        found: &VersionedMetadata,
         bookies: (&Registered, &Registered),
-        repairs: &BTreeMap<Place, Repair>,
+        repairs: &BTreeMap<Fragment, Repair>,
         done: &mut Repaired,
     ) -> Result<(), RepairError> {
         if repairs.is_empty() {
             return Ok(());
         }
-        let mut by_segment: BTreeMap<usize, Vec<(Place, Repair)>> = BTreeMap::new();
-        for (place, repair) in repairs {
-            by_segment.entry(place.segment).or_default().push((*place, *repair));
+        let mut by_segment: BTreeMap<usize, Vec<(Fragment, Repair)>> = BTreeMap::new();
+        for (fragment, repair) in repairs {
+            by_segment.entry(fragment.segment).or_default().push((*fragment, *repair));
         }
         let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
         let racks = self.catalog.racks().await?;
@@ -184,20 +184,21 @@ impl Repairer {
         for (segment, repairs) in by_segment {
             let (refills, vacant): (Vec<_>, Vec<_>) =
                 repairs.into_iter().partition(|(_, repair)| *repair == Repair::Refill);
-            let positions: Vec<usize> = vacant.iter().map(|(place, _)| place.position).collect();
+            let positions: Vec<usize> = vacant.iter().map(|(fragment, _)| fragment.position).collect();
             let ensemble = &found.metadata.segments[segment].bookies;
             let sites = Sites { policy: &self.policy, racks: &racks };
             let admitted = sites.admitted(&found.metadata, &bookies.0.writable);
-            let mut chosen = sites.successors(quorums, ensemble, &positions, &admitted, &mut self.rng);
+            let mut chosen = sites.replacements(quorums, ensemble, &positions, &admitted, &mut self.rng);
             if chosen.len() < positions.len() && admitted.len() < bookies.0.writable.len() {
                 // A replica outside the isolation groups is better than none.
                 tracing::warn!(%ledger, "the ledger's isolation groups have too few bookies; choosing among all bookies");
-                chosen = sites.successors(quorums, ensemble, &positions, &bookies.0.writable, &mut self.rng);
+                chosen = sites.replacements(quorums, ensemble, &positions, &bookies.0.writable, &mut self.rng);
             }
             let has_enough = chosen.len() == positions.len();
-            let refills = refills.into_iter().map(|(place, _)| (place, bookie_at(&found.metadata, place).clone()));
-            let targets: Vec<_> = refills.chain(vacant.into_iter().map(|(place, _)| place).zip(chosen)).collect();
-            if let Err(error) = self.give(ledger, found, quorums, bookies.1, &targets, done).await {
+            let refills =
+                refills.into_iter().map(|(fragment, _)| (fragment, bookie_at(&found.metadata, fragment).clone()));
+            let targets: Vec<_> = refills.chain(vacant.into_iter().map(|(fragment, _)| fragment).zip(chosen)).collect();
+            if let Err(error) = self.copy_fragments(ledger, found, quorums, bookies.1, &targets, done).await {
                 failed.get_or_insert(error);
             }
             if !has_enough {
@@ -210,14 +211,14 @@ impl Repairer {
 
     /// Moves the replicas of a closed ledger so that it adheres to the placement policy, if that is enabled and
     /// possible.
-    async fn move_apart(
+    async fn repair_placement(
         &mut self,
         ledger: LedgerId,
-        found: &Found,
+        found: &VersionedMetadata,
         (registered, sources): (&Registered, &Registered),
         done: &mut Repaired,
     ) -> Result<(), RepairError> {
-        if !self.moves_apart || !matches!(found.metadata.state, LedgerState::Closed { .. }) {
+        if !self.repairs_placement || !matches!(found.metadata.state, LedgerState::Closed { .. }) {
             return Ok(());
         }
         let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
@@ -225,7 +226,7 @@ impl Repairer {
         let sites = Sites { policy: &self.policy, racks: &racks };
         let moves = sites.moves(quorums, &found.metadata, &registered.writable, &mut self.rng);
         let before = done.fragments;
-        self.give(ledger, found, quorums, sources, &moves, done).await?;
+        self.copy_fragments(ledger, found, quorums, sources, &moves, done).await?;
         if done.fragments > before {
             count(&self.stats.worker.moved_apart, 1);
         }
@@ -234,13 +235,13 @@ impl Repairer {
 
     /// Copies each fragment to its target, which is either its current bookie or a replacement, and records the
     /// replacements in the metadata. A fragment that fails does not stop the others.
-    async fn give(
+    async fn copy_fragments(
         &mut self,
         ledger: LedgerId,
-        found: &Found,
+        found: &VersionedMetadata,
         quorums: Quorums,
         sources: &Registered,
-        targets: &[(Place, BookieId)],
+        targets: &[(Fragment, BookieId)],
         done: &mut Repaired,
     ) -> Result<(), RepairError> {
         let metadata = &found.metadata;
@@ -255,9 +256,9 @@ impl Repairer {
             began: self.began,
         };
         let (mut takeovers, mut refilled, mut failed) = (Vec::new(), 0, None);
-        for (place, target) in targets {
-            let (segment_at, from) = (metadata.segments[place.segment].first_entry, bookie_at(metadata, *place));
-            match copier.copy(*place, target, &mut self.pace).await {
+        for (fragment, target) in targets {
+            let (segment_at, from) = (metadata.segments[fragment.segment].first_entry, bookie_at(metadata, *fragment));
+            match copier.copy(*fragment, target, &mut self.throttle).await {
                 Ok(entries) => done.entries += entries,
                 Err(source) => {
                     let (segment_at, target) = (segment_at.0, target.clone());
@@ -269,7 +270,7 @@ impl Repairer {
                 refilled += 1;
             } else {
                 let (from, to) = (from.clone(), target.clone());
-                takeovers.push(Takeover { segment_at, position: place.position, from, to });
+                takeovers.push(Takeover { segment_at, position: fragment.position, from, to });
             }
         }
         done.fragments += refilled;
@@ -279,7 +280,12 @@ impl Repairer {
         failed.map_or(Ok(()), Err)
     }
 
-    async fn take_over(&self, ledger: LedgerId, mut found: Found, takeovers: &[Takeover]) -> Result<(), RepairError> {
+    async fn take_over(
+        &self,
+        ledger: LedgerId,
+        mut found: VersionedMetadata,
+        takeovers: &[Takeover],
+    ) -> Result<(), RepairError> {
         if takeovers.is_empty() {
             return Ok(());
         }
@@ -299,7 +305,7 @@ impl Repairer {
     }
 
     /// Closes an open ledger by recovery after its writer's grace period.
-    async fn recover(&self, ledger: LedgerId, found: &Found) -> Result<(), RepairError> {
+    async fn recover(&self, ledger: LedgerId, found: &VersionedMetadata) -> Result<(), RepairError> {
         let root = LedgersRoot::default();
         if self.catalog.root != root || found.path != root.ledger(ledger) {
             return Err(RepairError::CannotRecover { path: found.path.clone() });

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auto_recovery::auditor::{AuditorConfig, Check};
-use auto_recovery::fragments::{bookie_at, entries_at, places};
-use auto_recovery::worker::Waits;
+use auto_recovery::fragments::{all_fragments, bookie_at, entries_at};
+use auto_recovery::worker::DeferralConfig;
 use auto_recovery::{Bookies, Catalog, Daemon, DaemonConfig, Locks, Stats, UnderReplication, WorkerConfig};
 use bookie::{BookieConfig, LogFolder, Storage, StorageConfig};
 use bookie_server::wire::{DiskSpace, Server, Space, WireConfig, WireStats};
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieId, Digester, EntryBuf, EntryHeader, EntryId, EntryView, LedgerId, LedgerMetadata,
-    LedgersRoot, MasterKey, Seat,
+    AddDone, AddOp, AddSink, BookieId, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, EntryView, LedgerId,
+    LedgerMetadata, LedgersRoot, MasterKey,
 };
 use bytes::Bytes;
 use disk::simulated::SimDisk;
@@ -27,7 +27,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct FixedSpace;
 
@@ -67,14 +67,14 @@ pub(crate) struct Cluster {
 }
 
 /// A daemon with the session that its nodes belong to.
-pub(crate) struct Running {
+pub(crate) struct RunningDaemon {
     daemon: Daemon,
     store: Arc<MemoryStore>,
     pub(crate) stats: Arc<Stats>,
 }
 
 pub(crate) fn worker_config() -> WorkerConfig {
-    let waits = Waits {
+    let waits = DeferralConfig {
         open_ledger: Duration::from_millis(100),
         first_failure: Duration::from_millis(100),
         longest_failure: Duration::from_secs(1),
@@ -85,7 +85,7 @@ pub(crate) fn worker_config() -> WorkerConfig {
         batch: 10,
         bytes_per_second: None,
         policy: Policy::default(),
-        moves_apart: false,
+        repairs_placement: false,
     }
 }
 
@@ -151,11 +151,11 @@ impl Cluster {
         self.block_on(self.store.put(RACKS_PATH, value.into(), Expected::Any)).unwrap();
     }
 
-    pub(crate) fn daemon(&self, id: &str, delay_seconds: u32) -> Running {
+    pub(crate) fn daemon(&self, id: &str, delay_seconds: u32) -> RunningDaemon {
         self.daemon_with(id, delay_seconds, worker_config())
     }
 
-    pub(crate) fn daemon_with(&self, id: &str, delay_seconds: u32, worker: WorkerConfig) -> Running {
+    pub(crate) fn daemon_with(&self, id: &str, delay_seconds: u32, worker: WorkerConfig) -> RunningDaemon {
         let store = Arc::new(self.store.connect());
         let config = DaemonConfig {
             id: id.into(),
@@ -164,19 +164,19 @@ impl Cluster {
                 check_intervals: Check::ALL.map(|check| (check, Duration::from_secs(3600))).into(),
             },
             lost_bookie_recovery_delay: delay_seconds,
-            marks_have_times: true,
+            stores_mark_time: true,
             worker,
         };
         let stats = Arc::new(Stats::default());
         let started = Daemon::start(store.clone(), LedgersRoot::default(), self.bookies(), config, stats.clone());
-        Running { daemon: self.block_on(started).unwrap(), store, stats }
+        RunningDaemon { daemon: self.block_on(started).unwrap(), store, stats }
     }
 
-    pub(crate) fn stop(&self, running: Running) {
+    pub(crate) fn stop(&self, running: RunningDaemon) {
         self.block_on(running.daemon.stop());
     }
 
-    pub(crate) fn crash(&self, running: Running) {
+    pub(crate) fn crash(&self, running: RunningDaemon) {
         drop(running.daemon);
         running.store.lose_session();
     }
@@ -207,7 +207,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let ended = self.block_on(async { tokio::time::timeout(PATIENCE, waiting).await });
+        let ended = self.block_on(async { tokio::time::timeout(TIMEOUT, waiting).await });
         assert!(ended.is_ok(), "waited in vain: {what}");
     }
 
@@ -272,18 +272,19 @@ impl Cluster {
     }
 
     /// Writes entries directly to a bookie, bypassing the ledger's writer.
-    pub(crate) fn give(&self, index: usize, entries: &[Bytes]) {
+    pub(crate) fn write_entries(&self, index: usize, entries: &[Bytes]) {
         self.block_on(async {
             let bookie = self.bookies().reach(&self.id(index)).await.unwrap();
-            let (sender, mut ends) = tokio::sync::mpsc::unbounded_channel();
-            let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
+            let (sender, mut completions) = tokio::sync::mpsc::unbounded_channel();
+            let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
             for entry in entries {
                 let bytes = EntryBuf::verbatim(entry.clone()).unwrap();
                 let (EntryHeader { ledger, entry, .. }, key) = (bytes.header(), MasterKey::from_password(b"secret"));
-                bookie.add(AddOp { ledger, entry, key, recovery: true, bytes, owner: 0, seat: Seat(0) }, &sink);
+                bookie
+                    .add(AddOp { ledger, entry, key, recovery: true, bytes, owner: 0, slot: EnsembleSlotId(0) }, &sink);
             }
             for _ in entries {
-                ends.recv().await.unwrap().result.unwrap();
+                completions.recv().await.unwrap().result.unwrap();
             }
         });
     }
@@ -294,11 +295,11 @@ impl Cluster {
         let digester = Digester::new(metadata.digest.unwrap(), b"secret");
         let bookies = self.bookies();
         let mut replicas: BTreeMap<i64, u32> = BTreeMap::new();
-        for place in places(&metadata) {
-            let id = bookie_at(&metadata, place);
+        for fragment in all_fragments(&metadata) {
+            let id = bookie_at(&metadata, fragment);
             let index = self.addresses.iter().position(|address| *address == id.0).unwrap();
             assert!(self.bookies[index].is_some(), "ledger {ledger} lies on {id}, which is gone");
-            for entry in entries_at(&metadata, place) {
+            for entry in entries_at(&metadata, fragment) {
                 let read = async { bookies.reach(id).await.unwrap().read(ledger, entry, entry, 1 << 20).await };
                 let bytes = self.block_on(read).unwrap_or_else(|error| panic!("{ledger} {entry} on {id}: {error}"));
                 let view = EntryView::parse(bytes[0].clone(), digester.digest_type()).unwrap();
@@ -313,9 +314,9 @@ impl Cluster {
     }
 }
 
-struct Ends(tokio::sync::mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(tokio::sync::mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         done.into_iter().for_each(|done| self.0.send(done).unwrap());
     }

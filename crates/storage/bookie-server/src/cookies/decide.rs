@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use bookkeeper_proto::Cookie;
 
-use super::folder::{Folder, Found};
+use super::folder::{Folder, FolderContents};
 
 /// A cookie in the metadata store.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registered {
+pub struct RegisteredCookie {
     pub cookie: Cookie,
     /// The version of the cookie's node.
     pub version: i64,
@@ -34,7 +34,7 @@ pub enum Decision {
 /// Why the bookie must not start, and what an operator can do.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CookieRefusal {
-    #[error("the cookie {place} does not match this configuration: {}", Lines(differences))]
+    #[error("the cookie {place} does not match this configuration: {}", DifferenceList(differences))]
     Differs { place: String, differences: Vec<Difference> },
     #[error(
         "{} without a cookie, although this bookie is registered ({registered}): a disk is not mounted, or was wiped. Mount it and \
@@ -66,38 +66,38 @@ pub struct Difference {
     pub configured: String,
     pub found: String,
     /// What the operator can do.
-    pub way_out: String,
+    pub remedy: String,
 }
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, configured, found, way_out } = self;
-        write!(f, "{key} is now `{configured}`, there it is `{found}`: {way_out}")
+        let Self { key, configured, found, remedy } = self;
+        write!(f, "{key} is now `{configured}`, there it is `{found}`: {remedy}")
     }
 }
 
 /// Decides whether the bookie may start. `found` must contain every configured directory.
 pub fn decide(
     wanted: &Cookie,
-    registered: Option<&Registered>,
-    found: &[(&Folder, Found)],
+    registered: Option<&RegisteredCookie>,
+    found: &[(&Folder, FolderContents)],
     allow_expansion: bool,
 ) -> Result<Decision, CookieRefusal> {
-    if let Some(Registered { cookie, path, .. }) = registered {
+    if let Some(RegisteredCookie { cookie, path, .. }) = registered {
         compare(wanted, cookie, allow_expansion, || format!("`{path}` in the metadata store"))?;
     }
     let mut without = Vec::new();
     for (folder, found) in found {
         match found {
-            Found::Cookie { cookie, .. } => {
+            FolderContents::Cookie { cookie, .. } => {
                 compare(wanted, cookie, allow_expansion, || format!("`{}`", folder.cookie_file().display()))?
             }
-            Found::Empty | Found::NoCookie => without.push(*folder),
+            FolderContents::Empty | FolderContents::NoCookie => without.push(*folder),
         }
     }
     let with_files = || -> Vec<PathBuf> {
-        let strange = found.iter().filter(|(_, found)| *found == Found::NoCookie);
-        strange.map(|(folder, _)| folder.home.clone()).collect()
+        let unstamped = found.iter().filter(|(_, found)| *found == FolderContents::NoCookie);
+        unstamped.map(|(folder, _)| folder.home.clone()).collect()
     };
     match registered {
         Some(registered) if without.is_empty() => {
@@ -110,8 +110,8 @@ pub fn decide(
             let known: BTreeSet<&str> = found
                 .iter()
                 .filter_map(|(_, found)| match found {
-                    Found::Cookie { cookie, .. } => Some(cookie),
-                    Found::Empty | Found::NoCookie => None,
+                    FolderContents::Cookie { cookie, .. } => Some(cookie),
+                    FolderContents::Empty | FolderContents::NoCookie => None,
                 })
                 .chain([&registered.cookie])
                 .flat_map(|cookie| {
@@ -142,7 +142,7 @@ pub fn decide(
             }
             let held: Vec<&Folder> = found
                 .iter()
-                .filter(|(_, found)| matches!(found, Found::Cookie { is_bare: false, .. }))
+                .filter(|(_, found)| matches!(found, FolderContents::Cookie { is_bare: false, .. }))
                 .map(|(folder, _)| *folder)
                 .collect();
             match held.first() {
@@ -174,8 +174,8 @@ fn compare(
     let grown = |now: &[String], then: &[String]| allow_expansion && then.iter().all(|folder| now.contains(folder));
     let mut differences = Vec::new();
     let mut differ = |key, configured: String, found: String, way_out: &str| {
-        let way_out = way_out.replace("{}", &found);
-        differences.push(Difference { key, configured, found, way_out });
+        let remedy = way_out.replace("{}", &found);
+        differences.push(Difference { key, configured, found, remedy });
     };
     let joined = |folders: &[String]| folders.join(",");
     if wanted.bookie != found.bookie {
@@ -208,9 +208,9 @@ fn compare(
     if differences.is_empty() { Ok(()) } else { Err(CookieRefusal::Differs { place: place(), differences }) }
 }
 
-struct Lines<'a>(&'a [Difference]);
+struct DifferenceList<'a>(&'a [Difference]);
 
-impl fmt::Display for Lines<'_> {
+impl fmt::Display for DifferenceList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, difference) in self.0.iter().enumerate() {
             write!(f, "{}{difference}", if at == 0 { " " } else { "; " })?;

@@ -9,7 +9,7 @@ use bookkeeper_proto::Cookie;
 /// Name of the file with the cookie.
 const COOKIE_FILE: &str = "VERSION";
 /// The subdirectory of a configured directory in which Apache BookKeeper keeps its files.
-const ORIGINALS_FOLDER: &str = "current";
+const BOOKKEEPER_FOLDER: &str = "current";
 
 /// One configured journal, ledger or index directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub struct Folder {
 
 /// What a directory contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum FolderContents {
     /// Nothing: the directory is new or was wiped.
     Empty,
     /// Files, but no cookie.
@@ -46,7 +46,7 @@ pub enum FolderError {
          take over its ledgers (`decommissionbookie`, which also deletes its cookie), then start this one with empty directories",
         path.display()
     )]
-    Originals { path: PathBuf },
+    BookKeeperFiles { path: PathBuf },
 }
 
 impl Folder {
@@ -56,28 +56,28 @@ impl Folder {
     }
 
     /// Reports what the directory contains, without changing it.
-    pub fn look(&self) -> Result<Found, FolderError> {
-        let originals = Path::new(&self.configured).join(ORIGINALS_FOLDER);
-        if names(&originals)?.next().is_some() {
-            return Err(FolderError::Originals { path: originals });
+    pub fn inspect(&self) -> Result<FolderContents, FolderError> {
+        let bookkeeper_files = Path::new(&self.configured).join(BOOKKEEPER_FOLDER);
+        if names(&bookkeeper_files)?.next().is_some() {
+            return Err(FolderError::BookKeeperFiles { path: bookkeeper_files });
         }
         let is_bare = names(&self.home)?
             .all(|name| name == COOKIE_FILE || self.ignored.iter().any(|ignored| name.starts_with(ignored)));
         let path = self.cookie_file();
         match fs::read(&path) {
             Ok(bytes) => match Cookie::decode(&bytes) {
-                Ok(cookie) => Ok(Found::Cookie { cookie, is_bare }),
+                Ok(cookie) => Ok(FolderContents::Cookie { cookie, is_bare }),
                 Err(source) => Err(FolderError::Unreadable { path, source }),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(if is_bare { Found::Empty } else { Found::NoCookie })
+                Ok(if is_bare { FolderContents::Empty } else { FolderContents::NoCookie })
             }
             Err(source) => Err(FolderError::Io { doing: "read", path, source }),
         }
     }
 
     /// Writes the cookie atomically. It is durable on return.
-    pub fn stamp(&self, cookie: &Cookie) -> Result<(), FolderError> {
+    pub fn write_cookie(&self, cookie: &Cookie) -> Result<(), FolderError> {
         let path = self.cookie_file();
         let new = path.with_extension("new");
         let write = || -> io::Result<()> {

@@ -12,7 +12,7 @@ use super::*;
 const INSTANCE: &str = "c2549e89-78a4-454f-a4d3-87d08d3206a2";
 
 /// A bookie in a temporary directory, with an in-memory metadata store.
-struct Site {
+struct Fixture {
     folder: tempfile::TempDir,
     store: MemoryStore,
     wanted: Cookie,
@@ -20,8 +20,8 @@ struct Site {
     folders: Vec<Folder>,
 }
 
-impl Site {
-    fn new() -> Site {
+impl Fixture {
+    fn new() -> Fixture {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).display().to_string();
         let wanted = Cookie {
@@ -31,7 +31,7 @@ impl Site {
             index_folders: None,
             instance_id: Some(INSTANCE.to_owned()),
         };
-        let mut site = Site { store: MemoryStore::new(), wanted, folders: Vec::new(), folder };
+        let mut site = Fixture { store: MemoryStore::new(), wanted, folders: Vec::new(), folder };
         site.use_folders_of_cookie();
         site
     }
@@ -51,7 +51,7 @@ impl Site {
         check(&self.store, &LedgersRoot::default(), &self.wanted, other_ids, &self.folders, allow_expansion).await
     }
 
-    async fn started(self) -> Site {
+    async fn started(self) -> Fixture {
         assert_eq!(self.check(false).await.unwrap(), Decision::New);
         self
     }
@@ -87,7 +87,7 @@ fn refusal(result: Result<Decision, CookieError>) -> String {
 
 #[tokio::test]
 async fn a_new_bookie_is_stamped_and_known_from_then_on() {
-    let site = Site::new();
+    let site = Fixture::new();
     fs::write(site.folders[0].home.join("LOCK"), "").unwrap();
     assert_eq!(site.check(false).await.unwrap(), Decision::New);
     site.assert_all_stamped().await;
@@ -99,18 +99,18 @@ async fn a_new_bookie_is_stamped_and_known_from_then_on() {
 
 #[tokio::test]
 async fn a_first_start_that_was_cut_short_is_finished() {
-    let site = Site::new();
+    let site = Fixture::new();
     for stamped in 0..=site.folders.len() {
-        let site = Site::new();
+        let site = Fixture::new();
         for folder in &site.folders[..stamped] {
-            folder.stamp(&site.wanted).unwrap();
+            folder.write_cookie(&site.wanted).unwrap();
         }
         assert_eq!(site.check(false).await.unwrap(), Decision::New, "{stamped} folders");
         site.assert_all_stamped().await;
     }
     // Once there is data, the cluster must have the bookie's cookie.
     for folder in &site.folders {
-        folder.stamp(&site.wanted).unwrap();
+        folder.write_cookie(&site.wanted).unwrap();
     }
     site.fill();
     let message = refusal(site.check(true).await);
@@ -120,7 +120,7 @@ async fn a_first_start_that_was_cut_short_is_finished() {
 
 #[tokio::test]
 async fn a_folder_without_its_cookie_is_refused() {
-    let site = Site::new().started().await;
+    let site = Fixture::new().started().await;
     site.fill();
     // The directory is wiped, which looks the same as a disk that is not mounted.
     fs::remove_dir_all(&site.folders[1].home).unwrap();
@@ -129,7 +129,7 @@ async fn a_folder_without_its_cookie_is_refused() {
         assert!(message.contains("not mounted, or was wiped") && message.contains("l1"), "{message}");
     }
     // A wiped journal directory is refused too, although BookKeeper would accept it if expansion is allowed.
-    let site = Site::new().started().await;
+    let site = Fixture::new().started().await;
     site.fill();
     fs::remove_dir_all(&site.folders[0].home).unwrap();
     assert!(refusal(site.check(true).await).contains("wiped"));
@@ -137,7 +137,7 @@ async fn a_folder_without_its_cookie_is_refused() {
 
 #[tokio::test]
 async fn folders_are_added_when_that_is_allowed() {
-    let mut site = Site::new().started().await;
+    let mut site = Fixture::new().started().await;
     site.fill();
     site.add_ledger_folder("l3");
     let message = refusal(site.check(false).await);
@@ -158,7 +158,7 @@ async fn folders_are_added_when_that_is_allowed() {
     // A start was interrupted after writing the cookie to the directories, before updating the metadata store.
     site.add_ledger_folder("l4");
     for folder in &site.folders {
-        folder.stamp(&site.wanted).unwrap();
+        folder.write_cookie(&site.wanted).unwrap();
     }
     assert!(refusal(site.check(false).await).contains("in the metadata store"));
     assert_eq!(site.check(true).await.unwrap(), Decision::Expanded { version: 1 });
@@ -179,7 +179,7 @@ async fn what_differs_is_named() {
         (|cookie| cookie.instance_id = None, &["INSTANCEID", "`none`", INSTANCE]),
     ];
     for (change, expected) in changes {
-        let mut site = Site::new().started().await;
+        let mut site = Fixture::new().started().await;
         site.fill();
         change(&mut site.wanted);
         let message = refusal(site.check(false).await);
@@ -188,7 +188,7 @@ async fn what_differs_is_named() {
         }
     }
     // Directories cannot be added without expansion, and cannot be removed even with it.
-    let mut site = Site::new().started().await;
+    let mut site = Fixture::new().started().await;
     site.wanted.ledger_folders.pop();
     site.use_folders_of_cookie();
     assert!(refusal(site.check(true).await).contains("ledgerDirectories"));
@@ -196,7 +196,7 @@ async fn what_differs_is_named() {
 
 #[tokio::test]
 async fn a_changed_address_is_noticed_under_the_old_one() {
-    let site = Site::new();
+    let site = Fixture::new();
     let other = Cookie { bookie: "bookie.example:3181".into(), ..site.wanted.clone() };
     let path = "/ledgers/cookies/bookie.example:3181";
     site.store.put(path, Bytes::from(other.encode()), Expected::Absent).await.unwrap();
@@ -205,27 +205,27 @@ async fn a_changed_address_is_noticed_under_the_old_one() {
 
 #[tokio::test]
 async fn files_of_others_are_refused() {
-    let site = Site::new();
+    let site = Fixture::new();
     fs::write(site.folders[1].home.join("thesis.tex"), "x").unwrap();
     assert!(refusal(site.check(false).await).contains("but with files"));
 
-    let site = Site::new();
+    let site = Fixture::new();
     let current = Path::new(&site.folders[0].configured).join("current");
     fs::create_dir(&current).unwrap();
     fs::write(current.join("VERSION"), site.wanted.encode()).unwrap();
     assert!(refusal(site.check(true).await).contains("Apache BookKeeper"));
 
-    let site = Site::new();
+    let site = Fixture::new();
     fs::write(site.folders[0].cookie_file(), "gibberish").unwrap();
     assert!(refusal(site.check(false).await).contains("cannot read the cookie"));
-    let site = Site::new();
+    let site = Fixture::new();
     site.store.put("/ledgers/cookies/127.0.0.1:3181", Bytes::from("x"), Expected::Absent).await.unwrap();
     assert!(refusal(site.check(false).await).contains("cannot read the cookie"));
 }
 
 #[tokio::test]
-async fn a_store_that_does_not_answer_is_no_new_environment() {
-    let site = Site::new();
+async fn an_unavailable_store_is_not_mistaken_for_a_new_cluster() {
+    let site = Fixture::new();
     site.store.lose_session();
     let error = site.check(false).await.unwrap_err();
     assert!(matches!(error, CookieError::Metadata { source: MetadataError::SessionLost, .. }), "{error}");

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_at_once_are_none() {
+    fn nothing_is_deleted_if_too_many_are_due() {
         let stored: Vec<LedgerId> = (0..10).map(LedgerId).collect();
         for (alive, max_share, always_allowed, expected) in
             [(6, 0.4, 0, Ok(4)), (5, 0.4, 0, Err(5)), (5, 0.4, 5, Ok(5)), (0, 1.0, 0, Ok(10)), (0, 0.0, 9, Err(10))]

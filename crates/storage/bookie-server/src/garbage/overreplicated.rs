@@ -37,7 +37,7 @@ impl Collector {
     async fn delete_under_lock(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         let lock = UnderReplicationPaths::new(&self.cluster.root).lock(ledger);
         let holder = encode_holder(&self.bookie.0);
-        self.pace.step().await;
+        self.rate_limit.step().await;
         let result = match self.store.create(&lock, holder.clone(), CreateMode::Ephemeral).await {
             Ok(_) => match self.is_elsewhere(ledger).await {
                 Ok(true) => self.delete(ledger).await.map(|()| true),
@@ -60,14 +60,14 @@ impl Collector {
     /// Releases a lock that this bookie holds or may hold, retrying for as long as it takes. A leaked lock would block
     /// replication of the ledger until the bookie's metadata session ends, which may take months.
     async fn release(&self, lock: &str, holder: &Bytes) {
-        let mut is_told = false;
+        let mut is_logged = false;
         while let Err(error) = self.try_release(lock, holder).await {
             if matches!(error, MetadataError::Closed) {
                 return;
             }
-            if !is_told {
+            if !is_logged {
                 warn!(lock, %error, "cannot release the lock of a ledger yet; trying again");
-                is_told = true;
+                is_logged = true;
             }
             tokio::time::sleep(RELEASE_AGAIN_AFTER).await;
         }
@@ -89,7 +89,7 @@ impl Collector {
     /// parsed is no proof.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
-            self.pace.step().await;
+            self.rate_limit.step().await;
             let Some(node) = self.store.get(&path).await.map_err(cannot_read(&path))? else { continue };
             return Ok(LedgerMetadata::decode(&node.value).is_ok_and(|metadata| {
                 let mut members = metadata.segments.iter().flat_map(|segment| &segment.bookies);

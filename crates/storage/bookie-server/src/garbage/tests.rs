@@ -13,13 +13,13 @@ const INSTANCE: &str = "instance";
 
 /// The ledgers of a bookie, in memory.
 #[derive(Default)]
-struct Held {
+struct MemoryLedgers {
     ledgers: Mutex<BTreeSet<LedgerId>>,
     refuses: Mutex<bool>,
 }
 
 #[async_trait]
-impl LocalLedgers for Held {
+impl LocalLedgers for MemoryLedgers {
     fn ledgers(&self) -> Vec<LedgerId> {
         self.ledgers.lock().iter().copied().collect()
     }
@@ -95,33 +95,33 @@ impl MetadataStore for Unreliable {
     }
 }
 
-struct World {
+struct Fixture {
     store: Arc<Unreliable>,
-    held: Arc<Held>,
+    held: Arc<MemoryLedgers>,
     collector: Collector,
 }
 
 const LONG_ID: i64 = 5_000_000_000;
 
-impl World {
+impl Fixture {
     /// A bookie that holds the ledgers 1 to 4 and one with a long id, all of which have metadata.
-    async fn new() -> World {
+    async fn new() -> Fixture {
         let never = || -> Failure { Box::new(|_, _| false) };
         let inner = MemoryStore::new();
         let [fails, hides, loses] = [never(), never(), never()].map(Mutex::new);
         let store = Arc::new(Unreliable { inner, fails, hides, loses });
         let root = LedgersRoot::default();
-        crate::cluster::found(&*store, &root, INSTANCE).await.unwrap();
-        let held = Arc::new(Held::default());
+        crate::cluster::initialize(&*store, &root, INSTANCE).await.unwrap();
+        let held = Arc::new(MemoryLedgers::default());
         let cluster = Cluster { root, instance_id: Some(INSTANCE.to_owned()) };
         let config = GarbageConfig { passes: 2, max_share: 0.5, always_allowed: 0, reads_per_second: u32::MAX };
         let collector = Collector::new(store.clone(), cluster, "me:1".into(), held.clone(), config);
-        let world = World { store, held, collector };
+        let fixture = Fixture { store, held, collector };
         for ledger in [1, 2, 3, 4, LONG_ID] {
-            world.held.ledgers.lock().insert(LedgerId(ledger));
-            world.put(ledger, Bytes::new()).await;
+            fixture.held.ledgers.lock().insert(LedgerId(ledger));
+            fixture.put(ledger, Bytes::new()).await;
         }
-        world
+        fixture
     }
 
     async fn put(&self, ledger: i64, metadata: Bytes) {
@@ -147,35 +147,35 @@ impl World {
 
 #[tokio::test]
 async fn a_ledger_goes_when_it_was_missing_twice() {
-    let mut world = World::new().await;
-    world.remove(2).await;
-    assert_eq!(world.collector.pass().await.unwrap(), 0);
+    let mut fixture = Fixture::new().await;
+    fixture.remove(2).await;
+    assert_eq!(fixture.collector.pass().await.unwrap(), 0);
     // The metadata comes back, as after a restore, which resets the count.
-    world.put(2, Bytes::new()).await;
-    assert_eq!(world.collector.pass().await.unwrap(), 0);
-    world.remove(2).await;
-    world.remove(LONG_ID).await;
-    assert_eq!(world.collector.pass().await.unwrap(), 0);
-    assert_eq!(world.collector.pass().await.unwrap(), 2);
-    assert_eq!(world.held(), [1, 3, 4]);
+    fixture.put(2, Bytes::new()).await;
+    assert_eq!(fixture.collector.pass().await.unwrap(), 0);
+    fixture.remove(2).await;
+    fixture.remove(LONG_ID).await;
+    assert_eq!(fixture.collector.pass().await.unwrap(), 0);
+    assert_eq!(fixture.collector.pass().await.unwrap(), 2);
+    assert_eq!(fixture.held(), [1, 3, 4]);
 }
 
 #[tokio::test]
 async fn both_forms_of_paths_count() {
-    let mut world = World::new().await;
+    let mut fixture = Fixture::new().await;
     // As a bookie with the layout `longhierarchical` would look for it.
-    world.remove(3).await;
-    world.store.put("/ledgers/000/0000/0000/0000/L0003", Bytes::new(), Expected::Absent).await.unwrap();
+    fixture.remove(3).await;
+    fixture.store.put("/ledgers/000/0000/0000/0000/L0003", Bytes::new(), Expected::Absent).await.unwrap();
     for _ in 0..3 {
-        assert_eq!(world.collector.pass().await.unwrap(), 0);
+        assert_eq!(fixture.collector.pass().await.unwrap(), 0);
     }
-    assert_eq!(world.held(), [1, 2, 3, 4, LONG_ID]);
+    assert_eq!(fixture.held(), [1, 2, 3, 4, LONG_ID]);
 }
 
 #[tokio::test]
 async fn whatever_fails_nothing_is_deleted() {
-    let fails = |world: &World, operation: &'static str, part: &'static str| {
-        world.fail(move |of, path| of == operation && path.ends_with(part));
+    let fails = |fixture: &Fixture, operation: &'static str, part: &'static str| {
+        fixture.fail(move |of, path| of == operation && path.ends_with(part));
     };
     for (operation, part) in [
         ("children", "/ledgers"),
@@ -186,108 +186,108 @@ async fn whatever_fails_nothing_is_deleted() {
         ("get", "/ledgers/00/0000/L0002"),
         ("get", "/ledgers/000/0000/0000/0000/L0002"),
     ] {
-        let mut world = World::new().await;
-        world.remove(2).await;
-        world.collector.pass().await.unwrap();
-        fails(&world, operation, part);
+        let mut fixture = Fixture::new().await;
+        fixture.remove(2).await;
+        fixture.collector.pass().await.unwrap();
+        fails(&fixture, operation, part);
         for _ in 0..2 {
-            let error = world.collector.pass().await.unwrap_err();
+            let error = fixture.collector.pass().await.unwrap_err();
             assert!(matches!(error, GarbageError::Metadata { .. }), "{operation} {part}: {error}");
         }
-        assert_eq!(world.held().len(), 5, "{operation} {part}");
+        assert_eq!(fixture.held().len(), 5, "{operation} {part}");
         // Failed passes do not count, and the pass before them still does.
-        world.fail(|_, _| false);
-        assert_eq!(world.collector.pass().await.unwrap(), 1, "{operation} {part}");
+        fixture.fail(|_, _| false);
+        assert_eq!(fixture.collector.pass().await.unwrap(), 1, "{operation} {part}");
     }
 }
 
 #[tokio::test]
-async fn listings_with_holes_are_found_out() {
+async fn incomplete_listings_are_detected() {
     for hidden in ["/ledgers/00", "/ledgers/00/0000", "/ledgers/000/0000"] {
-        let mut world = World::new().await;
-        world.collector.config.max_share = 1.0;
-        world.hide(move |of, path| of == "children" && path == hidden);
-        world.collector.pass().await.unwrap();
+        let mut fixture = Fixture::new().await;
+        fixture.collector.config.max_share = 1.0;
+        fixture.hide(move |of, path| of == "children" && path == hidden);
+        fixture.collector.pass().await.unwrap();
         for _ in 0..2 {
-            let error = world.collector.pass().await.unwrap_err();
+            let error = fixture.collector.pass().await.unwrap_err();
             assert!(matches!(error, GarbageError::Contradiction { .. }), "{hidden}: {error}");
         }
-        assert_eq!(world.held().len(), 5, "{hidden}");
+        assert_eq!(fixture.held().len(), 5, "{hidden}");
     }
 }
 
 #[tokio::test]
 async fn a_parent_that_vanishes_with_its_last_ledger_is_no_failure() {
-    let mut world = World::new().await;
+    let mut fixture = Fixture::new().await;
     // Java clients delete parents that became empty, here between the listing of the root and that of the parent.
     for path in ["0000/L0000", "0000", ""].map(|below| format!("/ledgers/000/0000/0050/{below}")) {
-        world.store.delete(path.trim_end_matches('/'), Expected::Any).await.unwrap();
+        fixture.store.delete(path.trim_end_matches('/'), Expected::Any).await.unwrap();
     }
-    assert_eq!(world.collector.pass().await.unwrap(), 0);
-    assert_eq!(world.collector.pass().await.unwrap(), 1);
-    assert_eq!(world.held(), [1, 2, 3, 4]);
+    assert_eq!(fixture.collector.pass().await.unwrap(), 0);
+    assert_eq!(fixture.collector.pass().await.unwrap(), 1);
+    assert_eq!(fixture.held(), [1, 2, 3, 4]);
 }
 
 #[tokio::test]
 async fn another_or_an_empty_cluster_proves_nothing() {
-    let mut world = World::new().await;
-    world.remove(2).await;
-    world.collector.pass().await.unwrap();
-    world.store.put("/ledgers/INSTANCEID", Bytes::from("other"), Expected::Any).await.unwrap();
-    let error = world.collector.pass().await.unwrap_err().to_string();
+    let mut fixture = Fixture::new().await;
+    fixture.remove(2).await;
+    fixture.collector.pass().await.unwrap();
+    fixture.store.put("/ledgers/INSTANCEID", Bytes::from("other"), Expected::Any).await.unwrap();
+    let error = fixture.collector.pass().await.unwrap_err().to_string();
     assert!(error.contains("now `other`") && error.contains("belongs to `instance`"), "{error}");
-    world.store.delete("/ledgers/INSTANCEID", Expected::Any).await.unwrap();
-    assert!(matches!(world.collector.pass().await, Err(GarbageError::OtherCluster { .. })));
-    assert_eq!(world.held().len(), 5);
+    fixture.store.delete("/ledgers/INSTANCEID", Expected::Any).await.unwrap();
+    assert!(matches!(fixture.collector.pass().await, Err(GarbageError::OtherCluster { .. })));
+    assert_eq!(fixture.held().len(), 5);
 
-    let mut world = World::new().await;
-    world.collector.config.max_share = 1.0;
+    let mut fixture = Fixture::new().await;
+    fixture.collector.config.max_share = 1.0;
     for ledger in [1, 2, 3, 4, LONG_ID] {
-        world.remove(ledger).await;
+        fixture.remove(ledger).await;
     }
     for _ in 0..3 {
-        assert!(matches!(world.collector.pass().await, Err(GarbageError::Empty)));
+        assert!(matches!(fixture.collector.pass().await, Err(GarbageError::Empty)));
     }
-    assert_eq!(world.held().len(), 5);
+    assert_eq!(fixture.held().len(), 5);
 }
 
 #[tokio::test]
 async fn a_tree_that_is_not_understood_proves_nothing() {
-    let mut world = World::new().await;
-    world.remove(2).await;
-    world.store.put("/ledgers/L0000000077", Bytes::new(), Expected::Any).await.unwrap();
+    let mut fixture = Fixture::new().await;
+    fixture.remove(2).await;
+    fixture.store.put("/ledgers/L0000000077", Bytes::new(), Expected::Any).await.unwrap();
     for _ in 0..3 {
-        assert!(matches!(world.collector.pass().await, Err(GarbageError::Tree(_))));
+        assert!(matches!(fixture.collector.pass().await, Err(GarbageError::Tree(_))));
     }
-    assert_eq!(world.held().len(), 5);
+    assert_eq!(fixture.held().len(), 5);
 }
 
 #[tokio::test]
-async fn too_many_at_once_stop_it() {
-    let mut world = World::new().await;
+async fn too_many_missing_ledgers_stop_the_pass() {
+    let mut fixture = Fixture::new().await;
     for ledger in [1, 2, 3] {
-        world.remove(ledger).await;
+        fixture.remove(ledger).await;
     }
-    world.collector.pass().await.unwrap();
-    let error = world.collector.pass().await.unwrap_err().to_string();
+    fixture.collector.pass().await.unwrap();
+    let error = fixture.collector.pass().await.unwrap_err().to_string();
     assert!(
         error.contains("3 of this bookie's 5 ledgers") && error.contains("gcMaxShareOfLedgersAtOnce=0.5"),
         "{error}"
     );
-    assert_eq!(world.held().len(), 5);
-    world.collector.config.max_share = 0.6;
-    assert_eq!(world.collector.pass().await.unwrap(), 3);
+    assert_eq!(fixture.held().len(), 5);
+    fixture.collector.config.max_share = 0.6;
+    assert_eq!(fixture.collector.pass().await.unwrap(), 3);
 }
 
 #[tokio::test]
 async fn a_deletion_that_fails_is_tried_again() {
-    let mut world = World::new().await;
-    world.remove(2).await;
-    world.collector.pass().await.unwrap();
-    *world.held.refuses.lock() = true;
-    assert!(matches!(world.collector.pass().await, Err(GarbageError::Delete { .. })));
-    *world.held.refuses.lock() = false;
-    assert_eq!(world.collector.pass().await.unwrap(), 1);
+    let mut fixture = Fixture::new().await;
+    fixture.remove(2).await;
+    fixture.collector.pass().await.unwrap();
+    *fixture.held.refuses.lock() = true;
+    assert!(matches!(fixture.collector.pass().await, Err(GarbageError::Delete { .. })));
+    *fixture.held.refuses.lock() = false;
+    assert_eq!(fixture.collector.pass().await.unwrap(), 1);
 }
 
 fn metadata(state: LedgerState, bookies: &[&str]) -> Bytes {
@@ -309,7 +309,7 @@ fn metadata(state: LedgerState, bookies: &[&str]) -> Bytes {
 }
 
 #[tokio::test]
-async fn ledgers_that_others_hold_by_now() {
+async fn over_replicated_ledgers_are_deleted() {
     const CLOSED: LedgerState = LedgerState::Closed { last_entry: EntryId(7), length: 70 };
     for (value, deleted) in [
         (metadata(CLOSED, &["other:1", "third:1"]), 1),
@@ -318,21 +318,21 @@ async fn ledgers_that_others_hold_by_now() {
         (metadata(LedgerState::InRecovery, &["other:1"]), 0),
         (Bytes::from("gibberish"), 0),
     ] {
-        let mut world = World::new().await;
-        world.put(3, value.clone()).await;
+        let mut fixture = Fixture::new().await;
+        fixture.put(3, value.clone()).await;
         let lock = "/ledgers/underreplication/locks/urL0000000003";
         // A replication worker holds the ledger's lock.
-        world.store.put(lock, Bytes::new(), Expected::Absent).await.unwrap();
-        assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 0);
-        world.store.delete(lock, Expected::Any).await.unwrap();
-        assert_eq!(world.collector.pass_over_replicated().await.unwrap(), deleted, "{value:?}");
-        assert!(!world.store.exists(lock).await.unwrap(), "the lock is released");
-        assert_eq!(world.held().contains(&3), deleted == 0);
+        fixture.store.put(lock, Bytes::new(), Expected::Absent).await.unwrap();
+        assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), 0);
+        fixture.store.delete(lock, Expected::Any).await.unwrap();
+        assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), deleted, "{value:?}");
+        assert!(!fixture.store.exists(lock).await.unwrap(), "the lock is released");
+        assert_eq!(fixture.held().contains(&3), deleted == 0);
     }
     // This pass does not delete a ledger that has no metadata.
-    let mut world = World::new().await;
-    world.remove(3).await;
-    assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 0);
+    let mut fixture = Fixture::new().await;
+    fixture.remove(3).await;
+    assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), 0);
 }
 
 /// A leaked lock would block replication of its ledger for as long as the bookie runs.
@@ -343,8 +343,8 @@ async fn no_lock_outlives_its_pass() {
     for (operation, failures, losses, deleted) in
         [("create", 0, 1, None), ("create", 1, 0, None), ("delete", 0, 1, Some(1)), ("delete", 3, 1, Some(1))]
     {
-        let mut world = World::new().await;
-        world.put(3, metadata(CLOSED, &["other:1"])).await;
+        let mut fixture = Fixture::new().await;
+        fixture.put(3, metadata(CLOSED, &["other:1"])).await;
         let first = |left: u32| -> Failure {
             let left = Mutex::new(left);
             Box::new(move |asked, path| {
@@ -354,34 +354,34 @@ async fn no_lock_outlives_its_pass() {
                 is_meant
             })
         };
-        *world.store.fails.lock() = first(failures);
-        *world.store.loses.lock() = first(losses);
-        let result = world.collector.pass_over_replicated().await;
+        *fixture.store.fails.lock() = first(failures);
+        *fixture.store.loses.lock() = first(losses);
+        let result = fixture.collector.pass_over_replicated().await;
         assert_eq!(result.as_ref().ok(), deleted.as_ref(), "{operation}: {result:?}");
-        let locks = world.store.children("/ledgers/underreplication/locks").await.unwrap();
+        let locks = fixture.store.children("/ledgers/underreplication/locks").await.unwrap();
         assert_eq!(locks, [""; 0], "{operation} {failures} {losses}");
         // The next pass is not blocked either.
-        assert_eq!(world.collector.pass_over_replicated().await.unwrap(), 1 - deleted.unwrap_or(0));
+        assert_eq!(fixture.collector.pass_over_replicated().await.unwrap(), 1 - deleted.unwrap_or(0));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn passes_come_by_themselves_and_when_asked_for() {
-    let world = World::new().await;
-    world.remove(2).await;
-    let (store, held) = (world.store.clone(), world.held.clone());
+    let fixture = Fixture::new().await;
+    fixture.remove(2).await;
+    let (store, held) = (fixture.store.clone(), fixture.held.clone());
     let minutes = |minutes: u64| Some(std::time::Duration::from_secs(minutes * 60));
-    let intervals = keeper::Intervals { dead: minutes(10), over_replicated: minutes(60) };
-    let keeper = GarbageKeeper::start(world.collector, intervals);
-    let passes = || keeper.stats().passes.load(std::sync::atomic::Ordering::Relaxed);
+    let intervals = task::Intervals { dead: minutes(10), over_replicated: minutes(60) };
+    let task = GarbageTask::start(fixture.collector, intervals);
+    let passes = || task.stats().passes.load(std::sync::atomic::Ordering::Relaxed);
     let wait_for = async |count| {
         while passes() < count {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    keeper.force();
+    task.force();
     wait_for(1).await;
-    keeper.force();
+    task.force();
     wait_for(2).await;
     assert!(!held.ledgers().contains(&LedgerId(2)));
     store.delete("/ledgers/00/0000/L0001", Expected::Any).await.unwrap();

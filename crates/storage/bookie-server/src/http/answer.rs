@@ -32,7 +32,7 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Response {
 }
 
 /// A 501 response, for an endpoint that this version does not implement.
-pub(super) fn not_there(why: &str) -> Response {
+pub(super) fn not_implemented(why: &str) -> Response {
     text(StatusCode::NOT_IMPLEMENTED, why)
 }
 
@@ -45,7 +45,7 @@ pub(super) fn json(body: &impl Serialize) -> Response {
 
 /// Returns BookKeeper's error response unless `method` is the expected one. HEAD counts as GET.
 #[expect(clippy::result_large_err, reason = "the answer to a request is made once")]
-pub(super) fn only(wanted: &Method, method: &Method) -> Result<(), Response> {
+pub(super) fn require_method(wanted: &Method, method: &Method) -> Result<(), Response> {
     let is_fine = method == wanted || (wanted == Method::GET && method == Method::HEAD);
     if is_fine { Ok(()) } else { Err(not_found(format!("Not found method. Should be {wanted} method"))) }
 }

@@ -14,20 +14,20 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use serde_json::{Value, json as value};
 
 use super::AutoRecoveryPages;
-use super::answer::{Params, bad_request, failed, json, not_found, ok, only};
+use super::answer::{Params, bad_request, failed, json, not_found, ok, require_method};
 use super::bookie::settings;
 
 /// The state that the auto-recovery endpoints need.
 #[derive(Clone)]
-pub(super) struct Nodes {
+pub(super) struct AutoRecoveryState {
     pub(super) store: Arc<dyn MetadataStore>,
     pub(super) root: LedgersRoot,
-    pub(super) leaving: Arc<dyn Leaving>,
+    pub(super) removal: Arc<dyn BookieRemoval>,
 }
 
 /// Operations that remove a bookie from the cluster.
 #[async_trait]
-pub trait Leaving: Send + Sync {
+pub trait BookieRemoval: Send + Sync {
     /// Starts re-replicating all ledgers of the bookie to other bookies, and returns immediately. With `delete_cookie`,
     /// its cookie is deleted at the end.
     fn recover(&self, bookie: BookieId, delete_cookie: bool);
@@ -39,7 +39,7 @@ pub trait Leaving: Send + Sync {
     async fn decommission(&self, bookie: BookieId) -> Result<(), String>;
 }
 
-impl Nodes {
+impl AutoRecoveryState {
     fn paths(&self) -> UnderReplicationPaths {
         UnderReplicationPaths::new(&self.root)
     }
@@ -81,9 +81,9 @@ impl Nodes {
             let ledger = path.rsplit('/').next().and_then(UnderReplicationPaths::parse_name);
             // If the node is gone, the ledger was replicated after it was listed.
             if let (Some(ledger), Some(node)) = (ledger, self.store.get(&path).await?)
-                && let Ok(mark) = UnderReplicated::decode(&node.value)
+                && let Ok(marker) = UnderReplicated::decode(&node.value)
             {
-                found.insert(ledger.0, mark.missing);
+                found.insert(ledger.0, marker.missing);
             }
         }
         Ok(found)
@@ -108,7 +108,11 @@ pub(super) async fn config(State(pages): State<AutoRecoveryPages>, method: Metho
     settings(&pages.settings, &method)
 }
 
-pub(super) async fn status(State(nodes): State<Nodes>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn status(
+    State(nodes): State<AutoRecoveryState>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     let switched = match method {
         Method::GET => Ok(()),
         Method::PUT => {
@@ -126,11 +130,11 @@ pub(super) async fn status(State(nodes): State<Nodes>, Query(params): Query<Para
 }
 
 pub(super) async fn list_under_replicated(
-    State(nodes): State<Nodes>,
+    State(nodes): State<AutoRecoveryState>,
     Query(params): Query<Params>,
     method: Method,
 ) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let mut found = match nodes.under_replicated().await {
@@ -148,8 +152,8 @@ pub(super) async fn list_under_replicated(
     if params.contains_key("printmissingreplica") { json(&found) } else { json(&found.keys().collect::<Vec<_>>()) }
 }
 
-pub(super) async fn who_is_auditor(State(nodes): State<Nodes>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+pub(super) async fn who_is_auditor(State(nodes): State<AutoRecoveryState>, method: Method) -> Response {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     match nodes.auditor().await {
@@ -159,7 +163,11 @@ pub(super) async fn who_is_auditor(State(nodes): State<Nodes>, method: Method) -
     }
 }
 
-pub(super) async fn lost_bookie_recovery_delay(State(nodes): State<Nodes>, method: Method, body: String) -> Response {
+pub(super) async fn lost_bookie_recovery_delay(
+    State(nodes): State<AutoRecoveryState>,
+    method: Method,
+    body: String,
+) -> Response {
     let path = nodes.paths().lost_bookie_recovery_delay();
     match method {
         Method::GET => match nodes.read_text(&path).await {
@@ -183,8 +191,8 @@ pub(super) async fn lost_bookie_recovery_delay(State(nodes): State<Nodes>, metho
 
 /// Triggers an audit by rewriting the recovery delay: the auditor checks the bookies on every write, even if the value
 /// is unchanged.
-pub(super) async fn trigger_audit(State(nodes): State<Nodes>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::PUT, &method) {
+pub(super) async fn trigger_audit(State(nodes): State<AutoRecoveryState>, method: Method) -> Response {
+    if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
     let path = nodes.paths().lost_bookie_recovery_delay();
@@ -199,8 +207,8 @@ pub(super) async fn trigger_audit(State(nodes): State<Nodes>, method: Method) ->
 }
 
 /// Re-replicates a bookie's ledgers in the background.
-pub(super) async fn recover(State(nodes): State<Nodes>, method: Method, body: String) -> Response {
-    if let Err(wrong) = only(&Method::PUT, &method) {
+pub(super) async fn recover(State(nodes): State<AutoRecoveryState>, method: Method, body: String) -> Response {
+    if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
     let body = serde_json::from_str::<Value>(&body).unwrap_or_default();
@@ -211,7 +219,7 @@ pub(super) async fn recover(State(nodes): State<Nodes>, method: Method, body: St
     let delete_cookie = body.get("delete_cookie").and_then(Value::as_bool).unwrap_or_default();
     match BookieId::parse(id) {
         Ok(bookie) => {
-            nodes.leaving.recover(bookie, delete_cookie);
+            nodes.removal.recover(bookie, delete_cookie);
             ok("Success send recovery request command.")
         }
         Err(error) => not_found(format!("ERROR parameters: {error}")),
@@ -219,8 +227,8 @@ pub(super) async fn recover(State(nodes): State<Nodes>, method: Method, body: St
 }
 
 /// Waits in the background until a stopped bookie is replaced everywhere.
-pub(super) async fn decommission(State(nodes): State<Nodes>, method: Method, body: String) -> Response {
-    if let Err(wrong) = only(&Method::PUT, &method) {
+pub(super) async fn decommission(State(nodes): State<AutoRecoveryState>, method: Method, body: String) -> Response {
+    if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
     let body = serde_json::from_str::<Value>(&body).unwrap_or_default();
@@ -228,7 +236,7 @@ pub(super) async fn decommission(State(nodes): State<Nodes>, method: Method, bod
         return not_found("Request body not contains bookie_src.");
     };
     let begun = match BookieId::parse(id) {
-        Ok(bookie) => nodes.leaving.decommission(bookie).await,
+        Ok(bookie) => nodes.removal.decommission(bookie).await,
         Err(error) => Err(error.to_string()),
     };
     match begun {

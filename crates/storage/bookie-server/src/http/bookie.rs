@@ -9,7 +9,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use serde_json::{Value, json as value};
 
-use super::answer::{Params, bad_request, json, not_found, not_there, ok, only, text};
+use super::answer::{Params, bad_request, json, not_found, not_implemented, ok, require_method, text};
 use super::{Pages, Space};
 
 pub(super) async fn config(State(pages): State<Pages>, method: Method) -> Response {
@@ -20,7 +20,7 @@ pub(super) async fn config(State(pages): State<Pages>, method: Method) -> Respon
 pub(super) fn settings(settings: &[(&'static str, String)], method: &Method) -> Response {
     match *method {
         Method::GET => json(&settings.iter().map(|(key, value)| (*key, value.as_str())).collect::<BTreeMap<_, _>>()),
-        Method::PUT => not_there("the configuration is read only at startup: change it and restart the process"),
+        Method::PUT => not_implemented("the configuration is read only at startup: change it and restart the process"),
         _ => not_found("Not found method. Should be GET method"),
     }
 }
@@ -30,9 +30,9 @@ pub(super) async fn state(State(pages): State<Pages>, method: Method) -> Respons
         return not_found("Only support GET method to retrieve bookie state.");
     }
     json(&value!({
-        "running": pages.life.is_ready.load(Ordering::Relaxed),
+        "running": pages.lifecycle.is_ready.load(Ordering::Relaxed),
         "readOnly": pages.health.is_read_only(),
-        "shuttingDown": pages.life.is_stopping.load(Ordering::Relaxed),
+        "shuttingDown": pages.lifecycle.is_stopping.load(Ordering::Relaxed),
         "availableForHighPriorityWrites": pages.health.takes_high_priority(),
     }))
 }
@@ -41,11 +41,11 @@ pub(super) async fn read_only(State(pages): State<Pages>, method: Method, body: 
     match method {
         Method::GET => {}
         Method::PUT => {
-            let order = serde_json::from_str::<Value>(&body).ok().and_then(|body| body.get("readOnly")?.as_bool());
-            let Some(order) = order else {
+            let requested = serde_json::from_str::<Value>(&body).ok().and_then(|body| body.get("readOnly")?.as_bool());
+            let Some(requested) = requested else {
                 return bad_request("expected {\"readOnly\": true} or {\"readOnly\": false}");
             };
-            if let Err(refused) = pages.health.order_read_only(order) {
+            if let Err(refused) = pages.health.request_read_only(requested) {
                 return bad_request(refused.to_string());
             }
         }
@@ -58,7 +58,7 @@ pub(super) async fn is_ready(State(pages): State<Pages>, method: Method) -> Resp
     if method != Method::GET {
         return not_found("Only support GET method check if bookie is ready.");
     }
-    if pages.life.is_ready.load(Ordering::Relaxed) && !pages.life.is_stopping.load(Ordering::Relaxed) {
+    if pages.lifecycle.is_ready.load(Ordering::Relaxed) && !pages.lifecycle.is_stopping.load(Ordering::Relaxed) {
         ok("OK")
     } else {
         text(StatusCode::SERVICE_UNAVAILABLE, "Bookie is not fully started yet")
@@ -89,7 +89,7 @@ pub(super) fn space(pages: &Pages) -> Space {
 }
 
 pub(super) async fn last_log_mark(State(pages): State<Pages>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let mut marks = BTreeMap::new();
@@ -107,7 +107,7 @@ pub(super) async fn list_disk_file(
     Query(params): Query<Params>,
     method: Method,
 ) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let kinds = ["journal", "entrylog", "index"];
@@ -138,10 +138,10 @@ fn files(pages: &Pages, folder: &str, ending: &str) -> String {
 }
 
 pub(super) async fn expand_storage(method: Method) -> Response {
-    if let Err(wrong) = only(&Method::PUT, &method) {
+    if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
-    not_there(
+    not_implemented(
         "directories can be added only at startup: list them in ledgerDirectories and start once with allowStorageExpansion=true",
     )
 }
@@ -149,7 +149,7 @@ pub(super) async fn expand_storage(method: Method) -> Response {
 pub(super) async fn gc(State(pages): State<Pages>, method: Method, body: String) -> Response {
     match method {
         Method::PUT => {
-            let order = match serde_json::from_str::<Value>(if body.trim().is_empty() { "{}" } else { &body }) {
+            let request = match serde_json::from_str::<Value>(if body.trim().is_empty() { "{}" } else { &body }) {
                 Ok(order) => order,
                 Err(error) => return bad_request(format!("Failed to handle the request, exception: {error}")),
             };
@@ -160,7 +160,7 @@ pub(super) async fn gc(State(pages): State<Pages>, method: Method, body: String)
                 (CompactionKind::Major, "forceMajor", status.major),
                 (CompactionKind::Minor, "forceMinor", status.minor),
             ] {
-                let asked = order.get(name).map(|asked| asked == &value!(true) || asked == "true");
+                let asked = request.get(name).map(|asked| asked == &value!(true) || asked == "true");
                 if asked.unwrap_or(!run.suspended) {
                     pages.storage.compact(kind);
                 }
@@ -224,21 +224,21 @@ pub(super) async fn resume_compaction(State(pages): State<Pages>, method: Method
 /// `word` is the prefix of BookKeeper's parameter names (`suspend` or `resume`). Its responses begin with the same
 /// word, capitalized.
 fn switch_compaction(pages: &Pages, body: &str, word: &str, suspended: bool) -> Response {
-    let order = serde_json::from_str::<Value>(body).unwrap_or_default();
-    let asked = |kind: &str| order.get(format!("{word}{kind}")).and_then(Value::as_bool);
+    let request = serde_json::from_str::<Value>(body).unwrap_or_default();
+    let asked = |kind: &str| request.get(format!("{word}{kind}")).and_then(Value::as_bool);
     let (major, minor) = (asked("Major"), asked("Minor"));
     if major.is_none() && minor.is_none() {
         return bad_request(format!("No {word}Major or {word}Minor params found"));
     }
-    let said = if suspended { "Suspend" } else { "Resume" };
+    let verb = if suspended { "Suspend" } else { "Resume" };
     let mut output = String::new();
     if major == Some(true) {
         pages.storage.suspend_compaction(CompactionKind::Major, suspended);
-        output = format!("{said} majorGC on BookieServer: {}", pages.bookie);
+        output = format!("{verb} majorGC on BookieServer: {}", pages.bookie);
     }
     if minor == Some(true) {
         pages.storage.suspend_compaction(CompactionKind::Minor, suspended);
-        output += &format!(", {said} minorGC on BookieServer: {}", pages.bookie);
+        output += &format!(", {verb} minorGC on BookieServer: {}", pages.bookie);
     }
     json(&output)
 }
@@ -246,7 +246,7 @@ fn switch_compaction(pages: &Pages, body: &str, word: &str, suspended: bool) -> 
 pub(super) async fn entry_location_compact(method: Method) -> Response {
     match method {
         Method::GET => json(&value!({})),
-        Method::PUT => not_there(
+        Method::PUT => not_implemented(
             "this bookie does not use RocksDB: indexes are stored in the log segments and are never compacted",
         ),
         _ => text(

@@ -9,12 +9,12 @@ use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
 use metadata::MetadataError;
 use serde_json::json as value;
 
-use super::answer::{Params, failed, json, not_found, only};
-use super::autorecovery::Nodes;
+use super::answer::{Params, failed, json, not_found, require_method};
+use super::autorecovery::AutoRecoveryState;
 use super::{Pages, Space};
 
 pub(super) async fn list_bookies(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let is_read_only = params.get("type").is_some_and(|kind| kind == "ro");
@@ -46,7 +46,7 @@ async fn host(pages: &Pages, bookie: &BookieId) -> Result<Option<String>, Metada
 }
 
 pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let all = async {
@@ -62,20 +62,20 @@ pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method)
     for bookie in all {
         // A bookie that does not answer is omitted.
         if let Ok(space) = pages.peers.space(&bookie).await {
-            lines.insert(bookie.0, format!(": {},", Shown(space)).into());
+            lines.insert(bookie.0, format!(": {},", SpaceDisplay(space)).into());
             sum = Space { free: sum.free + space.free, total: sum.total + space.total };
         }
     }
     if lines.is_empty() {
         return not_found("Not found any Bookie info.");
     }
-    lines.insert("ClusterInfo: ".to_owned(), Shown(sum).to_string().into());
+    lines.insert("ClusterInfo: ".to_owned(), SpaceDisplay(sum).to_string().into());
     json(&lines)
 }
 
-struct Shown(Space);
+struct SpaceDisplay(Space);
 
-impl std::fmt::Display for Shown {
+impl std::fmt::Display for SpaceDisplay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Space { free, total } = self.0;
         write!(f, "{{Free: {free}{}, Total: {total}{}}}", readable(free), readable(total))
@@ -96,7 +96,11 @@ pub(super) fn readable(bytes: u64) -> String {
     format!("({}{})", number.trim_end_matches('0').trim_end_matches('.'), ["", "KB", "MB", "GB", "TB"][unit])
 }
 
-pub(super) async fn cluster_info(State(pages): State<Pages>, State(nodes): State<Nodes>, method: Method) -> Response {
+pub(super) async fn cluster_info(
+    State(pages): State<Pages>,
+    State(nodes): State<AutoRecoveryState>,
+    method: Method,
+) -> Response {
     if method != Method::GET {
         return not_found("Only GET is supported.");
     }

@@ -4,12 +4,12 @@ use axum::extract::{Query, State};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
-use bookkeeper_proto::{Accepted, EntryId, LedgerId, LedgerMetadata, LedgerState, LedgerTreeWalk};
+use bookkeeper_proto::{AcceptedPaths, EntryId, LedgerId, LedgerMetadata, LedgerState, LedgerTreeWalk};
 use metadata::Expected;
 use serde_json::{Map, Value, json as value};
 
 use super::Pages;
-use super::answer::{Params, bad_request, failed, json, not_found, number, only, text};
+use super::answer::{Params, bad_request, failed, json, not_found, number, require_method, text};
 
 /// Ledgers per page of a listing that includes metadata.
 const LEDGERS_PER_PAGE: usize = 100;
@@ -51,11 +51,11 @@ pub(super) async fn delete(State(pages): State<Pages>, Query(params): Query<Para
 }
 
 pub(super) async fn list(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
-    if let Err(wrong) = only(&Method::GET, &method) {
+    if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let listed = async {
-        let mut walk = LedgerTreeWalk::new(pages.root.as_str(), Accepted::PossiblePaths);
+        let mut walk = LedgerTreeWalk::new(pages.root.as_str(), AcceptedPaths::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
             let children = pages.store.children(directory).await.map_err(failed)?;
             walk.listed(&children).map_err(failed)?;

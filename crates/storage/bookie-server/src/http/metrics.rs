@@ -8,7 +8,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::answer::text;
-use super::{AutoRecoveryPages, Pages, Served};
+use super::{AutoRecoveryPages, Pages, RouterState};
 
 /// A metric family: all samples of one metric name.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ impl Family {
     ) -> Self {
         let of = |(labels, summary): (Vec<(&'static str, String)>, &Summary)| {
             let quantiles = summary.quantiles.iter().map(|(share, value)| {
-                let quantile = ("quantile", shown(*share));
+                let quantile = ("quantile", quantile_label(*share));
                 Metric { suffix: "", labels: labels.iter().cloned().chain([quantile]).collect(), value: *value }
             });
             let rest = [("_count", summary.count as f64), ("_sum", summary.sum)];
@@ -84,14 +84,14 @@ impl Family {
 }
 
 /// Formats a quantile as BookKeeper does: `0.5`, `1.0`.
-fn shown(share: f64) -> String {
+fn quantile_label(share: f64) -> String {
     format!("{share:?}")
 }
 
-pub(super) async fn page(State(served): State<Served>, method: Method) -> Response {
+pub(super) async fn page(State(served): State<RouterState>, method: Method) -> Response {
     let pages = &served.pages;
     answer(&method, || {
-        let mut families = of_bookie(pages);
+        let mut families = bookie_families(pages);
         families.extend(served.window.families(&pages.wire, &pages.storage));
         families.extend((pages.more_metrics)());
         families
@@ -135,7 +135,7 @@ fn write(families: &[Family]) -> String {
 }
 
 /// Collects the metrics of the storage, the registration and garbage collection.
-fn of_bookie(pages: &Pages) -> Vec<Family> {
+fn bookie_families(pages: &Pages) -> Vec<Family> {
     let (stats, state) = (pages.storage.stats(), pages.storage.state());
     let garbage = pages.garbage.stats();
     let compaction = pages.storage.compaction_status();

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::Method;
 use axum::response::Response;
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, DigestType, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat,
+    AddDone, AddOp, AddSink, DigestType, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey,
 };
 use bytes::Bytes;
 use metadata::{CreateMode, Expected};
@@ -24,7 +24,7 @@ pub(super) async fn page(State(pages): State<Pages>, method: Method) -> Response
     }
     let is_read_only = pages.health.is_read_only();
     let passed = !is_read_only
-        && match try_it(&pages).await {
+        && match run_check(&pages).await {
             Ok(()) => true,
             Err(reason) => {
                 tracing::warn!(reason, "bookie sanity check failed");
@@ -36,15 +36,15 @@ pub(super) async fn page(State(pages): State<Pages>, method: Method) -> Response
 
 /// Durably writes a ledger of one entry on this bookie, reads it back and deletes it. The ledger has no metadata, so no
 /// other process sees it.
-async fn try_it(pages: &Pages) -> Result<(), String> {
-    let ledger = draw_id(pages).await?;
+async fn run_check(pages: &Pages) -> Result<(), String> {
+    let ledger = allocate_id(pages).await?;
     let tried = write_and_read(&pages.storage, ledger).await;
     let deleted = LocalLedgers::delete(&*pages.storage, ledger).await.map_err(|error| error.to_string());
     tried.and(deleted)
 }
 
 /// Allocates a ledger id that no other ledger has or will have.
-async fn draw_id(pages: &Pages) -> Result<LedgerId, String> {
+async fn allocate_id(pages: &Pages) -> Result<LedgerId, String> {
     let prefix = format!("{}/idgen/ID-", pages.root);
     let created = pages.store.create(&prefix, Bytes::new(), CreateMode::EphemeralSequential).await;
     let created = created.map_err(|error| error.to_string())?;
@@ -62,10 +62,13 @@ async fn write_and_read(storage: &Arc<Storage>, ledger: LedgerId) -> Result<(), 
     let bytes = EntryBuf::new(&header, &digester, b"", payload.clone(), crc32c::crc32c(&payload));
     let written = bytes.to_bytes();
     let key = MasterKey::from_password(b"");
-    let (sender, mut ends) = mpsc::unbounded_channel();
-    let sink: Arc<dyn AddSink> = Arc::new(Ends(sender));
-    storage.add(AddOp { ledger, entry: EntryId(0), key, recovery: false, bytes, owner: 0, seat: Seat(0) }, &sink);
-    let done = ends.recv().await.ok_or("the storage was shut down")?;
+    let (sender, mut completions) = mpsc::unbounded_channel();
+    let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
+    storage.add(
+        AddOp { ledger, entry: EntryId(0), key, recovery: false, bytes, owner: 0, slot: EnsembleSlotId(0) },
+        &sink,
+    );
+    let done = completions.recv().await.ok_or("the storage was shut down")?;
     done.result.map_err(|error| error.to_string())?;
     let reader = storage.reader();
     let read = tokio::task::spawn_blocking(move || reader.read(ledger, EntryId(0))).await;
@@ -77,9 +80,9 @@ async fn write_and_read(storage: &Arc<Storage>, ledger: LedgerId) -> Result<(), 
     }
 }
 
-struct Ends(mpsc::UnboundedSender<AddDone>);
+struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         for done in done {
             // The send fails only if the request was cancelled.

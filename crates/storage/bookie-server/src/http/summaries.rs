@@ -13,7 +13,7 @@ use crate::wire::{Latencies, Op, OpLatencies, WireStats};
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// The quantiles that BookKeeper exports.
-const SHARES: [f64; 7] = [0.5, 0.75, 0.95, 0.99, 0.999, 0.9999, 1.0];
+const QUANTILES: [f64; 7] = [0.5, 0.75, 0.95, 0.99, 0.999, 0.9999, 1.0];
 
 /// Returns the names of the metric families for one operation.
 fn names(op: Op) -> &'static [&'static str] {
@@ -44,10 +44,10 @@ fn names(op: Op) -> &'static [&'static str] {
 #[derive(Default)]
 pub(super) struct Window {
     /// Oldest first, at most two.
-    marks: Mutex<Vec<(Instant, Mark)>>,
+    snapshots: Mutex<Vec<(Instant, Snapshot)>>,
 }
 
-struct Mark {
+struct Snapshot {
     /// In the order of [`Op::ALL`].
     requests: Vec<OpLatencies>,
     /// In the order of the log directories.
@@ -57,26 +57,26 @@ struct Mark {
 impl Window {
     pub(super) fn families(&self, wire: &WireStats, storage: &Storage) -> Vec<Family> {
         let now = Instant::now();
-        let current = Mark {
+        let current = Snapshot {
             requests: Op::ALL.iter().map(|op| wire.latencies(*op)).collect(),
             commits: storage.folders().into_iter().map(|folder| folder.commits).collect(),
         };
-        let mut marks = self.marks.lock();
-        let before = marks.first().map(|(_, mark)| mark);
-        let mut all = of_counts(wire);
-        all.extend(of_requests(&current.requests, before.map(|before| &before.requests)));
-        all.extend(of_commits(&current.commits, before.map(|before| &before.commits)));
-        if marks.last().is_none_or(|(taken, _)| now - *taken >= WINDOW) {
-            if marks.len() == 2 {
-                marks.remove(0);
+        let mut snapshots = self.snapshots.lock();
+        let before = snapshots.first().map(|(_, mark)| mark);
+        let mut all = counter_families(wire);
+        all.extend(request_families(&current.requests, before.map(|before| &before.requests)));
+        all.extend(commit_families(&current.commits, before.map(|before| &before.commits)));
+        if snapshots.last().is_none_or(|(taken, _)| now - *taken >= WINDOW) {
+            if snapshots.len() == 2 {
+                snapshots.remove(0);
             }
-            marks.push((now, current));
+            snapshots.push((now, current));
         }
         all
     }
 }
 
-fn of_requests(now: &[OpLatencies], before: Option<&Vec<OpLatencies>>) -> Vec<Family> {
+fn request_families(now: &[OpLatencies], before: Option<&Vec<OpLatencies>>) -> Vec<Family> {
     let mut all = Vec::new();
     for (at, op) in Op::ALL.into_iter().enumerate() {
         let before = before.map(|before| &before[at]);
@@ -87,10 +87,10 @@ fn of_requests(now: &[OpLatencies], before: Option<&Vec<OpLatencies>>) -> Vec<Fa
     all
 }
 
-type OfCommits = fn(&CommitStats) -> &Distribution;
+type CommitDistribution = fn(&CommitStats) -> &Distribution;
 
 /// Each row is a metric name, the distribution behind it, and a divisor, which converts times to milliseconds.
-const COMMITS: [(&str, OfCommits, f64); 7] = [
+const COMMITS: [(&str, CommitDistribution, f64); 7] = [
     ("bookie_journal_JOURNAL_ADD_ENTRY", |stats| &stats.answer_us, 1000.0),
     ("bookie_journal_JOURNAL_QUEUE_LATENCY", |stats| &stats.queue_us, 1000.0),
     ("bookie_journal_JOURNAL_FLUSH_LATENCY", |stats| &stats.write_us, 1000.0),
@@ -100,8 +100,8 @@ const COMMITS: [(&str, OfCommits, f64); 7] = [
     ("bookie_journal_JOURNAL_FORCE_WRITE_BATCH_BYTES", |stats| &stats.batch_bytes, 1.0),
 ];
 
-fn of_commits(now: &[CommitStats], before: Option<&Vec<CommitStats>>) -> Vec<Family> {
-    let family = |(name, of, unit): (&str, OfCommits, f64)| {
+fn commit_families(now: &[CommitStats], before: Option<&Vec<CommitStats>>) -> Vec<Family> {
+    let family = |(name, of, unit): (&str, CommitDistribution, f64)| {
         let summaries: Vec<Summary> = now
             .iter()
             .enumerate()
@@ -113,7 +113,7 @@ fn of_commits(now: &[CommitStats], before: Option<&Vec<CommitStats>>) -> Vec<Fam
                 Summary {
                     count: all.count(),
                     sum: all.sum() as f64 / unit,
-                    quantiles: SHARES.into_iter().map(quantile).collect(),
+                    quantiles: QUANTILES.into_iter().map(quantile).collect(),
                 }
             })
             .collect();
@@ -133,11 +133,11 @@ fn summary(all: &Latencies, before: Option<&Latencies>) -> Summary {
     Summary {
         count: all.count(),
         sum: ms(all.sum()),
-        quantiles: SHARES.iter().map(|share| (*share, ms(lately.quantile(*share)))).collect(),
+        quantiles: QUANTILES.iter().map(|share| (*share, ms(lately.quantile(*share)))).collect(),
     }
 }
 
-fn of_counts(wire: &WireStats) -> Vec<Family> {
+fn counter_families(wire: &WireStats) -> Vec<Family> {
     let counts = wire.counts();
     let gauge = |name: &str, value: u64| Family::gauge(name, value as f64);
     let counter = |name: &str, value: u64| Family::counter(name, value as f64);

@@ -12,12 +12,12 @@ use tower::ServiceExt;
 
 use super::cluster::readable;
 use super::*;
-use crate::cluster::{Cluster, found};
+use crate::cluster::{Cluster, initialize};
 use crate::garbage::{Collector, GarbageConfig, Intervals};
 use crate::health::HealthConfig;
 use crate::registration::Mode;
 
-struct Stage {
+struct Fixture {
     _folder: tempfile::TempDir,
     pages: Pages,
     _status: watch::Sender<Status>,
@@ -47,7 +47,7 @@ impl Peers for Scripted {
 }
 
 #[async_trait]
-impl Leaving for Scripted {
+impl BookieRemoval for Scripted {
     fn recover(&self, bookie: BookieId, delete_cookie: bool) {
         assert_eq!((bookie.0.as_str(), delete_cookie), ("dead:1", true));
     }
@@ -57,8 +57,8 @@ impl Leaving for Scripted {
     }
 }
 
-impl Stage {
-    async fn new(force_read_only: bool) -> Stage {
+impl Fixture {
+    async fn new(force_read_only: bool) -> Fixture {
         let folder = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(folder.path().join("hulse")).unwrap());
         let log = ::bookie::LogFolder { path: folder.path().display().to_string(), disk: Ok(disk) };
@@ -68,7 +68,7 @@ impl Stage {
         let storage = Arc::new(Storage::open(&config, vec![log]).unwrap().0);
         let store = Arc::new(MemoryStore::new());
         let root = LedgersRoot::default();
-        found(&*store, &root, "instance").await.unwrap();
+        initialize(&*store, &root, "instance").await.unwrap();
         for path in ["cookies/me:1", "cookies/dead:1", "available/me:1", "available/readonly/full:1"] {
             store.put(&format!("/ledgers/{path}"), Bytes::new(), Expected::Absent).await.unwrap();
         }
@@ -84,18 +84,18 @@ impl Stage {
                 storage.clone(),
                 HealthConfig { force_read_only, read_only_mode_enabled: true },
             )),
-            garbage: Arc::new(GarbageKeeper::start(collector, Intervals { dead: None, over_replicated: None })),
+            garbage: Arc::new(GarbageTask::start(collector, Intervals { dead: None, over_replicated: None })),
             storage,
             status,
             peers: Arc::new(Scripted),
-            leaving: Arc::new(Scripted),
-            life: Arc::default(),
+            removal: Arc::new(Scripted),
+            lifecycle: Arc::default(),
             wire: Arc::default(),
             settings: Arc::new([("bookiePort", "3181".to_owned())]),
             folders: Arc::new([folder.path().join("hulse")]),
             more_metrics: Arc::new(|| vec![Family::gauge("more", 1.0)]),
         };
-        Stage { _folder: folder, pages, _status: sender }
+        Fixture { _folder: folder, pages, _status: sender }
     }
 
     async fn ask(&self, method: &str, path: &str, body: &str) -> (StatusCode, String) {
@@ -116,15 +116,15 @@ impl Stage {
         for (line, body, status, part) in cases {
             let (method, path) = line.split_once(' ').unwrap();
             let path = if path.starts_with('/') { path.to_owned() } else { format!("/api/v1/{path}") };
-            Stage::expect(self.ask(method, &path, body).await, line, *status, part);
+            Fixture::expect(self.ask(method, &path, body).await, line, *status, part);
         }
     }
 }
 
 #[tokio::test]
 async fn pages_about_this_bookie() {
-    let stage = Stage::new(false).await;
-    stage
+    let fixture = Fixture::new(false).await;
+    fixture
         .check(&[
             ("GET /heartbeat", "", 200, "OK"),
             ("GET bookie/is_ready", "", 503, "not fully started"),
@@ -157,16 +157,18 @@ async fn pages_about_this_bookie() {
             ("GET bookie/nothing", "", 404, ""),
         ])
         .await;
-    stage.pages.life.is_ready.store(true, Ordering::Relaxed);
-    stage.check(&[("GET bookie/is_ready", "", 200, "OK"), ("GET bookie/state", "", 200, "\"running\":true")]).await;
-    stage.pages.life.is_stopping.store(true, Ordering::Relaxed);
-    stage.check(&[("GET bookie/is_ready", "", 503, ""), ("GET bookie/state", "", 200, "\"shuttingDown\":true")]).await;
+    fixture.pages.lifecycle.is_ready.store(true, Ordering::Relaxed);
+    fixture.check(&[("GET bookie/is_ready", "", 200, "OK"), ("GET bookie/state", "", 200, "\"running\":true")]).await;
+    fixture.pages.lifecycle.is_stopping.store(true, Ordering::Relaxed);
+    fixture
+        .check(&[("GET bookie/is_ready", "", 503, ""), ("GET bookie/state", "", 200, "\"shuttingDown\":true")])
+        .await;
 }
 
 #[tokio::test]
-async fn orders_to_take_no_writes() {
-    let stage = Stage::new(false).await;
-    stage
+async fn read_only_mode_is_switched_over_http() {
+    let fixture = Fixture::new(false).await;
+    fixture
         .check(&[
             ("GET bookie/state/readonly", "", 200, "{\"readOnly\":false}"),
             ("GET bookie/sanity", "", 200, "\"passed\":true,\"readOnly\":false"),
@@ -178,15 +180,15 @@ async fn orders_to_take_no_writes() {
             ("DELETE bookie/state/readonly", "", 404, "GET or PUT"),
         ])
         .await;
-    assert!(stage.pages.storage.ledgers().is_empty(), "the test leaves no ledger");
-    let forced = Stage::new(true).await;
+    assert!(fixture.pages.storage.ledgers().is_empty(), "the test leaves no ledger");
+    let forced = Fixture::new(true).await;
     let refused = "Bookie is in forceReadOnly mode";
     forced.check(&[("PUT bookie/state/readonly", "{\"readOnly\": false}", 400, refused)]).await;
 }
 
 #[tokio::test]
 async fn pages_about_ledgers() {
-    let stage = Stage::new(false).await;
+    let fixture = Fixture::new(false).await;
     let metadata = LedgerMetadata {
         ensemble_size: 1,
         write_quorum: 1,
@@ -200,9 +202,9 @@ async fn pages_about_ledgers() {
         creator_token: None,
     };
     for path in ["00/0000/L0003", "000/0000/0000/0000/L0004"] {
-        stage.pages.store.put(&format!("/ledgers/{path}"), metadata.encode(), Expected::Absent).await.unwrap();
+        fixture.pages.store.put(&format!("/ledgers/{path}"), metadata.encode(), Expected::Absent).await.unwrap();
     }
-    stage
+    fixture
         .check(&[
             ("GET ledger/list", "", 200, "{\"3\":null,\"4\":null}"),
             ("GET ledger/list?print_metadata=true&page=1", "", 200, "\"lastEntryId\":2"),
@@ -225,14 +227,14 @@ async fn pages_about_ledgers() {
             ("GET ledger/list", "", 200, "{\"4\":null}"),
         ])
         .await;
-    let (_, text) = stage.ask("GET", "/api/v1/ledger/metadata?ledger_id=4", "").await;
+    let (_, text) = fixture.ask("GET", "/api/v1/ledger/metadata?ledger_id=4", "").await;
     assert!(!text.contains("secret") && !text.contains("c2VjcmV0"), "{text}");
 }
 
 #[tokio::test]
 async fn pages_about_the_cluster() {
-    let stage = Stage::new(false).await;
-    stage
+    let fixture = Fixture::new(false).await;
+    fixture
         .check(&[
             ("GET bookie/list_bookies", "", 200, "{\"me:1\":null}"),
             ("GET bookie/list_bookies?type=ro", "", 200, "{\"full:1\":null}"),
@@ -265,16 +267,16 @@ async fn pages_about_the_cluster() {
     let base = "/ledgers/underreplication";
     let text = Bytes::from("replica: \"dead:1\"\nctime: 1796006467049\n");
     let ledger = format!("{base}/ledgers/0000/0000/0000/000c/urL0000000012");
-    stage.pages.store.put(&ledger, text, Expected::Absent).await.unwrap();
+    fixture.pages.store.put(&ledger, text, Expected::Absent).await.unwrap();
     let vote = Bytes::from("bookieId: \"auditor:1\"\n");
-    stage.pages.store.put(&format!("{base}/auditorelection"), vote.clone(), Expected::Absent).await.unwrap();
-    stage
+    fixture.pages.store.put(&format!("{base}/auditorelection"), vote.clone(), Expected::Absent).await.unwrap();
+    fixture
         .pages
         .store
         .create(&format!("{base}/auditorelection/V_"), vote, CreateMode::EphemeralSequential)
         .await
         .unwrap();
-    stage
+    fixture
         .check(&[
             ("GET autorecovery/list_under_replicated_ledger", "", 200, "[12]"),
             ("GET autorecovery/list_under_replicated_ledger?printmissingreplica", "", 200, "{\"12\":[\"dead:1\"]}"),
@@ -287,8 +289,8 @@ async fn pages_about_the_cluster() {
 
 #[tokio::test]
 async fn metrics_have_the_names_that_dashboards_use() {
-    let stage = Stage::new(false).await;
-    let (status, text) = stage.ask("GET", "/metrics", "").await;
+    let fixture = Fixture::new(false).await;
+    let (status, text) = fixture.ask("GET", "/metrics", "").await;
     assert_eq!(status, StatusCode::OK);
     for name in [
         "bookie_SERVER_STATUS 1.0",
@@ -304,23 +306,23 @@ async fn metrics_have_the_names_that_dashboards_use() {
     ] {
         assert!(text.contains(name), "{name}: {text}");
     }
-    stage.check(&[("PUT /metrics", "", 403, "PUT is forbidden")]).await;
+    fixture.check(&[("PUT /metrics", "", 403, "PUT is forbidden")]).await;
 }
 
 #[tokio::test]
 async fn a_forced_collection_ends() {
-    let stage = Stage::new(false).await;
-    stage.check(&[("PUT bookie/gc", "{\"forceMajor\": true}", 200, "Triggered GC")]).await;
-    while stage.pages.garbage.stats().passes.load(Ordering::Relaxed) == 0 {
+    let fixture = Fixture::new(false).await;
+    fixture.check(&[("PUT bookie/gc", "{\"forceMajor\": true}", 200, "Triggered GC")]).await;
+    while fixture.pages.garbage.stats().passes.load(Ordering::Relaxed) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    while stage.ask("GET", "/api/v1/bookie/gc", "").await.1.contains("true") {
+    while fixture.ask("GET", "/api/v1/bookie/gc", "").await.1.contains("true") {
         tokio::task::yield_now().await;
     }
 }
 
 #[test]
-fn sizes_as_the_original_shows_them() {
+fn sizes_are_formatted_as_in_bookkeeper() {
     for (bytes, shown) in [
         (0, ""),
         (999, ""),
@@ -336,11 +338,11 @@ fn sizes_as_the_original_shows_them() {
 
 #[tokio::test]
 async fn pages_of_a_process_without_a_bookie() {
-    let stage = Stage::new(false).await;
+    let fixture = Fixture::new(false).await;
     let pages = AutoRecoveryPages {
-        store: stage.pages.store.clone(),
-        root: stage.pages.root.clone(),
-        leaving: Arc::new(Scripted),
+        store: fixture.pages.store.clone(),
+        root: fixture.pages.root.clone(),
+        removal: Arc::new(Scripted),
         settings: Arc::new([("rereplicationEntryBatchSize", "10".to_owned())]),
         metrics: Arc::new(|| vec![Family::counter("replication_worker_NUM_ENTRIES_READ", 7.0)]),
     };
@@ -355,6 +357,6 @@ async fn pages_of_a_process_without_a_bookie() {
         let answer = auto_recovery_pages(pages.clone()).oneshot(request).await.unwrap();
         let found = answer.status();
         let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
-        Stage::expect((found, String::from_utf8(body.to_vec()).unwrap()), path, status, part);
+        Fixture::expect((found, String::from_utf8(body.to_vec()).unwrap()), path, status, part);
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::{Condvar, Mutex};
 use super::reads::Urgency;
 
 /// A value that is never a connection id.
-const NOBODY: u64 = 0;
+const NO_CONNECTION: u64 = 0;
 
 /// A counter with a limit. Resources that are already in use are always charged; a caller that wants more waits for
 /// capacity.
@@ -43,7 +43,7 @@ impl Budget {
             limit,
             hard_limit: limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
-            completing: AtomicU64::new(NOBODY),
+            completing: AtomicU64::new(NO_CONNECTION),
             is_contended: AtomicBool::new(false),
             waiters: Mutex::default(),
             freed: Condvar::new(),
@@ -54,19 +54,19 @@ impl Budget {
         self.used.load(SeqCst)
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.has_room_beside(0)
+    pub(super) fn has_capacity(&self) -> bool {
+        self.has_capacity_after(0)
     }
 
     /// Whether capacity is left after the current charges plus `uncharged`.
-    pub(super) fn has_room_beside(&self, uncharged: usize) -> bool {
+    pub(super) fn has_capacity_after(&self, uncharged: usize) -> bool {
         self.used().saturating_add(uncharged) < self.limit
     }
 
     /// Urgent reads may use twice the limit, so that they never wait for clients that do not read their responses.
-    pub(super) fn has_room_for(&self, urgency: Urgency) -> bool {
+    pub(super) fn has_capacity_for(&self, urgency: Urgency) -> bool {
         match urgency {
-            Urgency::Ordinary => self.has_room(),
+            Urgency::Ordinary => self.has_capacity(),
             Urgency::Urgent => self.used() / 2 < self.limit,
         }
     }
@@ -92,13 +92,13 @@ impl Budget {
     }
 
     /// Ready if there is capacity. Otherwise the task is woken when there may be.
-    pub(super) fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.has_room() {
+    pub(super) fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.has_capacity() {
             return Poll::Ready(());
         }
         self.register(cx);
         // Check again: capacity released before the registration did not wake this task.
-        if self.has_room() { Poll::Ready(()) } else { Poll::Pending }
+        if self.has_capacity() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Charges the next piece of the large frame of `connection`, as soon as that is allowed.
@@ -112,19 +112,19 @@ impl Budget {
 
     /// Releases the charge of a frame that is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, amount: usize) {
-        let had_place = self.completing.compare_exchange(connection, NOBODY, SeqCst, SeqCst).is_ok();
+        let had_overdraft = self.completing.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.release(amount);
-        if had_place {
+        if had_overdraft {
             self.wake();
         }
     }
 
     /// Blocks this thread until there is capacity or `is_over` returns true.
-    pub(super) fn wait_for_room(&self, urgency: Urgency, is_over: impl Fn() -> bool) {
-        while !self.has_room_for(urgency) && !is_over() {
+    pub(super) fn wait_for_capacity(&self, urgency: Urgency, is_over: impl Fn() -> bool) {
+        while !self.has_capacity_for(urgency) && !is_over() {
             let mut waiters = self.waiters.lock();
             self.is_contended.store(true, SeqCst);
-            if !self.has_room_for(urgency) {
+            if !self.has_capacity_for(urgency) {
                 // The timeout is needed for `is_over`, which sends no notification, and for urgent reads, which may
                 // proceed before other waiters are woken.
                 let _ = self.freed.wait_for(&mut waiters, Duration::from_millis(100));
@@ -141,8 +141,8 @@ impl Budget {
             return true;
         }
         // The connection that may exceed the limit keeps that permission while it waits.
-        let place = self.completing.compare_exchange(NOBODY, connection, SeqCst, SeqCst);
-        (place.is_ok() || place == Err(connection)) && take(self.hard_limit)
+        let overdraft = self.completing.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+        (overdraft.is_ok() || overdraft == Err(connection)) && take(self.hard_limit)
     }
 
     fn register(&self, cx: &mut Context<'_>) {
@@ -183,24 +183,24 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_is_woken_when_there_is_room() {
+    fn waiters_are_woken_when_capacity_is_released() {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
         let mut cx = Context::from_waker(&waker);
         let budget = Budget::new(Some(10));
         budget.charge(12);
-        assert!(budget.poll_room(&mut cx).is_pending());
+        assert!(budget.poll_capacity(&mut cx).is_pending());
         assert!(budget.is_contended());
         budget.release(2);
         assert_eq!(woken.0.load(SeqCst), 0, "still full");
         budget.release(1);
         assert_eq!(woken.0.load(SeqCst), 1);
-        assert!(budget.poll_room(&mut cx).is_ready());
+        assert!(budget.poll_capacity(&mut cx).is_ready());
         assert_eq!(budget.used(), 9);
     }
 
     #[test]
-    fn one_frame_at_a_time_goes_beyond() {
+    fn one_frame_at_a_time_may_exceed_the_limit() {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
         let mut cx = Context::from_waker(&waker);

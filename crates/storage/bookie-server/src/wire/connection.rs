@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::input::Input;
-use super::outbox::{News, Outbox, Token};
+use super::outbox::{Outbox, OutboxEvent, Token};
 use super::serve::Pending;
 use super::server::{Shared, Thread};
 use super::slots::Slots;
@@ -35,23 +35,23 @@ const MAX_REQUESTS: usize = 10_000;
 const MAX_JOBS: usize = 256;
 
 /// Maximum estimated response bytes of a connection's reads in the read pool. At the limit, the socket is not read.
-const JOBS_MARK: usize = 4 << 20;
+const MAX_JOB_BYTES: usize = 4 << 20;
 
 /// The estimated size of a read response before the first one is known.
-const FIRST_GUESS: usize = 256 << 10;
+const INITIAL_ANSWER_BYTES: usize = 256 << 10;
 
 /// No request is served while this many response bytes wait to be written to the socket.
-const OUTPUT_MARK: usize = 1 << 20;
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// How many slices one vectored write carries.
 const MAX_SLICES: usize = 64;
 
 /// Interval between checks that a connection which holds memory makes progress.
-const LOOK: Duration = Duration::from_millis(250);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a connection ends.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum End {
+pub(super) enum CloseReason {
     #[error("closed by the peer")]
     ByPeer,
     #[error("connection lost")]
@@ -61,7 +61,7 @@ pub(super) enum End {
     #[error("the peer sent plaintext after START_TLS")]
     ClearAfterStartTls,
     #[error("the peer sent a request without TLS; set onlySecureClientsAllowed=false to allow plaintext clients")]
-    Clear,
+    TlsRequired,
     #[error("TLS handshake failed")]
     Handshake(#[source] io::Error),
     #[error("the peer neither sends nor reads, and holds memory that other connections wait for")]
@@ -104,7 +104,7 @@ pub(super) struct Connection {
     pub(super) typical_answer: usize,
     /// The values of `held_bytes`, `answer_bytes`, `adds` and `reads` that the shared budgets know. They change with
     /// every request, so the difference is reported only once per loop iteration.
-    told: Told,
+    charged: Charged,
     /// Bytes charged for the received part of a large frame.
     reserved: usize,
 
@@ -114,14 +114,14 @@ pub(super) struct Connection {
     is_stalled: bool,
     is_blocked: bool,
     /// Timer for the next stall check, set while the connection holds memory.
-    look: Option<Pin<Box<Sleep>>>,
+    stall_check: Option<Pin<Box<Sleep>>>,
     moved_bytes: u64,
     seen_moved_bytes: u64,
     moved_at: Instant,
 }
 
 #[derive(Default)]
-struct Told {
+struct Charged {
     held_bytes: usize,
     answer_bytes: usize,
     adds: usize,
@@ -150,14 +150,14 @@ impl Connection {
             adds: 0,
             reads: 0,
             jobs: 0,
-            typical_answer: FIRST_GUESS,
-            told: Told::default(),
+            typical_answer: INITIAL_ANSWER_BYTES,
+            charged: Charged::default(),
             reserved: 0,
             is_starting_tls: false,
             is_stopping: false,
             is_stalled: false,
             is_blocked: false,
-            look: None,
+            stall_check: None,
             moved_bytes: 0,
             seen_moved_bytes: 0,
             moved_at: now,
@@ -171,10 +171,10 @@ impl Connection {
         let end = self.serve().await;
         let counts = &self.thread.stats.counts;
         match &end {
-            End::Broken(_) | End::ClearAfterStartTls => raise(&counts.connections_broken, 1),
-            End::Stalled => raise(&counts.connections_stalled, 1),
-            End::Handshake(_) | End::Clear => raise(&counts.tls_failures, 1),
-            End::ByPeer | End::Lost(_) | End::Stopping => {}
+            CloseReason::Broken(_) | CloseReason::ClearAfterStartTls => raise(&counts.connections_broken, 1),
+            CloseReason::Stalled => raise(&counts.connections_stalled, 1),
+            CloseReason::Handshake(_) | CloseReason::TlsRequired => raise(&counts.tls_failures, 1),
+            CloseReason::ByPeer | CloseReason::Lost(_) | CloseReason::Stopping => {}
         }
         // Responses that are already encoded are still sent if the socket accepts them immediately.
         poll_fn(|cx| {
@@ -184,19 +184,23 @@ impl Connection {
         .await;
         let cause = std::error::Error::source(&end).map(ToString::to_string);
         match end {
-            End::Broken(_) | End::ClearAfterStartTls | End::Stalled | End::Handshake(_) | End::Clear => {
+            CloseReason::Broken(_)
+            | CloseReason::ClearAfterStartTls
+            | CloseReason::Stalled
+            | CloseReason::Handshake(_)
+            | CloseReason::TlsRequired => {
                 tracing::warn!(cnx = self.id, reason = %end, cause, "connection closed");
             }
-            End::ByPeer | End::Lost(_) | End::Stopping => {
+            CloseReason::ByPeer | CloseReason::Lost(_) | CloseReason::Stopping => {
                 tracing::debug!(cnx = self.id, reason = %end, cause, "connection closed");
             }
         }
     }
 
-    async fn serve(&mut self) -> End {
+    async fn serve(&mut self) -> CloseReason {
         loop {
             self.now = Instant::now();
-            self.take_news();
+            self.drain_outbox();
             self.expire_long_polls();
             if let Err(end) = self.serve_frames() {
                 return end;
@@ -208,8 +212,8 @@ impl Connection {
             }
             if self.is_stopping && self.pending.is_empty() && self.output.is_empty() {
                 // Best effort: a peer that does not hang up is not waited for.
-                let _ = timeout(LOOK, self.say_farewell()).await;
-                return End::Stopping;
+                let _ = timeout(STALL_CHECK_INTERVAL, self.linger()).await;
+                return CloseReason::Stopping;
             }
             if let Err(end) = self.wait().await {
                 return end;
@@ -219,45 +223,45 @@ impl Connection {
 
     /// Shuts down the write side and waits for the peer to close. Closing with unread input would make the kernel
     /// discard the responses just written.
-    async fn say_farewell(&mut self) -> io::Result<()> {
+    async fn linger(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut unread = [0; 1024];
         while self.stream.read(&mut unread).await? > 0 {}
         Ok(())
     }
 
-    fn take_news(&mut self) {
-        let mut batch = self.thread.news.take();
+    fn drain_outbox(&mut self) {
+        let mut batch = self.thread.events.take();
         self.outbox.take(&mut batch);
-        for news in batch.drain(..) {
-            match news {
-                News::Ended { token, status } => self.on_ended(token, status),
-                News::Answer { token, response, charged_bytes } => {
+        for event in batch.drain(..) {
+            match event {
+                OutboxEvent::Ended { token, status } => self.on_ended(token, status),
+                OutboxEvent::Answer { token, response, charged_bytes } => {
                     // The read pool has already charged these bytes to the budget.
                     self.answer_bytes += charged_bytes;
-                    self.told.answer_bytes += charged_bytes;
+                    self.charged.answer_bytes += charged_bytes;
                     self.on_answer(token, &response);
                 }
-                News::LacMoved { token } => self.on_lac_moved(token),
-                News::Stopping => self.is_stopping = true,
+                OutboxEvent::LacMoved { token } => self.on_lac_moved(token),
+                OutboxEvent::Stopping => self.is_stopping = true,
             }
         }
-        self.thread.news.replace(batch);
+        self.thread.events.replace(batch);
     }
 
     /// Serves complete frames until the input is empty or a limit is reached.
-    fn serve_frames(&mut self) -> Result<(), End> {
+    fn serve_frames(&mut self) -> Result<(), CloseReason> {
         self.posts = self.thread.posts.take();
         let served = self.serve_whole_frames();
         if !self.posts.is_empty() {
             self.shared.storage.post_all(self.posts.drain(..));
         }
         self.thread.posts.replace(std::mem::take(&mut self.posts));
-        self.balance();
+        self.sync_budgets();
         served
     }
 
-    fn serve_whole_frames(&mut self) -> Result<(), End> {
+    fn serve_whole_frames(&mut self) -> Result<(), CloseReason> {
         while self.may_serve() {
             let Some(frame) = self.cutter.cut(&mut self.input.bytes)? else { break };
             if self.reserved > 0 {
@@ -277,63 +281,63 @@ impl Connection {
             && !self.is_stopping
             && self.pending.len() < MAX_REQUESTS
             && self.jobs < MAX_JOBS
-            && self.jobs * self.typical_answer < JOBS_MARK
+            && self.jobs * self.typical_answer < MAX_JOB_BYTES
             && self.held_bytes < config.connection_bytes
-            && self.output.len() < OUTPUT_MARK
-            && adds.has_room_beside(self.adds.saturating_sub(self.told.adds))
-            && reads.has_room_beside(self.reads.saturating_sub(self.told.reads))
+            && self.output.len() < MAX_OUTPUT_BYTES
+            && adds.has_capacity_after(self.adds.saturating_sub(self.charged.adds))
+            && reads.has_capacity_after(self.reads.saturating_sub(self.charged.reads))
     }
 
     /// Updates the shared budgets and counters with the changes since the last call.
-    fn balance(&mut self) {
+    fn sync_budgets(&mut self) {
         let Shared { requests, answers, adds, reads, .. } = &*self.shared;
         let counts = &self.thread.stats.counts;
-        let Told { held_bytes, answer_bytes, adds: told_adds, reads: told_reads } = &mut self.told;
-        if self.adds != *told_adds {
+        let Charged { held_bytes, answer_bytes, adds: charged_adds, reads: charged_reads } = &mut self.charged;
+        if self.adds != *charged_adds {
             // Wrapping arithmetic: only the sum over all threads is meaningful.
-            raise(&counts.adds_in_progress, (self.adds as u64).wrapping_sub(*told_adds as u64));
-            self.thread.adds.set(self.thread.adds.get() + self.adds - *told_adds);
+            raise(&counts.adds_in_progress, (self.adds as u64).wrapping_sub(*charged_adds as u64));
+            self.thread.adds.set(self.thread.adds.get() + self.adds - *charged_adds);
         }
-        if self.reads != *told_reads {
-            raise(&counts.reads_in_progress, (self.reads as u64).wrapping_sub(*told_reads as u64));
+        if self.reads != *charged_reads {
+            raise(&counts.reads_in_progress, (self.reads as u64).wrapping_sub(*charged_reads as u64));
         }
-        for (budget, told, now) in [
+        for (budget, charged, now) in [
             (requests, held_bytes, self.held_bytes),
             (answers, answer_bytes, self.answer_bytes),
-            (adds, told_adds, self.adds),
-            (reads, told_reads, self.reads),
+            (adds, charged_adds, self.adds),
+            (reads, charged_reads, self.reads),
         ] {
-            budget.charge(now.saturating_sub(*told));
-            budget.release(told.saturating_sub(now));
-            *told = now;
+            budget.charge(now.saturating_sub(*charged));
+            budget.release(charged.saturating_sub(now));
+            *charged = now;
         }
     }
 
     /// Number of adds in progress on this thread, including those of the current loop iteration.
     pub(super) fn adds_of_thread(&self) -> usize {
-        (self.thread.adds.get() + self.adds).saturating_sub(self.told.adds)
+        (self.thread.adds.get() + self.adds).saturating_sub(self.charged.adds)
     }
 
     /// Sends the pending responses in plaintext, then performs the TLS handshake.
-    async fn start_tls(&mut self) -> Result<(), End> {
+    async fn start_tls(&mut self) -> Result<(), CloseReason> {
         let handshake = self.shared.config.handshake;
         let written = poll_fn(|cx| match self.poll_write(cx) {
             Ok(()) if self.output.is_empty() => Poll::Ready(Ok(())),
             Ok(()) => Poll::Pending,
             Err(end) => Poll::Ready(Err(end)),
         });
-        timeout(handshake, written).await.map_err(|late| End::Handshake(late.into()))??;
+        timeout(handshake, written).await.map_err(|late| CloseReason::Handshake(late.into()))??;
         // Bytes injected into the plaintext phase must not be treated as coming from the authenticated peer.
         if !self.input.bytes.is_empty() {
-            return Err(End::ClearAfterStartTls);
+            return Err(CloseReason::ClearAfterStartTls);
         }
-        let Some(tls) = &self.shared.tls else { return Err(End::ClearAfterStartTls) };
+        let Some(tls) = &self.shared.tls else { return Err(CloseReason::ClearAfterStartTls) };
         let Stream::Plain(socket) = std::mem::replace(&mut self.stream, Stream::Gone) else {
-            return Err(End::ClearAfterStartTls);
+            return Err(CloseReason::ClearAfterStartTls);
         };
         let accepting = tls.acceptor().accept(LargeReads::new(socket));
         let accepted = timeout(handshake, accepting).await;
-        let stream = accepted.map_err(io::Error::from).and_then(|accepted| accepted).map_err(End::Handshake)?;
+        let stream = accepted.map_err(io::Error::from).and_then(|accepted| accepted).map_err(CloseReason::Handshake)?;
         self.stream = Stream::Tls(Box::new(stream));
         self.is_starting_tls = false;
         Ok(())
@@ -342,12 +346,12 @@ impl Connection {
     // ---- waiting
 
     /// Returns when there is something to do.
-    async fn wait(&mut self) -> Result<(), End> {
+    async fn wait(&mut self) -> Result<(), CloseReason> {
         poll_fn(|cx| {
             if let Err(end) = self.poll_write(cx) {
                 return Poll::Ready(Err(end));
             }
-            let mut progress = self.outbox.poll_news(cx).is_ready();
+            let mut progress = self.outbox.poll_events(cx).is_ready();
             progress |= self.is_stopping && self.pending.is_empty() && self.output.is_empty();
             progress |= self.poll_timer(cx).is_ready();
             // Frames that are in memory already are served without waiting for a read that may never come.
@@ -357,7 +361,7 @@ impl Connection {
                 Poll::Ready(Err(end)) => return Poll::Ready(Err(end)),
                 Poll::Pending => {}
             }
-            if let Poll::Ready(end) = self.poll_look(cx) {
+            if let Poll::Ready(end) = self.poll_stall_check(cx) {
                 return Poll::Ready(Err(end));
             }
             if progress { Poll::Ready(Ok(())) } else { Poll::Pending }
@@ -366,11 +370,12 @@ impl Connection {
     }
 
     fn poll_may_serve(&self, cx: &mut Context<'_>) -> bool {
-        let has_room = self.shared.adds.poll_room(cx).is_ready() & self.shared.reads.poll_room(cx).is_ready();
-        has_room && self.may_serve()
+        let has_capacity =
+            self.shared.adds.poll_capacity(cx).is_ready() & self.shared.reads.poll_capacity(cx).is_ready();
+        has_capacity && self.may_serve()
     }
 
-    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
         let may_read = !self.is_stopping && !self.is_stalled && self.poll_memory(cx)?.is_ready();
         self.note_blocked(!may_read);
         if !may_read {
@@ -378,16 +383,16 @@ impl Connection {
         }
         let frame = self.cutter.front_len(&self.input.bytes)?.unwrap_or(0);
         self.input.prepare(frame);
-        let room = self.input.bytes.capacity() - self.input.bytes.len();
+        let spare = self.input.bytes.capacity() - self.input.bytes.len();
         match pin!(self.stream.read_buf(&mut self.input.bytes)).poll(cx) {
-            Poll::Ready(Ok(0)) => Poll::Ready(Err(End::ByPeer)),
+            Poll::Ready(Ok(0)) => Poll::Ready(Err(CloseReason::ByPeer)),
             Poll::Ready(Ok(read)) => {
                 raise(&self.thread.stats.counts.received_bytes, read as u64);
                 self.moved_bytes += read as u64;
-                self.input.on_read(read, room);
+                self.input.on_read(read, spare);
                 Poll::Ready(Ok(()))
             }
-            Poll::Ready(Err(error)) => Poll::Ready(Err(End::Lost(error))),
+            Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Lost(error))),
             Poll::Pending => {
                 self.input.before_wait();
                 Poll::Pending
@@ -396,7 +401,7 @@ impl Connection {
     }
 
     /// Ready when memory is available for the next socket read.
-    fn poll_memory(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, End> {
+    fn poll_memory(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, CloseReason> {
         let frame = self.cutter.front_len(&self.input.bytes)?.unwrap_or(0);
         let requests = &self.shared.requests;
         Ok(match self.input.large_frame_bytes(frame) {
@@ -408,7 +413,7 @@ impl Connection {
                 polled
             }
             Some(_) => Poll::Ready(()),
-            None => requests.poll_room(cx),
+            None => requests.poll_capacity(cx),
         })
     }
 
@@ -437,19 +442,19 @@ impl Connection {
 
     /// Periodically checks that a connection which holds memory makes progress. Ready when the connection must be
     /// closed.
-    fn poll_look(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll_stall_check(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         if self.output.is_empty() && self.reserved == 0 {
-            self.look = None;
+            self.stall_check = None;
             return Poll::Pending;
         }
         loop {
-            let look = self.look.get_or_insert_with(|| {
+            let timer = self.stall_check.get_or_insert_with(|| {
                 self.moved_at = self.now;
-                Box::pin(sleep_until(self.now + LOOK))
+                Box::pin(sleep_until(self.now + STALL_CHECK_INTERVAL))
             });
-            ready!(look.as_mut().poll(cx));
-            let now = look.deadline();
-            look.as_mut().reset(now + LOOK);
+            ready!(timer.as_mut().poll(cx));
+            let now = timer.deadline();
+            timer.as_mut().reset(now + STALL_CHECK_INTERVAL);
             if self.moved_bytes != self.seen_moved_bytes {
                 self.seen_moved_bytes = self.moved_bytes;
                 self.moved_at = now;
@@ -463,7 +468,7 @@ impl Connection {
                 || (self.answer_bytes > 0 && answers.is_contended())
                 || self.is_stopping;
             if is_in_the_way && now.duration_since(self.moved_at) >= config.stall {
-                return Poll::Ready(End::Stalled);
+                return Poll::Ready(CloseReason::Stalled);
             }
         }
     }
@@ -471,14 +476,14 @@ impl Connection {
     // ---- writing
 
     /// Writes as much output as the socket accepts.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<(), End> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         let counts = &self.thread.stats.counts;
         let had_output = !self.output.is_empty();
         while !self.output.is_empty() {
             let mut slices = [IoSlice::new(&[]); MAX_SLICES];
             let used = self.output.slices(&mut slices);
             match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..used]) {
-                Poll::Ready(Ok(0)) => return Err(End::Lost(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(Ok(0)) => return Err(CloseReason::Lost(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(written)) => {
                     self.output.advance(written);
                     self.moved_bytes += written as u64;
@@ -486,7 +491,7 @@ impl Connection {
                     raise(&counts.sent_bytes, written as u64);
                     raise(&counts.writes, 1);
                 }
-                Poll::Ready(Err(error)) => return Err(End::Lost(error)),
+                Poll::Ready(Err(error)) => return Err(CloseReason::Lost(error)),
                 Poll::Pending => break,
             }
         }
@@ -498,9 +503,9 @@ impl Connection {
         if self.stream.is_tls()
             && let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(cx)
         {
-            return Err(End::Lost(error));
+            return Err(CloseReason::Lost(error));
         }
-        self.balance();
+        self.sync_budgets();
         Ok(())
     }
 }
@@ -512,7 +517,7 @@ impl Drop for Connection {
         self.note_blocked(false);
         self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved));
         (self.held_bytes, self.answer_bytes, self.adds, self.reads) = (0, 0, 0, 0);
-        self.balance();
+        self.sync_budgets();
         self.thread.closed(self.id);
     }
 }

@@ -49,8 +49,8 @@ impl Input {
     }
 
     /// Adapts the block size after a read of `read` bytes into `spare` bytes of free space.
-    pub(super) fn on_read(&mut self, read: usize, room: usize) {
-        if read == room && room >= SMALL_BLOCK / 4 {
+    pub(super) fn on_read(&mut self, read: usize, spare: usize) {
+        if read == spare && spare >= SMALL_BLOCK / 4 {
             self.block = (2 * self.block).min(LARGE_BLOCK);
         } else if read < self.block / 8 {
             self.block = (self.block / 2).max(SMALL_BLOCK);
@@ -71,9 +71,9 @@ mod tests {
 
     fn read(input: &mut Input, n: usize) {
         input.prepare(0);
-        let room = input.bytes.capacity() - input.bytes.len();
-        input.bytes.resize(input.bytes.len() + n.min(room), 0);
-        input.on_read(n.min(room), room);
+        let spare = input.bytes.capacity() - input.bytes.len();
+        input.bytes.resize(input.bytes.len() + n.min(spare), 0);
+        input.on_read(n.min(spare), spare);
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(super) struct Token(pub(super) u64);
 
 /// A message from another thread to a connection.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum OutboxEvent {
     /// An add, fence, explicit LAC write or force has finished.
     Ended { token: Token, status: Status },
     /// A read has a response, for which `charged_bytes` are charged to the response budget.
@@ -39,7 +39,7 @@ pub(super) struct Outbox {
 
 #[derive(Debug, Default)]
 struct Inner {
-    news: Vec<News>,
+    events: Vec<OutboxEvent>,
     waker: Option<Waker>,
     is_closed: bool,
 }
@@ -50,15 +50,15 @@ impl Outbox {
     }
 
     /// Swaps the queued events with the empty `batch`.
-    pub(super) fn take(&self, batch: &mut Vec<News>) {
+    pub(super) fn take(&self, batch: &mut Vec<OutboxEvent>) {
         debug_assert!(batch.is_empty());
-        std::mem::swap(&mut self.inner.lock().news, batch);
+        std::mem::swap(&mut self.inner.lock().events, batch);
     }
 
     /// Ready when an event is queued.
-    pub(super) fn poll_news(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_events(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut inner = self.inner.lock();
-        if !inner.news.is_empty() {
+        if !inner.events.is_empty() {
             return Poll::Ready(());
         }
         match &mut inner.waker {
@@ -70,41 +70,41 @@ impl Outbox {
 
     pub(super) fn ended(&self, token: Token, result: &Result<(), BookieError>) {
         let status = result.as_ref().map_or_else(status_of, |()| Status::Ok);
-        self.push([News::Ended { token, status }]);
+        self.push([OutboxEvent::Ended { token, status }]);
     }
 
     /// Delivers a read response. `charged_bytes` are already charged, and are released if the connection has closed.
     pub(super) fn answered(&self, token: Token, response: Box<Response>, charged_bytes: usize) {
-        self.push([News::Answer { token, response, charged_bytes }]);
+        self.push([OutboxEvent::Answer { token, response, charged_bytes }]);
     }
 
     pub(super) fn lac_moved(&self, token: Token) {
-        self.push([News::LacMoved { token }]);
+        self.push([OutboxEvent::LacMoved { token }]);
     }
 
     pub(super) fn stop(&self) {
-        self.push([News::Stopping]);
+        self.push([OutboxEvent::Stopping]);
     }
 
     /// Marks the connection as closed. Queued and future events are dropped.
     pub(super) fn close(&self) {
-        let news = {
+        let events = {
             let mut inner = self.inner.lock();
             inner.is_closed = true;
-            std::mem::take(&mut inner.news)
+            std::mem::take(&mut inner.events)
         };
-        news.into_iter().for_each(|news| self.drop_news(&news));
+        events.into_iter().for_each(|news| self.discard(&news));
     }
 
-    fn push(&self, news: impl IntoIterator<Item = News>) {
+    fn push(&self, events: impl IntoIterator<Item = OutboxEvent>) {
         let waker = {
             let mut inner = self.inner.lock();
             if inner.is_closed {
                 drop(inner);
-                news.into_iter().for_each(|news| self.drop_news(&news));
+                events.into_iter().for_each(|news| self.discard(&news));
                 return;
             }
-            inner.news.extend(news);
+            inner.events.extend(events);
             inner.waker.take()
         };
         if let Some(waker) = waker {
@@ -112,8 +112,8 @@ impl Outbox {
         }
     }
 
-    fn drop_news(&self, news: &News) {
-        if let News::Answer { charged_bytes, .. } = news {
+    fn discard(&self, event: &OutboxEvent) {
+        if let OutboxEvent::Answer { charged_bytes, .. } = event {
             self.answers.release(*charged_bytes);
         }
     }
@@ -132,7 +132,7 @@ impl AddSink for Outbox {
         }
         self.push(done.into_iter().map(|AddDone { owner, result, .. }| {
             let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
-            News::Ended { token: Token(owner), status }
+            OutboxEvent::Ended { token: Token(owner), status }
         }));
     }
 }

@@ -31,7 +31,7 @@ pub(super) enum Read {
     Entry {
         ledger: LedgerId,
         entry: EntryId,
-        with: Along,
+        with: Piggyback,
     },
     /// The entry after `previous`, if it is confirmed and this bookie holds it.
     AfterLac {
@@ -59,7 +59,7 @@ pub(super) enum Read {
 
 /// What the response includes in addition to the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Along {
+pub(super) enum Piggyback {
     Nothing,
     Lac { updated_ms: Option<i64> },
 }
@@ -73,10 +73,10 @@ impl Read {
     }
 
     /// Returns the response if it needs no disk access: the data is in memory, or the result is an error.
-    pub(super) fn answer_at_hand(&self, storage: &Storage) -> Option<Response> {
+    pub(super) fn answer_from_memory(&self, storage: &Storage) -> Option<Response> {
         match self {
             Read::Entry { .. } | Read::AfterLac { .. } | Read::Lac { .. } => {
-                self.answer_from(storage, &|ledger, entry| storage.read_at_hand(ledger, entry))
+                self.answer_from(storage, &|ledger, entry| storage.read_cached(ledger, entry))
             }
             Read::Batch { .. } | Read::List { .. } | Read::Info(_) => None,
         }
@@ -130,7 +130,7 @@ impl Read {
                 let found = if entry.is_none() { read_last(storage, ledger, read)? } else { read(ledger, entry)? };
                 let (mut max_lac, mut updated) = (None, None);
                 // As in BookKeeper, the LAC is included only if the entry was found.
-                if let (Ok(_), Along::Lac { updated_ms }) = (&found, with) {
+                if let (Ok(_), Piggyback::Lac { updated_ms }) = (&found, with) {
                     max_lac = storage.read_lac(ledger).ok().map(|lac| lac.last_add_confirmed);
                     updated = updated_ms;
                 }
@@ -198,12 +198,12 @@ fn read_batch(
     max_bytes: usize,
 ) -> Result<Vec<Bytes>, BookieError> {
     let last = if max_count > 0 { first.0.saturating_add(i64::from(max_count) - 1) } else { i64::MAX };
-    let room = max_bytes.saturating_sub(BATCH_OVERHEAD);
-    let mut entries = storage.read_many(ledger, first, EntryId(last), room)?;
+    let capacity = max_bytes.saturating_sub(BATCH_OVERHEAD);
+    let mut entries = storage.read_many(ledger, first, EntryId(last), capacity)?;
     let mut bytes = 0;
     let fits = entries.iter().take_while(|entry| {
         bytes += LENGTH_LEN + entry.len();
-        bytes <= room
+        bytes <= capacity
     });
     // The first entry is always returned, or the reader could never make progress.
     let count = fits.count().max(1);
@@ -366,7 +366,7 @@ impl ReadPool {
 impl Lane {
     fn run(&self, source: &Source) {
         while let Some(Job { read, token, outbox }) = self.next() {
-            source.answers.wait_for_room(self.urgency, || self.is_closed.load(SeqCst));
+            source.answers.wait_for_capacity(self.urgency, || self.is_closed.load(SeqCst));
             let answer = catch_unwind(AssertUnwindSafe(|| read.answer(&source.storage, &*source.space)));
             let response = answer.unwrap_or_else(|_| {
                 tracing::error!(?read, "reading panicked");

@@ -7,13 +7,13 @@ use bookkeeper_proto::wire::{
     AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, LongPoll, ReadAs, ReadRequest,
     Request, RequestFrame, Response, Status, WriteLacRequest, decode_request, encode_response,
 };
-use bookkeeper_proto::{AddOp, EntryBuf, EntryId, LedgerId, MasterKey, Seat};
+use bookkeeper_proto::{AddOp, EnsembleSlotId, EntryBuf, EntryId, LedgerId, MasterKey};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::connection::{Connection, End};
+use super::connection::{CloseReason, Connection};
 use super::outbox::Token;
-use super::reads::{Along, Job, Read, Urgency, entry_bytes};
+use super::reads::{Job, Piggyback, Read, Urgency, entry_bytes};
 use super::stats::{Op, lower, raise};
 
 /// Maximum number of waiting long polls per connection.
@@ -30,10 +30,10 @@ const LONGEST_POLL_MS: i64 = 24 * 3600 * 1000;
 pub(super) struct Pending {
     envelope: Envelope,
     started: Instant,
-    what: What,
+    kind: PendingKind,
 }
 
-enum What {
+enum PendingKind {
     Add {
         ledger: LedgerId,
         entry: EntryId,
@@ -65,7 +65,7 @@ enum What {
 
 /// The properties of a request that its response depends on.
 #[derive(Clone, Copy)]
-struct Asked {
+struct RequestContext {
     envelope: Envelope,
     op: Op,
     started: Instant,
@@ -73,18 +73,18 @@ struct Asked {
 }
 
 impl Connection {
-    pub(super) fn serve_frame(&mut self, frame: Bytes) -> Result<(), End> {
+    pub(super) fn serve_frame(&mut self, frame: Bytes) -> Result<(), CloseReason> {
         let frame = decode_request(frame)?;
         let urgency = if frame.is_urgent() { Urgency::Urgent } else { Urgency::Ordinary };
         let RequestFrame { envelope, request, .. } = frame;
-        let asked = Asked { envelope, op: op_of(&request), started: self.now, urgency };
+        let asked = RequestContext { envelope, op: op_of(&request), started: self.now, urgency };
         if !envelope.is_supported() && !matches!(request, Request::Auth(_)) {
             self.respond(asked, &request.refusal(Status::BadVersion));
             return Ok(());
         }
         let lacks_tls = self.shared.config.tls.as_ref().is_some_and(|tls| tls.is_required) && !self.stream.is_tls();
         if lacks_tls && !matches!(request, Request::StartTls) {
-            return Err(End::Clear);
+            return Err(CloseReason::TlsRequired);
         }
         match request {
             Request::Add(add) => self.serve_add(asked, add),
@@ -95,7 +95,7 @@ impl Connection {
             Request::ListEntries { ledger } => self.serve_read_of(asked, ledger, Read::List { ledger }),
             Request::BookieInfo(info) => self.start_read(asked, Read::Info(info)),
             Request::ForceLedger { ledger } => {
-                let token = self.begin(asked, What::Force { ledger });
+                let token = self.begin(asked, PendingKind::Force { ledger });
                 let outbox = self.outbox.clone();
                 let done = Box::new(move |result| outbox.ended(token, &result));
                 self.posts.push(bookie::Request::Force { ledger, done });
@@ -118,7 +118,7 @@ impl Connection {
         Ok(())
     }
 
-    fn serve_add(&mut self, asked: Asked, add: AddRequest) {
+    fn serve_add(&mut self, asked: RequestContext, add: AddRequest) {
         let AddRequest { ledger, entry, key, recovery, body, .. } = add;
         let refused = |status| Response::Add { status, ledger, entry };
         let limit = self.shared.config.max_pending_adds_per_thread;
@@ -130,16 +130,16 @@ impl Connection {
             return self.respond(asked, &refused(Status::BadRequest));
         };
         let len = bytes.len();
-        let token = self.begin(asked, What::Add { ledger, entry, bytes: len, is_recovery: recovery });
+        let token = self.begin(asked, PendingKind::Add { ledger, entry, bytes: len, is_recovery: recovery });
         self.held_bytes += len + ADD_OVERHEAD;
         self.adds += 1;
         let is_urgent = recovery || asked.urgency == Urgency::Urgent;
         let priority = if is_urgent { Priority::High } else { Priority::Normal };
-        let op = AddOp { ledger, entry, key, recovery, bytes, owner: token.0, seat: Seat(0) };
+        let op = AddOp { ledger, entry, key, recovery, bytes, owner: token.0, slot: EnsembleSlotId(0) };
         self.posts.push(bookie::Request::Add { op, priority, sink: self.sink.clone() });
     }
 
-    fn serve_read(&mut self, asked: Asked, request: ReadRequest) {
+    fn serve_read(&mut self, asked: RequestContext, request: ReadRequest) {
         let ReadRequest { ledger, entry, how } = request;
         let is_v3 = matches!(asked.envelope, Envelope::V3 { .. });
         if ledger.0 < 0 || entry < EntryId::NONE {
@@ -147,18 +147,18 @@ impl Connection {
         }
         match how {
             ReadAs::Plain => {
-                let with = if is_v3 { Along::Lac { updated_ms: None } } else { Along::Nothing };
+                let with = if is_v3 { Piggyback::Lac { updated_ms: None } } else { Piggyback::Nothing };
                 self.start_read(asked, Read::Entry { ledger, entry, with });
             }
             ReadAs::Fence(fence) => {
-                let then = Read::Entry { ledger, entry, with: Along::Nothing };
+                let then = Read::Entry { ledger, entry, with: Piggyback::Nothing };
                 self.start_fence(asked, ledger, fence, then);
             }
             ReadAs::LongPoll(poll) => self.start_long_poll(asked, ledger, entry, poll),
         }
     }
 
-    fn serve_batch_read(&mut self, asked: Asked, request: BatchReadRequest) {
+    fn serve_batch_read(&mut self, asked: RequestContext, request: BatchReadRequest) {
         let BatchReadRequest { ledger, first, fence, .. } = request;
         if ledger.0 < 0 || first.0 < 0 {
             return self.respond(asked, &Request::BatchRead(request).refusal(Status::BadRequest));
@@ -170,16 +170,16 @@ impl Connection {
         }
     }
 
-    fn serve_read_of(&mut self, asked: Asked, ledger: LedgerId, read: Read) {
+    fn serve_read_of(&mut self, asked: RequestContext, ledger: LedgerId, read: Read) {
         if ledger.0 < 0 {
             return self.respond(asked, &read.refusal(Status::BadRequest));
         }
         self.start_read(asked, read);
     }
 
-    fn serve_write_lac(&mut self, asked: Asked, request: WriteLacRequest) {
+    fn serve_write_lac(&mut self, asked: RequestContext, request: WriteLacRequest) {
         let WriteLacRequest { ledger, lac, key, body } = request;
-        let token = self.begin(asked, What::WriteLac { ledger });
+        let token = self.begin(asked, PendingKind::WriteLac { ledger });
         let (outbox, watches) = (self.outbox.clone(), self.shared.watches.clone());
         let done = Box::new(move |result: Result<(), _>| {
             outbox.ended(token, &result);
@@ -192,12 +192,12 @@ impl Connection {
 
     /// Fences the ledger and reads only once the fence is durable, even if there is nothing to read: a client that
     /// learns that an entry is absent closes the ledger before that entry.
-    fn start_fence(&mut self, asked: Asked, ledger: LedgerId, fence: Fence, then: Read) {
+    fn start_fence(&mut self, asked: RequestContext, ledger: LedgerId, fence: Fence, then: Read) {
         let Some(key) = fence.key else {
             return self.respond(asked, &then.refusal(Status::Unauthorized));
         };
         self.reads += 1;
-        let token = self.begin(asked, What::Fence { then, op: asked.op });
+        let token = self.begin(asked, PendingKind::Fence { then, op: asked.op });
         self.post_fence(ledger, key, token);
     }
 
@@ -213,15 +213,15 @@ impl Connection {
     }
 
     /// Answers from memory if possible, and otherwise submits the read to the read pool.
-    fn start_read(&mut self, asked: Asked, read: Read) {
+    fn start_read(&mut self, asked: RequestContext, read: Read) {
         // If the response budget is exhausted, the read goes to the pool, which waits for capacity.
-        if self.shared.answers.has_room_for(asked.urgency)
-            && let Some(response) = read.answer_at_hand(&self.shared.storage)
+        if self.shared.answers.has_capacity_for(asked.urgency)
+            && let Some(response) = read.answer_from_memory(&self.shared.storage)
         {
             self.answer_bytes += entry_bytes(&response);
             return self.respond(asked, &response);
         }
-        let token = self.begin(asked, What::Read { op: asked.op });
+        let token = self.begin(asked, PendingKind::Read { op: asked.op });
         match self.shared.pool.submit(Job { read, token, outbox: self.outbox.clone() }, asked.urgency) {
             Ok(()) => {
                 self.jobs += 1;
@@ -236,8 +236,8 @@ impl Connection {
         }
     }
 
-    fn start_long_poll(&mut self, asked: Asked, ledger: LedgerId, entry: EntryId, poll: LongPoll) {
-        let refusal = Read::Entry { ledger, entry, with: Along::Nothing };
+    fn start_long_poll(&mut self, asked: RequestContext, ledger: LedgerId, entry: EntryId, poll: LongPoll) {
+        let refusal = Read::Entry { ledger, entry, with: Piggyback::Nothing };
         // The piggybacked entry is always the one after the previous LAC, so the request cannot name another.
         if poll.piggyback && entry != EntryId::NONE {
             return self.respond(asked, &refusal.refusal(Status::BadRequest));
@@ -251,7 +251,7 @@ impl Connection {
         }
         let timeout = Duration::from_millis(timeout_ms.clamp(0, LONGEST_POLL_MS) as u64);
         let deadline = self.now + timeout;
-        let token = self.begin(asked, What::LongPoll { ledger, entry, poll, deadline });
+        let token = self.begin(asked, PendingKind::LongPoll { ledger, entry, poll, deadline });
         self.shared.watches.watch(ledger, poll.previous_lac, &self.outbox, token);
         // The LAC is checked only after the watch is set, so that no change is missed.
         let has_moved = match self.shared.storage.read_lac(ledger) {
@@ -270,10 +270,10 @@ impl Connection {
     // ---- completions
 
     pub(super) fn on_ended(&mut self, token: Token, status: Status) {
-        let Some(Pending { envelope, started, what }) = self.pending.remove(token) else { return };
-        let asked = |op| Asked { envelope, op, started, urgency: Urgency::Urgent };
-        match what {
-            What::Add { ledger, entry, bytes, is_recovery } => {
+        let Some(Pending { envelope, started, kind }) = self.pending.remove(token) else { return };
+        let asked = |op| RequestContext { envelope, op, started, urgency: Urgency::Urgent };
+        match kind {
+            PendingKind::Add { ledger, entry, bytes, is_recovery } => {
                 self.held_bytes -= bytes + ADD_OVERHEAD;
                 self.adds -= 1;
                 let counts = &self.thread.stats.counts;
@@ -287,7 +287,7 @@ impl Connection {
                 }
                 self.respond(asked(Op::Add), &Response::Add { status, ledger, entry });
             }
-            What::Fence { then, op } => {
+            PendingKind::Fence { then, op } => {
                 self.reads -= 1;
                 if status.is_ok() {
                     self.start_read(asked(op), then);
@@ -297,20 +297,26 @@ impl Connection {
                     self.respond(asked(op), &then.refusal(status));
                 }
             }
-            What::WriteLac { ledger } => self.respond(asked(Op::WriteLac), &Response::WriteLac { status, ledger }),
-            What::Force { ledger } => self.respond(asked(Op::ForceLedger), &Response::ForceLedger { status, ledger }),
-            What::Read { .. } | What::LongPoll { .. } => {
+            PendingKind::WriteLac { ledger } => {
+                self.respond(asked(Op::WriteLac), &Response::WriteLac { status, ledger })
+            }
+            PendingKind::Force { ledger } => {
+                self.respond(asked(Op::ForceLedger), &Response::ForceLedger { status, ledger })
+            }
+            PendingKind::Read { .. } | PendingKind::LongPoll { .. } => {
                 tracing::error!("internal error: a read received the completion of a write and gets no response");
             }
         }
     }
 
     pub(super) fn on_answer(&mut self, token: Token, response: &Response) {
-        let Some(Pending { envelope, started, what: What::Read { op } }) = self.pending.remove(token) else { return };
+        let Some(Pending { envelope, started, kind: PendingKind::Read { op } }) = self.pending.remove(token) else {
+            return;
+        };
         self.jobs -= 1;
         self.reads -= 1;
         self.typical_answer = entry_bytes(response).max(self.typical_answer / 8 * 7);
-        self.respond(Asked { envelope, op, started, urgency: Urgency::Ordinary }, response);
+        self.respond(RequestContext { envelope, op, started, urgency: Urgency::Ordinary }, response);
     }
 
     pub(super) fn on_lac_moved(&mut self, token: Token) {
@@ -322,7 +328,7 @@ impl Connection {
     pub(super) fn expire_long_polls(&mut self) {
         while self.deadlines.first().is_some_and(|(deadline, _)| *deadline <= self.now) {
             let Some((_, token)) = self.deadlines.pop_first() else { break };
-            if let Some(Pending { what: What::LongPoll { ledger, .. }, .. }) = self.pending.get(token) {
+            if let Some(Pending { kind: PendingKind::LongPoll { ledger, .. }, .. }) = self.pending.get(token) {
                 self.shared.watches.forget(*ledger, &self.outbox, token);
             }
             self.end_long_poll(token, None);
@@ -331,15 +337,15 @@ impl Connection {
 
     fn end_long_poll(&mut self, token: Token, updated_ms: Option<i64>) {
         // The poll may already have timed out while the LAC notification was in the mailbox.
-        if !matches!(self.pending.get(token), Some(Pending { what: What::LongPoll { .. }, .. })) {
+        if !matches!(self.pending.get(token), Some(Pending { kind: PendingKind::LongPoll { .. }, .. })) {
             return;
         }
-        if let Some(Pending { envelope, started, what: What::LongPoll { ledger, entry, poll, deadline } }) =
+        if let Some(Pending { envelope, started, kind: PendingKind::LongPoll { ledger, entry, poll, deadline } }) =
             self.pending.remove(token)
         {
             self.deadlines.remove(&(deadline, token));
             lower(&self.thread.stats.counts.long_polls_waiting, 1);
-            let asked = Asked { envelope, op: Op::LongPollRead, started, urgency: Urgency::Ordinary };
+            let asked = RequestContext { envelope, op: Op::LongPollRead, started, urgency: Urgency::Ordinary };
             self.start_read(asked, read_after(ledger, entry, &poll, updated_ms));
         }
     }
@@ -347,18 +353,18 @@ impl Connection {
     /// Removes the watches of all long polls when the connection closes.
     pub(super) fn forget_long_polls(&mut self) {
         for (token, pending) in self.pending.drain() {
-            if let What::LongPoll { ledger, .. } = pending.what {
+            if let PendingKind::LongPoll { ledger, .. } = pending.kind {
                 self.shared.watches.forget(ledger, &self.outbox, token);
                 lower(&self.thread.stats.counts.long_polls_waiting, 1);
             }
         }
     }
 
-    fn begin(&mut self, asked: Asked, what: What) -> Token {
-        self.pending.insert(Pending { envelope: asked.envelope, started: asked.started, what })
+    fn begin(&mut self, asked: RequestContext, kind: PendingKind) -> Token {
+        self.pending.insert(Pending { envelope: asked.envelope, started: asked.started, kind })
     }
 
-    fn respond(&mut self, asked: Asked, response: &Response) {
+    fn respond(&mut self, asked: RequestContext, response: &Response) {
         let stats = &self.thread.stats;
         stats.record(asked.op, response.status().is_ok(), self.now - asked.started);
         raise(&stats.counts.read_bytes, entry_bytes(response) as u64);
@@ -373,7 +379,7 @@ fn read_after(ledger: LedgerId, entry: EntryId, poll: &LongPoll, updated_ms: Opt
     if poll.piggyback {
         Read::AfterLac { ledger, previous: poll.previous_lac, updated_ms }
     } else {
-        Read::Entry { ledger, entry, with: Along::Lac { updated_ms } }
+        Read::Entry { ledger, entry, with: Piggyback::Lac { updated_ms } }
     }
 }
 

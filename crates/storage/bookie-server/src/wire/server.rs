@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::budget::Budget;
 use super::connection::Connection;
-use super::outbox::{News, Outbox};
+use super::outbox::{Outbox, OutboxEvent};
 use super::reads::{ReadPool, Source};
 use super::space::DiskSpace;
 use super::stats::{ThreadStats, WireStats, lower, raise};
@@ -79,7 +79,7 @@ pub(super) struct Thread {
     /// Adds in progress.
     pub(super) adds: Cell<usize>,
     /// Scratch buffers that the connections of this thread reuse.
-    pub(super) news: RefCell<Vec<News>>,
+    pub(super) events: RefCell<Vec<OutboxEvent>>,
     pub(super) posts: RefCell<Vec<bookie::Request>>,
     outboxes: RefCell<FxHashMap<u64, Arc<Outbox>>>,
 }
@@ -123,15 +123,15 @@ impl Server {
         });
         let (stop, stopped) = watch::channel(false);
         let mut server = Server { local_addr, shared: shared.clone(), stop, threads: Vec::new() };
-        let mut doors = Vec::new();
+        let mut senders = Vec::new();
         let mut inboxes = Vec::new();
         for _ in 0..shared.config.io_threads.max(1) {
             // The connection limit bounds this channel.
-            let (door, inbox) = mpsc::unbounded_channel();
-            doors.push(door);
+            let (sender, inbox) = mpsc::unbounded_channel();
+            senders.push(sender);
             inboxes.push(inbox);
         }
-        let mut listener = Some((listener, doors));
+        let mut listener = Some((listener, senders));
         for (i, inbox) in inboxes.into_iter().enumerate() {
             let (shared, stopped, stats) = (shared.clone(), stopped.clone(), stats.register());
             let listener = listener.take();
@@ -205,13 +205,13 @@ fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-type Door = mpsc::UnboundedSender<std::net::TcpStream>;
+type SocketSender = mpsc::UnboundedSender<std::net::TcpStream>;
 
 /// Runs one I/O thread, which serves the connections sent to `inbox`. The first thread also accepts connections.
 fn run_thread(
     shared: Arc<Shared>,
     stats: Arc<ThreadStats>,
-    listener: Option<(std::net::TcpListener, Vec<Door>)>,
+    listener: Option<(std::net::TcpListener, Vec<SocketSender>)>,
     mut inbox: mpsc::UnboundedReceiver<std::net::TcpStream>,
     mut stopped: watch::Receiver<bool>,
     ready: oneshot::Sender<io::Result<()>>,
@@ -227,18 +227,19 @@ fn run_thread(
         shared: shared.clone(),
         stats: stats.clone(),
         adds: Cell::new(0),
-        news: RefCell::default(),
+        events: RefCell::default(),
         posts: RefCell::default(),
         outboxes: RefCell::default(),
     });
     LocalSet::new().block_on(&runtime, async {
         let mut tasks = JoinSet::new();
-        let accepting = listener.map(|(listener, doors)| TcpListener::from_std(listener).map(|found| (found, doors)));
+        let accepting =
+            listener.map(|(listener, senders)| TcpListener::from_std(listener).map(|found| (found, senders)));
         match accepting.transpose() {
             Ok(accepting) => {
                 let _ = ready.send(Ok(()));
-                if let Some((listener, doors)) = accepting {
-                    tasks.spawn_local(accept(listener, doors, shared.clone(), stats, stopped.clone()));
+                if let Some((listener, senders)) = accepting {
+                    tasks.spawn_local(accept(listener, senders, shared.clone(), stats, stopped.clone()));
                 }
             }
             Err(error) => {
@@ -263,7 +264,7 @@ fn run_thread(
         let outboxes: Vec<Arc<Outbox>> = thread.outboxes.borrow().values().cloned().collect();
         outboxes.iter().for_each(|outbox| outbox.stop());
         // This also wakes the long polls of other threads. Every thread does it once, which is harmless.
-        shared.watches.wake_everybody();
+        shared.watches.wake_all();
         let drained = timeout(shared.config.drain, async { while tasks.join_next().await.is_some() {} }).await;
         if drained.is_err() {
             tracing::warn!(
@@ -277,12 +278,12 @@ fn run_thread(
 
 async fn accept(
     listener: TcpListener,
-    doors: Vec<Door>,
+    senders: Vec<SocketSender>,
     shared: Arc<Shared>,
     stats: Arc<ThreadStats>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    for door in doors.iter().cycle() {
+    for sender in senders.iter().cycle() {
         let accepted = tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => return,
             accepted = listener.accept() => accepted,
@@ -301,7 +302,7 @@ async fn accept(
         }
         let Ok(socket) = prepared(socket) else { continue };
         shared.connections.fetch_add(1, SeqCst);
-        if door.send(socket).is_err() {
+        if sender.send(socket).is_err() {
             shared.connections.fetch_sub(1, SeqCst);
         }
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use ::tls::TlsError;
-use ::tls::{Clients, Identity, ServerSettings, ServerTls, Speaking};
+use ::tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls};
 
 /// TLS settings. All files are in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -35,8 +35,8 @@ impl TlsConfig {
             identity: Identity { certificates: self.certificates.clone(), key: self.key.clone() },
             // As in BookKeeper, a client certificate is requested only if it is required.
             trusted: self.trusted.clone().filter(|_| requires),
-            clients: if requires { Clients::Required } else { Clients::Wanted },
-            speaking: Speaking::parse(&self.versions, &self.ciphers)?,
+            clients: if requires { ClientAuth::Required } else { ClientAuth::Optional },
+            protocol_settings: ProtocolSettings::parse(&self.versions, &self.ciphers)?,
             refresh: self.refresh,
             protocols: Vec::new(),
         })

@@ -56,7 +56,7 @@ impl LacWatches {
     }
 
     /// Wakes all watches, for shutdown.
-    pub(super) fn wake_everybody(&self) {
+    pub(super) fn wake_all(&self) {
         let all = std::mem::take(&mut *self.ledgers.lock());
         let all: Vec<Watch> = all.into_values().flatten().collect();
         self.count.fetch_sub(all.len(), SeqCst);

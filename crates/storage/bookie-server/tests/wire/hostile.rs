@@ -7,11 +7,11 @@ use bookkeeper_proto::wire::Status;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::stage::{Stage, eventually, read};
+use crate::fixture::{Fixture, eventually, read};
 
 #[test]
-fn what_is_no_message_closes_the_connection() {
-    let stage = Stage::new();
+fn a_malformed_frame_closes_the_connection() {
+    let fixture = Fixture::new();
     let cases: [&[u8]; 9] = [
         // Longer than any frame.
         &[0xff, 0xff, 0xff, 0xff],
@@ -29,20 +29,20 @@ fn what_is_no_message_closes_the_connection() {
         &[0, 0, 0, 3, 0x0a, 0x7f, 0x08],
     ];
     for (n, case) in cases.into_iter().enumerate() {
-        let mut client = stage.connect();
+        let mut client = fixture.connect();
         client.stream.write_all(case).unwrap();
         assert!(client.try_receive().is_none(), "{case:?}");
-        assert_eq!(stage.stats.counts().connections_broken, n as u64 + 1, "{case:?}");
+        assert_eq!(fixture.stats.counts().connections_broken, n as u64 + 1, "{case:?}");
     }
-    assert_eq!(stage.connect().ask(read(1, 0)).status(), Status::NoLedger);
+    assert_eq!(fixture.connect().ask(read(1, 0)).status(), Status::NoLedger);
 }
 
 #[test]
 fn any_bytes_leave_the_server_in_good_health() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let mut random = SmallRng::seed_from_u64(1);
     for _ in 0..300 {
-        let mut client = stage.connect();
+        let mut client = fixture.connect();
         let mut bytes = Vec::new();
         for _ in 0..random.random_range(1..6) {
             let mut body = vec![0; random.random_range(0..120)];
@@ -63,21 +63,21 @@ fn any_bytes_leave_the_server_in_good_health() {
         let _ = client.stream.shutdown(Shutdown::Write);
         while client.try_receive_body().is_some() {}
     }
-    eventually("all are gone", || stage.stats.counts().connections == 0);
-    assert_eq!(stage.connect().ask(read(1 << 40, 0)).status(), Status::NoLedger);
-    eventually("nothing is held", || stage.server().held_bytes() == (0, 0));
+    eventually("all are gone", || fixture.stats.counts().connections == 0);
+    assert_eq!(fixture.connect().ask(read(1 << 40, 0)).status(), Status::NoLedger);
+    eventually("nothing is held", || fixture.server().held_bytes() == (0, 0));
 }
 
 #[test]
-fn a_thousand_silent_connections_cost_nothing_and_hinder_nobody() {
-    let stage = Stage::new();
-    let mut silent: Vec<_> = (0..500).map(|_| stage.connect()).collect();
+fn idle_connections_hold_no_memory_and_block_no_other_client() {
+    let fixture = Fixture::new();
+    let mut silent: Vec<_> = (0..500).map(|_| fixture.connect()).collect();
     for client in silent.iter_mut().step_by(2) {
         client.stream.write_all(&[0, 0x40, 0, 0, 2]).unwrap();
     }
-    eventually("all are open", || stage.stats.counts().connections == 500);
-    assert_eq!(stage.connect().ask(read(1, 0)).status(), Status::NoLedger);
-    assert_eq!(stage.server().held_bytes(), (0, 0));
+    eventually("all are open", || fixture.stats.counts().connections == 500);
+    assert_eq!(fixture.connect().ask(read(1, 0)).status(), Status::NoLedger);
+    assert_eq!(fixture.server().held_bytes(), (0, 0));
     drop(silent);
-    eventually("all are gone", || stage.stats.counts().connections <= 1);
+    eventually("all are gone", || fixture.stats.counts().connections <= 1);
 }

@@ -4,7 +4,7 @@ use bookkeeper_proto::wire::{LongPoll, ReadAs, ReadRequest, Request, Response, S
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 
-use crate::stage::{Client, KEY, Stage, add, added, entry, eventually, fence, long_poll};
+use crate::fixture::{Client, Fixture, KEY, add, added, entry, eventually, fence, long_poll};
 
 const LONG: Option<i64> = Some(3_600_000);
 
@@ -14,40 +14,40 @@ fn parts(response: Response) -> (Status, i64, Option<Bytes>, Option<i64>, bool) 
     (status, entry.0, body, max_lac.map(|lac| lac.0), lac_updated_ms.is_some_and(|ms| ms > 1_600_000_000_000))
 }
 
-fn stage_with_entries(count: i64) -> (Stage, Client, Client) {
-    let stage = Stage::new();
-    let (mut writer, reader) = (stage.connect(), stage.connect());
+fn fixture_with_entries(count: i64) -> (Fixture, Client, Client) {
+    let fixture = Fixture::new();
+    let (mut writer, reader) = (fixture.connect(), fixture.connect());
     for id in 0..count {
         assert_eq!(writer.ask(add(1, id, id - 1, b"x")), added(Status::Ok, 1, id));
     }
-    (stage, writer, reader)
+    (fixture, writer, reader)
 }
 
-fn waiting(stage: &Stage, count: u64) {
-    eventually("it waits", || stage.stats.counts().long_polls_waiting == count);
+fn waiting(fixture: &Fixture, count: u64) {
+    eventually("it waits", || fixture.stats.counts().long_polls_waiting == count);
 }
 
 #[test]
 fn an_add_that_moves_the_lac_wakes() {
-    let (stage, mut writer, mut reader) = stage_with_entries(3);
+    let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     // The LAC is 1, so the entry after 0 is returned immediately.
     let behind = reader.ask(long_poll(1, 0, LONG, true));
     assert_eq!(parts(behind), (Status::Ok, 1, Some(entry(1, 1, 0, b"x")), Some(1), false));
     reader.send(long_poll(1, 1, LONG, true));
-    waiting(&stage, 1);
+    waiting(&fixture, 1);
     assert_eq!(writer.ask(add(1, 3, 1, b"x")), added(Status::Ok, 1, 3));
-    assert_eq!(stage.stats.counts().long_polls_waiting, 1, "the LAC is still the same");
+    assert_eq!(fixture.stats.counts().long_polls_waiting, 1, "the LAC is still the same");
     assert_eq!(writer.ask(add(1, 4, 3, b"x")), added(Status::Ok, 1, 4));
     let woken = parts(reader.receive().response);
     assert_eq!(woken, (Status::Ok, 2, Some(entry(1, 2, 1, b"x")), Some(3), true));
-    waiting(&stage, 0);
+    waiting(&fixture, 0);
 }
 
 #[test]
 fn without_piggyback_the_entry_that_was_asked_for_comes() {
-    let (stage, mut writer, mut reader) = stage_with_entries(3);
+    let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     reader.send(long_poll(1, 1, LONG, false));
-    waiting(&stage, 1);
+    waiting(&fixture, 1);
     assert_eq!(writer.ask(add(1, 3, 2, b"y")), added(Status::Ok, 1, 3));
     let woken = parts(reader.receive().response);
     assert_eq!(woken, (Status::Ok, -1, Some(entry(1, 3, 2, b"y")), Some(2), true));
@@ -55,22 +55,22 @@ fn without_piggyback_the_entry_that_was_asked_for_comes() {
 
 #[test]
 fn explicit_lacs_and_fences_wake() {
-    let (stage, mut writer, mut reader) = stage_with_entries(3);
+    let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     reader.send(long_poll(1, 1, LONG, true));
-    waiting(&stage, 1);
+    waiting(&fixture, 1);
     let body = [1i64.to_be_bytes(), 2i64.to_be_bytes()].concat().into();
     let lac = Request::WriteLac(WriteLacRequest { ledger: LedgerId(1), lac: EntryId(2), key: KEY, body });
     assert_eq!(writer.ask(lac).status(), Status::Ok);
     assert_eq!(parts(reader.receive().response), (Status::Ok, 2, Some(entry(1, 2, 1, b"x")), Some(2), true));
     reader.send(long_poll(1, 2, LONG, true));
-    waiting(&stage, 1);
+    waiting(&fixture, 1);
     assert_eq!(writer.ask(fence(1, -1, Some(KEY))).status(), Status::Ok);
     assert_eq!(parts(reader.receive().response), (Status::Ok, -1, None, Some(2), false));
 }
 
 #[test]
 fn time_and_errors() {
-    let (_stage, _writer, mut reader) = stage_with_entries(2);
+    let (_fixture, _writer, mut reader) = fixture_with_entries(2);
     for timeout in [None, Some(0), Some(-5), Some(30)] {
         let nothing = parts(reader.ask(long_poll(1, 5, timeout, true)));
         assert_eq!(nothing, (Status::Ok, -1, None, Some(0), false), "{timeout:?}");
@@ -84,23 +84,23 @@ fn time_and_errors() {
 }
 
 #[test]
-fn who_leaves_waits_no_more() {
-    let (stage, mut writer, mut reader) = stage_with_entries(2);
+fn closing_a_connection_ends_its_long_polls() {
+    let (fixture, mut writer, mut reader) = fixture_with_entries(2);
     for _ in 0..10 {
         reader.send(long_poll(1, 5, LONG, true));
     }
-    waiting(&stage, 10);
+    waiting(&fixture, 10);
     drop(reader);
-    waiting(&stage, 0);
+    waiting(&fixture, 0);
     assert_eq!(writer.ask(add(1, 9, 8, b"")), added(Status::Ok, 1, 9));
 }
 
 #[test]
 fn a_server_that_stops_answers_at_once() {
-    let (mut stage, _writer, mut reader) = stage_with_entries(2);
+    let (mut fixture, _writer, mut reader) = fixture_with_entries(2);
     reader.send(long_poll(1, 5, LONG, true));
-    waiting(&stage, 1);
-    stage.server.take().unwrap().shutdown();
+    waiting(&fixture, 1);
+    fixture.server.take().unwrap().shutdown();
     assert_eq!(parts(reader.receive().response), (Status::Ok, -1, None, Some(0), false));
     assert!(reader.try_receive().is_none());
 }

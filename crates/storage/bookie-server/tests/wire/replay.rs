@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use serde_json::Value;
 
-use crate::stage::Stage;
+use crate::fixture::Fixture;
 
 /// Cases in which Hulse deliberately responds differently from BookKeeper.
 const BETTER: [(&str, &str); 1] = [
@@ -32,8 +32,8 @@ fn hand_made_requests() {
 }
 
 fn replay(file: &str) {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     let path = format!("../../protocol/bookkeeper-proto/tests/golden/{file}");
     let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     for case in cases {
@@ -49,7 +49,7 @@ fn replay(file: &str) {
         let cut = |answer: &str| answer.chars().take(compared).collect::<String>();
         assert_eq!(answer.as_deref().map(cut), expected.map(cut), "{file} {name}");
         if answer.is_none() {
-            client = stage.connect();
+            client = fixture.connect();
         }
     }
 }

@@ -7,41 +7,42 @@ use bookkeeper_proto::wire::{
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 
-use crate::stage::{KEY, OTHER_KEY, SPACE, Stage, add, added, entry, eventually, fence, read};
+use crate::fixture::{Fixture, KEY, OTHER_KEY, SPACE, add, added, entry, eventually, fence, read};
 
 #[test]
 fn many_adds_in_one_piece_are_each_answered() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     for id in 0..500 {
         client.send_v2(add(1, id, id - 1, &[id as u8; 200]));
         client.send(add(2, id, id - 1, &[id as u8; 3000]));
     }
-    let mut ends: Vec<Response> = (0..1000).map(|_| client.receive().response).collect();
+    let mut responses: Vec<Response> = (0..1000).map(|_| client.receive().response).collect();
     let number = |response: &Response| match response {
         Response::Add { status: Status::Ok, ledger, entry } => (ledger.0, entry.0),
         other => panic!("{other:?}"),
     };
     // The responses for each ledger arrive in the order of its adds.
-    let of_one = |ledger| ends.iter().map(number).filter(|end| end.0 == ledger).map(|end| end.1).collect::<Vec<_>>();
+    let of_one =
+        |ledger| responses.iter().map(number).filter(|end| end.0 == ledger).map(|end| end.1).collect::<Vec<_>>();
     assert_eq!(of_one(1), (0..500).collect::<Vec<_>>());
     assert_eq!(of_one(2), (0..500).collect::<Vec<_>>());
-    ends.clear();
+    responses.clear();
     for id in [0, 123, 499] {
         let Response::Read { status: Status::Ok, body, max_lac, .. } = client.ask(read(2, id)) else { panic!("none") };
         assert_eq!(body, Some(entry(2, id, id - 1, &[id as u8; 3000])));
         assert_eq!(max_lac, Some(EntryId(498)));
     }
-    let counts = stage.stats.counts();
+    let counts = fixture.stats.counts();
     assert_eq!((counts.adds_in_progress, counts.connections), (0, 1));
-    assert_eq!(stage.server().held_bytes().0, 0);
-    assert_eq!(stage.stats.latencies(bookie_server::wire::Op::Add).success.count(), 1000);
+    assert_eq!(fixture.server().held_bytes().0, 0);
+    assert_eq!(fixture.stats.latencies(bookie_server::wire::Op::Add).success.count(), 1000);
 }
 
 #[test]
 fn bad_requests() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     let ledger = LedgerId(-1);
     assert_eq!(client.ask(add(-1, 0, -1, b"")), added(Status::BadRequest, -1, 0));
     assert_eq!(client.ask(add(1, -1, -1, b"")), added(Status::BadRequest, 1, -1));
@@ -73,8 +74,8 @@ fn bad_requests() {
 
 #[test]
 fn keys_and_fences() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     assert_eq!(client.ask(add(1, 0, -1, b"a")), added(Status::Ok, 1, 0));
     let Request::Add(next) = add(1, 1, 0, b"b") else { unreachable!() };
     let with_other_key = Request::Add(AddRequest { key: OTHER_KEY, ..next.clone() });
@@ -91,7 +92,7 @@ fn keys_and_fences() {
     let Response::Read { status: Status::Ok, entry, body, .. } = client.ask(fence(1, 0, Some(KEY))) else {
         panic!("no entry")
     };
-    assert_eq!((entry, body), (EntryId(0), Some(crate::stage::entry(1, 0, -1, b"a"))));
+    assert_eq!((entry, body), (EntryId(0), Some(crate::fixture::entry(1, 0, -1, b"a"))));
     assert_eq!(client.ask(add(1, 2, 1, b"c")), added(Status::Fenced, 1, 2));
     let recovery = Request::Add(AddRequest { recovery: true, ..next });
     assert_eq!(client.ask(recovery), added(Status::Ok, 1, 1));
@@ -102,38 +103,38 @@ fn keys_and_fences() {
 /// then.
 #[test]
 fn a_fence_is_answered_when_it_is_durable() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     assert_eq!(client.ask(add(1, 0, -1, b"a")), added(Status::Ok, 1, 0));
     for (ledger, id, expected) in [(1, 0, Status::Ok), (2, -1, Status::NoEntry), (3, 7, Status::NoEntry)] {
-        stage.disk.hold();
+        fixture.disk.hold();
         client.send(fence(ledger, id, Some(KEY)));
-        let mut other = stage.connect();
+        let mut other = fixture.connect();
         assert_eq!(other.ask(read(1, 0)).status(), Status::Ok, "others are served meanwhile");
-        eventually("the fence is on its way", || stage.stats.counts().reads_in_progress == 1);
+        eventually("the fence is on its way", || fixture.stats.counts().reads_in_progress == 1);
         client.stream.set_nonblocking(true).unwrap();
         let nothing = std::io::Read::read(&mut client.stream, &mut [0]).expect_err("nothing is answered yet");
         assert_eq!(nothing.kind(), std::io::ErrorKind::WouldBlock);
         client.stream.set_nonblocking(false).unwrap();
-        stage.disk.release();
+        fixture.disk.release();
         assert_eq!(client.receive().response.status(), expected, "ledger {ledger}");
     }
 }
 
 #[test]
-fn a_fence_that_cannot_be_written_is_none() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+fn a_fence_that_cannot_be_written_fails() {
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     assert_eq!(client.ask(add(1, 0, -1, b"a")), added(Status::Ok, 1, 0));
-    stage.disk.disk.crash_now();
+    fixture.disk.disk.crash_now();
     assert_eq!(client.ask(fence(1, 0, Some(KEY))).status(), Status::Io);
     assert_eq!(client.ask(fence(9, 0, Some(KEY))).status(), Status::Io);
 }
 
 #[test]
 fn batch_reads_end_where_they_must() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     for id in (0..10).filter(|id| *id != 7) {
         assert_eq!(client.ask_v2(add(1, id, id - 1, &[0; 68])), added(Status::Ok, 1, id));
     }
@@ -172,8 +173,8 @@ fn batch_reads_end_where_they_must() {
 
 #[test]
 fn lists_info_and_force() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     let ledger = LedgerId(1);
     for id in [0, 1, 2, 10, 11, 12, 13] {
         assert_eq!(client.ask(add(1, id, id - 1, b"x")), added(Status::Ok, 1, id));
@@ -196,20 +197,20 @@ fn lists_info_and_force() {
         let response = client.ask(Request::BookieInfo(InfoRequest { total_disk, free_disk }));
         assert_eq!(response, Response::BookieInfo { status: Status::Ok, info });
     }
-    stage.disk.hold();
+    fixture.disk.hold();
     client.send(add(1, 14, 13, b"x"));
     client.send(Request::ForceLedger { ledger });
-    stage.disk.release();
+    fixture.disk.release();
     assert_eq!(client.receive().response, added(Status::Ok, 1, 14));
     assert_eq!(client.receive().response, Response::ForceLedger { status: Status::Ok, ledger });
 }
 
 #[test]
-fn whoever_may_not_write_may_still_read_and_recover() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+fn a_read_only_bookie_serves_reads_and_high_priority_adds() {
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     assert_eq!(client.ask(add(1, 0, -1, b"a")), added(Status::Ok, 1, 0));
-    stage.storage.set_read_only(true);
+    fixture.storage.set_read_only(true);
     assert_eq!(client.ask(add(1, 1, 0, b"b")), added(Status::ReadOnly, 1, 1));
     assert_eq!(client.ask(read(1, 0)).status(), Status::Ok);
     let urgent = RequestFrame { envelope: Envelope::v3(77), priority: HIGH_PRIORITY, request: add(1, 1, 0, b"b") };
@@ -218,10 +219,10 @@ fn whoever_may_not_write_may_still_read_and_recover() {
 }
 
 #[test]
-fn entries_that_memory_has_forgotten_come_from_the_disk() {
+fn uncached_entries_are_read_from_disk() {
     let log = bookie::BookieConfig { recent_bytes: 0, ..bookie::BookieConfig::default() };
-    let stage = Stage::with(bookie_server::wire::WireConfig::default(), log);
-    let mut client = stage.connect();
+    let fixture = Fixture::with(bookie_server::wire::WireConfig::default(), log);
+    let mut client = fixture.connect();
     for id in 0..100 {
         client.send_v2(add(1, id, id - 1, &[id as u8; 5000]));
     }
@@ -237,14 +238,14 @@ fn entries_that_memory_has_forgotten_come_from_the_disk() {
         let Response::Read { body, .. } = answer.response else { panic!("no entry") };
         assert_eq!(body, Some(entry(1, id as i64, id as i64 - 1, &[id as u8; 5000])));
     }
-    assert!(stage.stats.counts().reads_from_disk > 0);
-    eventually("nothing is held", || stage.server().held_bytes() == (0, 0));
+    assert!(fixture.stats.counts().reads_from_disk > 0);
+    eventually("nothing is held", || fixture.server().held_bytes() == (0, 0));
 }
 
 #[test]
 fn any_plugin_is_told_that_there_is_no_authentication() {
-    let stage = Stage::new();
-    let mut client = stage.connect();
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
     let message = AuthMessage { plugin: "sasl".to_owned(), payload: Bytes::from_static(b"token") };
     let expected = AuthMessage { plugin: "AuthDisabledPlugin".to_owned(), payload: Bytes::new() };
     let expected = Response::Auth { status: Status::Ok, message: expected };

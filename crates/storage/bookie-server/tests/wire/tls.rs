@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::stage::{Client, Stage, add, added, entry, eventually, read};
+use crate::fixture::{Client, Fixture, add, added, entry, eventually, read};
 
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
@@ -50,8 +50,8 @@ fn config(folder: &Path, require_client_certificate: bool) -> TlsConfig {
     }
 }
 
-fn stage(tls: TlsConfig) -> Stage {
-    Stage::with_wire(|config| config.tls = Some(tls))
+fn tls_fixture(tls: TlsConfig) -> Fixture {
+    Fixture::with_wire(|config| config.tls = Some(tls))
 }
 
 /// Sends START_TLS and performs the handshake. `certificate` names the client's certificate files.
@@ -89,10 +89,10 @@ fn both_versions_travel_in_tls() {
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));
     authority.issue(folder.path(), "bookie");
-    let stage = stage(config(folder.path(), false));
-    let mut clear = stage.connect();
+    let fixture = tls_fixture(config(folder.path(), false));
+    let mut clear = fixture.connect();
     assert_eq!(clear.ask(add(1, 0, -1, b"clear")), added(Status::Ok, 1, 0), "TLS is optional");
-    let mut client = upgrade(stage.connect(), folder.path(), None).unwrap();
+    let mut client = upgrade(fixture.connect(), folder.path(), None).unwrap();
     let large = vec![7; 300_000];
     assert_eq!(client.ask_v2(add(1, 1, 0, &large)), added(Status::Ok, 1, 1));
     let Response::Read { body, .. } = client.ask(read(1, 1)) else { panic!("no entry") };
@@ -108,22 +108,22 @@ fn clients_show_their_certificates() {
     authority.issue(folder.path(), "bookie");
     authority.issue(folder.path(), "client");
     Authority::new().issue(folder.path(), "stranger");
-    let stage = stage(config(folder.path(), true));
-    let mut client = upgrade(stage.connect(), folder.path(), Some("client")).unwrap();
+    let fixture = tls_fixture(config(folder.path(), true));
+    let mut client = upgrade(fixture.connect(), folder.path(), Some("client")).unwrap();
     assert_eq!(client.ask(add(1, 0, -1, b"x")), added(Status::Ok, 1, 0));
     for (n, certificate) in [None, Some("stranger")].into_iter().enumerate() {
         // With TLS 1.3, a client learns that it was refused only after its own part of the handshake.
-        let upgraded = upgrade(stage.connect(), folder.path(), certificate);
+        let upgraded = upgrade(fixture.connect(), folder.path(), certificate);
         let read = upgraded.and_then(|mut client| client.stream.read(&mut [0]));
         assert!(matches!(read, Err(_) | Ok(0)), "nothing is served");
-        eventually("it is counted", || stage.stats.counts().tls_failures == n as u64 + 1);
+        eventually("it is counted", || fixture.stats.counts().tls_failures == n as u64 + 1);
     }
     // A client that does not request TLS is refused too. This is a version 2 read of entry 0 of ledger 1.
-    let mut clear = stage.connect();
+    let mut clear = fixture.connect();
     let read_in_clear = [&[0, 0, 0, 20, 2, 2, 0, 0][..], &1u64.to_be_bytes(), &0u64.to_be_bytes()].concat();
     clear.stream.write_all(&read_in_clear).unwrap();
     assert!(clear.try_receive_body().is_none());
-    assert_eq!(stage.stats.counts().tls_failures, 3);
+    assert_eq!(fixture.stats.counts().tls_failures, 3);
 }
 
 #[test]
@@ -132,21 +132,21 @@ fn changed_files_count_for_the_next_connection() {
     let (former, latter) = (Authority::new(), Authority::new());
     former.write(&folder.path().join("authority.pem"));
     former.issue(folder.path(), "bookie");
-    let stage = stage(config(folder.path(), false));
-    let mut client = upgrade(stage.connect(), folder.path(), None).unwrap();
+    let fixture = tls_fixture(config(folder.path(), false));
+    let mut client = upgrade(fixture.connect(), folder.path(), None).unwrap();
     assert_eq!(client.ask(read(1, 0)).status(), Status::NoLedger);
     // An unusable key file is ignored, and the old key stays in use.
     let (certificate, key) = (folder.path().join("bookie.pem"), folder.path().join("bookie.key"));
     let good = std::fs::read(&key).unwrap();
     replace(&key, b"no key");
-    upgrade(stage.connect(), folder.path(), None).unwrap();
+    upgrade(fixture.connect(), folder.path(), None).unwrap();
     replace(&key, &good);
     latter.write(&folder.path().join("authority.pem"));
     latter.issue(folder.path(), "bookie");
     let (new_certificate, new_key) = (std::fs::read(&certificate).unwrap(), std::fs::read(&key).unwrap());
     replace(&certificate, &new_certificate);
     replace(&key, &new_key);
-    let mut client = upgrade(stage.connect(), folder.path(), None).unwrap();
+    let mut client = upgrade(fixture.connect(), folder.path(), None).unwrap();
     assert_eq!(client.ask(read(1, 0)).status(), Status::NoLedger);
 }
 
@@ -165,15 +165,15 @@ fn nothing_in_clear_follows_start_tls() {
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));
     authority.issue(folder.path(), "bookie");
-    let stage = stage(config(folder.path(), false));
-    let mut client = stage.connect();
+    let fixture = tls_fixture(config(folder.path(), false));
+    let mut client = fixture.connect();
     // START_TLS, then an add, in one piece.
     let start_tls = [0, 0, 0, 11, 0x0a, 6, 8, 3, 0x10, 9, 0x18, 2, 0xd2, 6, 0];
     let add_in_clear = [0, 0, 0, 4, 2, 2, 0, 0];
     client.stream.write_all(&[&start_tls[..], &add_in_clear].concat()).unwrap();
     assert_eq!(client.receive().response, Response::StartTls { status: Status::Ok });
     assert!(client.try_receive_body().is_none());
-    assert_eq!(stage.stats.counts().connections_broken, 1);
+    assert_eq!(fixture.stats.counts().connections_broken, 1);
 }
 
 #[test]
@@ -182,13 +182,14 @@ fn files_that_cannot_be_used_are_named() {
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));
     authority.issue(folder.path(), "bookie");
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let good = config(folder.path(), true);
     std::fs::write(folder.path().join("empty"), b"").unwrap();
     let check = |tls: TlsConfig, expected: &str| {
         let config = WireConfig { address: "127.0.0.1:0".parse().unwrap(), tls: Some(tls), ..WireConfig::default() };
         let space = Arc::new(bookie_server::wire::Folders(Vec::new()));
-        let error = Server::start(config, stage.storage.clone(), &stage.stats, space).expect_err("it must not start");
+        let error =
+            Server::start(config, fixture.storage.clone(), &fixture.stats, space).expect_err("it must not start");
         let StartError::Tls(error) = error else { panic!("{error}") };
         assert!(error.to_string().contains(expected), "{error}");
         error
@@ -198,5 +199,5 @@ fn files_that_cannot_be_used_are_named() {
     check(TlsConfig { key: folder.path().join("empty"), ..good.clone() }, "private key");
     check(TlsConfig { versions: "TLSv1".into(), ..good.clone() }, "TLSv1.3");
     let error = check(TlsConfig { trusted: None, ..good }, "no file with trusted CA certificates");
-    assert!(matches!(error, TlsError::NobodyTrusted));
+    assert!(matches!(error, TlsError::NoTrustedCertificates));
 }

@@ -5,7 +5,7 @@ use crate::sorted::MAX_SOURCES;
 use crate::state::Tier;
 
 /// A segment that would free less than this waits for a periodic compaction, however small its live fraction is.
-const WORTH_SWEEPING_BYTES: u64 = 4 << 20;
+const MIN_SWEEP_GAIN_BYTES: u64 = 4 << 20;
 
 /// A sealed segment that is neither corrupt nor being merged.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Candidate {
 
 /// Which segments a merge should take as sources.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Want<'a> {
+pub(super) enum Selection<'a> {
     /// Segments whose live fraction is below this threshold.
     Below(f64),
     /// Nearly empty log segments: their live fraction is below this threshold, which is so low that they need not wait
@@ -66,31 +66,31 @@ impl Candidate {
 
 /// Returns the segments to merge, lowest usage first. The result is empty if there is nothing to do or not enough disk
 /// space.
-pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) -> Vec<SegmentId> {
+pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limits) -> Vec<SegmentId> {
     // Dead segments are freed without being read.
     all.retain(|candidate| candidate.live_bytes > 0);
     let is_wanted = |candidate: &Candidate| match want {
-        Want::Below(threshold) => candidate.usage() < threshold,
-        Want::Crumbs(threshold) => {
-            candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= WORTH_SWEEPING_BYTES
+        Selection::Below(threshold) => candidate.usage() < threshold,
+        Selection::Crumbs(threshold) => {
+            candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
         }
-        Want::Log => candidate.tier == Tier::Log,
-        Want::These(ids) => ids.contains(&candidate.id),
+        Selection::Log => candidate.tier == Tier::Log,
+        Selection::These(ids) => ids.contains(&candidate.id),
     };
     let (mut wanted, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
     match want {
-        Want::Below(_) | Want::Crumbs(_) => {
+        Selection::Below(_) | Selection::Crumbs(_) => {
             wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id)))
         }
-        Want::Log | Want::These(_) => wanted.sort_by_key(|candidate| candidate.id),
+        Selection::Log | Selection::These(_) => wanted.sort_by_key(|candidate| candidate.id),
     }
     let mut chosen = Vec::new();
     let (mut live, mut entries, mut output) = (0, 0, 0);
     let mut take = |candidate: &Candidate, chosen: &mut Vec<SegmentId>| {
         let is_alone = chosen.is_empty();
         let fits = live + candidate.live_bytes <= limits.batch_bytes && entries + candidate.entries <= limits.entries;
-        let has_room = output + candidate.output_bytes() <= limits.space_bytes && chosen.len() < MAX_SOURCES;
-        if has_room && (fits || is_alone) {
+        let has_space = output + candidate.output_bytes() <= limits.space_bytes && chosen.len() < MAX_SOURCES;
+        if has_space && (fits || is_alone) {
             live += candidate.live_bytes;
             entries += candidate.entries;
             output += candidate.output_bytes();
@@ -104,7 +104,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
     }
     // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
     // rewritten is kept in proportion to the data that is rewritten anyway.
-    if !chosen.is_empty() && matches!(want, Want::Below(_) | Want::Crumbs(_)) {
+    if !chosen.is_empty() && matches!(want, Selection::Below(_) | Selection::Crumbs(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
@@ -112,7 +112,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Want<'_>, limits: Limits) ->
             let goes_along = match want {
                 // These merges are frequent. Combining their outputs like the digits of a counter makes them grow in
                 // size rather than in number.
-                Want::Crumbs(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
+                Selection::Crumbs(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
                 _ => small_bytes + candidate.live_bytes <= taken_bytes,
             };
             if !goes_along {
@@ -133,7 +133,7 @@ mod tests {
 
     /// Each segment is written `id:live`, with the live size in MB. Log segments are 64 MB long. The prefix `s` denotes
     /// a sorted segment that is 90 % live.
-    fn check(segments: &str, want: Want<'_>, limits: Limits, expected: &[u64]) {
+    fn check(segments: &str, want: Selection<'_>, limits: Limits, expected: &[u64]) {
         let candidate = |text: &str| {
             let (tier, text) = match text.strip_prefix('s') {
                 Some(text) => (Tier::Sorted, text),
@@ -156,15 +156,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_merged_next() {
+    fn chooses_the_segments_to_merge() {
         let limits = Limits { batch_bytes: 100 * MB, entries: 1 << 20, space_bytes: 1000 * MB, small_bytes: 32 * MB };
-        let below = Want::Below(0.5);
+        let below = Selection::Below(0.5);
         check("1:60 2:30 3:10 4:0", below, limits, &[3, 2]);
         check("1:64 2:63", below, limits, &[]);
         check("1:31 2:30 3:29 4:28", below, limits, &[4, 3, 2]);
-        check("5:60 3:60 4:0", Want::Log, limits, &[3]);
-        check("5:40 3:40 s4:40", Want::Log, limits, &[3, 5]);
-        check("5:60 3:30 6:20", Want::These(&[SegmentId(3), SegmentId(6)]), limits, &[3, 6]);
+        check("5:60 3:60 4:0", Selection::Log, limits, &[3]);
+        check("5:40 3:40 s4:40", Selection::Log, limits, &[3, 5]);
+        check("5:60 3:30 6:20", Selection::These(&[SegmentId(3), SegmentId(6)]), limits, &[3, 6]);
         // A segment that exceeds the limits is merged alone.
         check("1:30 2:31", below, Limits { batch_bytes: MB, ..limits }, &[1]);
         check("1:30 2:31", below, Limits { entries: 1000, ..limits }, &[1]);
@@ -174,8 +174,8 @@ mod tests {
         // Small sorted segments are added as long as they total less than the other sources.
         check("1:30 s2:20 s3:5 s4:10 s9:90", below, limits, &[1, 3, 4]);
         check("1:60 s2:20 s3:5", below, limits, &[]);
-        check("1:30 s3:5", Want::Log, limits, &[1]);
-        check("1:1 2:5 s3:2 s4:6 s5:19", Want::Crumbs(0.02), limits, &[1, 3, 4]);
-        check("2:5 s3:2", Want::Crumbs(0.02), limits, &[]);
+        check("1:30 s3:5", Selection::Log, limits, &[1]);
+        check("1:1 2:5 s3:2 s4:6 s5:19", Selection::Crumbs(0.02), limits, &[1, 3, 4]);
+        check("2:5 s3:2", Selection::Crumbs(0.02), limits, &[]);
     }
 }

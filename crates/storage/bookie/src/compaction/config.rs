@@ -8,19 +8,19 @@ use std::time::Duration;
 pub struct CompactionConfig {
     /// The frequent compaction of nearly dead segments (`minorCompactionThreshold`, `minorCompactionInterval`,
     /// `minorCompactionMaxTimeMillis`).
-    pub minor: Option<Rewriting>,
+    pub minor: Option<PeriodicCompaction>,
     /// The infrequent compaction of partly dead segments (`majorCompactionThreshold`, `majorCompactionInterval`,
     /// `majorCompactionMaxTimeMillis`).
-    pub major: Option<Rewriting>,
+    pub major: Option<PeriodicCompaction>,
     /// The rate limit (`isThrottleByBytes`, `compactionRateByBytes`, `compactionRateByEntries`). It does not apply to
     /// [`CompactionConfig::sort_immediately`].
     pub rate: CompactionRate,
     /// Whether every log segment is sorted as soon as it is sealed. This is meant for a sorted tier on other disks than
     /// the log (`ledgerDirectories` separate from `journalDirectories`), so that the log's disks can be small.
-    pub at_once: bool,
+    pub sort_immediately: bool,
     /// When to also sort old segments with heavily interleaved ledgers. With `None`, only mostly dead segments are
     /// rewritten.
-    pub strewn: Option<Strewn>,
+    pub interleaved: Option<InterleavedSorting>,
     /// Whether minor and major compaction continue while the disk is full, using half of
     /// [`crate::BookieConfig::reserve_bytes`] (`isForceGCAllowWhenNoSpace`). Dead segments are freed in any case.
     pub when_full: bool,
@@ -34,7 +34,7 @@ pub struct CompactionConfig {
 
 /// The settings of minor or major compaction.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Rewriting {
+pub struct PeriodicCompaction {
     /// Segments whose live fraction is below this value (0 to 1) are compacted.
     pub threshold: f64,
     /// The time from the end of one run to the start of the next.
@@ -43,13 +43,13 @@ pub struct Rewriting {
     pub max_run_time: Option<Duration>,
 }
 
-impl Rewriting {
+impl PeriodicCompaction {
     /// Converts BookKeeper's configuration values. A threshold or interval of 0 or less disables the compaction, and a
     /// maximum time of 0 or less means unlimited. A threshold above 1 counts as 1.
-    pub fn from_keys(threshold: f64, interval_seconds: i64, max_time_ms: i64) -> Option<Rewriting> {
+    pub fn from_keys(threshold: f64, interval_seconds: i64, max_time_ms: i64) -> Option<PeriodicCompaction> {
         let interval = u64::try_from(interval_seconds).ok().filter(|seconds| *seconds > 0)?;
         let max_time = u64::try_from(max_time_ms).ok().filter(|ms| *ms > 0);
-        (threshold > 0.0).then(|| Rewriting {
+        (threshold > 0.0).then(|| PeriodicCompaction {
             threshold: threshold.min(1.0),
             interval: Duration::from_secs(interval),
             max_run_time: max_time.map(Duration::from_millis),
@@ -81,7 +81,7 @@ impl CompactionRate {
 /// would need a seek every few entries. A log segment is rewritten for this reason at most once, since sorted segments
 /// are not interleaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Strewn {
+pub struct InterleavedSorting {
     /// The minimum time since the segment was sealed, or since the bookie started. Short-lived ledgers should be
     /// deleted by then.
     pub min_age: Duration,
@@ -93,11 +93,11 @@ impl Default for CompactionConfig {
     /// BookKeeper's defaults: threshold 0.2 every hour, threshold 0.8 every day, and 1000 entries per second.
     fn default() -> CompactionConfig {
         CompactionConfig {
-            minor: Rewriting::from_keys(0.2, 3600, -1),
-            major: Rewriting::from_keys(0.8, 86_400, -1),
+            minor: PeriodicCompaction::from_keys(0.2, 3600, -1),
+            major: PeriodicCompaction::from_keys(0.8, 86_400, -1),
             rate: CompactionRate::EntriesPerSecond(1000),
-            at_once: false,
-            strewn: None,
+            sort_immediately: false,
+            interleaved: None,
             when_full: false,
             batch_bytes: 1 << 30,
             memory_bytes: 128 << 20,
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_that_switch_off() {
+    fn non_positive_values_disable_compaction() {
         for (threshold, interval, expected) in [
             (0.2, 3600, Some((0.2, 3600))),
             (0.0, 3600, None),
@@ -120,14 +120,14 @@ mod tests {
             (1.5, 1, Some((1.0, 1))),
             (f64::NAN, 1, None),
         ] {
-            let found = Rewriting::from_keys(threshold, interval, -1);
+            let found = PeriodicCompaction::from_keys(threshold, interval, -1);
             assert_eq!(
                 found.map(|found| (found.threshold, found.interval.as_secs())),
                 expected,
                 "{threshold} {interval}"
             );
         }
-        let limited = Rewriting::from_keys(0.2, 1, 30).and_then(|found| found.max_run_time);
+        let limited = PeriodicCompaction::from_keys(0.2, 1, 30).and_then(|found| found.max_run_time);
         assert_eq!(limited, Some(Duration::from_millis(30)));
     }
 }

@@ -13,23 +13,23 @@ use bookkeeper_proto::{EntryHeader, EntryId, LedgerId};
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
 use rustc_hash::FxHashMap;
 
-use super::pace::Pace;
-use super::{PICK_BYTES, SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME};
+use super::throttle::CompactionThrottle;
+use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_ENTRY_BYTES};
 use crate::block::{Block, BlockPool};
 use crate::commit::CommitBuffer;
-use crate::damage::Trail;
-use crate::format::{Kind, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp, round_up};
+use crate::corruption::Trail;
+use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp, round_up};
 use crate::index::{self, Location, OpenRun, SealedRun, Table};
 use crate::open::read_index;
 use crate::reader::{BookieReader, Shared, is_record_of};
 use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
-use crate::state::{Index, Role, Segment, Tier};
+use crate::state::{CompactionRole, Index, Segment, Tier};
 
 /// Records with a gap of up to this many bytes between them are read together.
 const MAX_GAP_BYTES: u64 = 64 << 10;
 /// Bytes read or written per step.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Ledgers that are looked up in one step.
 const LEDGERS_PER_STEP: usize = 64;
 
@@ -41,7 +41,7 @@ pub(super) enum MergeError {
     #[error("cannot write the sorted segment `{file}`")]
     Output { file: String, source: io::Error },
     #[error("cannot tell whether the rename of the sorted segment `{file}` is durable")]
-    Unnamed { file: String, source: io::Error },
+    RenameUncertain { file: String, source: io::Error },
 }
 
 /// The result of a merge.
@@ -66,7 +66,7 @@ pub(super) struct Merge {
     ledgers: Vec<LedgerId>,
     next_ledger: usize,
     /// The remaining entries of the last ledger that was looked up, in order.
-    planned: VecDeque<Planned>,
+    planned: VecDeque<PlannedEntry>,
     window: Window,
     output: Output,
     stage: Stage,
@@ -78,10 +78,10 @@ enum Stage {
     Planning,
     Reading,
     Writing,
-    Ending,
+    Finishing,
     /// Reading back the chunk with this index.
     Checking(usize),
-    Naming,
+    Renaming,
 }
 
 struct Source {
@@ -94,7 +94,7 @@ struct Source {
 
 /// An entry to be copied, and its location in a source.
 #[derive(Clone, Copy, Debug)]
-struct Planned {
+struct PlannedEntry {
     ledger: LedgerId,
     entry: EntryId,
     location: Location,
@@ -102,8 +102,8 @@ struct Planned {
 }
 
 /// An entry in the current window.
-struct Pick {
-    planned: Planned,
+struct WindowEntry {
+    planned: PlannedEntry,
     /// The offset of the entry's body in the arena.
     at: usize,
     body_crc: u32,
@@ -113,7 +113,7 @@ struct Pick {
 /// The entries that are in memory, sorted.
 #[derive(Default)]
 struct Window {
-    picks: Vec<Pick>,
+    picks: Vec<WindowEntry>,
     arena: Vec<u8>,
     /// Indexes into `picks`, ordered by source and offset.
     reads: Vec<u32>,
@@ -150,7 +150,7 @@ impl Merge {
             let mut state = shared.state.write();
             for id in chosen {
                 let Some(segment) = state.segments.get_mut(id) else { continue };
-                segment.role = Role::Source;
+                segment.role = CompactionRole::Source;
                 log = segment.stamp.log;
                 ledgers.extend(segment.ledgers());
                 let name = segment.file_name();
@@ -161,7 +161,7 @@ impl Merge {
         ledgers.sort_unstable();
         ledgers.dedup();
         sources.sort_by_key(|source| source.age);
-        let id = shared.draw_id();
+        let id = shared.allocate_id();
         let unfinished = shared.tier(Tier::Sorted).1.join(unfinished_name(id));
         Merge {
             reader: BookieReader { shared: shared.clone() },
@@ -190,35 +190,35 @@ impl Merge {
     }
 
     /// Does the next unit of work. The last step returns the result.
-    pub(super) fn step(&mut self, pace: &mut Pace) -> Result<Option<Merged>, MergeError> {
+    pub(super) fn step(&mut self, throttle: &mut CompactionThrottle) -> Result<Option<Merged>, MergeError> {
         self.stage = match self.stage {
             Stage::Opening => {
                 self.open()?;
                 Stage::Planning
             }
             Stage::Planning => self.plan()?,
-            Stage::Reading => self.read(pace)?,
-            Stage::Writing => self.write(pace)?,
-            Stage::Ending => {
-                self.end().map_err(|source| self.output_failed(source))?;
+            Stage::Reading => self.read(throttle)?,
+            Stage::Writing => self.write(throttle)?,
+            Stage::Finishing => {
+                self.finish_output().map_err(|source| self.output_failed(source))?;
                 Stage::Checking(0)
             }
             Stage::Checking(piece) => self.check(piece).map_err(|source| self.output_failed(source))?,
             // Entries omitted because their ledger is deleted would be lost if a crash undid the tombstone.
-            Stage::Naming if self.has_unmarked() => Stage::Naming,
-            Stage::Naming => return self.name().map(Some),
+            Stage::Renaming if self.has_pending_tombstones() => Stage::Renaming,
+            Stage::Renaming => return self.rename_output().map(Some),
         };
         Ok(None)
     }
 
     /// Whether the merge is blocked until the log has made a tombstone durable.
     pub(super) fn waits_for_log(&self) -> bool {
-        self.stage == Stage::Naming && self.has_unmarked()
+        self.stage == Stage::Renaming && self.has_pending_tombstones()
     }
 
-    fn has_unmarked(&self) -> bool {
+    fn has_pending_tombstones(&self) -> bool {
         let state = self.shared.state.read();
-        state.unmarked.iter().any(|ledger| self.ledgers.binary_search(ledger).is_ok())
+        state.pending_tombstones.iter().any(|ledger| self.ledgers.binary_search(ledger).is_ok())
     }
 
     /// Removes the output and releases the sources.
@@ -230,14 +230,14 @@ impl Merge {
         let mut state = self.shared.state.write();
         for id in &self.ids {
             if let Some(source) = state.segments.get_mut(id) {
-                source.role = Role::Normal;
+                source.role = CompactionRole::Normal;
             }
         }
     }
 
     /// Keeps the tombstones of the output's ledgers for the life of this process, because the new file may reappear at
     /// the next start whatever happens to those ledgers until then.
-    pub(super) fn mention_for_ever(&self) {
+    pub(super) fn pin_tombstones(&self) {
         let Some((_, runs)) = &self.output.finished else { return };
         let mut state = self.shared.state.write();
         for (id, _) in runs.iter() {
@@ -270,7 +270,7 @@ impl Merge {
     /// Fills the window with the next entries.
     fn plan(&mut self) -> Result<Stage, MergeError> {
         let limit = self.shared.config.compaction.memory_bytes / 4 * 3;
-        let used = |pick: &Pick| pick.planned.location.len as usize + PICK_BYTES;
+        let used = |pick: &WindowEntry| pick.planned.location.len as usize + WINDOW_ENTRY_BYTES;
         let mut bytes: usize = self.window.picks.iter().map(used).sum();
         let mut looked_up = 0;
         while bytes < limit {
@@ -284,12 +284,12 @@ impl Merge {
                 looked_up += 1;
                 continue;
             };
-            let pick = Pick { planned, at: 0, body_crc: 0, recovery: false };
+            let pick = WindowEntry { planned, at: 0, body_crc: 0, recovery: false };
             bytes += used(&pick);
             self.window.picks.push(pick);
         }
         if self.window.picks.is_empty() {
-            return Ok(Stage::Ending);
+            return Ok(Stage::Finishing);
         }
         let Window { picks, arena, reads, next_read, next_write } = &mut self.window;
         let mut at = 0;
@@ -308,7 +308,7 @@ impl Merge {
     }
 
     /// Returns, in order, the entries of one ledger whose newest version is in the sources.
-    fn look_up(&self, ledger: LedgerId) -> Result<Vec<Planned>, MergeError> {
+    fn look_up(&self, ledger: LedgerId) -> Result<Vec<PlannedEntry>, MergeError> {
         let mut parts = Vec::new();
         let mut others = Vec::new();
         // The new segment gets the age of the youngest source, whatever that source holds, so it would hide newer
@@ -331,11 +331,11 @@ impl Merge {
                 }
             }
         }
-        let mut found: Vec<Planned> = Vec::new();
+        let mut found: Vec<PlannedEntry> = Vec::new();
         parts.sort_by_key(|(source, _)| *source);
         for (source, run) in &parts {
             let table = self.table_of_source(ledger, &self.sources[*source], run)?;
-            let planned = |(entry, location)| Planned { ledger, entry, location, source: *source as u32 };
+            let planned = |(entry, location)| PlannedEntry { ledger, entry, location, source: *source as u32 };
             found.extend(table.iter().map(planned));
         }
         // Of several versions of an entry, keep the one from the latest source.
@@ -344,7 +344,7 @@ impl Merge {
             found.dedup_by_key(|planned| planned.entry);
         }
         for (age, stamp, run) in others {
-            let is_older = |planned: &Planned| self.sources[planned.source as usize].age < age;
+            let is_older = |planned: &PlannedEntry| self.sources[planned.source as usize].age < age;
             let overlaps = match &run {
                 Run::Sealed(run) => {
                     found.iter().any(|planned| is_older(planned) && (run.first..=run.last).contains(&planned.entry))
@@ -375,7 +375,7 @@ impl Merge {
         let table = self.reader.load_table(ledger, &source.stamp, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
         // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
-        let damaged = self.shared.state.read().segments.get(&id).and_then(|segment| segment.damaged.first().cloned());
+        let damaged = self.shared.state.read().segments.get(&id).and_then(|segment| segment.corrupt.first().cloned());
         match damaged {
             Some(range) => Err(source.failed(range.offset, io::ErrorKind::InvalidData.into())),
             None => Ok(table),
@@ -383,7 +383,7 @@ impl Merge {
     }
 
     /// Reads the next records of the window that are close together in one source.
-    fn read(&mut self, pace: &mut Pace) -> Result<Stage, MergeError> {
+    fn read(&mut self, throttle: &mut CompactionThrottle) -> Result<Stage, MergeError> {
         let Window { picks, arena, reads, next_read, .. } = &mut self.window;
         let Some(first) = reads.get(*next_read) else { return Ok(Stage::Writing) };
         let first = picks[*first as usize].planned;
@@ -392,7 +392,7 @@ impl Merge {
         let mut until = *next_read + 1;
         while let Some(next) = reads.get(until).map(|i| picks[*i as usize].planned) {
             let is_near = next.source == first.source && u64::from(next.location.offset) <= end + MAX_GAP_BYTES;
-            if !is_near || next.location.end() > start + PIECE_BYTES {
+            if !is_near || next.location.end() > start + CHUNK_BYTES {
                 break;
             }
             end = end.max(next.location.end());
@@ -407,7 +407,7 @@ impl Merge {
         let mut bytes = 0;
         for i in &reads[*next_read..until] {
             let pick = &mut picks[*i as usize];
-            let Planned { ledger, entry, location, .. } = pick.planned;
+            let PlannedEntry { ledger, entry, location, .. } = pick.planned;
             let record = block.as_ref().get((u64::from(location.offset) - from) as usize..).unwrap_or_default();
             let head = RecordHead::decode(record, &source.stamp)
                 .filter(|_| is_record_of(record, &source.stamp, location, ledger, entry));
@@ -420,16 +420,16 @@ impl Merge {
             arena[pick.at..pick.at + len].copy_from_slice(&record[RECORD_HEAD_LEN..RECORD_HEAD_LEN + len]);
             bytes += (RECORD_HEAD_LEN + len) as u64;
         }
-        pace.charge((until - *next_read) as u64, bytes);
+        throttle.charge((until - *next_read) as u64, bytes);
         *next_read = until;
         Ok(Stage::Reading)
     }
 
     /// Writes the next commit of the window.
-    fn write(&mut self, pace: &mut Pace) -> Result<Stage, MergeError> {
+    fn write(&mut self, throttle: &mut CompactionThrottle) -> Result<Stage, MergeError> {
         let Window { picks, arena, next_write, .. } = &mut self.window;
-        let limit = self.shared.config.commit_bytes.min(PIECE_BYTES as usize);
-        let record_len = |pick: &Pick| RECORD_HEAD_LEN + pick.planned.location.len as usize;
+        let limit = self.shared.config.commit_bytes.min(CHUNK_BYTES as usize);
+        let record_len = |pick: &WindowEntry| RECORD_HEAD_LEN + pick.planned.location.len as usize;
         let mut bytes = 0;
         let mut until = *next_write;
         while let Some(pick) = picks.get(until).filter(|pick| bytes == 0 || bytes + record_len(pick) <= limit) {
@@ -447,9 +447,9 @@ impl Merge {
         let mark = taken.iter().fold(0_u8, |mark, pick| mark.rotate_left(3) ^ pick.body_crc as u8);
         let capacity = RECORD_HEAD_LEN + trail.len() + bytes;
         let mut commit = CommitBuffer::new(self.stamp, mark, capacity, &self.pool);
-        commit.push(Kind::Trail, None, &trail);
+        commit.push(RecordKind::Trail, None, &trail);
         for pick in taken {
-            let Planned { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
+            let PlannedEntry { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
             let body = &arena[pick.at..pick.at + len as usize];
             let offset = u32::try_from(output.end + commit.len() as u64)
                 .expect("the batch size limit keeps offsets within 32 bits");
@@ -465,13 +465,13 @@ impl Merge {
         output.end += commit.len() as u64;
         output.sequence = sequence;
         output.entries += entries;
-        pace.charge(entries, bytes as u64);
+        throttle.charge(entries, bytes as u64);
         *next_write = until;
         Ok(Stage::Writing)
     }
 
     /// Writes the index, the headers and the footer, and fsyncs the file.
-    fn end(&mut self) -> io::Result<()> {
+    fn finish_output(&mut self) -> io::Result<()> {
         let output = &mut self.output;
         if output.sequence == 0 {
             return Ok(());
@@ -509,10 +509,10 @@ impl Merge {
     fn check(&mut self, piece: usize) -> io::Result<Stage> {
         let output = &self.output;
         let Some((offset, len, crc)) = output.pieces.get(piece).copied() else {
-            let Some((header, runs)) = &output.finished else { return Ok(Stage::Naming) };
+            let Some((header, runs)) = &output.finished else { return Ok(Stage::Renaming) };
             let found = read_index(output.file()?, &self.stamp, header.file_bytes)?;
             let is_same = found.is_some_and(|(_, summary)| summary.runs == *runs);
-            return if is_same { Ok(Stage::Naming) } else { Err(io::ErrorKind::InvalidData.into()) };
+            return if is_same { Ok(Stage::Renaming) } else { Err(io::ErrorKind::InvalidData.into()) };
         };
         let mut block = Block::to_fill(len, &self.pool);
         let read = output.file()?.read_at(block.as_mut(), offset)?;
@@ -523,7 +523,7 @@ impl Merge {
         Ok(Stage::Checking(piece + 1))
     }
 
-    fn name(&mut self) -> Result<Merged, MergeError> {
+    fn rename_output(&mut self) -> Result<Merged, MergeError> {
         let id = self.stamp.generation;
         let (disk, folder) = self.shared.tier(Tier::Sorted);
         let segment = match self.output.finished.take() {
@@ -537,13 +537,13 @@ impl Merge {
                 let named = disk.rename(&self.unfinished, &path).and_then(|()| disk.sync_dir(folder, SYNC_SORTED_NAME));
                 if let Err(source) = named {
                     self.output.finished = Some((header, runs));
-                    return Err(MergeError::Unnamed { file: path.display().to_string(), source });
+                    return Err(MergeError::RenameUncertain { file: path.display().to_string(), source });
                 }
                 let mut segment = Segment::sorted(self.stamp, &header, self.output.end, self.output.sequence);
                 segment.set_index(Index::Sealed(runs));
                 // Until reads have switched to the new segment, nothing in it counts as live. This role keeps it from
                 // being freed.
-                segment.role = Role::Source;
+                segment.role = CompactionRole::Source;
                 Some(segment)
             }
         };

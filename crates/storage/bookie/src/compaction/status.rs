@@ -98,18 +98,18 @@ impl CompactionStatus {
 
 /// The state through which the log, the compactor and operators communicate.
 #[derive(Default)]
-pub(crate) struct Control {
+pub(crate) struct CompactionControl {
     is_attached: AtomicBool,
     collect: AtomicBool,
-    is_hurried: AtomicBool,
+    is_early_minor_requested: AtomicBool,
     has_folder: AtomicBool,
     status: Mutex<CompactionStatus>,
-    raised: Mutex<bool>,
-    on_raise: Condvar,
+    is_wake_pending: Mutex<bool>,
+    wake_signal: Condvar,
     wake_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-impl Control {
+impl CompactionControl {
     /// Records that a compactor exists and is being stepped.
     pub(super) fn attach(&self) {
         self.is_attached.store(true, Ordering::Release);
@@ -129,14 +129,14 @@ impl Control {
     }
 
     /// Asks the log to free all segments that can be freed.
-    pub(crate) fn order_collection(&self) {
+    pub(crate) fn request_collection(&self) {
         self.collect.store(true, Ordering::Release);
         if let Some(wake) = self.wake_log.get() {
             wake();
         }
     }
 
-    pub(crate) fn take_collect_order(&self) -> bool {
+    pub(crate) fn take_collection_request(&self) -> bool {
         self.collect.load(Ordering::Acquire) && self.collect.swap(false, Ordering::AcqRel)
     }
 
@@ -148,16 +148,16 @@ impl Control {
     }
 
     /// Wakes the compactor, because it may have work.
-    pub(crate) fn raise(&self) {
-        *self.raised.lock() = true;
-        self.on_raise.notify_all();
+    pub(crate) fn wake_compactor(&self) {
+        *self.is_wake_pending.lock() = true;
+        self.wake_signal.notify_all();
     }
 
     /// Blocks until the compactor is woken or the timeout passes.
     pub(crate) fn wait(&self, timeout: Duration) {
-        let mut raised = self.raised.lock();
+        let mut raised = self.is_wake_pending.lock();
         if !*raised {
-            self.on_raise.wait_for(&mut raised, timeout);
+            self.wake_signal.wait_for(&mut raised, timeout);
         }
         *raised = false;
     }
@@ -185,22 +185,22 @@ impl Control {
 
     pub(crate) fn force(&self, kind: CompactionKind) {
         self.status.lock().of(kind).forced = true;
-        self.raise();
+        self.wake_compactor();
     }
 
     /// Requests a minor compaction now, ahead of its schedule, because it would reclaim enough space.
-    pub(crate) fn hurry(&self) {
-        self.is_hurried.store(true, Ordering::Release);
-        self.raise();
+    pub(crate) fn request_early_minor(&self) {
+        self.is_early_minor_requested.store(true, Ordering::Release);
+        self.wake_compactor();
     }
 
-    pub(super) fn take_hurry(&self) -> bool {
-        self.is_hurried.swap(false, Ordering::AcqRel)
+    pub(super) fn take_early_minor_request(&self) -> bool {
+        self.is_early_minor_requested.swap(false, Ordering::AcqRel)
     }
 
     pub(crate) fn suspend(&self, kind: CompactionKind, suspended: bool) {
         self.status.lock().of(kind).suspended = suspended;
-        self.raise();
+        self.wake_compactor();
     }
 }
 

@@ -8,7 +8,7 @@ use bookkeeper_proto::LedgerId;
 use super::merge::Merged;
 use crate::format::SegmentId;
 use crate::reader::Shared;
-use crate::state::{Role, Segment};
+use crate::state::{CompactionRole, Segment};
 
 const LEDGERS_PER_STEP: usize = 256;
 
@@ -68,11 +68,11 @@ impl Switch {
                 for source in &self.merged.sources {
                     let Some(source) = state.segments.get_mut(source) else { continue };
                     assert_eq!(source.live_bytes, 0, "all live entries of the source have moved");
-                    source.role = Role::Superseded;
+                    source.role = CompactionRole::Superseded;
                     old_bytes += source.file_bytes;
                 }
                 if let Some(new) = state.segments.get_mut(&self.id) {
-                    new.role = Role::Normal;
+                    new.role = CompactionRole::Normal;
                 }
                 drop(state);
                 shared.compaction.note(|status| {

@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode};
 
-use super::{Consent, SYNC_FOUND_SORTED_NAMES, apply, read_index};
-use crate::core::BookieCore;
-use crate::damage::{DamagedRange, Suspects};
+use super::{BeforeWrite, SYNC_FOUND_SORTED_NAMES, apply, read_index};
+use crate::corruption::{CorruptRange, SuspectLedgers};
 use crate::format::{FORMAT_VERSION, HeaderError, SegmentId, Stamp};
 use crate::index::Summary;
 use crate::scan::{Scanned, scan};
 use crate::sorted::SortedHeader;
-use crate::state::{Role, Segment};
-use crate::{BookieConfig, Damage, OpenError, Recovered};
+use crate::state::{CompactionRole, Segment};
+use crate::state_machine::BookieStateMachine;
+use crate::{BookieConfig, Corruption, OpenError, Recovered};
 
 pub(super) struct FoundSorted {
     id: SegmentId,
@@ -40,7 +40,7 @@ pub(super) struct LoadedSorted {
 pub(super) fn find_sorted(
     config: &BookieConfig,
     disk: &Arc<dyn Disk>,
-    consent: Consent<'_>,
+    before_write: BeforeWrite<'_>,
 ) -> Result<(Vec<FoundSorted>, u64), OpenError> {
     let folder = &config.sorted_folder;
     let failed = |tried: &'static str, path: &Path| {
@@ -68,7 +68,7 @@ pub(super) fn find_sorted(
             }
             (Ok(id), "unfinished") => {
                 max_id = max_id.max(id);
-                consent()?;
+                before_write()?;
                 // No fsync is needed: if a crash brings the file back, the next start removes it.
                 if let Err(error) = disk.remove(&path) {
                     tracing::warn!(file = %path.display(), %error, "cannot remove the output file of an interrupted compaction");
@@ -88,7 +88,7 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<(Result<Sorted
     let read = file.read_at(&mut block, 0)?;
     let header = SortedHeader::decode(&block[..read]);
     let copy_at = file.len()?.checked_sub(2 * BLOCK as u64).filter(|at| at.is_multiple_of(BLOCK as u64));
-    let (Err(HeaderError::Damaged | HeaderError::NotALog), Some(copy_at)) = (&header, copy_at) else {
+    let (Err(HeaderError::Corrupt | HeaderError::NotALog), Some(copy_at)) = (&header, copy_at) else {
         return Ok((header, false));
     };
     let read = file.read_at(&mut block, copy_at)?;
@@ -100,14 +100,14 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<(Result<Sorted
 
 /// Reads the index of each sorted segment, or its commits if the index is corrupt.
 pub(super) fn load_sorted(
-    core: &BookieCore,
+    core: &BookieStateMachine,
     found: Vec<FoundSorted>,
     recovered: &mut Recovered,
 ) -> Result<Vec<LoadedSorted>, OpenError> {
     found.into_iter().map(|found| load(core, found, recovered)).collect()
 }
 
-fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Result<LoadedSorted, OpenError> {
+fn load(core: &BookieStateMachine, found: FoundSorted, recovered: &mut Recovered) -> Result<LoadedSorted, OpenError> {
     let FoundSorted { id, path, file, header, is_copy } = found;
     let header = match header {
         Ok(header) if (header.log, header.generation) == (core.log, id) => header,
@@ -118,7 +118,7 @@ fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Res
     };
     let failed = |source: io::Error| OpenError::Io { tried: "read", path: path.clone(), source };
     if is_copy {
-        recovered.damage.push(Damage { path: path.clone(), offset: 0, len: BLOCK as u64 });
+        recovered.corruption.push(Corruption { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
     let stamp = Stamp::new(core.log, id);
     if let Some((footer, summary)) = read_index(&file, &stamp, header.file_bytes).map_err(failed)? {
@@ -129,15 +129,15 @@ fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Res
     let scanned = scan(&file, &stamp, Some(1), header.file_bytes).map_err(failed)?;
     recovered.scanned_segments += 1;
     let mut segment = Segment::sorted(stamp, &header, scanned.end, scanned.last_sequence);
-    segment.damaged.clone_from(&scanned.damaged);
+    segment.corrupt.clone_from(&scanned.corrupt);
     if scanned.last_sequence < header.commits {
         let len = header.file_bytes.saturating_sub(scanned.end);
-        segment.damaged.push(DamagedRange::unknown(scanned.end, len, Suspects::Anybody));
+        segment.corrupt.push(CorruptRange::unknown(scanned.end, len, SuspectLedgers::Any));
     }
-    for range in &mut segment.damaged {
-        recovered.damage.push(Damage { path: path.clone(), offset: range.offset, len: range.len });
-        if core.shared.config.accept_damage {
-            range.suspects = Suspects::NOBODY;
+    for range in &mut segment.corrupt {
+        recovered.corruption.push(Corruption { path: path.clone(), offset: range.offset, len: range.len });
+        if core.shared.config.accept_corruption {
+            range.suspects = SuspectLedgers::NONE;
         }
     }
     // Supersede nothing: if the sources still exist, they are useful again.
@@ -146,9 +146,9 @@ fn load(core: &BookieCore, found: FoundSorted, recovered: &mut Recovered) -> Res
 
 impl LoadedSorted {
     /// Applies the segment to the state; see [`apply`].
-    pub(super) fn apply(mut self, core: &BookieCore, superseded: &BTreeSet<SegmentId>) {
+    pub(super) fn apply(mut self, core: &BookieStateMachine, superseded: &BTreeSet<SegmentId>) {
         if superseded.contains(&self.segment.stamp.generation) {
-            self.segment.role = Role::Superseded;
+            self.segment.role = CompactionRole::Superseded;
         }
         apply(core, self.segment, self.summary, self.scanned);
     }

@@ -6,7 +6,7 @@ use disk::Disk;
 
 use super::disk_use::{DiskUseConfig, DiskUseError};
 use super::members::MAX_MEMBERS;
-use super::settle::LostFolder;
+use super::reconcile::LostFolder;
 use crate::{BookieConfig, CompactionConfig, OpenError, Recovered, ScrubConfig};
 
 /// The settings of a node's storage.
@@ -35,7 +35,7 @@ impl Default for StorageConfig {
 
 impl StorageConfig {
     /// Returns the settings for one log when the limits are divided among `folders` directories.
-    pub(super) fn log_of_one(&self, folders: usize) -> BookieConfig {
+    pub(super) fn per_folder_log_config(&self, folders: usize) -> BookieConfig {
         let all = &self.log;
         BookieConfig {
             queue_bytes: all.queue_bytes / folders,
@@ -92,7 +92,7 @@ pub enum OpenStorageError {
     /// The directories belong to different storages. None of them was changed.
     #[error("the log directories belong to different bookies: configure only the directories of one bookie")]
     Mixed,
-    #[error("no log directory can be used; {}", .folders.iter().map(|(path, why)| format!("`{path}`: {why} ({})", why.way_out())).collect::<Vec<_>>().join("; "))]
+    #[error("no log directory can be used; {}", .folders.iter().map(|(path, why)| format!("`{path}`: {why} ({})", why.remedy())).collect::<Vec<_>>().join("; "))]
     NoneUsable { folders: Vec<(String, LostFolder)> },
     #[error("cannot start the log")]
     Log(#[source] OpenError),

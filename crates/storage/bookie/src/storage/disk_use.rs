@@ -122,7 +122,7 @@ pub struct StorageState {
 
 impl StorageState {
     /// Whether the two states have the same disk levels and accept the same adds. Free space and reasons are ignored.
-    pub(super) fn is_like(&self, other: &StorageState) -> bool {
+    pub(super) fn is_equivalent_to(&self, other: &StorageState) -> bool {
         let essence = |state: &StorageState| {
             let folders = state.folders.iter().map(|folder| (folder.level, folder.admission));
             (state.read_only.is_some(), state.takes_high_priority, folders.collect::<Vec<_>>())
@@ -140,7 +140,7 @@ struct Folder {
     unmeasured: Option<Arc<str>>,
     /// Why the log itself refuses entries.
     log_refuses: Option<Arc<str>>,
-    is_shut: bool,
+    refuses_new_ledgers: bool,
 }
 
 /// The state machine that derives admission levels from disk usage and the state of each log.
@@ -148,7 +148,7 @@ struct Folder {
 pub(super) struct DiskUse {
     config: DiskUseConfig,
     folders: Vec<Folder>,
-    is_read_only_by_order: bool,
+    is_read_only_by_operator: bool,
 }
 
 /// An input to [`DiskUse`].
@@ -162,9 +162,9 @@ pub(super) enum Event {
     Log {
         folder: usize,
         refuses: Option<Arc<str>>,
-        is_shut: bool,
+        refuses_new_ledgers: bool,
     },
-    Order {
+    SetReadOnly {
         read_only: bool,
     },
 }
@@ -172,7 +172,7 @@ pub(super) enum Event {
 impl DiskUse {
     pub(super) fn new(config: DiskUseConfig, paths: impl IntoIterator<Item = String>) -> DiskUse {
         let folders = paths.into_iter().map(|path| Folder { path, ..Folder::default() }).collect();
-        DiskUse { config, folders, is_read_only_by_order: false }
+        DiskUse { config, folders, is_read_only_by_operator: false }
     }
 
     pub(super) fn on_event(&mut self, event: Event) {
@@ -188,12 +188,12 @@ impl DiskUse {
                 folder.space = None;
                 folder.unmeasured = Some(detail);
             }
-            Event::Log { folder, refuses, is_shut } => {
+            Event::Log { folder, refuses, refuses_new_ledgers } => {
                 let folder = &mut self.folders[folder];
                 folder.log_refuses = refuses;
-                folder.is_shut = is_shut;
+                folder.refuses_new_ledgers = refuses_new_ledgers;
             }
-            Event::Order { read_only } => self.is_read_only_by_order = read_only,
+            Event::SetReadOnly { read_only } => self.is_read_only_by_operator = read_only,
         }
     }
 
@@ -201,7 +201,7 @@ impl DiskUse {
         let own = |folder: &Folder| folder.admission(&self.config);
         let any_full = self.folders.iter().find(|folder| folder.level == DiskLevel::Full);
         let all_refuse = self.folders.iter().all(|folder| own(folder).0 != Admission::Everybody);
-        let read_only: Option<Arc<str>> = if self.is_read_only_by_order {
+        let read_only: Option<Arc<str>> = if self.is_read_only_by_operator {
             Some("set by the operator".into())
         } else if let Some(full) = any_full.filter(|_| self.config.read_only_on_any_full) {
             Some(own(full).1)
@@ -234,7 +234,7 @@ impl Folder {
         if let Some(detail) = &self.log_refuses {
             return (Admission::Nobody, detail.clone());
         }
-        if self.is_shut {
+        if self.refuses_new_ledgers {
             return (Admission::Nobody, "its list of log directories (storage.members) cannot be written".into());
         }
         if let Some(detail) = &self.unmeasured {
@@ -346,22 +346,22 @@ mod tests {
         let mut all = disk_use(config(), 2);
         all.on_event(measured(0, 97));
         assert_eq!(show(&all), "HE");
-        all.on_event(Event::Log { folder: 1, refuses: Some("the disk fails".into()), is_shut: false });
+        all.on_event(Event::Log { folder: 1, refuses: Some("the disk fails".into()), refuses_new_ledgers: false });
         assert_eq!(show(&all), "HN R");
         let reason = all.state().read_only.unwrap();
         assert!(reason.contains("/d0") && reason.contains("97.0 %") && reason.contains("the disk fails"), "{reason}");
         all.on_event(measured(0, 50));
         assert_eq!(show(&all), "EN");
-        all.on_event(Event::Log { folder: 1, refuses: None, is_shut: true });
+        all.on_event(Event::Log { folder: 1, refuses: None, refuses_new_ledgers: true });
         assert_eq!(show(&all), "EN");
-        all.on_event(Event::Log { folder: 1, refuses: None, is_shut: false });
+        all.on_event(Event::Log { folder: 1, refuses: None, refuses_new_ledgers: false });
         assert_eq!(show(&all), "EE");
         all.on_event(Event::Measured { folder: 0, space: Err("input/output error".into()) });
         assert_eq!(show(&all), "NE");
         all.on_event(measured(0, 10));
-        all.on_event(Event::Order { read_only: true });
+        all.on_event(Event::SetReadOnly { read_only: true });
         assert_eq!(show(&all), "HH R");
-        all.on_event(Event::Order { read_only: false });
+        all.on_event(Event::SetReadOnly { read_only: false });
         assert_eq!(show(&all), "EE");
         let mut any = disk_use(DiskUseConfig { read_only_on_any_full: true, ..config() }, 2);
         any.on_event(measured(1, 96));

@@ -50,34 +50,34 @@ impl Shared {
             });
             Event::Measured { folder: i, space: space.map_err(|error| error.to_string().into()) }
         };
-        self.learn(self.folders.iter().enumerate().map(measured).collect());
+        self.apply_events(self.folders.iter().enumerate().map(measured).collect());
     }
 
     /// Updates the state from each log's current condition.
-    pub(super) fn look(&self) {
-        self.learn(Vec::new());
+    pub(super) fn refresh_state(&self) {
+        self.apply_events(Vec::new());
     }
 
-    pub(super) fn order(&self, read_only: bool) {
-        self.learn(vec![Event::Order { read_only }]);
+    pub(super) fn set_read_only(&self, read_only: bool) {
+        self.apply_events(vec![Event::SetReadOnly { read_only }]);
     }
 
-    fn learn(&self, events: Vec<Event>) {
+    fn apply_events(&self, events: Vec<Event>) {
         let mut decisions = self.health.decisions.lock();
         for event in events {
             decisions.disk_use.on_event(event);
         }
         for (i, folder) in self.folders.iter().enumerate() {
             let refuses = folder.reader.shared.gate.log_refuses();
-            let is_shut = folder.is_shut.load(Ordering::Relaxed);
-            decisions.disk_use.on_event(Event::Log { folder: i, refuses, is_shut });
+            let refuses_new_ledgers = folder.refuses_new_ledgers.load(Ordering::Relaxed);
+            decisions.disk_use.on_event(Event::Log { folder: i, refuses, refuses_new_ledgers });
         }
         let state = Arc::new(decisions.disk_use.state());
         for (folder, now) in self.folders.iter().zip(&state.folders) {
             folder.reader.shared.gate.set(now.admission, &now.reason);
         }
         let before = std::mem::replace(&mut *self.health.state.lock(), state.clone());
-        if before.is_like(&state) {
+        if before.is_equivalent_to(&state) {
             return;
         }
         for (before, now) in before.folders.iter().zip(&state.folders) {

@@ -61,17 +61,17 @@ pub(crate) struct Members {
 
 /// The content of one directory's members file: the directory's own number and the list of all members.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct MembersFile {
     pub(crate) own: u64,
     pub(crate) all: Members,
 }
 
 /// The result of reading a members file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum MarkFinding {
+pub(crate) enum MembersFileFinding {
     Absent,
-    Sound(Mark),
-    Damaged,
+    Valid(MembersFile),
+    Corrupt,
     OtherVersion(u32),
 }
 
@@ -94,7 +94,7 @@ impl Members {
     }
 }
 
-impl Mark {
+impl MembersFile {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; HEAD_LEN];
         bytes[0..8].copy_from_slice(&MAGIC);
@@ -118,18 +118,18 @@ impl Mark {
     }
 
     /// Returns `Absent` if the slot was never written.
-    fn decode(slot: &[u8]) -> MarkFinding {
-        match Self::take_apart(slot) {
-            _ if slot.iter().all(|byte| *byte == 0) => MarkFinding::Absent,
-            Some(Ok(mark)) => MarkFinding::Sound(mark),
-            Some(Err(version)) => MarkFinding::OtherVersion(version),
-            None => MarkFinding::Damaged,
+    fn decode(slot: &[u8]) -> MembersFileFinding {
+        match Self::parse_slot(slot) {
+            _ if slot.iter().all(|byte| *byte == 0) => MembersFileFinding::Absent,
+            Some(Ok(mark)) => MembersFileFinding::Valid(mark),
+            Some(Err(version)) => MembersFileFinding::OtherVersion(version),
+            None => MembersFileFinding::Corrupt,
         }
     }
 
     /// Parses a slot. Returns `Err` with the version if the format version is unsupported, and `None` if the slot is
     /// corrupt.
-    fn take_apart(slot: &[u8]) -> Option<Result<Mark, u32>> {
+    fn parse_slot(slot: &[u8]) -> Option<Result<MembersFile, u32>> {
         let mut rest = slot;
         let mut take = |len: usize| {
             let (taken, behind) = rest.split_at_checked(len)?;
@@ -161,36 +161,36 @@ impl Mark {
         }
         let len = slot.len() - rest.len();
         let is_whole = crc32c::crc32c(&slot[16..len]) == checksum;
-        is_whole.then_some(Ok(Mark { own, all: Members { storage, revision, ids_below, members } }))
+        is_whole.then_some(Ok(MembersFile { own, all: Members { storage, revision, ids_below, members } }))
     }
 }
 
 /// Reads a directory's members file.
-pub(crate) fn read(disk: &dyn Disk) -> io::Result<MarkFinding> {
+pub(crate) fn read(disk: &dyn Disk) -> io::Result<MembersFileFinding> {
     let file = match disk.open(Path::new(FILE), OpenMode::Read) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(MarkFinding::Absent),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(MembersFileFinding::Absent),
         opened => opened?,
     };
     let mut bytes = vec![0; 2 * SLOT_BYTES];
     file.read_at(&mut bytes, 0)?;
     let (first, second) = bytes.split_at(SLOT_BYTES);
-    Ok(match (Mark::decode(first), Mark::decode(second)) {
-        (MarkFinding::OtherVersion(version), _) | (_, MarkFinding::OtherVersion(version)) => {
-            MarkFinding::OtherVersion(version)
+    Ok(match (MembersFile::decode(first), MembersFile::decode(second)) {
+        (MembersFileFinding::OtherVersion(version), _) | (_, MembersFileFinding::OtherVersion(version)) => {
+            MembersFileFinding::OtherVersion(version)
         }
-        (MarkFinding::Sound(first), MarkFinding::Sound(second)) => {
-            MarkFinding::Sound(if first.all.revision > second.all.revision { first } else { second })
+        (MembersFileFinding::Valid(first), MembersFileFinding::Valid(second)) => {
+            MembersFileFinding::Valid(if first.all.revision > second.all.revision { first } else { second })
         }
-        (MarkFinding::Sound(mark), _) | (_, MarkFinding::Sound(mark)) => MarkFinding::Sound(mark),
-        (MarkFinding::Damaged, _) | (_, MarkFinding::Damaged) => MarkFinding::Damaged,
-        (MarkFinding::Absent, MarkFinding::Absent) => MarkFinding::Absent,
+        (MembersFileFinding::Valid(mark), _) | (_, MembersFileFinding::Valid(mark)) => MembersFileFinding::Valid(mark),
+        (MembersFileFinding::Corrupt, _) | (_, MembersFileFinding::Corrupt) => MembersFileFinding::Corrupt,
+        (MembersFileFinding::Absent, MembersFileFinding::Absent) => MembersFileFinding::Absent,
     })
 }
 
 /// Writes a directory's members file. It is durable on return, except for the directory entry of a new file, which
 /// becomes durable together with that of the log's directory before the log is first written. After an error, either
 /// the old or the new content may be found.
-pub(crate) fn write(disk: &dyn Disk, mark: &Mark) -> io::Result<()> {
+pub(crate) fn write(disk: &dyn Disk, content: &MembersFile) -> io::Result<()> {
     let path = Path::new(FILE);
     let file = match disk.open(path, OpenMode::Write) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -201,7 +201,7 @@ pub(crate) fn write(disk: &dyn Disk, mark: &Mark) -> io::Result<()> {
         }
         opened => opened?,
     };
-    file.write_all_at(&mark.encode(), mark.all.revision % 2 * SLOT_BYTES as u64)?;
+    file.write_all_at(&content.encode(), content.all.revision % 2 * SLOT_BYTES as u64)?;
     file.sync(SYNC_MEMBERS)
 }
 
@@ -211,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    fn mark(revision: u64, paths: &[&str]) -> Mark {
+    fn members_file(revision: u64, paths: &[&str]) -> MembersFile {
         let mut all = Members { storage: 77, revision, ids_below: 1 << 40, members: Vec::new() };
         for (number, path) in paths.iter().enumerate() {
             all.join(number as u64 + 1, path);
@@ -219,30 +219,30 @@ mod tests {
         if let Some(first) = all.members.first_mut() {
             *first = Member { has_begun: true, lost_below: Some(55), ..first.clone() };
         }
-        Mark { own: 1, all }
+        MembersFile { own: 1, all }
     }
 
     #[test]
     fn what_is_written_is_read_back_and_the_newest_counts() {
         let disk = SimDisk::new(1);
-        assert_eq!(read(&disk).unwrap(), MarkFinding::Absent);
+        assert_eq!(read(&disk).unwrap(), MembersFileFinding::Absent);
         let long = "é".repeat(400);
         for (revision, paths) in [(1, vec!["/a"]), (2, vec!["/a", "/b"]), (3, vec![]), (4, vec![long.as_str()])] {
-            let written = mark(revision, &paths);
+            let written = members_file(revision, &paths);
             write(&disk, &written).unwrap();
-            assert_eq!(read(&disk).unwrap(), MarkFinding::Sound(written));
+            assert_eq!(read(&disk).unwrap(), MembersFileFinding::Valid(written));
         }
         let many: Vec<String> = (0..MAX_MEMBERS).map(|i| format!("{i}{long}")).collect();
-        let many = mark(5, &many.iter().map(String::as_str).collect::<Vec<_>>());
+        let many = members_file(5, &many.iter().map(String::as_str).collect::<Vec<_>>());
         write(&disk, &many).unwrap();
         disk.sync_dir(Path::new(""), SyncPoint("test")).unwrap();
-        assert_eq!(read(&disk.after_crash(3)).unwrap(), MarkFinding::Sound(many));
+        assert_eq!(read(&disk.after_crash(3)).unwrap(), MembersFileFinding::Valid(many));
     }
 
     #[test]
-    fn a_flipped_bit_is_never_believed() {
+    fn a_flipped_bit_is_always_detected() {
         let disk = SimDisk::new(1);
-        let (older, newer) = (mark(6, &["/a"]), mark(7, &["/a", "/b"]));
+        let (older, newer) = (members_file(6, &["/a"]), members_file(7, &["/a", "/b"]));
         write(&disk, &older).unwrap();
         write(&disk, &newer).unwrap();
         disk.sync_dir(Path::new(""), SyncPoint("test")).unwrap();
@@ -251,28 +251,31 @@ mod tests {
             let disk = disk.after_crash(0);
             disk.flip_bit(Path::new(FILE), SLOT_BYTES as u64 + offset, (offset % 8) as u8).unwrap();
             match read(&disk).unwrap() {
-                MarkFinding::Sound(found) => assert_eq!(found, older, "offset {offset}"),
-                MarkFinding::OtherVersion(_) => assert!((8..12).contains(&offset)),
+                MembersFileFinding::Valid(found) => assert_eq!(found, older, "offset {offset}"),
+                MembersFileFinding::OtherVersion(_) => assert!((8..12).contains(&offset)),
                 other => panic!("offset {offset}: {other:?}"),
             }
             disk.flip_bit(Path::new(FILE), 20, 1).unwrap();
-            assert!(!matches!(read(&disk).unwrap(), MarkFinding::Sound(_) | MarkFinding::Absent), "offset {offset}");
+            assert!(
+                !matches!(read(&disk).unwrap(), MembersFileFinding::Valid(_) | MembersFileFinding::Absent),
+                "offset {offset}"
+            );
         }
     }
 
     #[test]
-    fn a_change_that_is_cut_leaves_the_state_before_or_after_it() {
+    fn a_crash_during_a_write_leaves_the_old_or_the_new_content() {
         for cut in 0..8 {
             for seed in 0..20 {
                 let disk = SimDisk::new(seed);
-                write(&disk, &mark(1, &["/a"])).unwrap();
+                write(&disk, &members_file(1, &["/a"])).unwrap();
                 disk.sync_dir(Path::new(""), SyncPoint("test")).unwrap();
                 let disk = disk.after_crash(seed);
                 disk.crash_at(cut);
-                let done = write(&disk, &mark(2, &["/a", "/b"])).is_ok();
+                let done = write(&disk, &members_file(2, &["/a", "/b"])).is_ok();
                 disk.crash_now();
                 match read(&disk.after_crash(seed)).unwrap() {
-                    MarkFinding::Sound(found) => {
+                    MembersFileFinding::Valid(found) => {
                         assert!(found.all.revision == 2 || !done && found.all.revision == 1, "cut {cut}, seed {seed}");
                     }
                     other => panic!("cut {cut}, seed {seed}: {other:?}"),

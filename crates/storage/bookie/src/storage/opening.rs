@@ -8,9 +8,9 @@ use std::sync::Arc;
 use disk::Disk;
 
 use super::config::{FoundFolder, LogFolder, OpenStorageError, StorageConfig};
-use super::members::{self, MAX_MEMBERS, Mark, Members};
-use super::settle::{Content, Fate, Finding, LostFolder, settle};
-use crate::open::{draw_log_number, look};
+use super::members::{self, MAX_MEMBERS, Members, MembersFile};
+use super::reconcile::{FolderContent, FolderDecision, FolderFinding, LostFolder, reconcile};
+use crate::open::{identify_log, random_log_number};
 use crate::{Bookie, BookieConfig, OpenError, Recovered};
 
 /// A directory that is in use.
@@ -20,7 +20,7 @@ pub(super) struct OpenedFolder {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) bookie: Bookie,
     /// Whether the members file could not be updated, so that the directory gets no new ledgers.
-    pub(super) is_shut: bool,
+    pub(super) refuses_new_ledgers: bool,
 }
 
 /// A member directory that is lost and therefore not in use.
@@ -57,42 +57,43 @@ pub(super) fn open(
     if let Some(twice) = folders.iter().find(|folder| !paths.insert(&folder.path)) {
         return Err(OpenStorageError::SameFolder { folder: twice.path.clone() });
     }
-    let log = config.log_of_one(folders.len());
-    let findings = side_by_side(&folders, |folder| inspect(folder, &log));
-    let taken: HashSet<u64> = findings.iter().flat_map(Finding::numbers).collect();
+    let log = config.per_folder_log_config(folders.len());
+    let findings = map_in_parallel(&folders, |folder| inspect(folder, &log));
+    let taken: HashSet<u64> = findings.iter().flat_map(FolderFinding::numbers).collect();
     let mut fixed = log.log_number;
-    let mut draw = || loop {
-        let number = fixed.unwrap_or_else(draw_log_number);
+    let mut new_number = || loop {
+        let number = fixed.unwrap_or_else(random_log_number);
         fixed = fixed.map(|fixed| fixed + 1);
         if !taken.contains(&number) {
             return number;
         }
     };
-    let settled = settle(&findings, config.accept_lost_folders, &mut draw).map_err(|_| OpenStorageError::Mixed)?;
+    let settled =
+        reconcile(&findings, config.accept_lost_folders, &mut new_number).map_err(|_| OpenStorageError::Mixed)?;
     let mut members = settled.members;
     let mut lost = settled.lost;
     let before = members.clone();
 
     // A joining directory gets its members file before its log is created, because a log without that file would look
     // like another storage's.
-    let mut fates = settled.fates;
-    for (fate, folder) in fates.iter_mut().zip(&folders) {
-        let (Fate::Join(number), Ok(disk)) = (&*fate, &folder.disk) else { continue };
+    let mut decisions = settled.decisions;
+    for (fate, folder) in decisions.iter_mut().zip(&folders) {
+        let (FolderDecision::Join(number), Ok(disk)) = (&*fate, &folder.disk) else { continue };
         let number = *number;
         let at = members.members.iter().position(|member| member.number == number).unwrap_or(0);
         members.revision += 1;
         let all = Members { members: members.members[..=at].to_vec(), ..members.clone() };
-        if let Err(error) = members::write(&**disk, &Mark { own: number, all }) {
+        if let Err(error) = members::write(&**disk, &MembersFile { own: number, all }) {
             members.members.remove(at);
-            *fate = Fate::Lost(LostFolder::Unusable(chain(&error)));
+            *fate = FolderDecision::Lost(LostFolder::Unusable(chain(&error)));
         }
     }
 
     let sorted = sorted.into_iter().chain(std::iter::repeat(None));
-    let of_folder = folders.iter().zip(&fates).zip(sorted);
+    let of_folder = folders.iter().zip(&decisions).zip(sorted);
     let to_open: Vec<_> = of_folder.map(|((folder, fate), sorted)| (folder, fate, sorted)).collect();
-    let opened = side_by_side(&to_open, |(folder, fate, sorted)| match (&folder.disk, fate) {
-        (Ok(disk), Fate::Use(number) | Fate::Join(number)) => {
+    let opened = map_in_parallel(&to_open, |(folder, fate, sorted)| match (&folder.disk, fate) {
+        (Ok(disk), FolderDecision::Use(number) | FolderDecision::Join(number)) => {
             let log = BookieConfig { log_number: Some(*number), ..log.clone() };
             let log = match sorted {
                 None => log,
@@ -116,24 +117,26 @@ pub(super) fn open(
 
     let mut used = Vec::new();
     let mut found = Vec::new();
-    for ((folder, fate), opened) in folders.into_iter().zip(fates).zip(opened) {
+    for ((folder, fate), opened) in folders.into_iter().zip(decisions).zip(opened) {
         let LogFolder { path, disk, .. } = folder;
         let outcome: Result<Recovered, LostFolder> = match (fate, opened, disk) {
-            (Fate::Use(number) | Fate::Join(number), Some(Ok((bookie, recovered))), Ok(disk)) => {
-                used.push(OpenedFolder { number, path: path.clone(), disk, bookie, is_shut: false });
+            (FolderDecision::Use(number) | FolderDecision::Join(number), Some(Ok((bookie, recovered))), Ok(disk)) => {
+                used.push(OpenedFolder { number, path: path.clone(), disk, bookie, refuses_new_ledgers: false });
                 Ok(recovered)
             }
             (_, Some(Err(error @ (OpenError::SegmentBytes { .. } | OpenError::Thread { .. }))), _) => {
                 return Err(OpenStorageError::Log(error));
             }
-            (Fate::Use(number) | Fate::Join(number), Some(Err(error)), _) => {
+            (FolderDecision::Use(number) | FolderDecision::Join(number), Some(Err(error)), _) => {
                 let why = LostFolder::Unusable(chain(&error));
-                lose(&mut members, &mut lost, number, &why, config.accept_lost_folders);
+                mark_lost(&mut members, &mut lost, number, &why, config.accept_lost_folders);
                 Err(why)
             }
-            (Fate::Lost(why), ..) => Err(why),
+            (FolderDecision::Lost(why), ..) => Err(why),
             (_, _, Err(detail)) => Err(LostFolder::Unusable(detail)),
-            (Fate::Use(_) | Fate::Join(_), None, Ok(_)) => unreachable!("every folder that is used was opened"),
+            (FolderDecision::Use(_) | FolderDecision::Join(_), None, Ok(_)) => {
+                unreachable!("every folder that is used was opened")
+            }
         };
         found.push(FoundFolder { path, found: outcome });
     }
@@ -158,10 +161,10 @@ pub(super) fn open(
     if let Some(highest) = highest.filter(|highest| highest.0 >= members.ids_below) {
         members.ids_below = highest.0.saturating_add(IDS_AHEAD);
     }
-    if members != before || findings.iter().any(|finding| finding.knows_less_than(&members)) {
+    if members != before || findings.iter().any(|finding| finding.needs_members_update(&members)) {
         members.revision += 1;
         let write = |folder: &OpenedFolder| {
-            members::write(&*folder.disk, &Mark { own: folder.number, all: members.clone() }).err()
+            members::write(&*folder.disk, &MembersFile { own: folder.number, all: members.clone() }).err()
         };
         let failures = used.iter().enumerate().filter_map(|(i, folder)| Some((i, write(folder)?)));
         let failed: Vec<(usize, io::Error)> = failures.collect();
@@ -171,7 +174,7 @@ pub(super) fn open(
         }
         for (i, error) in failed {
             tracing::error!(folder = used[i].path, %error, "cannot write the list of log directories (storage.members): no new ledgers are placed in this directory");
-            used[i].is_shut = true;
+            used[i].refuses_new_ledgers = true;
         }
     }
     let lost_member = |(number, _): &(u64, LostFolder)| {
@@ -182,7 +185,13 @@ pub(super) fn open(
     Ok(Opened { members, folders: used, lost, found })
 }
 
-fn lose(members: &mut Members, lost: &mut Vec<(u64, LostFolder)>, number: u64, why: &LostFolder, is_accepted: bool) {
+fn mark_lost(
+    members: &mut Members,
+    lost: &mut Vec<(u64, LostFolder)>,
+    number: u64,
+    why: &LostFolder,
+    is_accepted: bool,
+) {
     let ids_below = members.ids_below;
     match members.get_mut(number) {
         Some(member) if member.has_begun && !is_accepted => {
@@ -199,26 +208,26 @@ fn report(found: &[FoundFolder]) {
             tracing::error!(
                 folder = folder.path,
                 reason = %why,
-                way_out = why.way_out(),
+                way_out = why.remedy(),
                 "log directory is not used: requests for ledgers that may have been in it fail with `unknown ledger state`; the other directories are served"
             );
         }
     }
 }
 
-fn inspect(folder: &LogFolder, log: &BookieConfig) -> Finding {
+fn inspect(folder: &LogFolder, log: &BookieConfig) -> FolderFinding {
     let content = match &folder.disk {
-        Err(detail) => Content::Unusable(detail.clone()),
-        Ok(disk) => match (members::read(&**disk), look(&**disk, &log.folder)) {
-            (Ok(mark), Ok(log)) => Content::Found(mark, log),
-            (Err(error), _) | (_, Err(error)) => Content::Unusable(chain(&error)),
+        Err(detail) => FolderContent::Unusable(detail.clone()),
+        Ok(disk) => match (members::read(&**disk), identify_log(&**disk, &log.folder)) {
+            (Ok(mark), Ok(log)) => FolderContent::Found(mark, log),
+            (Err(error), _) | (_, Err(error)) => FolderContent::Unusable(chain(&error)),
         },
     };
-    Finding { path: folder.path.clone(), content }
+    FolderFinding { path: folder.path.clone(), content }
 }
 
 /// Runs `task` for each element, in parallel.
-fn side_by_side<T: Sync, R: Send>(all: &[T], task: impl Fn(&T) -> R + Sync) -> Vec<R> {
+fn map_in_parallel<T: Sync, R: Send>(all: &[T], task: impl Fn(&T) -> R + Sync) -> Vec<R> {
     if let [one] = all {
         return vec![task(one)];
     }

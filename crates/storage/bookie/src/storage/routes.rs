@@ -28,7 +28,7 @@ struct Route {
 }
 
 /// A ledger's route, which cannot change until the guard is dropped.
-pub(crate) struct Way<'a> {
+pub(crate) struct RouteGuard<'a> {
     pub(crate) folder: FolderIndex,
     /// The number of this request among those that have used the route.
     pub(crate) posted: u32,
@@ -48,15 +48,15 @@ impl Routes {
 
     /// Returns the ledger's route, for a request that is queued before the guard is dropped. If there is no route yet,
     /// `choose` is called with the shard locked.
-    pub(crate) fn way<E>(
+    pub(crate) fn lock_route<E>(
         &self,
         ledger: LedgerId,
         mut choose: impl FnMut() -> Result<FolderIndex, E>,
-    ) -> Result<Way<'_>, E> {
+    ) -> Result<RouteGuard<'_>, E> {
         let shard = self.shard(ledger);
         loop {
-            if let Some(way) = Self::follow(ledger, shard.read()) {
-                return Ok(way);
+            if let Some(guard) = Self::follow(ledger, shard.read()) {
+                return Ok(guard);
             }
             // The entry is occupied if another thread was faster.
             if let Entry::Vacant(vacant) = shard.write().entry(ledger) {
@@ -66,11 +66,11 @@ impl Routes {
         }
     }
 
-    fn follow(ledger: LedgerId, shard: RwLockReadGuard<'_, FxHashMap<LedgerId, Route>>) -> Option<Way<'_>> {
+    fn follow(ledger: LedgerId, shard: RwLockReadGuard<'_, FxHashMap<LedgerId, Route>>) -> Option<RouteGuard<'_>> {
         let route = shard.get(&ledger)?;
         let folder = route.folder;
         let posted = route.posted.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        Some(Way { folder, posted, _shard: shard })
+        Some(RouteGuard { folder, posted, _shard: shard })
     }
 
     /// The ledger's directory, if it has a route.
@@ -92,22 +92,22 @@ impl Routes {
 mod tests {
     use super::*;
 
-    fn way(routes: &Routes, ledger: i64, choice: Result<FolderIndex, ()>) -> Result<(FolderIndex, u32), ()> {
-        routes.way(LedgerId(ledger), || choice).map(|way| (way.folder, way.posted))
+    fn route(routes: &Routes, ledger: i64, choice: Result<FolderIndex, ()>) -> Result<(FolderIndex, u32), ()> {
+        routes.lock_route(LedgerId(ledger), || choice).map(|way| (way.folder, way.posted))
     }
 
     #[test]
-    fn a_ledger_keeps_its_way_until_nobody_is_on_it() {
+    fn a_route_is_kept_until_no_later_request_has_used_it() {
         let routes = Routes::new();
-        assert_eq!(way(&routes, 5, Err(())), Err(()));
+        assert_eq!(route(&routes, 5, Err(())), Err(()));
         assert_eq!(routes.get(LedgerId(5)), None, "a refused choice is not remembered");
-        assert_eq!(way(&routes, 5, Ok(1)), Ok((1, 1)));
-        assert_eq!(way(&routes, 5, Ok(0)), Ok((1, 2)), "the first choice stays");
-        assert_eq!(way(&routes, 5 + SHARDS as i64, Ok(0)), Ok((0, 1)), "a neighbour in the shard has its own");
+        assert_eq!(route(&routes, 5, Ok(1)), Ok((1, 1)));
+        assert_eq!(route(&routes, 5, Ok(0)), Ok((1, 2)), "the first choice stays");
+        assert_eq!(route(&routes, 5 + SHARDS as i64, Ok(0)), Ok((0, 1)), "a neighbour in the shard has its own");
         routes.forget(LedgerId(5), 1);
         assert_eq!(routes.get(LedgerId(5)), Some(1), "another request came since");
         routes.forget(LedgerId(5), 2);
         assert_eq!(routes.get(LedgerId(5)), None);
-        assert_eq!(way(&routes, 5, Ok(0)), Ok((0, 1)));
+        assert_eq!(route(&routes, 5, Ok(0)), Ok((0, 1)));
     }
 }

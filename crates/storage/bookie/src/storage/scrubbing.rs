@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disk::{DiskFile, SyncPoint};
 use parking_lot::{Condvar, Mutex};
 
-use crate::scrub::{DamagedPart, ScrubConfig, ScrubFinding};
+use crate::scrub::{CorruptPart, ScrubConfig, ScrubFinding};
 use crate::{BookieReader, OpenError};
 
 /// The scrubbing statistics of one directory.
@@ -27,12 +27,12 @@ pub struct ScrubStats {
     /// passes.
     pub pass_segments: u64,
     pub pass_done: u64,
-    pub last_pass: Option<Pass>,
+    pub last_pass: Option<ScrubPass>,
 }
 
 /// A completed scrubbing pass.
 #[derive(Clone, Copy, Debug)]
-pub struct Pass {
+pub struct ScrubPass {
     pub ended: SystemTime,
     pub took: Duration,
 }
@@ -52,7 +52,7 @@ pub(super) struct Scrubbing {
 
 /// Limits the read rate of a pass.
 #[derive(Clone)]
-struct Brake {
+struct ScrubThrottle {
     scrubbing: Arc<Scrubbing>,
     /// `None` means unlimited.
     bytes_per_second: Option<u64>,
@@ -101,12 +101,12 @@ impl Scrubbing {
         let _one_at_a_time = self.pass.lock();
         #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let began = Instant::now();
-        let brake = Brake { scrubbing: self.clone(), bytes_per_second };
+        let throttle = ScrubThrottle { scrubbing: self.clone(), bytes_per_second };
         let segments = reader.sealed_segments();
         self.stats.lock().pass_segments = segments.len() as u64;
         let mut all = Vec::new();
         for segment in segments {
-            let found = reader.scrub(segment, |file| Arc::new(SlowFile { file, brake: brake.clone() }));
+            let found = reader.scrub(segment, |file| Arc::new(ThrottledFile { file, throttle: throttle.clone() }));
             if *self.is_stopped.lock() {
                 return None;
             }
@@ -127,7 +127,7 @@ impl Scrubbing {
         (stats.pass_segments, stats.pass_done) = (0, 0);
         #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let ended = SystemTime::now();
-        stats.last_pass = Some(Pass { ended, took: began.elapsed() });
+        stats.last_pass = Some(ScrubPass { ended, took: began.elapsed() });
         Some(all)
     }
 
@@ -135,8 +135,8 @@ impl Scrubbing {
         for finding in found {
             let ScrubFinding { file, offset, len, part, entries } = finding;
             match part {
-                DamagedPart::Commits => self.stats.lock().damaged_commits += 1,
-                DamagedPart::Header | DamagedPart::Index => self.stats.lock().damaged_indexes += 1,
+                CorruptPart::Commits => self.stats.lock().damaged_commits += 1,
+                CorruptPart::Header | CorruptPart::Index => self.stats.lock().damaged_indexes += 1,
             }
             if !entries.is_empty() {
                 let ledgers = finding.ledgers();
@@ -189,18 +189,18 @@ pub(super) fn spawn(
 }
 
 /// A read-only file whose reads are rate-limited.
-struct SlowFile {
+struct ThrottledFile {
     file: Arc<dyn DiskFile>,
-    brake: Brake,
+    throttle: ScrubThrottle,
 }
 
-impl std::fmt::Debug for SlowFile {
+impl std::fmt::Debug for ThrottledFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.file.fmt(f)
     }
 }
 
-impl DiskFile for SlowFile {
+impl DiskFile for ThrottledFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -212,9 +212,9 @@ impl DiskFile for SlowFile {
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let read = self.file.read_at(buf, offset)?;
-        self.brake.scrubbing.stats.lock().read_bytes += read as u64;
-        let pause = self.brake.bytes_per_second.map_or(0.0, |rate| read as f64 / rate as f64);
-        if self.brake.scrubbing.pause(Duration::from_secs_f64(pause)) {
+        self.throttle.scrubbing.stats.lock().read_bytes += read as u64;
+        let pause = self.throttle.bytes_per_second.map_or(0.0, |rate| read as f64 / rate as f64);
+        if self.throttle.scrubbing.pause(Duration::from_secs_f64(pause)) {
             Ok(read)
         } else {
             Err(io::Error::other("the storage is closed"))

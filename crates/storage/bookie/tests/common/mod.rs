@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bookie::{
-    BookieConfig, BookieCore, CompactionConfig, CompactionNow, CompactionRate, Compactor, Priority, Request, Rewriting,
-    SYNC_SORTED_CONTENT, SYNC_SORTED_NAME,
+    BookieConfig, BookieStateMachine, CompactionConfig, CompactionNow, CompactionRate, Compactor, PeriodicCompaction,
+    Priority, Request, SYNC_SORTED_CONTENT, SYNC_SORTED_NAME,
 };
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat,
+    AddDone, AddOp, AddSink, BookieError, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey,
 };
 use bytes::Bytes;
 use disk::{Disk, DiskFile, OpenMode, SyncPoint};
@@ -77,25 +77,25 @@ pub fn add_op(ledger: i64, entry: i64, len: usize) -> AddOp {
         recovery: false,
         bytes: EntryBuf::verbatim(entry_bytes(ledger, entry, entry - 1, len, 0)).unwrap(),
         owner: 42,
-        seat: Seat(0),
+        slot: EnsembleSlotId(0),
     }
 }
 
 /// Commits the adds in one call and returns their results in order.
-pub fn add_all(core: &mut BookieCore, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
+pub fn add_all(core: &mut BookieStateMachine, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
     let collected = Arc::new(Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
     core.commit(ops.into_iter().map(|op| Request::Add { op, priority: Priority::Normal, sink: sink.clone() }));
     collected.take().into_iter().map(|done| done.result).collect()
 }
 
-pub fn add(core: &mut BookieCore, ledger: i64, entry: i64, len: usize) -> Result<Bytes, BookieError> {
+pub fn add(core: &mut BookieStateMachine, ledger: i64, entry: i64, len: usize) -> Result<Bytes, BookieError> {
     add_all(core, vec![add_op(ledger, entry, len)]).remove(0)
 }
 
 /// Commits a request whose result carries no data, and returns that result.
 pub fn ask(
-    core: &mut BookieCore,
+    core: &mut BookieStateMachine,
     request: impl FnOnce(Box<dyn FnOnce(Result<(), BookieError>) + Send>) -> Request,
 ) -> Result<(), BookieError> {
     let answer = Arc::new(Mutex::new(None));
@@ -105,11 +105,11 @@ pub fn ask(
     answer.expect("every request is answered before commit returns")
 }
 
-pub fn fence(core: &mut BookieCore, ledger: i64) -> Result<(), BookieError> {
+pub fn fence(core: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
     ask(core, |done| Request::Fence { ledger: LedgerId(ledger), key: KEY, done })
 }
 
-pub fn delete(core: &mut BookieCore, ledger: i64) -> Result<(), BookieError> {
+pub fn delete(core: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
     ask(core, |done| Request::Delete { ledger: LedgerId(ledger), done })
 }
 
@@ -117,12 +117,12 @@ pub fn lac_blob(ledger: i64, lac: i64) -> Bytes {
     [ledger.to_be_bytes(), lac.to_be_bytes()].concat().into()
 }
 
-pub fn write_lac(core: &mut BookieCore, ledger: i64, lac: i64) -> Result<(), BookieError> {
+pub fn write_lac(core: &mut BookieStateMachine, ledger: i64, lac: i64) -> Result<(), BookieError> {
     let blob = lac_blob(ledger, lac);
     ask(core, |done| Request::WriteLac { ledger: LedgerId(ledger), key: KEY, blob, done })
 }
 
-pub fn read(core: &BookieCore, ledger: i64, entry: i64) -> Result<Bytes, BookieError> {
+pub fn read(core: &BookieStateMachine, ledger: i64, entry: i64) -> Result<Bytes, BookieError> {
     core.reader().read(LedgerId(ledger), EntryId(entry))
 }
 
@@ -134,10 +134,10 @@ pub struct Process {
     operations_left: Arc<AtomicI64>,
     /// If set, the sorted tier's fsyncs report success but are deferred until the next log segment is freed. This
     /// injects a bug in which no step is missing but the order is wrong.
-    late: Option<Arc<Mutex<Vec<Late>>>>,
+    late: Option<Arc<Mutex<Vec<DeferredSync>>>>,
 }
 
-enum Late {
+enum DeferredSync {
     File(Arc<dyn DiskFile>, SyncPoint),
     Folder(PathBuf, SyncPoint),
 }
@@ -152,18 +152,18 @@ impl Process {
     }
 
     /// Defers the fsync if the injected bug applies to it, and returns whether it did.
-    fn put_off(&self, point: SyncPoint, late: impl FnOnce() -> Late) -> bool {
+    fn defer(&self, point: SyncPoint, late: impl FnOnce() -> DeferredSync) -> bool {
         let is_of_merge = [SYNC_SORTED_CONTENT, SYNC_SORTED_NAME].contains(&point);
         let Some(queue) = self.late.as_ref().filter(|_| is_of_merge) else { return false };
         queue.lock().push(late());
         true
     }
 
-    fn catch_up(&self) -> io::Result<()> {
+    fn run_deferred_syncs(&self) -> io::Result<()> {
         let late = self.late.as_ref().map(|late| std::mem::take(&mut *late.lock())).unwrap_or_default();
         late.into_iter().try_for_each(|late| match late {
-            Late::File(file, point) => file.sync(point),
-            Late::Folder(path, point) => self.disk.sync_dir(&path, point),
+            DeferredSync::File(file, point) => file.sync(point),
+            DeferredSync::Folder(path, point) => self.disk.sync_dir(&path, point),
         })
     }
 
@@ -198,7 +198,7 @@ impl Disk for Process {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.operate()?;
         self.disk.rename(from, to)?;
-        if from.extension().is_some_and(|extension| extension == "seg") { self.catch_up() } else { Ok(()) }
+        if from.extension().is_some_and(|extension| extension == "seg") { self.run_deferred_syncs() } else { Ok(()) }
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.operate()?;
@@ -213,7 +213,7 @@ impl Disk for Process {
     }
     fn sync_dir(&self, path: &Path, point: SyncPoint) -> io::Result<()> {
         self.operate()?;
-        if self.put_off(point, || Late::Folder(path.to_owned(), point)) {
+        if self.defer(point, || DeferredSync::Folder(path.to_owned(), point)) {
             return Ok(());
         }
         self.disk.sync_dir(path, point)
@@ -257,7 +257,7 @@ impl DiskFile for ProcessFile {
     }
     fn sync(&self, point: SyncPoint) -> io::Result<()> {
         self.process.operate()?;
-        if self.process.put_off(point, || Late::File(self.file.clone(), point)) {
+        if self.process.defer(point, || DeferredSync::File(self.file.clone(), point)) {
             return Ok(());
         }
         self.file.sync(point)
@@ -266,7 +266,7 @@ impl DiskFile for ProcessFile {
 
 /// Adds aggressive compaction settings, so that even small logs are compacted.
 pub fn eager(config: BookieConfig) -> BookieConfig {
-    let often = |threshold| Rewriting { threshold, interval: Duration::from_secs(1), max_run_time: None };
+    let often = |threshold| PeriodicCompaction { threshold, interval: Duration::from_secs(1), max_run_time: None };
     let compaction = CompactionConfig {
         minor: Some(often(0.3)),
         major: Some(often(0.9)),
@@ -283,7 +283,7 @@ pub fn at(seconds: u64) -> CompactionNow {
 }
 
 /// Steps the compactor at this time until it is idle, ticking the log in between. Returns the number of steps.
-pub fn compact(core: &mut BookieCore, compactor: &mut Compactor, seconds: u64) -> u64 {
+pub fn compact(core: &mut BookieStateMachine, compactor: &mut Compactor, seconds: u64) -> u64 {
     for step in 0..100_000 {
         let wait = compactor.step(at(seconds));
         let before = core.reader().stats().segments;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::Fate;
+use super::CrashModel;
 use crate::BLOCK;
 
 const SECTOR: usize = 512;
@@ -15,8 +15,8 @@ type Block = [u8; BLOCK];
 
 /// The content of one file: what readers see, what is durable, and every intermediate state that a crash may leave.
 #[derive(Clone, Default)]
-pub(super) struct Content {
-    blocks: BTreeMap<u64, Versions>,
+pub(super) struct FileContent {
+    blocks: BTreeMap<u64, BlockVersions>,
     /// Blocks with versions that were not fsynced.
     dirty: BTreeSet<u64>,
     len: u64,
@@ -27,14 +27,14 @@ pub(super) struct Content {
 
 /// One block's history since its last fsync. A block that was never written has no history and reads as zeros.
 #[derive(Clone)]
-struct Versions {
+struct BlockVersions {
     current: Arc<Block>,
     durable: Option<Arc<Block>>,
     /// States of the block since its last fsync, oldest first. Any of them may have reached the storage medium.
     unsynced: Vec<Arc<Block>>,
 }
 
-impl Content {
+impl FileContent {
     pub(super) fn len(&self) -> u64 {
         self.len
     }
@@ -101,7 +101,7 @@ impl Content {
     /// Simulates a failed fsync. As on Linux, the dirty blocks count as clean afterwards: some of them reached the
     /// storage medium, readers still see all of them, and no later fsync writes the rest.
     pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
-        let fate = Fate::draw(rng);
+        let fate = CrashModel::draw(rng);
         for index in std::mem::take(&mut self.dirty) {
             if let Some(versions) = self.blocks.get_mut(&index) {
                 versions.durable = versions.survivor(&fate, rng);
@@ -113,12 +113,12 @@ impl Content {
     }
 
     /// Returns the content that survives a crash.
-    pub(super) fn after_crash(&self, fate: &Fate, rng: &mut SmallRng) -> Content {
+    pub(super) fn after_crash(&self, fate: &CrashModel, rng: &mut SmallRng) -> FileContent {
         let len = self.surviving_len(fate, rng);
-        let mut found = Content { len, durable_len: len, ..Content::default() };
+        let mut found = FileContent { len, durable_len: len, ..FileContent::default() };
         for (index, versions) in &self.blocks {
             if let Some(block) = versions.survivor(fate, rng) {
-                let versions = Versions { current: block.clone(), durable: Some(block), unsynced: Vec::new() };
+                let versions = BlockVersions { current: block.clone(), durable: Some(block), unsynced: Vec::new() };
                 found.blocks.insert(*index, versions);
             }
         }
@@ -139,7 +139,7 @@ impl Content {
     }
 
     fn change(&mut self, index: u64, edit: impl FnOnce(&mut Block)) {
-        let zero = || Versions { current: Arc::new([0; BLOCK]), durable: None, unsynced: Vec::new() };
+        let zero = || BlockVersions { current: Arc::new([0; BLOCK]), durable: None, unsynced: Vec::new() };
         let versions = self.blocks.entry(index).or_insert_with(zero);
         let mut block = *versions.current;
         edit(&mut block);
@@ -148,7 +148,7 @@ impl Content {
         self.dirty.insert(index);
     }
 
-    fn surviving_len(&self, fate: &Fate, rng: &mut SmallRng) -> u64 {
+    fn surviving_len(&self, fate: &CrashModel, rng: &mut SmallRng) -> u64 {
         match fate.pick(self.unsynced_lens.len(), rng) {
             0 => self.durable_len,
             n => self.unsynced_lens[n - 1],
@@ -156,9 +156,9 @@ impl Content {
     }
 }
 
-impl Versions {
+impl BlockVersions {
     /// Picks a state that the block may have on the storage medium: any of its versions, or a sector-wise mix of two.
-    fn survivor(&self, fate: &Fate, rng: &mut SmallRng) -> Option<Arc<Block>> {
+    fn survivor(&self, fate: &CrashModel, rng: &mut SmallRng) -> Option<Arc<Block>> {
         let version = |n: usize| match n {
             0 => self.durable.clone(),
             n => Some(self.unsynced[n - 1].clone()),

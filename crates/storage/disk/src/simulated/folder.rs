@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
 
-use super::Fate;
+use super::CrashModel;
 
 /// Identifies a file or directory of the simulated disk independently of its current path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +55,7 @@ impl Folder {
     }
 
     /// Returns the directory as it survives a crash: with any subset of the changes that were not fsynced.
-    pub(super) fn after_crash(&self, fate: &Fate, rng: &mut SmallRng) -> Folder {
+    pub(super) fn after_crash(&self, fate: &CrashModel, rng: &mut SmallRng) -> Folder {
         let mut entries = self.durable.clone();
         let prefix = fate.pick(self.unsynced.len(), rng);
         for (n, change) in self.unsynced.iter().enumerate() {

@@ -13,10 +13,10 @@
 //!   file or a directory does not make its own entry in its parent durable.
 //! - A failed fsync drops the dirty data: readers still see the data, but a later fsync does not write it.
 
-mod fate;
+mod crash_model;
+mod disk_traits;
 mod file;
 mod folder;
-mod seam;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use self::fate::Fate;
-use self::file::Content;
+use self::crash_model::CrashModel;
+use self::file::FileContent;
 use self::folder::{Folder, Inode};
 use crate::SyncPoint;
 
@@ -103,7 +103,7 @@ struct State {
 
 #[derive(Clone)]
 enum Node {
-    File(Content),
+    File(FileContent),
     Folder(Folder),
 }
 
@@ -142,7 +142,7 @@ impl SimDisk {
     }
 
     /// Whether the operation scheduled with [`SimDisk::crash_at`] was reached, and the machine crashed in it.
-    pub fn was_cut(&self) -> bool {
+    pub fn reached_crash_point(&self) -> bool {
         let state = self.0.lock();
         state.crash_at.is_some_and(|op| (state.ops.len() as u64) > op)
     }
@@ -158,7 +158,7 @@ impl SimDisk {
     pub fn after_crash(&self, seed: u64) -> SimDisk {
         let old = self.0.lock();
         let mut rng = SmallRng::seed_from_u64(seed);
-        let fate = Fate::draw(&mut rng);
+        let fate = CrashModel::draw(&mut rng);
         let mut nodes = BTreeMap::new();
         let mut reached = vec![ROOT];
         while let Some(inode) = reached.pop() {
@@ -276,7 +276,7 @@ impl fmt::Debug for SimDisk {
 }
 
 /// The outcome of an operation that has been counted.
-enum Verdict {
+enum OpOutcome {
     Perform,
     /// The machine crashes during the operation: the change is made, but the caller gets an error.
     PerformAndCrash,
@@ -284,34 +284,34 @@ enum Verdict {
 }
 
 impl State {
-    fn alive(&self) -> io::Result<()> {
+    fn check_not_crashed(&self) -> io::Result<()> {
         if self.crashed { Err(io::Error::other(Crashed)) } else { Ok(()) }
     }
 
-    fn count(&mut self, op: Op) -> io::Result<Verdict> {
-        self.alive()?;
+    fn count(&mut self, op: Op) -> io::Result<OpOutcome> {
+        self.check_not_crashed()?;
         let number = self.ops.len() as u64;
         op.hash(&mut self.trace);
         self.ops.push(op);
         if self.crash_at == Some(number) {
             self.crashed = true;
-            return Ok(Verdict::PerformAndCrash);
+            return Ok(OpOutcome::PerformAndCrash);
         }
-        Ok(self.faults.remove(&number).map_or(Verdict::Perform, Verdict::Fail))
+        Ok(self.faults.remove(&number).map_or(OpOutcome::Perform, OpOutcome::Fail))
     }
 
     /// Counts an operation and applies `change` unless a fault is injected.
     fn perform(&mut self, op: Op, change: impl FnOnce(&mut State)) -> io::Result<()> {
         match self.count(op)? {
-            Verdict::Perform => {
+            OpOutcome::Perform => {
                 change(self);
                 Ok(())
             }
-            Verdict::PerformAndCrash => {
+            OpOutcome::PerformAndCrash => {
                 change(self);
                 Err(io::Error::other(Crashed))
             }
-            Verdict::Fail(fault) => Err(fault.error()),
+            OpOutcome::Fail(fault) => Err(fault.error()),
         }
     }
 
@@ -320,15 +320,15 @@ impl State {
         for component in path.components() {
             let name = match component {
                 Component::Normal(name) => {
-                    name.to_str().ok_or_else(|| refused(io::ErrorKind::InvalidFilename, path))?
+                    name.to_str().ok_or_else(|| path_error(io::ErrorKind::InvalidFilename, path))?
                 }
                 Component::CurDir => continue,
-                _ => return Err(refused(io::ErrorKind::InvalidFilename, path)),
+                _ => return Err(path_error(io::ErrorKind::InvalidFilename, path)),
             };
             let Node::Folder(folder) = &self.nodes[&inode] else {
-                return Err(refused(io::ErrorKind::NotADirectory, path));
+                return Err(path_error(io::ErrorKind::NotADirectory, path));
             };
-            inode = *folder.entries.get(name).ok_or_else(|| refused(io::ErrorKind::NotFound, path))?;
+            inode = *folder.entries.get(name).ok_or_else(|| path_error(io::ErrorKind::NotFound, path))?;
         }
         Ok(inode)
     }
@@ -336,11 +336,11 @@ impl State {
     /// Returns the directory that contains `path`, and the name within it.
     fn find_parent(&self, path: &Path) -> io::Result<(Inode, String)> {
         let name = path.file_name().and_then(|name| name.to_str());
-        let name = name.ok_or_else(|| refused(io::ErrorKind::InvalidFilename, path))?;
+        let name = name.ok_or_else(|| path_error(io::ErrorKind::InvalidFilename, path))?;
         let parent = self.find(path.parent().unwrap_or(Path::new("")))?;
         match self.nodes[&parent] {
             Node::Folder(_) => Ok((parent, name.to_owned())),
-            Node::File(_) => Err(refused(io::ErrorKind::NotADirectory, path)),
+            Node::File(_) => Err(path_error(io::ErrorKind::NotADirectory, path)),
         }
     }
 
@@ -351,14 +351,14 @@ impl State {
         }
     }
 
-    fn content(&self, inode: Inode) -> io::Result<&Content> {
+    fn content(&self, inode: Inode) -> io::Result<&FileContent> {
         match self.nodes.get(&inode) {
             Some(Node::File(content)) => Ok(content),
             _ => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
 
-    fn content_mut(&mut self, inode: Inode) -> io::Result<&mut Content> {
+    fn content_mut(&mut self, inode: Inode) -> io::Result<&mut FileContent> {
         match self.nodes.get_mut(&inode) {
             Some(Node::File(content)) => Ok(content),
             _ => Err(io::ErrorKind::IsADirectory.into()),
@@ -372,7 +372,7 @@ impl State {
         inode
     }
 
-    fn walk(&self, inode: Inode, path: &mut PathBuf, visit: &mut impl FnMut(&Path, &Content)) {
+    fn walk(&self, inode: Inode, path: &mut PathBuf, visit: &mut impl FnMut(&Path, &FileContent)) {
         match &self.nodes[&inode] {
             Node::File(content) => visit(path, content),
             Node::Folder(folder) => {
@@ -409,6 +409,6 @@ impl Fault {
     }
 }
 
-fn refused(kind: io::ErrorKind, path: &Path) -> io::Error {
+fn path_error(kind: io::ErrorKind, path: &Path) -> io::Error {
     io::Error::new(kind, format!("`{}`: {kind}", path.display()))
 }

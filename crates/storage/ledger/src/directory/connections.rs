@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::BookieAccess;
-use crate::remote::{Place, Registration, RemoteBookie, RemoteConfig, ResolveError, resolve};
+use crate::remote::{AddressSource, Registration, RemoteBookie, RemoteConfig, ResolveError, resolve};
 
 /// Remote bookies, resolved through their registrations. Connections are cached.
 pub struct RemoteBookies {
@@ -17,19 +17,19 @@ pub struct RemoteBookies {
     root: LedgersRoot,
     config: RemoteConfig,
     runtime: Handle,
-    found: Mutex<Found>,
+    cache: Mutex<AddressCache>,
 }
 
-struct Found {
+struct AddressCache {
     /// Watch on the bookie registrations. Every lookup drains it, so no background task is needed.
     changes: Watch,
     /// Number of watch events received so far.
-    heard: u64,
-    bookies: HashMap<BookieId, Way>,
+    change_count: u64,
+    bookies: HashMap<BookieId, ResolvedBookie>,
 }
 
 #[derive(Clone)]
-pub(super) struct Way {
+pub(super) struct ResolvedBookie {
     pub(super) access: Arc<RemoteBookie>,
     /// The most recently resolved `host:port`.
     pub(super) address: String,
@@ -46,8 +46,8 @@ impl RemoteBookies {
         config: RemoteConfig,
         runtime: Handle,
     ) -> RemoteBookies {
-        let found = Found { changes: store.watch(&root.available()), heard: 0, bookies: HashMap::new() };
-        RemoteBookies { store, root, config, runtime, found: Mutex::new(found) }
+        let found = AddressCache { changes: store.watch(&root.available()), change_count: 0, bookies: HashMap::new() };
+        RemoteBookies { store, root, config, runtime, cache: Mutex::new(found) }
     }
 
     /// Like [`Bookies::reach`](crate::Bookies::reach). The metadata store is read only after registrations have changed
@@ -58,30 +58,30 @@ impl RemoteBookies {
 
     /// Like [`Self::reach`], but returns the concrete type, which has the requests that only remote bookies support.
     pub async fn find(&self, bookie: &BookieId) -> Option<Arc<RemoteBookie>> {
-        Some(self.way(bookie).await?.access)
+        Some(self.lookup(bookie).await?.access)
     }
 
-    pub(super) async fn way(&self, bookie: &BookieId) -> Option<Way> {
+    pub(super) async fn lookup(&self, bookie: &BookieId) -> Option<ResolvedBookie> {
         let as_of = {
-            let mut found = self.found.lock();
-            found.listen();
-            match found.bookies.get(bookie) {
-                Some(way) if way.as_of == found.heard => return Some(way.clone()),
-                _ => found.heard,
+            let mut cache = self.cache.lock();
+            cache.drain_changes();
+            match cache.bookies.get(bookie) {
+                Some(way) if way.as_of == cache.change_count => return Some(way.clone()),
+                _ => cache.change_count,
             }
         };
         let resolved = resolve(&*self.store, &self.root, bookie).await;
-        let mut found = self.found.lock();
-        let known = found.bookies.get(bookie).cloned();
+        let mut cache = self.cache.lock();
+        let known = cache.bookies.get(bookie).cloned();
         match resolved {
             Ok((host, port)) => {
                 let address = format!("{host}:{port}");
                 // If the address changed, new connections are used: those to the old address may hang for a long time.
                 let same = known.filter(|way| way.address == address).map(|way| way.access);
                 let access = same.unwrap_or_else(|| Arc::new(self.connect(bookie, &address)));
-                let way = Way { access, address, as_of };
-                found.bookies.insert(bookie.clone(), way.clone());
-                Some(way)
+                let target = ResolvedBookie { access, address, as_of };
+                cache.bookies.insert(bookie.clone(), target.clone());
+                Some(target)
             }
             // Bookies keep running while the store is unavailable, so the cached address stays in use.
             Err(ResolveError::Metadata { .. }) if known.is_some() => known,
@@ -96,16 +96,16 @@ impl RemoteBookies {
 
     fn connect(&self, bookie: &BookieId, address: &str) -> RemoteBookie {
         let (store, root, bookie) = (self.store.clone(), self.root.clone(), bookie.clone());
-        let is_at_its_id = bookie.0 == address;
-        let place = Place::Registered(Registration { store, root, bookie, is_at_its_id });
-        RemoteBookie::at(place, self.config.clone(), &self.runtime)
+        let id_is_address = bookie.0 == address;
+        let source = AddressSource::Registered(Registration { store, root, bookie, id_is_address });
+        RemoteBookie::with_address_source(source, self.config.clone(), &self.runtime)
     }
 }
 
-impl Found {
-    fn listen(&mut self) {
+impl AddressCache {
+    fn drain_changes(&mut self) {
         while self.changes.try_next().is_some() {
-            self.heard += 1;
+            self.change_count += 1;
         }
     }
 }

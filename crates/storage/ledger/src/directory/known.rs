@@ -62,13 +62,13 @@ impl Listing {
 
 /// A ledger's requirements for its bookies.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted<'a> {
+pub(super) struct PlacementRequest<'a> {
     pub(super) quorums: Quorums,
     /// The ledger's own isolation groups, which override those of [`DirectoryConfig`].
     pub(super) groups: Option<&'a Groups>,
 }
 
-pub(super) struct Known {
+pub(super) struct KnownBookies {
     config: DirectoryConfig,
     listing: Listing,
     racks: Racks,
@@ -77,22 +77,22 @@ pub(super) struct Known {
     slow: HashMap<BookieId, Duration>,
 }
 
-impl Known {
-    pub(super) fn new(config: DirectoryConfig) -> Known {
+impl KnownBookies {
+    pub(super) fn new(config: DirectoryConfig) -> KnownBookies {
         let quarantine = Quarantine::new(config.quarantine);
-        Known { config, listing: Listing::default(), racks: Racks::default(), quarantine, slow: HashMap::new() }
+        KnownBookies { config, listing: Listing::default(), racks: Racks::default(), quarantine, slow: HashMap::new() }
     }
 
     /// Stores a new list of registered bookies and returns whether anything changed.
     ///
     /// An empty list is ignored: after an outage of the metadata store all bookies lose their sessions together, but
     /// keep serving. If they really are gone, requests to the chosen bookies fail soon enough.
-    pub(super) fn listed(&mut self, listing: Listing) -> bool {
-        let is_news = !listing.is_empty() && listing != self.listing;
-        if is_news {
+    pub(super) fn update_listing(&mut self, listing: Listing) -> bool {
+        let has_changed = !listing.is_empty() && listing != self.listing;
+        if has_changed {
             self.listing = listing;
         }
-        is_news
+        has_changed
     }
 
     pub(super) fn registered(&self) -> &Listing {
@@ -113,20 +113,20 @@ impl Known {
     }
 
     /// Whether the bookie is registered, not quarantined, and has not been slow recently.
-    pub(super) fn is_sound(&self, now: Duration, bookie: &BookieId) -> bool {
+    pub(super) fn is_healthy(&self, now: Duration, bookie: &BookieId) -> bool {
         let is_slow = self.slow.get(bookie).is_some_and(|until| now < *until);
-        self.listing.contains(bookie) && !self.quarantine.holds(now, bookie) && !is_slow
+        self.listing.contains(bookie) && !self.quarantine.contains(now, bookie) && !is_slow
     }
 
-    pub(super) fn forgive(&mut self, bookie: &BookieId) {
+    pub(super) fn clear_history(&mut self, bookie: &BookieId) {
         self.slow.remove(bookie);
-        self.quarantine.forgive(bookie);
+        self.quarantine.clear_history(bookie);
     }
 
     pub(super) fn choose(
         &self,
         now: Duration,
-        wanted: Wanted<'_>,
+        wanted: PlacementRequest<'_>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
         self.place(now, wanted, &BTreeSet::new(), |placement| placement.new_ensemble(rng))
@@ -135,14 +135,14 @@ impl Known {
     pub(super) fn replace(
         &self,
         now: Duration,
-        wanted: Wanted<'_>,
+        wanted: PlacementRequest<'_>,
         ensemble: &[BookieId],
         position: usize,
         avoided: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
         let ensemble: Vec<_> = ensemble.iter().map(|bookie| (bookie, self.location(bookie))).collect();
-        self.place(now, wanted, avoided, |placement| placement.successor(&ensemble, position, rng))
+        self.place(now, wanted, avoided, |placement| placement.replacement(&ensemble, position, rng))
     }
 
     /// Chooses bookies within the primary isolation groups and, if that fails, within the primary and secondary groups
@@ -150,14 +150,14 @@ impl Known {
     fn place(
         &self,
         now: Duration,
-        Wanted { quorums, groups: of_ledger }: Wanted<'_>,
+        PlacementRequest { quorums, groups: of_ledger }: PlacementRequest<'_>,
         excluded: &BTreeSet<BookieId>,
         mut place: impl FnMut(&Placement<'_>) -> Result<Placed, NotEnoughBookies>,
     ) -> Result<Placed, NotEnoughBookies> {
         let DirectoryConfig { policy, own_host, groups, secondary_groups, .. } = &self.config;
         let (groups, secondary_groups) =
             of_ledger.map_or((groups, secondary_groups), |own| (&own.primary, &own.secondary));
-        let own = own_host.as_ref().and_then(|host| self.racks.now().of_host(host));
+        let own = own_host.as_ref().and_then(|host| self.racks.current().of_host(host));
         let mut place_in = |groups: &BTreeSet<String>| {
             let candidates = self.candidates(now, groups);
             place(&Placement { policy, quorums, candidates: &candidates, excluded, own })
@@ -172,11 +172,11 @@ impl Known {
 
     fn candidates(&self, now: Duration, groups: &BTreeSet<String>) -> Vec<Candidate<'_>> {
         let writable = self.listing.writable.difference(&self.listing.read_only);
-        let allowed = writable.filter(|bookie| self.racks.now().admits(bookie, groups));
+        let allowed = writable.filter(|bookie| self.racks.current().admits(bookie, groups));
         let candidate = |bookie| Candidate {
             bookie,
             at: self.location(bookie),
-            is_quarantined: self.quarantine.holds(now, bookie),
+            is_quarantined: self.quarantine.contains(now, bookie),
         };
         allowed.map(candidate).collect()
     }

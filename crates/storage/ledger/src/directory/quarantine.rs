@@ -67,18 +67,18 @@ impl Quarantine {
             self.bookies.insert(bookie.clone(), Record::Failing { since, failures });
             return false;
         }
-        let is_put_aside = rng.random_bool(config.ratio.clamp(0.0, 1.0));
-        if is_put_aside {
+        let is_quarantined = rng.random_bool(config.ratio.clamp(0.0, 1.0));
+        if is_quarantined {
             self.bookies.insert(bookie.clone(), Record::Avoided { until: now + config.duration });
         }
-        is_put_aside
+        is_quarantined
     }
 
-    pub(super) fn holds(&self, now: Duration, bookie: &BookieId) -> bool {
+    pub(super) fn contains(&self, now: Duration, bookie: &BookieId) -> bool {
         matches!(self.bookies.get(bookie), Some(Record::Avoided { until }) if now < *until)
     }
 
-    pub(super) fn forgive(&mut self, bookie: &BookieId) {
+    pub(super) fn clear_history(&mut self, bookie: &BookieId) {
         self.bookies.remove(bookie);
     }
 }
@@ -100,13 +100,13 @@ mod tests {
             failures.extract_if(.., |at| at == second).for_each(|_| {
                 quarantine.note_failure(now, &bookie, &mut rng);
             });
-            quarantine.holds(now, &bookie)
+            quarantine.contains(now, &bookie)
         };
         (0..=40).filter(is_avoided).collect()
     }
 
     #[test]
-    fn too_many_failures_at_once_put_a_bookie_aside_for_a_time() {
+    fn too_many_failures_in_one_interval_quarantine_a_bookie() {
         let config = QuarantineConfig {
             failures: 3,
             interval: Duration::from_secs(10),
@@ -126,17 +126,17 @@ mod tests {
     }
 
     #[test]
-    fn a_bookie_that_starts_anew_is_forgiven() {
+    fn clearing_the_history_ends_the_quarantine() {
         let (mut quarantine, mut rng) = (Quarantine::new(Some(QuarantineConfig::default())), StdRng::seed_from_u64(1));
         let (bookie, now) = ("b:1".into(), Duration::ZERO);
         let begins = (0..6).map(|_| quarantine.note_failure(now, &bookie, &mut rng)).collect::<Vec<_>>();
         assert_eq!(begins, [false, false, false, false, true, false]);
-        quarantine.forgive(&bookie);
-        assert!(!quarantine.holds(now, &bookie));
+        quarantine.clear_history(&bookie);
+        assert!(!quarantine.contains(now, &bookie));
     }
 
     #[test]
-    fn without_a_health_check_nobody_is_avoided() {
+    fn without_a_health_check_no_bookie_is_quarantined() {
         let (mut quarantine, mut rng) = (Quarantine::new(None), StdRng::seed_from_u64(1));
         (0..100).for_each(|_| assert!(!quarantine.note_failure(Duration::ZERO, &"b:1".into(), &mut rng)));
     }

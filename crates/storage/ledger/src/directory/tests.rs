@@ -83,7 +83,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Writes a new rack configuration and waits until the directory has read it. Racks are read last, so the directory
 /// then knows all earlier changes too.
-async fn until_heard(cluster: &Cluster, bookies: &RegisteredBookies, racks: &'static str) {
+async fn until_refreshed(cluster: &Cluster, bookies: &RegisteredBookies, racks: &'static str) {
     cluster.put_racks(racks).await;
     until(racks, || bookies.directory.state.lock().racks.as_deref() == Some(racks.as_bytes())).await;
 }
@@ -123,56 +123,56 @@ async fn a_lost_store_makes_nothing_unwritable() {
     assert_eq!(chosen(&bookies, 1), "b1 b2");
     cluster.ours.regain_session();
     cluster.theirs.regain_session();
-    until_heard(&cluster, &bookies, "{}").await;
+    until_refreshed(&cluster, &bookies, "{}").await;
     assert_eq!(chosen(&bookies, 1), "b1 b2");
     cluster.register("b2").await;
     until("one that is back", || chosen(&bookies, 1) == "b2").await;
 }
 
 #[tokio::test]
-async fn nobody_at_all_is_not_believed() {
+async fn an_empty_bookie_list_is_ignored() {
     let cluster = Cluster::with(&["b1", "b2"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
     cluster.remove("b1").await;
     until("the end of one", || chosen(&bookies, 1) == "b2").await;
     cluster.remove("b2").await;
-    until_heard(&cluster, &bookies, "{}").await;
+    until_refreshed(&cluster, &bookies, "{}").await;
     assert_eq!(chosen(&bookies, 1), "b2");
 }
 
 #[tokio::test]
-async fn without_a_store_there_is_no_beginning() {
+async fn startup_fails_without_a_metadata_store() {
     let cluster = Cluster::with(&["b1"]).await;
     cluster.ours.lose_session();
     assert!(cluster.follow(DirectoryConfig::default()).await.is_err());
 }
 
 #[tokio::test]
-async fn racks_are_followed_and_nonsense_changes_nothing() {
+async fn rack_changes_apply_and_malformed_values_are_ignored() {
     let cluster = Cluster::with(&["b1", "b2", "b3"]).await;
     cluster.put_racks(r#"{"default": {"b1:1": {"rack": "/a"}, "b2:1": {"rack": "/a"}, "b3:1": {"rack": "/b"}}}"#).await;
     let policy = Policy::RackAware { racks: Minimum { count: 2, is_enforced: true } };
     let config = DirectoryConfig { policy, own_host: Some("b2".into()), ..DirectoryConfig::default() };
     let bookies = cluster.follow(config).await.unwrap();
-    let successor = |gone: &str| {
+    let replacement = |gone: &str| {
         let ensemble: [BookieId; 2] = ["b2:1".into(), "b3:1".into()];
         let position = ensemble.iter().position(|bookie| bookie.0.starts_with(gone)).unwrap();
         bookies.replace(quorums(2), &ensemble, position, &BTreeSet::from([ensemble[position].clone()]))
     };
-    assert_eq!(successor("b2"), Ok("b1:1".into()));
-    assert_eq!(successor("b3"), Err(NotEnoughBookies { wanted: 1, available: 0 }));
-    until_heard(&cluster, &bookies, "{").await;
-    assert_eq!(successor("b2"), Ok("b1:1".into()));
+    assert_eq!(replacement("b2"), Ok("b1:1".into()));
+    assert_eq!(replacement("b3"), Err(NotEnoughBookies { wanted: 1, available: 0 }));
+    until_refreshed(&cluster, &bookies, "{").await;
+    assert_eq!(replacement("b2"), Ok("b1:1".into()));
     // The first bookie of an ensemble is in the rack of this process.
     for _ in 0..50 {
         assert_eq!(bookies.choose(quorums(2)).unwrap()[1], "b3:1".into());
     }
     cluster.put_racks(r#"{"default": {"b1:1": {"rack": "/c"}, "b2:1": {"rack": "/a"}, "b3:1": {"rack": "/b"}}}"#).await;
-    until("another rack", || successor("b3") == Ok("b1:1".into())).await;
+    until("another rack", || replacement("b3") == Ok("b1:1".into())).await;
 }
 
 #[tokio::test]
-async fn ledgers_are_kept_to_groups_as_long_as_these_are_enough() {
+async fn secondary_groups_are_used_only_if_the_primary_ones_are_too_small() {
     let cluster = Cluster::with(&["b1", "b2", "b3"]).await;
     cluster.put_racks(r#"{"one": {"b1:1": {}}, "two": {"b2:1": {}}, "three": {"b3:1": {}}}"#).await;
     let groups = |group: &str| BTreeSet::from([group.to_owned()]);
@@ -185,13 +185,13 @@ async fn ledgers_are_kept_to_groups_as_long_as_these_are_enough() {
 }
 
 #[tokio::test]
-async fn a_bookie_that_fails_often_is_avoided_until_it_registers_anew() {
+async fn a_bookie_that_fails_often_is_avoided_until_it_registers_again() {
     let cluster = Cluster::with(&["b1", "b2"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
     (0..5).for_each(|_| bookies.note_failure(&"b1:1".into()));
     assert_eq!(chosen(&bookies, 1), "b2");
     assert_eq!(chosen(&bookies, 2), "b1 b2");
-    assert_eq!(["b1:1", "b2:1", "b3:1"].map(|bookie| bookies.is_sound(&bookie.into())), [false, true, false]);
+    assert_eq!(["b1:1", "b2:1", "b3:1"].map(|bookie| bookies.is_healthy(&bookie.into())), [false, true, false]);
     cluster.remove("b1").await;
     cluster.register("b1").await;
     until("its new beginning", || chosen(&bookies, 1) == "the bookie is chosen again").await;
@@ -201,17 +201,17 @@ async fn a_bookie_that_fails_often_is_avoided_until_it_registers_anew() {
 async fn readers_avoid_a_slow_bookie_for_a_minute() {
     let cluster = Cluster::with(&["b1", "b2"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
-    let is_sound = || bookies.is_sound(&"b1:1".into());
-    assert!(is_sound());
+    let is_healthy = || bookies.is_healthy(&"b1:1".into());
+    assert!(is_healthy());
     bookies.note_slow(&"b1:1".into());
-    assert!(!is_sound());
+    assert!(!is_healthy());
     assert_eq!(chosen(&bookies, 1), "b1 b2", "writers go there nevertheless");
     tokio::time::advance(Duration::from_secs(60)).await;
-    assert!(is_sound());
+    assert!(is_healthy());
 }
 
 #[tokio::test]
-async fn the_follower_ends_with_its_owner() {
+async fn the_watch_task_ends_with_its_owner() {
     let cluster = Cluster::with(&["b1"]).await;
     let bookies = cluster.follow(DirectoryConfig::default()).await.unwrap();
     let directory = Arc::downgrade(&bookies.directory);
@@ -231,21 +231,21 @@ async fn a_bookie_is_found_where_it_registered_last() {
         let info = ServiceInfo { endpoints: vec![endpoint], ..ServiceInfo::default() };
         cluster.theirs.create(&path, info.encode().into(), CreateMode::Ephemeral).await.unwrap();
     };
-    let way = async |bookie: &str| bookies.way(&bookie.into()).await;
-    assert!(way("named").await.is_none());
+    let lookup = async |bookie: &str| bookies.lookup(&bookie.into()).await;
+    assert!(lookup("named").await.is_none());
     register(1).await;
-    let first = way("named").await.unwrap();
+    let first = lookup("named").await.unwrap();
     assert_eq!(first.address, "10.0.0.1:1");
     cluster.register("b2").await;
-    assert!(Arc::ptr_eq(&first.access, &way("named").await.unwrap().access), "connections are kept");
+    assert!(Arc::ptr_eq(&first.access, &lookup("named").await.unwrap().access), "connections are kept");
     // While the store is unavailable, the cached address is used.
     cluster.theirs.delete(&path, Expected::Any).await.unwrap();
     cluster.ours.lose_session();
-    assert!(Arc::ptr_eq(&first.access, &way("named").await.unwrap().access));
+    assert!(Arc::ptr_eq(&first.access, &lookup("named").await.unwrap().access));
     cluster.ours.regain_session();
-    assert!(way("named").await.is_none(), "another bookie may have its address now");
+    assert!(lookup("named").await.is_none(), "another bookie may have its address now");
     register(2).await;
-    assert_eq!(way("named").await.unwrap().address, "10.0.0.1:2");
+    assert_eq!(lookup("named").await.unwrap().address, "10.0.0.1:2");
     // An id of the form `host:port` resolves even if the bookie is down.
-    assert_eq!(way("gone:9").await.unwrap().address, "gone:9");
+    assert_eq!(lookup("gone:9").await.unwrap().address, "gone:9");
 }

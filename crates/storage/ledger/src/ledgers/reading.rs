@@ -15,10 +15,10 @@ use crate::requests::Requests;
 
 /// Number of concurrent reads in each successive round on a striped ledger. The rounds start small because the first
 /// entry may be far smaller than the others.
-const STRIPED_WAVES: [usize; 3] = [4, 16, 32];
+const STRIPED_READ_ROUNDS: [usize; 3] = [4, 16, 32];
 
 impl Ledgers {
-    /// Reads entries `first..=last`, in order and without gaps, as many as fit into `max_bytes` but at least one. Payloads are
+    /// Reads entries `first..=last`, in order and without gaps, as many as match_pattern into `max_bytes` but at least one. Payloads are
     /// slices of what the bookie read. The caller keeps `last` at or below LAC.
     pub async fn read(
         &self,
@@ -53,11 +53,11 @@ impl Ledgers {
         last: EntryId,
         max_bytes: usize,
     ) {
-        for wave in STRIPED_WAVES {
+        for round_size in STRIPED_READ_ROUNDS {
             let sizes = || entries.iter().map(|entry| entry.bytes().len());
-            let mut room = max_bytes.saturating_sub(sizes().sum());
+            let mut bytes_left = max_bytes.saturating_sub(sizes().sum());
             let largest = sizes().max().unwrap_or(1);
-            let count = wave.min(room / largest);
+            let count = round_size.min(bytes_left / largest);
             let first = entries[0].header.entry.0 + entries.len() as i64;
             let wanted = (first..=last.0).take(count).map(EntryId);
             let mut requests = Requests::new();
@@ -72,8 +72,8 @@ impl Ledgers {
                 }
                 // The error is dropped here; the caller gets it when its next read starts at this entry.
                 let found = arrived.remove(&entry).and_then(Result::ok).and_then(|mut one| one.pop());
-                let Some(found) = found.filter(|found| found.bytes().len() <= room) else { return };
-                room -= found.bytes().len();
+                let Some(found) = found.filter(|found| found.bytes().len() <= bytes_left) else { return };
+                bytes_left -= found.bytes().len();
                 entries.push(found);
             }
         }
@@ -101,7 +101,7 @@ impl Ledgers {
             if requests.is_empty() {
                 return Err(failed.expect("a write set has at least one bookie"));
             }
-            match within(replicas.patience(), requests.next()).await {
+            match within(replicas.timeout(), requests.next()).await {
                 None => {}
                 Some((position, Ok(entries))) => {
                     replicas.slower_than(position).for_each(|slow| self.bookies.note_slow(&segment.bookies[slow]));
@@ -110,7 +110,7 @@ impl Ledgers {
                 }
                 Some((position, Err(error))) => {
                     replicas.failed(position);
-                    failed = Some(more_telling(failed, error));
+                    failed = Some(more_significant(failed, error));
                 }
             }
         }
@@ -121,14 +121,14 @@ impl Ledgers {
         let is_sticky = self.config.sticky_reads && !layout.is_striped();
         let begin = if is_sticky { layout.reads_begin_at.load(Ordering::Relaxed) } else { first.0 };
         let mut order: Vec<usize> = layout.quorums.write_set(EntryId(begin)).collect();
-        order.sort_by_key(|position| !self.bookies.is_sound(&segment.bookies[*position]));
+        order.sort_by_key(|position| !self.bookies.is_healthy(&segment.bookies[*position]));
         order
     }
 
     /// Reloads the ledger's metadata and returns the new layout if its segments differ from `old`.
     async fn newer_layout(&self, ledger: LedgerId, old: &Layout) -> Option<Arc<Layout>> {
         let found = self.metadata_of(ledger).await.ok()?;
-        let newer = self.remember(ledger, &found.metadata).ok()?;
+        let newer = self.cache_layout(ledger, &found.metadata).ok()?;
         (newer.segments != old.segments).then_some(newer)
     }
 
@@ -201,7 +201,7 @@ async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> 
 
 /// Picks the more significant of two replicas' errors, or the earlier one on a tie. An unreachable bookie ranks highest
 /// because it may still have the entry. A loss ranks above an absence because it shows that the entry existed.
-fn more_telling(before: Option<LedgerError>, error: LedgerError) -> LedgerError {
+fn more_significant(before: Option<LedgerError>, error: LedgerError) -> LedgerError {
     match before {
         Some(before) if weight(&before) >= weight(&error) => before,
         _ => error,
@@ -228,7 +228,7 @@ mod tests {
         let error = |answer| {
             let source = match answer {
                 '.' => BookieError::NoEntry { ledger, entry },
-                'x' => BookieError::Damaged { ledger, entry, file: "a".into(), offset: 0, detail: "rotten".into() },
+                'x' => BookieError::Corrupt { ledger, entry, file: "a".into(), offset: 0, detail: "rotten".into() },
                 '?' => BookieError::UnknownLedgerState { ledger, detail: "its folder is lost".into() },
                 '-' => BookieError::Gone { ledger },
                 other => panic!("no such answer: {other}"),
@@ -238,8 +238,8 @@ mod tests {
         for (answers, most) in
             [("x-", '-'), ("-x", '-'), ("?-", '-'), (".-", '-'), (".x", 'x'), ("x.", 'x'), ("..", '.'), ("?.-x", '-')]
         {
-            let told = answers.chars().map(error).fold(None, |before, error| Some(more_telling(before, error)));
-            assert_eq!(format!("{:?}", told.unwrap()), format!("{:?}", error(most)), "{answers}");
+            let reported = answers.chars().map(error).fold(None, |before, error| Some(more_significant(before, error)));
+            assert_eq!(format!("{:?}", reported.unwrap()), format!("{:?}", error(most)), "{answers}");
         }
     }
 }

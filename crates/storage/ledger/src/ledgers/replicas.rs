@@ -39,20 +39,20 @@ pub(super) struct Replicas {
     asked: Vec<usize>,
     speculation: Option<Speculation>,
     /// The speculative timeout of the bookie that was asked last.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl Replicas {
     /// `order` lists the positions to ask. Without `speculation`, only a failure moves on to the next one.
     pub(super) fn new(order: Vec<usize>, speculation: Option<Speculation>) -> Replicas {
-        Replicas { waiting: order.into(), asked: Vec::new(), speculation, patience: None }
+        Replicas { waiting: order.into(), asked: Vec::new(), speculation, timeout: None }
     }
 
     /// Returns the next position to ask, or `None` if all have been asked.
     pub(super) fn ask_next(&mut self) -> Option<usize> {
         let position = self.waiting.pop_front()?;
         self.asked.push(position);
-        self.patience = self.speculation.map(|speculation| match self.patience {
+        self.timeout = self.speculation.map(|speculation| match self.timeout {
             None => speculation.first_wait,
             Some(before) => speculation.wait_after(before),
         });
@@ -61,8 +61,8 @@ impl Replicas {
 
     /// How long to wait for a response before asking the next bookie. `None` if no bookie is left or speculative reads
     /// are off.
-    pub(super) fn patience(&self) -> Option<Duration> {
-        self.patience.filter(|_| !self.waiting.is_empty())
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.timeout.filter(|_| !self.waiting.is_empty())
     }
 
     pub(super) fn failed(&mut self, position: usize) {
@@ -87,8 +87,8 @@ mod tests {
         let mut out = Vec::new();
         let ask = |replicas: &mut Replicas, out: &mut Vec<String>| {
             if let Some(position) = replicas.ask_next() {
-                let patience = replicas.patience().map_or_else(String::new, |wait| format!(":{}", wait.as_millis()));
-                out.push(format!("{position}{patience}"));
+                let timeout = replicas.timeout().map_or_else(String::new, |wait| format!(":{}", wait.as_millis()));
+                out.push(format!("{position}{timeout}"));
             }
         };
         ask(&mut replicas, &mut out);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn or_when_one_takes_too_long() {
+    fn the_next_is_asked_after_a_speculative_timeout() {
         let ms = Duration::from_millis;
         let growing = Some(Speculation { first_wait: ms(100), growth: 1.5, longest_wait: ms(1000) });
         check(growing, "2", "2:100");

@@ -38,7 +38,7 @@ impl Groups {
     }
 
     /// Encodes the groups as a key and value for the custom metadata of a new ledger.
-    pub fn note(&self) -> (String, Bytes) {
+    pub fn to_custom_metadata(&self) -> (String, Bytes) {
         let text = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         let properties = json!({ PRIMARY: text(&self.primary), SECONDARY: text(&self.secondary) });
         (KEY.to_owned(), json!({ "policyClass": CLASS, "properties": properties }).to_string().into())
@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_read_as_they_were_noted() {
+    fn groups_round_trip_through_custom_metadata() {
         let groups = Groups::parse("a, b", "c").unwrap();
-        assert_eq!((groups.primary.len(), Groups::of(&[groups.note()])), (2, Some(groups)));
+        assert_eq!((groups.primary.len(), Groups::of(&[groups.to_custom_metadata()])), (2, Some(groups)));
         assert_eq!([Groups::parse("", "c"), Groups::parse("*", "*"), Groups::of(&[])], [None, None, None]);
     }
 }

@@ -18,7 +18,7 @@ pub struct RackMap {
     /// Locations by host: both the host in a `host:port` bookie id and the `hostname` field.
     hosts: BTreeMap<String, Location>,
     /// Malformed items, as `group` or `group/bookie`. They are ignored.
-    pub not_understood: Vec<String>,
+    pub malformed: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -47,13 +47,13 @@ impl RackMap {
         let Value::Object(groups) = serde_json::from_slice(json)? else { return Err(RackMapError::NotGroups) };
         for (group, bookies) in groups {
             let Value::Object(bookies) = bookies else {
-                map.not_understood.push(group);
+                map.malformed.push(group);
                 continue;
             };
             for (id, info) in bookies {
                 match BookieId::parse(&id) {
                     Ok(bookie) if info.is_object() => map.add(&group, bookie, &info),
-                    _ => map.not_understood.push(format!("{group}/{id}")),
+                    _ => map.malformed.push(format!("{group}/{id}")),
                 }
             }
         }
@@ -98,26 +98,26 @@ impl RackMap {
 /// chosen nearby.
 #[derive(Clone, Debug, Default)]
 pub struct Racks {
-    now: RackMap,
-    before: BTreeMap<BookieId, Location>,
+    current: RackMap,
+    previous: BTreeMap<BookieId, Location>,
 }
 
 impl Racks {
     /// Installs a new rack configuration and remembers the locations from the old one.
     pub fn replace(&mut self, map: RackMap) {
-        let old = std::mem::replace(&mut self.now, map);
-        self.before.extend(old.bookies.into_iter().filter_map(|(bookie, entry)| Some((bookie, entry.at?))));
+        let old = std::mem::replace(&mut self.current, map);
+        self.previous.extend(old.bookies.into_iter().filter_map(|(bookie, entry)| Some((bookie, entry.at?))));
     }
 
     /// The current rack configuration, without the remembered locations.
-    pub fn now(&self) -> &RackMap {
-        &self.now
+    pub fn current(&self) -> &RackMap {
+        &self.current
     }
 
     /// Returns the location of a bookie. A remembered location is used only for an unregistered bookie, because the
     /// operator may have removed the rack of a registered one on purpose.
     pub fn of(&self, bookie: &BookieId, is_registered: bool) -> Option<&Location> {
-        self.now.of(bookie).or_else(|| self.before.get(bookie).filter(|_| !is_registered))
+        self.current.of(bookie).or_else(|| self.previous.get(bookie).filter(|_| !is_registered))
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_sense_is_taken() {
+    fn valid_entries_are_kept_and_malformed_ones_reported() {
         let map = parse(
             r#"{
                 "default": {
@@ -160,17 +160,17 @@ mod tests {
             assert_eq!(map.of(&bookie.into()).map(Location::rack), expected, "{bookie}");
         }
         assert_eq!(map.of_host("b7").map(Location::rack), Some("/west/7"));
-        assert_eq!(map.not_understood, ["default/b 6", "default/b5:3181", "odd"]);
+        assert_eq!(map.malformed, ["default/b 6", "default/b5:3181", "odd"]);
     }
 
     #[test]
-    fn bookies_of_one_host_may_stand_apart() {
+    fn bookies_of_one_host_may_be_in_different_racks() {
         let map = parse(r#"{"default": {"h:1": {"rack": "/a"}, "h:2": {"rack": "/b"}}}"#);
         assert_eq!(map.of(&"h:2".into()).map(Location::rack), Some("/b"));
     }
 
     #[test]
-    fn what_is_no_map_says_nothing() {
+    fn empty_input_is_an_empty_map_and_other_non_objects_fail() {
         assert_eq!(parse(" "), RackMap::default());
         assert_eq!(parse("{}"), RackMap::default());
         for text in ["{", "[]", "null", "\u{0}"] {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_keep_others_out() {
+    fn isolation_groups_exclude_bookies_of_other_groups() {
         let map = parse(r#"{"a": {"b1:1": {}, "b2:1": {}}, "b": {"b2:1": {}, "b3:1": {}}}"#);
         let admitted = |groups: &[&str]| {
             let groups = groups.iter().map(|group| (*group).to_owned()).collect();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_gone_keeps_the_last_rack() {
+    fn an_unregistered_bookie_keeps_its_last_rack() {
         let mut racks = Racks::default();
         let of = |racks: &Racks, is_registered| racks.of(&"b:1".into(), is_registered).map(|at| at.rack().to_owned());
         for rack in ["/a", "/b"] {

@@ -10,7 +10,7 @@ use bookkeeper_proto::BookieId;
 
 /// Number of positions that one search examines before it gives up, which takes about a millisecond. The search is
 /// exhaustive for commonly configured ensemble sizes; in larger ensembles most choices reach the goal.
-const PATIENCE: usize = 200_000;
+const SEARCH_BUDGET: usize = 200_000;
 
 /// A rack and its region, as far as the policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -72,11 +72,11 @@ impl<'a> Ring<'a> {
     /// Whether every write quorum that contains `position` reaches the goal, or still can.
     fn covers_at(&self, position: usize, goal: Spread) -> bool {
         let size = self.sites.len();
-        (0..self.quorums_of_one()).all(|back| self.spread_from(position + size - back).reaches(goal))
+        (0..self.quorums_per_position()).all(|back| self.spread_from(position + size - back).reaches(goal))
     }
 
     /// Number of distinct write quorums that contain a given position.
-    fn quorums_of_one(&self) -> usize {
+    fn quorums_per_position(&self) -> usize {
         if self.write_quorum == self.sites.len() { 1 } else { self.write_quorum }
     }
 
@@ -101,7 +101,7 @@ impl<'a> Ring<'a> {
 
     /// Counts the bookies that share a write quorum with `position` and are in the region of `site`, and those that are
     /// in its rack.
-    fn crowd(&self, position: usize, site: Site<'_>) -> (usize, usize) {
+    fn colocated_counts(&self, position: usize, site: Site<'_>) -> (usize, usize) {
         let shares_quorum = |other: usize| {
             let distance = position.abs_diff(other);
             distance > 0 && distance.min(self.sites.len() - distance) < self.write_quorum
@@ -115,63 +115,63 @@ impl<'a> Ring<'a> {
 
 /// A position that needs a bookie.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Opening<'a> {
+pub(super) struct OpenPosition<'a> {
     pub(super) position: usize,
     /// The preferred site. A bookie in this rack is tried first, then one in the same region.
-    pub(super) best_at: Option<Site<'a>>,
+    pub(super) preferred_site: Option<Site<'a>>,
 }
 
 /// A bookie that may be chosen.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Free<'a> {
+pub(super) struct FreeBookie<'a> {
     pub(super) site: Site<'a>,
     pub(super) bookie: &'a BookieId,
     pub(super) is_quarantined: bool,
     /// The bookie's unique index in a shuffled list. The lowest rank breaks ties, so a rack with more bookies is chosen
     /// more often.
-    pub(super) turn: usize,
+    pub(super) rank: usize,
 }
 
 /// The free bookies of one rack, in the order in which they are taken.
-struct Stock<'a> {
+struct RackPool<'a> {
     site: Site<'a>,
-    free: Vec<Free<'a>>,
+    free: Vec<FreeBookie<'a>>,
     taken: usize,
 }
 
 pub(super) struct Search<'a> {
     ring: Ring<'a>,
-    stocks: Vec<Stock<'a>>,
+    pools: Vec<RackPool<'a>>,
     goal: Spread,
     chosen: Vec<&'a BookieId>,
     most_chosen: usize,
-    patience: usize,
+    budget: usize,
 }
 
 impl<'a> Search<'a> {
     /// Bookies of the same rack are taken in the order in which they appear in `free`.
-    pub(super) fn new(ring: Ring<'a>, free: &[Free<'a>], goal: Spread) -> Search<'a> {
+    pub(super) fn new(ring: Ring<'a>, free: &[FreeBookie<'a>], goal: Spread) -> Search<'a> {
         let mut by_site = BTreeMap::<_, Vec<_>>::new();
         free.iter().for_each(|free| by_site.entry(free.site).or_default().push(*free));
-        let stocks = by_site.into_iter().map(|(site, free)| Stock { site, free, taken: 0 }).collect();
-        Search { ring, stocks, goal, chosen: Vec::new(), most_chosen: 0, patience: PATIENCE }
+        let pools = by_site.into_iter().map(|(site, free)| RackPool { site, free, taken: 0 }).collect();
+        Search { ring, pools, goal, chosen: Vec::new(), most_chosen: 0, budget: SEARCH_BUDGET }
     }
 
     /// Chooses a bookie for each open position, in order. Returns `false` if the goal cannot be reached. With
     /// [`Spread::ANY`] the search always succeeds if there are as many bookies as open positions.
-    pub(super) fn fill(&mut self, openings: &[Opening<'a>]) -> bool {
+    pub(super) fn fill(&mut self, openings: &[OpenPosition<'a>]) -> bool {
         self.most_chosen = self.most_chosen.max(self.chosen.len());
         let Some((opening, others)) = openings.split_first() else { return true };
-        for stock in self.best_first(opening) {
-            let Stock { site, free, taken } = &mut self.stocks[stock];
+        for pool in self.best_first(opening) {
+            let RackPool { site, free, taken } = &mut self.pools[pool];
             self.chosen.push(free[*taken].bookie);
             *taken += 1;
             self.ring.sites[opening.position] = Some(*site);
-            if self.leads_on(opening.position) && self.fill(others) {
+            if self.can_reach_goal(opening.position) && self.fill(others) {
                 return true;
             }
             self.ring.sites[opening.position] = None;
-            self.stocks[stock].taken -= 1;
+            self.pools[pool].taken -= 1;
             self.chosen.pop();
         }
         false
@@ -191,29 +191,29 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the racks that have bookies left, best first. Which bookie of a rack is taken does not affect the goal.
-    fn best_first(&self, opening: &Opening<'_>) -> Vec<usize> {
-        let rate = |(index, stock): (usize, &Stock<'a>)| {
-            let next = stock.free.get(stock.taken)?;
-            let distance = match opening.best_at {
-                Some(best) if best.rack == stock.site.rack => 0,
-                Some(best) if best.region == stock.site.region => 1,
+    fn best_first(&self, opening: &OpenPosition<'_>) -> Vec<usize> {
+        let rate = |(index, pool): (usize, &RackPool<'a>)| {
+            let next = pool.free.get(pool.taken)?;
+            let distance = match opening.preferred_site {
+                Some(best) if best.rack == pool.site.rack => 0,
+                Some(best) if best.region == pool.site.region => 1,
                 Some(_) => 2,
                 None => 0,
             };
-            let crowd = self.ring.crowd(opening.position, stock.site);
-            Some(((next.is_quarantined, distance, crowd, next.turn), index))
+            let colocated = self.ring.colocated_counts(opening.position, pool.site);
+            Some(((next.is_quarantined, distance, colocated, next.rank), index))
         };
-        let mut rated: Vec<_> = self.stocks.iter().enumerate().filter_map(rate).collect();
+        let mut rated: Vec<_> = self.pools.iter().enumerate().filter_map(rate).collect();
         rated.sort_unstable();
         rated.into_iter().map(|(_, index)| index).collect()
     }
 
-    fn leads_on(&mut self, position: usize) -> bool {
+    fn can_reach_goal(&mut self, position: usize) -> bool {
         if self.goal == Spread::ANY {
             return true;
         }
-        let looks = self.ring.quorums_of_one() * self.ring.write_quorum;
-        self.patience = self.patience.saturating_sub(looks);
-        self.patience > 0 && self.ring.covers_at(position, self.goal)
+        let cost = self.ring.quorums_per_position() * self.ring.write_quorum;
+        self.budget = self.budget.saturating_sub(cost);
+        self.budget > 0 && self.ring.covers_at(position, self.goal)
     }
 }

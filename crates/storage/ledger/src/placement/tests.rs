@@ -11,24 +11,24 @@ use super::*;
 
 /// A test bookie, written as its location: `a` is in `/a`, `w1` in `/w/1`, and `-` has no configured rack. A trailing
 /// `!` means that it is quarantined.
-struct Standing {
+struct TestBookie {
     bookie: BookieId,
     at: Location,
     is_quarantined: bool,
 }
 
-fn standing(places: &str, policy: &Policy) -> Vec<Standing> {
+fn parse_bookies(places: &str, policy: &Policy) -> Vec<TestBookie> {
     let standing = |(number, text): (usize, &str)| {
         let place = text.trim_end_matches('!');
         let path: String = place.chars().flat_map(|part| ['/', part]).collect();
         let at = if place == "-" { policy.default_location().clone() } else { Location::parse(&path).unwrap() };
-        Standing { bookie: BookieId(format!("{text}:{number}")), at, is_quarantined: text != place }
+        TestBookie { bookie: BookieId(format!("{text}:{number}")), at, is_quarantined: text != place }
     };
     places.split_whitespace().enumerate().map(standing).collect()
 }
 
-fn candidates(standing: &[Standing]) -> Vec<Candidate<'_>> {
-    let known = standing.iter().map(|Standing { bookie, at, is_quarantined }| (bookie, at, *is_quarantined));
+fn candidates(standing: &[TestBookie]) -> Vec<Candidate<'_>> {
+    let known = standing.iter().map(|TestBookie { bookie, at, is_quarantined }| (bookie, at, *is_quarantined));
     known.map(|(bookie, at, is_quarantined)| Candidate { bookie, at, is_quarantined }).collect()
 }
 
@@ -60,7 +60,7 @@ fn outcomes(choose: impl Fn(&mut StdRng) -> Result<Placed, NotEnoughBookies>) ->
 
 /// `size` is the ensemble size and the write quorum.
 fn check_new(policy: &Policy, size: (usize, usize), own: Option<&str>, from: &str, expected: &str) {
-    let (standing, own) = (standing(from, policy), own.map(|own| Location::parse(own).unwrap()));
+    let (standing, own) = (parse_bookies(from, policy), own.map(|own| Location::parse(own).unwrap()));
     let placement = Placement {
         policy,
         quorums: quorums(size.0, size.1),
@@ -74,9 +74,9 @@ fn check_new(policy: &Policy, size: (usize, usize), own: Option<&str>, from: &st
 
 /// Replaces the bookie at `position` in `ensemble`. All bookies of the ensemble are still candidates; those in `/x` are
 /// excluded.
-fn check_successor(policy: &Policy, write: usize, ensemble: &str, position: usize, from: &str, expected: &str) {
-    let (members, standing) = (standing(ensemble, policy), standing(&format!("{ensemble} {from}"), policy));
-    let members: Vec<_> = members.iter().map(|Standing { bookie, at, .. }| (bookie, at)).collect();
+fn check_replacement(policy: &Policy, write: usize, ensemble: &str, position: usize, from: &str, expected: &str) {
+    let (members, standing) = (parse_bookies(ensemble, policy), parse_bookies(&format!("{ensemble} {from}"), policy));
+    let members: Vec<_> = members.iter().map(|TestBookie { bookie, at, .. }| (bookie, at)).collect();
     let placement = Placement {
         policy,
         quorums: quorums(members.len(), write),
@@ -84,7 +84,7 @@ fn check_successor(policy: &Policy, write: usize, ensemble: &str, position: usiz
         excluded: &standing.iter().filter(|other| other.at.rack() == "/x").map(|other| other.bookie.clone()).collect(),
         own: None,
     };
-    let found = outcomes(|rng| placement.successor(&members, position, rng));
+    let found = outcomes(|rng| placement.replacement(&members, position, rng));
     assert_eq!(found, expected, "{policy:?} {write} {ensemble} {position} from {from}");
 }
 
@@ -113,7 +113,7 @@ fn racks_are_spread_only_if_there_are_some() {
 }
 
 #[test]
-fn the_first_bookie_is_a_neighbour() {
+fn the_first_bookie_is_close_to_the_writer() {
     check_new(&Policy::default(), (2, 2), Some("/a"), "a a b c", "a b, a c");
     check_new(&Policy::default(), (2, 2), Some("/d"), "a b", "a b, b a");
     check_new(&Policy::Random, (1, 1), Some("/a"), "a b", "a, b");
@@ -156,38 +156,38 @@ fn zones_are_strict_and_have_upgrade_domains() {
 }
 
 #[test]
-fn a_successor_stands_where_the_other_stood_if_that_is_good() {
+fn a_replacement_prefers_the_rack_of_the_failed_bookie() {
     let policy = &Policy::default();
-    check_successor(policy, 2, "a b", 1, "a b c", "b");
-    check_successor(policy, 2, "a x", 1, "a c", "c");
-    check_successor(policy, 2, "a x", 1, "a", "a*");
-    check_successor(policy, 2, "a a", 1, "a b", "b");
-    check_successor(policy, 2, "a x", 1, "", "0 of 1");
+    check_replacement(policy, 2, "a b", 1, "a b c", "b");
+    check_replacement(policy, 2, "a x", 1, "a c", "c");
+    check_replacement(policy, 2, "a x", 1, "a", "a*");
+    check_replacement(policy, 2, "a a", 1, "a b", "b");
+    check_replacement(policy, 2, "a x", 1, "", "0 of 1");
     let regions = &Policy::RegionAware { regions: at_least(2), racks: at_least(2) };
-    check_successor(regions, 2, "w1 e1", 1, "w2 e2 s1", "e2");
+    check_replacement(regions, 2, "w1 e1", 1, "w2 e2 s1", "e2");
 }
 
 #[test]
-fn who_failed_comes_back_if_there_is_no_other_way() {
-    check_successor(&Policy::default(), 2, "a b", 1, "", "b");
-    check_successor(&Policy::default(), 2, "a b", 1, "c", "c");
-    check_successor(&Policy::default(), 2, "a x", 1, "x x", "0 of 1");
+fn a_failed_bookie_is_chosen_again_only_as_a_last_resort() {
+    check_replacement(&Policy::default(), 2, "a b", 1, "", "b");
+    check_replacement(&Policy::default(), 2, "a b", 1, "c", "c");
+    check_replacement(&Policy::default(), 2, "a x", 1, "x x", "0 of 1");
 }
 
 #[test]
-fn an_enforced_minimum_counts_where_something_changes() {
+fn an_enforced_minimum_applies_only_to_changed_write_quorums() {
     let policy = &Policy::RackAware { racks: enforced(2) };
-    check_successor(policy, 2, "a x", 1, "a", "0 of 1");
+    check_replacement(policy, 2, "a x", 1, "a", "0 of 1");
     // The first two bookies already shared a rack.
-    check_successor(policy, 2, "a a b c", 3, "b d", "d*");
+    check_replacement(policy, 2, "a a b c", 3, "b d", "d*");
 }
 
 #[test]
-fn several_successors_at_once() {
+fn several_replacements_at_once() {
     let check = |ensemble: &str, positions: &[usize], from: &str, expected: &str| {
         let policy = &Policy::default();
-        let (members, free) = (standing(ensemble, policy), standing(&format!("{ensemble} {from}"), policy));
-        let members: Vec<_> = members.iter().map(|Standing { bookie, at, .. }| (bookie, at)).collect();
+        let (members, free) = (parse_bookies(ensemble, policy), parse_bookies(&format!("{ensemble} {from}"), policy));
+        let members: Vec<_> = members.iter().map(|TestBookie { bookie, at, .. }| (bookie, at)).collect();
         let placement = Placement {
             policy,
             quorums: quorums(members.len(), 2),
@@ -195,7 +195,7 @@ fn several_successors_at_once() {
             excluded: &members.iter().map(|(bookie, _)| (*bookie).clone()).collect(),
             own: None,
         };
-        let found = outcomes(|rng| placement.successors(&members, positions, rng));
+        let found = outcomes(|rng| placement.replacements(&members, positions, rng));
         assert_eq!(found, expected, "{ensemble} {positions:?} from {from}");
     };
     check("a b c", &[1, 2], "b c d", "b c");
@@ -207,8 +207,8 @@ fn several_successors_at_once() {
 #[test]
 fn an_ensemble_is_improved_by_few_moves() {
     let check = |policy: &Policy, write: usize, ensemble: &str, from: &str, expected: &str| {
-        let (members, free) = (standing(ensemble, policy), standing(&format!("{ensemble} {from}"), policy));
-        let members: Vec<_> = members.iter().map(|Standing { bookie, at, .. }| (bookie, at)).collect();
+        let (members, free) = (parse_bookies(ensemble, policy), parse_bookies(&format!("{ensemble} {from}"), policy));
+        let members: Vec<_> = members.iter().map(|TestBookie { bookie, at, .. }| (bookie, at)).collect();
         let placement = Placement {
             policy,
             quorums: quorums(members.len(), write),
@@ -243,7 +243,7 @@ fn an_ensemble_is_improved_by_few_moves() {
 #[test]
 fn how_well_an_ensemble_is_spread() {
     let check = |policy: &Policy, write: usize, ensemble: &str, expected: Adherence| {
-        let standing = standing(ensemble, policy);
+        let standing = parse_bookies(ensemble, policy);
         let at: Vec<&Location> = standing.iter().map(|standing| &standing.at).collect();
         assert_eq!(policy.adherence(write, &at), expected, "{policy:?} {write} {ensemble}");
     };
@@ -345,8 +345,11 @@ impl Case {
             own: None,
         };
         let rng = &mut StdRng::seed_from_u64(self.seed);
-        let result =
-            if members.is_empty() { placement.new_ensemble(rng) } else { placement.successor(&members, open[0], rng) };
+        let result = if members.is_empty() {
+            placement.new_ensemble(rng)
+        } else {
+            placement.replacement(&members, open[0], rng)
+        };
 
         let anywhere = &self.places[0];
         let mut ensemble: Vec<_> = (0..self.size).map(|i| members.get(i).map_or(anywhere, |(_, at)| at)).collect();

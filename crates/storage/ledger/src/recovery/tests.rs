@@ -55,7 +55,7 @@ fn only_proof_of_absence_is_an_end() {
 
 /// The ledger's length is that of the last readable entry.
 #[test]
-fn what_everybody_lost_stays_in_the_ledger() {
+fn an_entry_lost_on_all_bookies_stays_in_the_ledger() {
     let one = |bookie, expected| check((1, 1, 1), 0, [bookie], expected);
     one("0 1 2X", "lost 2 end 2 20");
     one("0 1 2X 3X", "lost 2 lost 3 end 3 20");
@@ -123,7 +123,7 @@ fn two_of_three() {
 }
 
 #[test]
-fn later_segments_start_behind_what_is_confirmed() {
+fn later_segments_start_after_the_confirmed_entries() {
     let check = |bookie, expected| check((1, 1, 1), 5, [bookie], expected);
     check("5 6", "end 6 70");
     // This segment is empty, so the end is in the previous one (served by the same bookie here).
@@ -132,7 +132,7 @@ fn later_segments_start_behind_what_is_confirmed() {
 }
 
 #[test]
-fn others_take_what_bookies_do_not() {
+fn bookies_that_refuse_recovered_entries_are_replaced() {
     let check = |bookies: [&str; 2], spares, expected| check_with_spares((2, 2, 2), 0, bookies, spares, expected);
     check(["0 1", "?"], 1, "b<0 b<<0 b<<1 end 1 20");
     check(["0 1 2", "0 1 w"], 1, "b<2 b<<2 end 2 30");
@@ -142,7 +142,7 @@ fn others_take_what_bookies_do_not() {
 }
 
 #[test]
-fn nobody_waits_for_a_bookie_that_hangs() {
+fn recovery_does_not_wait_for_a_bookie_that_hangs() {
     let check = |bookies: [&str; 3], expected| check((3, 3, 2), 0, bookies, expected);
     check(["0 1", "0 1", "h"], "c<0 c<1 end 1 20");
     check(["h", "0 1", "0"], "a<0 c<1 a<1 end 1 20");
@@ -152,7 +152,7 @@ fn nobody_waits_for_a_bookie_that_hangs() {
 /// Bookie c does not know yet that the ledger is fenced, so its lack of an entry proves nothing: it would still accept
 /// the entry from the writer, which already has the ack of a.
 #[test]
-fn only_who_is_fenced_proves_an_absence() {
+fn only_a_fenced_bookie_proves_an_absence() {
     check((3, 3, 2), 0, ["0 1", "0", "l"], "c<0 end 0 10");
     check((3, 3, 2), 0, ["0 1X", "0", "0 l"], "end 0 10");
 }
@@ -241,7 +241,7 @@ struct FakeBookie {
     lost_state: bool,
     read_only: bool,
     /// Number of fence requests that fail before one succeeds.
-    deaf_to: usize,
+    fences_to_fail: usize,
     is_fenced: bool,
 }
 
@@ -255,7 +255,7 @@ impl FakeBookie {
                 ("h", _) => bookie.hangs = true,
                 ("u", _) => bookie.lost_state = true,
                 ("w", _) => bookie.read_only = true,
-                ("l", _) => bookie.deaf_to = 1,
+                ("l", _) => bookie.fences_to_fail = 1,
                 (_, Some('X')) => bookie.unreadable.push(number(&word[..1])),
                 (_, Some('D')) => bookie.doubtful_from = Some(number(&word[..1])),
                 (_, Some('B')) => bookie.wrong.push(number(&word[..1])),
@@ -267,8 +267,8 @@ impl FakeBookie {
     }
 
     fn fence(&mut self) -> Result<Fenced, BookieError> {
-        if self.silent || self.deaf_to > 0 {
-            self.deaf_to = self.deaf_to.saturating_sub(1);
+        if self.silent || self.fences_to_fail > 0 {
+            self.fences_to_fail = self.fences_to_fail.saturating_sub(1);
             return Err(BookieError::Gone { ledger: LEDGER });
         }
         self.is_fenced = true;
@@ -290,7 +290,7 @@ impl FakeBookie {
         }
         if self.unreadable.contains(&entry.0) {
             let (file, detail) = ("segment".into(), "checksum".into());
-            return Err(BookieError::Damaged { ledger: LEDGER, entry, file, offset: 0, detail });
+            return Err(BookieError::Corrupt { ledger: LEDGER, entry, file, offset: 0, detail });
         }
         if self.wrong.contains(&entry.0) {
             let mut bytes = entry_bytes(entry.0).to_vec();
@@ -349,7 +349,7 @@ fn entry_bytes(entry: i64) -> Bytes {
 }
 
 #[test]
-fn an_answer_counts_once_and_in_time() {
+fn duplicate_and_late_responses_are_ignored() {
     let quorums = Quorums::new(3, 3, 2).expect("valid");
     let mut out = Vec::new();
     let mut recovery = Recovery::new(LEDGER, quorums, EntryId(0), digester(), MasterKey::from_password(b""), &mut out);

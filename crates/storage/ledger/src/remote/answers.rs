@@ -10,7 +10,12 @@ use bytes::Bytes;
 const COPIED_BYTES: usize = 16 << 10;
 
 /// Maps the status of a write request. After an unclear status, the data may have been written.
-pub(super) fn adding(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<str>) -> Result<(), BookieError> {
+pub(super) fn check_write_status(
+    ledger: LedgerId,
+    entry: EntryId,
+    status: Status,
+    at: &Arc<str>,
+) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
         Err(detail) => Err(BookieError::WriteFailed { ledger, file: at.clone(), detail }),
@@ -18,7 +23,12 @@ pub(super) fn adding(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<
 }
 
 /// Maps the status of a read request.
-pub(super) fn reading(ledger: LedgerId, entry: EntryId, status: Status, at: &Arc<str>) -> Result<(), BookieError> {
+pub(super) fn check_read_status(
+    ledger: LedgerId,
+    entry: EntryId,
+    status: Status,
+    at: &Arc<str>,
+) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
         Err(detail) => Err(BookieError::ReadFailed { ledger, file: at.clone(), detail }),
@@ -47,7 +57,7 @@ fn common(ledger: LedgerId, entry: EntryId, status: Status) -> Result<Result<(),
     }))
 }
 
-pub(super) fn dense(entry: Bytes) -> Bytes {
+pub(super) fn copy_if_small(entry: Bytes) -> Bytes {
     if entry.len() <= COPIED_BYTES { Bytes::copy_from_slice(&entry) } else { entry }
 }
 
@@ -58,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_to_do_about_an_answer() {
+    fn each_status_maps_to_a_remedy() {
         let (ledger, entry, at) = (LedgerId(1), EntryId(2), Arc::from("a:1"));
         for (status, add, read) in [
             (Status::NoLedger, Remedy::RetryElsewhere, Remedy::RetryElsewhere),
@@ -68,12 +78,12 @@ mod tests {
             (Status::Io, Remedy::OutcomeUnknown, Remedy::RetryElsewhere),
             (Status::Other(999), Remedy::OutcomeUnknown, Remedy::RetryElsewhere),
         ] {
-            assert_eq!(adding(ledger, entry, status, &at).unwrap_err().remedy(), add, "{status:?}");
-            let error = reading(ledger, entry, status, &at).unwrap_err();
+            assert_eq!(check_write_status(ledger, entry, status, &at).unwrap_err().remedy(), add, "{status:?}");
+            let error = check_read_status(ledger, entry, status, &at).unwrap_err();
             assert_eq!(error.remedy(), read, "{status:?}");
             assert_eq!(error.proves_absence(), status == Status::NoLedger, "{status:?}");
         }
-        assert!(reading(ledger, entry, Status::NoEntry, &at).unwrap_err().proves_absence());
-        assert_eq!(adding(ledger, entry, Status::Ok, &at), Ok(()));
+        assert!(check_read_status(ledger, entry, Status::NoEntry, &at).unwrap_err().proves_absence());
+        assert_eq!(check_write_status(ledger, entry, Status::Ok, &at), Ok(()));
     }
 }

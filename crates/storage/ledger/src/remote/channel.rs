@@ -10,14 +10,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::answers::adding;
+use super::answers::check_write_status;
 use super::connection;
 use super::pending::{AddInFlight, InFlight, Key, Pending, Waiter};
-use super::{Place, Protocol, RemoteConfig};
+use super::{AddressSource, Protocol, RemoteConfig};
 
 /// Why a request got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Lost {
+pub(super) enum RequestError {
     /// The request was not sent because too many bytes are in flight.
     Full,
     /// The connection broke or could not be opened, or the request timed out. The outcome is unknown.
@@ -26,12 +26,12 @@ pub(super) enum Lost {
     NoSuchRequest(&'static str),
 }
 
-impl Lost {
+impl RequestError {
     pub(super) fn into_error(self, ledger: LedgerId) -> BookieError {
         match self {
-            Lost::Full => BookieError::TooManyRequests { ledger },
-            Lost::Gone => BookieError::Gone { ledger },
-            Lost::NoSuchRequest(what) => BookieError::BadRequest { ledger, detail: what.into() },
+            RequestError::Full => BookieError::TooManyRequests { ledger },
+            RequestError::Gone => BookieError::Gone { ledger },
+            RequestError::NoSuchRequest(what) => BookieError::BadRequest { ledger, detail: what.into() },
         }
     }
 }
@@ -43,7 +43,7 @@ pub(super) struct Channel {
 
 /// State shared between the handle and the connection's task.
 pub(super) struct Shared {
-    pub(super) place: Arc<Place>,
+    pub(super) source: Arc<AddressSource>,
     /// The bookie's name in errors and logs.
     pub(super) name: Arc<str>,
     pub(super) protocol: Protocol,
@@ -56,7 +56,7 @@ pub(super) struct Shared {
 
 #[derive(Default)]
 struct State {
-    life: Life,
+    status: ConnectionStatus,
     /// Number of consecutive failed connection attempts.
     failures: u32,
     is_dropped: bool,
@@ -66,19 +66,24 @@ struct State {
 }
 
 #[derive(Default, PartialEq)]
-enum Life {
+enum ConnectionStatus {
     #[default]
     Closed,
     /// A connection attempt failed, and no other is made before this time.
-    Pausing(Instant),
+    BackingOff(Instant),
     /// A task is connecting or serving the connection. Requests wait for it in `output`.
     Served,
 }
 
 impl Channel {
-    pub(super) fn new(place: Arc<Place>, protocol: Protocol, config: RemoteConfig, runtime: Handle) -> Channel {
-        let (name, state, wake) = (place.name(), Mutex::default(), Notify::new());
-        Channel { shared: Arc::new(Shared { place, name, protocol, config, runtime, state, wake }) }
+    pub(super) fn new(
+        source: Arc<AddressSource>,
+        protocol: Protocol,
+        config: RemoteConfig,
+        runtime: Handle,
+    ) -> Channel {
+        let (name, state, wake) = (source.name(), Mutex::default(), Notify::new());
+        Channel { shared: Arc::new(Shared { source, name, protocol, config, runtime, state, wake }) }
     }
 
     /// Submits a request and returns a future for the response. The request is queued when this returns, not when the
@@ -88,10 +93,10 @@ impl Channel {
         priority: u32,
         request: Request,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Response, Lost>> + Send + use<> {
+    ) -> impl Future<Output = Result<Response, RequestError>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
         self.shared.post(priority, request, Waiter::Reply(sender), timeout);
-        async move { receiver.await.unwrap_or(Err(Lost::Gone)) }
+        async move { receiver.await.unwrap_or(Err(RequestError::Gone)) }
     }
 
     pub(super) fn add(&self, priority: u32, request: Request, add: AddInFlight, timeout: Duration) {
@@ -108,7 +113,7 @@ impl Drop for Channel {
 
 impl Shared {
     fn post(self: &Arc<Self>, priority: u32, request: Request, waiter: Waiter, timeout: Duration) {
-        match self.take_in(priority, request, waiter, timeout) {
+        match self.enqueue(priority, request, waiter, timeout) {
             Ok(()) => self.wake.notify_one(),
             // The lock is released here, because a sink runs the caller's code.
             Err((waiter, lost)) => finish(vec![(waiter, Err(lost))], &self.name),
@@ -116,20 +121,20 @@ impl Shared {
     }
 
     /// Appends the request to the output, and spawns the connection's task if none is running.
-    fn take_in(
+    fn enqueue(
         self: &Arc<Self>,
         priority: u32,
         request: Request,
         waiter: Waiter,
         timeout: Duration,
-    ) -> Result<(), (Waiter, Lost)> {
+    ) -> Result<(), (Waiter, RequestError)> {
         let now = Instant::now();
         let mut state = self.state.lock();
-        match state.life {
-            Life::Served => {}
-            Life::Pausing(until) if now < until => return Err((waiter, Lost::Gone)),
-            Life::Pausing(_) | Life::Closed => {
-                state.life = Life::Served;
+        match state.status {
+            ConnectionStatus::Served => {}
+            ConnectionStatus::BackingOff(until) if now < until => return Err((waiter, RequestError::Gone)),
+            ConnectionStatus::BackingOff(_) | ConnectionStatus::Closed => {
+                state.status = ConnectionStatus::Served;
                 self.runtime.spawn(connection::serve(self.clone()));
             }
         }
@@ -137,7 +142,7 @@ impl Shared {
             && state.pending.add_bytes() > 0
             && state.pending.add_bytes() + add.body.len() > self.config.max_add_bytes
         {
-            return Err((waiter, Lost::Full));
+            return Err((waiter, RequestError::Full));
         }
         let envelope = match self.protocol {
             Protocol::V2 => Envelope::V2,
@@ -147,11 +152,11 @@ impl Shared {
             }
         };
         let Some(key) = Key::of_request(envelope, &request) else {
-            return Err((waiter, Lost::NoSuchRequest("the request needs protocol version 3")));
+            return Err((waiter, RequestError::NoSuchRequest("the request needs protocol version 3")));
         };
         let frame = RequestFrame { envelope, priority, request };
         if let Err(error) = encode_request(&frame, &mut state.output) {
-            return Err((waiter, Lost::NoSuchRequest(error.what)));
+            return Err((waiter, RequestError::NoSuchRequest(error.what)));
         }
         state.pending.insert(key, InFlight { waiter, deadline: now + timeout });
         Ok(())
@@ -182,9 +187,9 @@ impl Shared {
         finish(served, &self.name);
     }
 
-    pub(super) fn give_up_late(&self, now: Instant) {
+    pub(super) fn fail_timed_out(&self, now: Instant) {
         let late = self.state.lock().pending.expired(now);
-        finish(late.into_iter().map(|request| (request.waiter, Err(Lost::Gone))).collect(), &self.name);
+        finish(late.into_iter().map(|request| (request.waiter, Err(RequestError::Gone))).collect(), &self.name);
     }
 
     /// Records that the connection closed or could not be opened, and fails all outstanding requests.
@@ -192,19 +197,19 @@ impl Shared {
         let lost = {
             let mut state = self.state.lock();
             state.output = Output::default();
-            state.life = Life::Closed;
+            state.status = ConnectionStatus::Closed;
             if !was_connected {
                 state.failures += 1;
-                state.life = Life::Pausing(now + self.config.pause_after(state.failures));
+                state.status = ConnectionStatus::BackingOff(now + self.config.pause_after(state.failures));
             }
             state.pending.drain()
         };
-        finish(lost.into_iter().map(|request| (request.waiter, Err(Lost::Gone))).collect(), &self.name);
+        finish(lost.into_iter().map(|request| (request.waiter, Err(RequestError::Gone))).collect(), &self.name);
     }
 }
 
 /// Delivers results to their waiters. Consecutive adds with the same sink are delivered in one call.
-fn finish(ended: Vec<(Waiter, Result<Response, Lost>)>, name: &Arc<str>) {
+fn finish(ended: Vec<(Waiter, Result<Response, RequestError>)>, name: &Arc<str>) {
     let mut batch: Vec<AddDone> = Vec::new();
     let mut batch_sink = None;
     for (waiter, result) in ended {
@@ -213,9 +218,9 @@ fn finish(ended: Vec<(Waiter, Result<Response, Lost>)>, name: &Arc<str>) {
                 // The send fails only if the caller no longer waits.
                 let _ = sender.send(result);
             }
-            Waiter::Add(AddInFlight { ledger, entry, owner, seat, body, sink }) => {
+            Waiter::Add(AddInFlight { ledger, entry, owner, slot, body, sink }) => {
                 let result = match result {
-                    Ok(response) => adding(ledger, entry, response.status(), name).map(|()| body),
+                    Ok(response) => check_write_status(ledger, entry, response.status(), name).map(|()| body),
                     Err(lost) => Err(lost.into_error(ledger)),
                 };
                 match &batch_sink {
@@ -226,7 +231,7 @@ fn finish(ended: Vec<(Waiter, Result<Response, Lost>)>, name: &Arc<str>) {
                         }
                     }
                 }
-                batch.push(AddDone { ledger, entry, owner, seat, result });
+                batch.push(AddDone { ledger, entry, owner, slot, result });
             }
         }
     }

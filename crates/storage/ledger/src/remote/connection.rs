@@ -20,7 +20,7 @@ const READ_BYTES: usize = 64 << 10;
 /// Maximum number of slices in one vectored write.
 const SLICES: usize = 64;
 /// Interval between checks for requests that have timed out.
-const LOOK_FOR_LATE: Duration = Duration::from_millis(500);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Connects to the bookie and serves the connection until it closes.
 pub(super) async fn serve(shared: Arc<Shared>) {
@@ -59,7 +59,7 @@ enum Stream {
 }
 
 async fn connect(shared: &Shared) -> io::Result<Stream> {
-    let address = shared.place.address().await?;
+    let address = shared.source.address().await?;
     let stream = TcpStream::connect(&*address).await?;
     stream.set_nodelay(true)?;
     match &shared.config.tls {
@@ -74,7 +74,7 @@ async fn serve_halves(shared: &Shared, read: impl AsyncRead + Unpin, write: impl
     tokio::select! {
         error = receive(shared, read) => error,
         error = send(shared, write) => error,
-        error = give_up_late(shared) => error,
+        error = enforce_timeouts(shared) => error,
     }
 }
 
@@ -97,7 +97,7 @@ async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error
         if let Some(error) = broken {
             return io::Error::new(ErrorKind::InvalidData, error);
         }
-        make_room_for_frame(&cutter, &mut buffer);
+        reserve_for_frame(&cutter, &mut buffer);
     }
 }
 
@@ -117,7 +117,7 @@ fn take_frames(
 
 /// Reserves the rest of a partly received frame, so that the buffer grows to the frame's size rather than to twice
 /// that.
-fn make_room_for_frame(cutter: &FrameCutter, buffer: &mut BytesMut) {
+fn reserve_for_frame(cutter: &FrameCutter, buffer: &mut BytesMut) {
     if let Ok(Some(frame_bytes)) = cutter.front_len(buffer) {
         buffer.reserve(frame_bytes.saturating_sub(buffer.len()));
     }
@@ -150,11 +150,11 @@ async fn send(shared: &Shared, mut write: impl AsyncWrite + Unpin) -> io::Error 
     }
 }
 
-async fn give_up_late(shared: &Shared) -> io::Error {
-    let mut ticks = interval(LOOK_FOR_LATE);
+async fn enforce_timeouts(shared: &Shared) -> io::Error {
+    let mut ticks = interval(TIMEOUT_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        shared.give_up_late(Instant::now());
+        shared.fail_timed_out(Instant::now());
     }
 }

@@ -35,11 +35,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub use self::config::{Protocol, RemoteConfig};
-pub(crate) use self::resolve::{Place, Registration};
+pub(crate) use self::resolve::{AddressSource, Registration};
 pub use self::resolve::{ResolveError, resolve};
 pub use self::tls::{ClientTls, RemoteTlsFiles, TlsError};
 
-use self::answers::{adding, dense, reading};
+use self::answers::{check_read_status, check_write_status, copy_if_small};
 use self::channel::Channel;
 use self::pending::AddInFlight;
 use crate::{BookieAccess, ExplicitLac};
@@ -69,14 +69,14 @@ impl RemoteBookie {
     /// Creates a client for the bookie at `address` (`host:port`). Connections are opened on the first request and run
     /// on `runtime`.
     pub fn new(address: &str, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
-        RemoteBookie::at(Place::Fixed(address.into()), config, runtime)
+        RemoteBookie::with_address_source(AddressSource::Fixed(address.into()), config, runtime)
     }
 
     /// Like [`Self::new`], but `source` supplies the bookie's current address for each new connection.
-    pub(crate) fn at(place: Place, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
-        let (name, place) = (place.name(), Arc::new(place));
+    pub(crate) fn with_address_source(source: AddressSource, config: RemoteConfig, runtime: &Handle) -> RemoteBookie {
+        let (name, source) = (source.name(), Arc::new(source));
         let config = config.checked();
-        let open = |protocol| Channel::new(place.clone(), protocol, config.clone(), runtime.clone());
+        let open = |protocol| Channel::new(source.clone(), protocol, config.clone(), runtime.clone());
         RemoteBookie {
             channels: (0..config.channels).map(|_| open(config.protocol)).collect(),
             v3: (config.protocol == Protocol::V2).then(|| open(Protocol::V3)),
@@ -92,7 +92,7 @@ impl RemoteBookie {
     pub async fn force(&self, ledger: LedgerId) -> Result<(), BookieError> {
         let timeout = self.config.add_timeout;
         let response = self.ask(self.v3(ledger), ledger, 0, Request::ForceLedger { ledger }, timeout).await?;
-        adding(ledger, EntryId::NONE, response.status(), &self.name)
+        check_write_status(ledger, EntryId::NONE, response.status(), &self.name)
     }
 
     /// Lists the entries of the ledger that the bookie holds. A Java bookie with `DbLedgerStorage` never answers this
@@ -100,11 +100,11 @@ impl RemoteBookie {
     pub async fn list_entries(&self, ledger: LedgerId) -> Result<Availability, BookieError> {
         let request = Request::ListEntries { ledger };
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
-        reading(ledger, EntryId::NONE, response.status(), &self.name)?;
+        check_read_status(ledger, EntryId::NONE, response.status(), &self.name)?;
         let Response::ListEntries { entries: Some(entries), .. } = response else {
-            return Err(self.strange(ledger, "the response contains no entry list"));
+            return Err(self.protocol_error(ledger, "the response contains no entry list"));
         };
-        Availability::decode(&entries).map_err(|error| self.strange(ledger, &error.to_string()))
+        Availability::decode(&entries).map_err(|error| self.protocol_error(ledger, &error.to_string()))
     }
 
     /// Returns the total and free bytes of the bookie's ledger disks.
@@ -113,10 +113,10 @@ impl RemoteBookie {
         let ledger = LedgerId(0);
         let request = Request::BookieInfo(InfoRequest { total_disk: true, free_disk: true });
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
-        reading(ledger, EntryId::NONE, response.status(), &self.name)?;
+        check_read_status(ledger, EntryId::NONE, response.status(), &self.name)?;
         match response {
             Response::BookieInfo { info, .. } => Ok(info),
-            _ => Err(self.strange(ledger, "the response has an unexpected type")),
+            _ => Err(self.protocol_error(ledger, "the response has an unexpected type")),
         }
     }
 
@@ -146,13 +146,13 @@ impl RemoteBookie {
             fence: None,
         });
         let response = self.ask(self.channel(ledger), ledger, 0, request, self.config.read_timeout).await?;
-        reading(ledger, first, response.status(), &self.name)?;
+        check_read_status(ledger, first, response.status(), &self.name)?;
         match response {
             // An empty response, or more entries than requested, violates the protocol.
             Response::BatchRead { entries, .. } if (1..=count as usize).contains(&entries.len()) => {
-                Ok(entries.into_iter().map(dense).collect())
+                Ok(entries.into_iter().map(copy_if_small).collect())
             }
-            _ => Err(self.strange(ledger, "the response contains no entries or more than requested")),
+            _ => Err(self.protocol_error(ledger, "the response contains no entries or more than requested")),
         }
     }
 
@@ -200,10 +200,10 @@ impl RemoteBookie {
     }
 
     fn entry_of(&self, ledger: LedgerId, entry: EntryId, response: Response) -> Result<Bytes, BookieError> {
-        reading(ledger, entry, response.status(), &self.name)?;
+        check_read_status(ledger, entry, response.status(), &self.name)?;
         match response {
-            Response::Read { body: Some(body), .. } => Ok(dense(body)),
-            _ => Err(self.strange(ledger, "the response contains no entry")),
+            Response::Read { body: Some(body), .. } => Ok(copy_if_small(body)),
+            _ => Err(self.protocol_error(ledger, "the response contains no entry")),
         }
     }
 
@@ -227,13 +227,13 @@ impl RemoteBookie {
     }
 
     /// Waits until the budget for read responses has capacity for `bytes`.
-    async fn room_for(&self, bytes: usize) -> SemaphorePermit<'_> {
+    async fn reserve_read_bytes(&self, bytes: usize) -> SemaphorePermit<'_> {
         let share = kib(bytes.min(self.config.max_frame_bytes)).min(kib(self.config.max_read_bytes));
         self.reads.acquire_many(share).await.expect("the semaphore is never closed")
     }
 
     /// Builds the error for a response that violates the protocol.
-    fn strange(&self, ledger: LedgerId, what: &str) -> BookieError {
+    fn protocol_error(&self, ledger: LedgerId, what: &str) -> BookieError {
         BookieError::ReadFailed { ledger, file: self.name.clone(), detail: what.into() }
     }
 }
@@ -246,14 +246,14 @@ fn kib(bytes: usize) -> u32 {
 impl BookieAccess for RemoteBookie {
     /// An add that exceeds [`RemoteConfig::max_add_bytes`] is not sent and fails with [`BookieError::TooManyRequests`].
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        let AddOp { ledger, entry, key, recovery, bytes, owner, seat } = op;
+        let AddOp { ledger, entry, key, recovery, bytes, owner, slot } = op;
         // One contiguous buffer is both sent and returned to the sink. An entry that is already contiguous is not
         // copied.
         let body = if bytes.head().is_empty() { bytes.payload().clone() } else { bytes.to_bytes() };
         let priority = if recovery { HIGH_PRIORITY } else { 0 };
         let request =
             Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, body: body.clone() });
-        let add = AddInFlight { ledger, entry, owner, seat, body, sink: sink.clone() };
+        let add = AddInFlight { ledger, entry, owner, slot, body, sink: sink.clone() };
         self.channel(ledger).add(priority, request, add, self.config.add_timeout);
     }
 
@@ -264,7 +264,7 @@ impl BookieAccess for RemoteBookie {
         last: EntryId,
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
-        let _room = self.room_for(max_bytes).await;
+        let _permit = self.reserve_read_bytes(max_bytes).await;
         let count = i32::try_from(last.0 - first.0 + 1).unwrap_or(i32::MAX);
         if count > 1 && self.reads_batches.load(Ordering::Relaxed) {
             match self.read_batch(ledger, first, count, max_bytes).await {
@@ -284,10 +284,10 @@ impl BookieAccess for RemoteBookie {
         let how = ReadAs::Fence(Fence { key: Some(key) });
         let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how });
         let response = self.ask(self.v3(ledger), ledger, HIGH_PRIORITY, request, self.config.read_timeout).await?;
-        let body = match reading(ledger, EntryId::NONE, response.status(), &self.name) {
+        let body = match check_read_status(ledger, EntryId::NONE, response.status(), &self.name) {
             Ok(()) => match response {
-                Response::Read { body: Some(body), .. } => dense(body),
-                _ => return Err(self.strange(ledger, "the response contains no entry")),
+                Response::Read { body: Some(body), .. } => copy_if_small(body),
+                _ => return Err(self.protocol_error(ledger, "the response contains no entry")),
             },
             // A Java bookie reports an absence before its fence is durable. A force makes the journalled fence durable.
             Err(error) if error.proves_absence() => {
@@ -296,18 +296,18 @@ impl BookieAccess for RemoteBookie {
             }
             Err(error) => return Err(error),
         };
-        let header = EntryHeader::decode(&body).map_err(|error| self.strange(ledger, &error.to_string()))?;
+        let header = EntryHeader::decode(&body).map_err(|error| self.protocol_error(ledger, &error.to_string()))?;
         Ok(Fenced { last_add_confirmed: header.last_add_confirmed, last_entry: Some(body) })
     }
 
     async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
         let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how: ReadAs::Plain });
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
-        reading(ledger, EntryId::NONE, response.status(), &self.name)?;
+        check_read_status(ledger, EntryId::NONE, response.status(), &self.name)?;
         let Response::Read { max_lac, body: Some(body), .. } = response else {
-            return Err(self.strange(ledger, "the response contains no entry"));
+            return Err(self.protocol_error(ledger, "the response contains no entry"));
         };
-        let header = EntryHeader::decode(&body).map_err(|error| self.strange(ledger, &error.to_string()))?;
+        let header = EntryHeader::decode(&body).map_err(|error| self.protocol_error(ledger, &error.to_string()))?;
         Ok(header.last_add_confirmed.max(max_lac.unwrap_or(EntryId::NONE)))
     }
 
@@ -320,12 +320,12 @@ impl BookieAccess for RemoteBookie {
         let timeout_ms = Some(i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX));
         let how = ReadAs::LongPoll(LongPoll { previous_lac: previous, timeout_ms, piggyback: true });
         let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how });
-        let patience = self.config.read_timeout.saturating_add(timeout);
-        let response = self.ask(self.v3(ledger), ledger, 0, request, patience).await?;
-        reading(ledger, previous.next(), response.status(), &self.name)?;
+        let request_timeout = self.config.read_timeout.saturating_add(timeout);
+        let response = self.ask(self.v3(ledger), ledger, 0, request, request_timeout).await?;
+        check_read_status(ledger, previous.next(), response.status(), &self.name)?;
         match response {
-            Response::Read { max_lac, body, .. } => Ok((max_lac.unwrap_or(previous), body.map(dense))),
-            _ => Err(self.strange(ledger, "the response has an unexpected type")),
+            Response::Read { max_lac, body, .. } => Ok((max_lac.unwrap_or(previous), body.map(copy_if_small))),
+            _ => Err(self.protocol_error(ledger, "the response has an unexpected type")),
         }
     }
 
@@ -333,7 +333,7 @@ impl BookieAccess for RemoteBookie {
         let ExplicitLac { ledger, key, lac, body } = lac;
         let request = Request::WriteLac(WriteLacRequest { ledger, lac, key, body });
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.add_timeout).await?;
-        adding(ledger, EntryId::NONE, response.status(), &self.name)
+        check_write_status(ledger, EntryId::NONE, response.status(), &self.name)
     }
 
     /// Does nothing: a remote bookie detects deleted ledgers through the metadata store.

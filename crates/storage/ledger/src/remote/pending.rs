@@ -8,12 +8,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bookkeeper_proto::wire::{Envelope, Request, Response};
-use bookkeeper_proto::{AddSink, EntryId, LedgerId, Seat};
+use bookkeeper_proto::{AddSink, EnsembleSlotId, EntryId, LedgerId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::channel::Lost;
+use super::channel::RequestError;
 
 /// The key that matches a response to its request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -56,7 +56,7 @@ pub(super) struct AddInFlight {
     pub(super) ledger: LedgerId,
     pub(super) entry: EntryId,
     pub(super) owner: u64,
-    pub(super) seat: Seat,
+    pub(super) slot: EnsembleSlotId,
     /// The whole entry.
     pub(super) body: Bytes,
     pub(super) sink: Arc<dyn AddSink>,
@@ -65,7 +65,7 @@ pub(super) struct AddInFlight {
 /// The recipient of a response.
 pub(super) enum Waiter {
     Add(AddInFlight),
-    Reply(oneshot::Sender<Result<Response, Lost>>),
+    Reply(oneshot::Sender<Result<Response, RequestError>>),
 }
 
 pub(super) struct InFlight {
@@ -82,7 +82,7 @@ pub(super) struct Pending {
     first: HashMap<Key, InFlight, rustc_hash::FxBuildHasher>,
     /// Further requests with the same key as one in `first`, oldest first. These are rare, and a well-behaved client
     /// never has them for adds.
-    again: HashMap<Key, VecDeque<InFlight>>,
+    duplicates: HashMap<Key, VecDeque<InFlight>>,
     add_bytes: usize,
 }
 
@@ -98,21 +98,21 @@ impl Pending {
             Entry::Vacant(place) => {
                 place.insert(request);
             }
-            Entry::Occupied(_) => self.again.entry(key).or_default().push_back(request),
+            Entry::Occupied(_) => self.duplicates.entry(key).or_default().push_back(request),
         }
     }
 
     /// Removes the request that a response with this key completes. Returns `None` if it timed out or was never made.
     pub(super) fn answered(&mut self, key: Key) -> Option<InFlight> {
         let request = self.first.remove(&key)?;
-        if !self.again.is_empty()
-            && let Some(others) = self.again.get_mut(&key)
+        if !self.duplicates.is_empty()
+            && let Some(others) = self.duplicates.get_mut(&key)
         {
             if let Some(next) = others.pop_front() {
                 self.first.insert(key, next);
             }
             if others.is_empty() {
-                self.again.remove(&key);
+                self.duplicates.remove(&key);
             }
         }
         self.add_bytes -= bytes_of(&request);
@@ -130,7 +130,7 @@ impl Pending {
     /// Removes and returns all requests.
     pub(super) fn drain(&mut self) -> Vec<InFlight> {
         self.add_bytes = 0;
-        let others = std::mem::take(&mut self.again).into_values().flatten();
+        let others = std::mem::take(&mut self.duplicates).into_values().flatten();
         self.first.drain().map(|(_, request)| request).chain(others).collect()
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     fn add(owner: u64, now: Instant, ms: u64) -> InFlight {
         let body = Bytes::from(vec![0; owner as usize]);
         let (ledger, entry, sink) = (LedgerId(1), EntryId(0), Arc::new(Ignore));
-        let waiter = Waiter::Add(AddInFlight { ledger, entry, owner, seat: Seat(0), body, sink });
+        let waiter = Waiter::Add(AddInFlight { ledger, entry, owner, slot: EnsembleSlotId(0), body, sink });
         InFlight { waiter, deadline: now + Duration::from_millis(ms) }
     }
 
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn any_answer_serves_any_of_equal_requests_and_no_other() {
+    async fn a_response_completes_only_requests_with_its_key() {
         let now = Instant::now();
         let (a, b) = (Key::Read(LedgerId(1), EntryId(7)), Key::Add(LedgerId(1), EntryId(7)));
         let mut pending = Pending::default();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_too_long_is_given_up_and_its_answer_serves_nobody() {
+    async fn a_request_times_out_and_its_late_response_is_ignored() {
         let now = Instant::now();
         let mut pending = Pending::default();
         pending.insert(Key::V3(1), add(1, now, 100));

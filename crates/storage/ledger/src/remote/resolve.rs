@@ -10,7 +10,7 @@ use metadata::{MetadataError, MetadataStore};
 use tokio::time::timeout;
 
 /// How long a connection attempt waits for the metadata store to resolve the bookie's address.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the address of a bookie cannot be resolved.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub async fn resolve(
 }
 
 /// How the address of a bookie is determined for a new connection.
-pub(crate) enum Place {
+pub(crate) enum AddressSource {
     /// A fixed `host:port`.
     Fixed(Arc<str>),
     Registered(Registration),
@@ -61,27 +61,27 @@ pub(crate) struct Registration {
     pub(crate) root: LedgersRoot,
     pub(crate) bookie: BookieId,
     /// Whether the bookie's id is its address, so that it can be reached while the metadata store is unavailable.
-    pub(crate) is_at_its_id: bool,
+    pub(crate) id_is_address: bool,
 }
 
-impl Place {
+impl AddressSource {
     /// The bookie's name in errors and logs.
     pub(super) fn name(&self) -> Arc<str> {
         match self {
-            Place::Fixed(address) => address.clone(),
-            Place::Registered(registration) => registration.bookie.0.as_str().into(),
+            AddressSource::Fixed(address) => address.clone(),
+            AddressSource::Registered(registration) => registration.bookie.0.as_str().into(),
         }
     }
 
     /// Returns the `host:port` for one connection attempt.
     pub(super) async fn address(&self) -> io::Result<Arc<str>> {
-        let Registration { store, root, bookie, is_at_its_id } = match self {
-            Place::Fixed(address) => return Ok(address.clone()),
-            Place::Registered(registration) => registration,
+        let Registration { store, root, bookie, id_is_address } = match self {
+            AddressSource::Fixed(address) => return Ok(address.clone()),
+            AddressSource::Registered(registration) => registration,
         };
-        match timeout(STORE_PATIENCE, resolve(&**store, root, bookie)).await {
+        match timeout(RESOLVE_TIMEOUT, resolve(&**store, root, bookie)).await {
             Ok(Ok((host, port))) => Ok(format!("{host}:{port}").into()),
-            Err(_) | Ok(Err(ResolveError::Metadata { .. })) if *is_at_its_id => Ok(bookie.0.as_str().into()),
+            Err(_) | Ok(Err(ResolveError::Metadata { .. })) if *id_is_address => Ok(bookie.0.as_str().into()),
             Ok(Err(error)) => Err(io::Error::other(error)),
             Err(late) => Err(late.into()),
         }

@@ -1,13 +1,13 @@
 //! Tracks which positions of a writer's ensemble are occupied, vacant or being replaced.
 
-use bookkeeper_proto::{EntryId, Seat};
+use bookkeeper_proto::{EnsembleSlotId, EntryId};
 
 use super::Quorums;
 
 /// The ensemble of a ledger that is being written, by position. Sets of positions are bit masks.
 pub(super) struct Members {
     /// The current or most recent slot of each position.
-    seats: Vec<Seat>,
+    slots: Vec<EnsembleSlotId>,
     /// Positions whose bookie failed and has no replacement yet.
     vacant: u64,
     /// The vacant positions that the ensemble change in progress covers, if there is one.
@@ -16,21 +16,21 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(quorums: Quorums) -> Members {
-        Members { seats: (0..quorums.ensemble() as u32).map(Seat).collect(), vacant: 0, changing: None }
+        Members { slots: (0..quorums.ensemble() as u32).map(EnsembleSlotId).collect(), vacant: 0, changing: None }
     }
 
     /// Returns the slot at a position, or `None` if the position is vacant.
-    pub(super) fn seat_at(&self, position: usize) -> Option<Seat> {
-        (self.vacant & 1 << position == 0).then(|| self.seats[position])
+    pub(super) fn slot_at(&self, position: usize) -> Option<EnsembleSlotId> {
+        (self.vacant & 1 << position == 0).then(|| self.slots[position])
     }
 
     /// Returns the position of a slot, or `None` if its bookie failed or the slot belongs to another ledger.
-    pub(super) fn position_of(&self, seat: Seat) -> Option<usize> {
-        let position = self.seats.iter().position(|member| *member == seat)?;
-        self.seat_at(position).map(|_| position)
+    pub(super) fn position_of(&self, slot: EnsembleSlotId) -> Option<usize> {
+        let position = self.slots.iter().position(|member| *member == slot)?;
+        self.slot_at(position).map(|_| position)
     }
 
-    pub(super) fn has_vacancies(&self) -> bool {
+    pub(super) fn has_failed_slots(&self) -> bool {
         self.vacant != 0
     }
 
@@ -38,8 +38,8 @@ impl Members {
         self.vacant |= positions;
     }
 
-    pub(super) fn take_over(&mut self, position: usize, seat: Seat) {
-        self.seats[position] = seat;
+    pub(super) fn take_over(&mut self, position: usize, slot: EnsembleSlotId) {
+        self.slots[position] = slot;
         self.vacant &= !(1 << position);
     }
 
@@ -54,7 +54,7 @@ impl Members {
             return None;
         }
         self.changing = Some(self.vacant);
-        Some((0..self.seats.len()).filter(|position| self.vacant & 1 << position != 0).collect())
+        Some((0..self.slots.len()).filter(|position| self.vacant & 1 << position != 0).collect())
     }
 
     /// Ends the ensemble change and returns whether more bookies failed since it began.
@@ -67,7 +67,7 @@ impl Members {
     pub(super) fn can_serve(&self, quorums: Quorums) -> bool {
         (0..quorums.ensemble() as i64).all(|first| {
             let write_set = quorums.write_set(EntryId(first));
-            write_set.filter(|position| self.seat_at(*position).is_some()).count() >= quorums.ack()
+            write_set.filter(|position| self.slot_at(*position).is_some()).count() >= quorums.ack()
         })
     }
 }

@@ -12,7 +12,7 @@
 //! - `b@1`: a replacement for b is requested from entry 1 on; `1>d`: entry 1 is sent to bookie d.
 //! - `L1`: the explicit LAC is 1; `S1:30`: seal at entry 1 with 30 bytes.
 
-use bookkeeper_proto::{BookieError, DigestType, Digester, EntryId, EntryView, LedgerId, MasterKey, Seat};
+use bookkeeper_proto::{BookieError, DigestType, Digester, EnsembleSlotId, EntryId, EntryView, LedgerId, MasterKey};
 use bytes::Bytes;
 
 use super::{AddError, LedgerWriter, NewAdd, NotOpen, OnFailure, Quorums, WriterEffect, WriterEvent};
@@ -73,7 +73,7 @@ fn two_of_three() {
 }
 
 #[test]
-fn a_successor_gets_all_that_is_not_confirmed() {
+fn a_replacement_gets_all_unconfirmed_entries() {
     let check = |input, expected| check_replacing((2, 2, 2), input, expected);
     check("0a 0b 1a 1bX b=c 1c 2c 2a", "+0 b@1 1>c 2>c +1 +2");
     // Acks from b no longer count, because the metadata may already name c.
@@ -92,7 +92,7 @@ fn nothing_is_confirmed_while_the_ensemble_changes() {
 }
 
 #[test]
-fn without_a_successor_an_ack_quorum_will_do() {
+fn without_a_replacement_an_ack_quorum_is_enough() {
     let check = |input, expected| check_replacing((3, 3, 2), input, expected);
     check("0b 1bX b= 0a 0c", "b@0 +0");
     check("0bX b= R b=d 0a 0d", "b@0 b@0 0>d 1>d 2>d +0");
@@ -105,7 +105,7 @@ fn without_a_successor_an_ack_quorum_will_do() {
 }
 
 #[test]
-fn a_bookie_keeps_its_place_while_nobody_needs_another() {
+fn a_delayed_ensemble_change_waits_until_an_entry_needs_it() {
     let check = |quorums, input, expected| check_with(OnFailure::ReplaceWhenNeeded, quorums, input, expected);
     check((3, 3, 2), "0bX 0a 0c 1a 1b R", "+0 +1");
     check((3, 3, 2), "0bX 0cX b=d 0a 0d", "b,c@0 0>d 1>d 2>d +0");
@@ -120,7 +120,7 @@ fn a_bookie_keeps_its_place_while_nobody_needs_another() {
 }
 
 #[test]
-fn the_lac_is_told_once() {
+fn each_explicit_lac_is_sent_once() {
     let check = |input, expected| check((1, 1, 1), input, expected);
     check("L 0a L L 2a L 1a L", "+0 L0 +1 +2 L2");
     check("0a C L 1a 2a L", "+0 L0 +1 +2 S2:60");
@@ -162,15 +162,15 @@ fn check_with(on_failure: OnFailure, (ensemble, write, ack): (u32, u32, u32), in
 
 fn event(word: &str) -> WriterEvent {
     let bytes = word.as_bytes();
-    let place = |name: u8| u32::from(name - b'a');
+    let index_of = |name: u8| u32::from(name - b'a');
     match (bytes, word) {
         (_, "C") => return WriterEvent::Close,
         (_, "R") => return WriterEvent::Retry,
-        (_, "L") => return WriterEvent::TellLac,
+        (_, "L") => return WriterEvent::SendLac,
         (_, "M") => return WriterEvent::Superseded,
-        ([position, b'=', seat @ ..], _) => {
-            let successors = seat.iter().map(|seat| (place(*position) as usize, Seat(place(*seat))));
-            return WriterEvent::EnsembleChanged { successors: successors.collect() };
+        ([position, b'=', slot @ ..], _) => {
+            let replacements = slot.iter().map(|seat| (index_of(*position) as usize, EnsembleSlotId(index_of(*seat))));
+            return WriterEvent::EnsembleChanged { replacements: replacements.collect() };
         }
         _ => {}
     }
@@ -182,12 +182,12 @@ fn event(word: &str) -> WriterEvent {
         Some(b'R') => Err(BookieError::ReadOnly { ledger: LEDGER, reason: "test".into() }),
         Some(_) => Err(BookieError::Gone { ledger: LEDGER }),
     };
-    WriterEvent::Added { seat: Seat(place(bytes[1])), entry, result }
+    WriterEvent::Added { slot: EnsembleSlotId(index_of(bytes[1])), entry, result }
 }
 
 fn show(effect: &WriterEffect) -> String {
     match effect {
-        WriterEffect::Send(op) => format!("{}>{}", op.entry, char::from(b'a' + op.seat.0 as u8)),
+        WriterEffect::Send(op) => format!("{}>{}", op.entry, char::from(b'a' + op.slot.0 as u8)),
         WriterEffect::ChangeEnsemble(change) => {
             let names: Vec<String> =
                 change.positions.iter().map(|at| char::from(b'a' + *at as u8).to_string()).collect();
@@ -203,7 +203,7 @@ fn show(effect: &WriterEffect) -> String {
         }
         WriterEffect::Failed { entry, error: AddError::Fenced { .. }, .. } => format!("!{entry}"),
         WriterEffect::Failed { entry, error: AddError::OutcomeUnknown { .. }, .. } => format!("?{entry}"),
-        WriterEffect::TellLac(lac) => format!("L{}", lac.lac),
+        WriterEffect::SendLac(lac) => format!("L{}", lac.lac),
         WriterEffect::Seal { last_entry, length } => format!("S{last_entry}:{length}"),
     }
 }
@@ -270,7 +270,7 @@ fn an_ended_writer_refuses_adds() {
 }
 
 #[test]
-fn quorums_that_make_no_sense() {
+fn invalid_quorums_are_rejected() {
     for (ensemble, write, ack) in [(0, 0, 0), (1, 1, 0), (1, 2, 1), (2, 1, 2), (65, 1, 1)] {
         assert_eq!(Quorums::new(ensemble, write, ack), None, "{ensemble}/{write}/{ack}");
     }

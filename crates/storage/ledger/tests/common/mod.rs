@@ -10,12 +10,12 @@ use std::task::{Context, Poll, Waker};
 
 use async_trait::async_trait;
 use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, EntryHeader, EntryId, Fenced, LedgerId, MasterKey, Seat,
+    AddDone, AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
 };
 use bytes::Bytes;
 use ledger::{
-    BookieAccess, LedgerWriter, Ledgers, LedgersConfig, NewAdd, NewLedger, Seats, Succession, Vacancies, WriterEffect,
-    WriterEvent,
+    BookieAccess, EnsembleChangeOutcome, EnsembleSlots, FailedSlots, LedgerWriter, Ledgers, LedgersConfig, NewAdd,
+    NewLedger, WriterEffect, WriterEvent,
 };
 use metadata::{
     CreateMode, Created, Expected, MemoryStore, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch,
@@ -62,7 +62,7 @@ pub(crate) struct MemoryBookie {
 struct BookieState {
     ledgers: HashMap<LedgerId, StoredLedger>,
     queue: VecDeque<(AddOp, Arc<dyn AddSink>)>,
-    damaged: HashSet<(LedgerId, EntryId)>,
+    corrupt: HashSet<(LedgerId, EntryId)>,
     forgotten: Vec<LedgerId>,
     fails_all: Option<BookieError>,
     hangs: bool,
@@ -90,19 +90,19 @@ impl MemoryBookie {
             let mut state = self.state.lock();
             let Some((op, sink)) = state.queue.pop_front() else { return false };
             let result = state.write(&op);
-            (AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, seat: op.seat, result }, sink)
+            (AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }, sink)
         };
         sink.added(vec![done]);
         true
     }
 
-    pub(crate) fn damage(&self, ledger: LedgerId, entry: i64) {
-        self.state.lock().damaged.insert((ledger, EntryId(entry)));
+    pub(crate) fn corrupt(&self, ledger: LedgerId, entry: i64) {
+        self.state.lock().corrupt.insert((ledger, EntryId(entry)));
     }
 
     pub(crate) fn heal(&self) {
         let mut state = self.state.lock();
-        state.damaged.clear();
+        state.corrupt.clear();
         state.fails_all = None;
         state.hangs = false;
     }
@@ -123,7 +123,7 @@ impl MemoryBookie {
     }
 
     /// Stores an entry directly, as if replication had copied it here.
-    pub(crate) fn take(&self, ledger: LedgerId, entry: i64, bytes: Bytes) {
+    pub(crate) fn insert_copy(&self, ledger: LedgerId, entry: i64, bytes: Bytes) {
         let mut state = self.state.lock();
         let stored = state.ledger(ledger, MasterKey::from_password(b"")).expect("the key of all tests");
         stored.entries.insert(EntryId(entry), bytes);
@@ -200,8 +200,8 @@ impl BookieAccess for MemoryBookie {
             let found = stored.entries.get(&entry).ok_or(BookieError::NoEntry { ledger, entry });
             let found = found.and_then(|bytes| {
                 let (file, detail) = ("memory".into(), "checksum".into());
-                let damaged = BookieError::Damaged { ledger, entry, file, offset: 0, detail };
-                if state.damaged.contains(&(ledger, entry)) { Err(damaged) } else { Ok(bytes.clone()) }
+                let corrupt = BookieError::Corrupt { ledger, entry, file, offset: 0, detail };
+                if state.corrupt.contains(&(ledger, entry)) { Err(corrupt) } else { Ok(bytes.clone()) }
             });
             let so_far: usize = entries.iter().map(Bytes::len).sum();
             match found {
@@ -364,21 +364,21 @@ impl AddSink for Inbox {
 }
 
 /// A test driver for a `LedgerWriter`, which performs the writer's effects.
-pub(crate) struct Writing {
+pub(crate) struct TestWriter {
     pub(crate) writer: LedgerWriter,
-    seats: Seats,
+    slots: EnsembleSlots,
     inbox: Arc<Inbox>,
     /// The failed positions for which the writer has requested replacements.
-    pub(crate) vacancies: Option<Vacancies>,
+    pub(crate) failed_slots: Option<FailedSlots>,
     pub(crate) confirmed: Vec<EntryId>,
     pub(crate) failed: Vec<(EntryId, ledger::AddError)>,
     pub(crate) sealed: Option<(EntryId, u64)>,
 }
 
-impl Writing {
-    pub(crate) fn new(NewLedger { writer, seats }: NewLedger) -> Writing {
+impl TestWriter {
+    pub(crate) fn new(NewLedger { writer, slots }: NewLedger) -> TestWriter {
         let (confirmed, failed) = (Vec::new(), Vec::new());
-        Writing { writer, seats, inbox: Arc::default(), vacancies: None, confirmed, failed, sealed: None }
+        TestWriter { writer, slots, inbox: Arc::default(), failed_slots: None, confirmed, failed, sealed: None }
     }
 
     /// Returns `false` if the writer accepts no more adds.
@@ -395,14 +395,14 @@ impl Writing {
     pub(crate) fn deliver(&mut self, nth: usize) -> bool {
         let done = {
             let mut inbox = self.inbox.0.lock();
-            let mut seats: Vec<Seat> = inbox.iter().map(|done| done.seat).collect();
-            seats.sort();
-            seats.dedup();
-            let Some(seat) = seats.get(nth) else { return false };
-            let oldest = inbox.iter().position(|done| done.seat == *seat).expect("it has answered");
+            let mut slots: Vec<EnsembleSlotId> = inbox.iter().map(|done| done.slot).collect();
+            slots.sort();
+            slots.dedup();
+            let Some(slot) = slots.get(nth) else { return false };
+            let oldest = inbox.iter().position(|done| done.slot == *slot).expect("it has answered");
             inbox.remove(oldest).expect("it is there")
         };
-        self.tell(done.into());
+        self.handle_event(done.into());
         true
     }
 
@@ -410,16 +410,16 @@ impl Writing {
         while self.deliver(0) {}
     }
 
-    pub(crate) fn tell(&mut self, event: WriterEvent) {
+    pub(crate) fn handle_event(&mut self, event: WriterEvent) {
         let mut out = Vec::new();
         self.writer.on_event(event, &mut out);
         self.perform(out);
     }
 
     /// Passes the outcome of an ensemble change to the writer.
-    pub(crate) fn succeed(&mut self, succession: Succession) {
-        let event = self.seats.take(succession);
-        self.tell(event);
+    pub(crate) fn apply_change(&mut self, outcome: EnsembleChangeOutcome) {
+        let event = self.slots.apply_change(outcome);
+        self.handle_event(event);
     }
 
     fn perform(&mut self, effects: Vec<WriterEffect>) {
@@ -427,12 +427,12 @@ impl Writing {
             match effect {
                 WriterEffect::Send(op) => {
                     let sink: Arc<dyn AddSink> = self.inbox.clone();
-                    self.seats.at(op.seat).add(op, &sink);
+                    self.slots.at(op.slot).add(op, &sink);
                 }
-                WriterEffect::ChangeEnsemble(change) => self.vacancies = Some(self.seats.vacancies(&change)),
+                WriterEffect::ChangeEnsemble(change) => self.failed_slots = Some(self.slots.failed_slots(&change)),
                 WriterEffect::Confirmed { entry, .. } => self.confirmed.push(entry),
                 WriterEffect::Failed { entry, error, .. } => self.failed.push((entry, error)),
-                WriterEffect::TellLac(_) => unreachable!("no test sends an explicit LAC"),
+                WriterEffect::SendLac(_) => unreachable!("no test sends an explicit LAC"),
                 WriterEffect::Seal { last_entry, length } => self.sealed = Some((last_entry, length)),
             }
         }

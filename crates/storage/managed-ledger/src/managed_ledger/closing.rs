@@ -89,15 +89,17 @@ impl ManagedLedger {
         if !self.adding.is_empty() || !self.queued.is_empty() || self.info_put.is_some() {
             return;
         }
-        if matches!(self.writing, Writing::Open { roll: Roll::Creating, .. } | Writing::Refusing { ask_at: None, .. }) {
+        if matches!(self.writing, Writing::Open { roll: Roll::Creating, .. } | Writing::Refusing { check_at: None, .. })
+        {
             return;
         }
         let ids: Vec<CursorId> = self.cursors.keys().copied().collect();
         let mut stored = true;
         for id in ids {
-            let close = |cursor: &mut Cursor, around: cursors::Around<'_>, out: &mut Effects, work: &mut Vec<_>| {
-                cursor.close(now, around.owner, around.config, out, work)
-            };
+            let close =
+                |cursor: &mut Cursor, context: cursors::CursorContext<'_>, out: &mut Effects, work: &mut Vec<_>| {
+                    cursor.close(now, context.owner, context.config, out, work)
+                };
             stored &= self.with_cursor(id, out, close).unwrap_or(true);
         }
         if !stored {

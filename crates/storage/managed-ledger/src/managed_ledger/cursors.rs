@@ -7,7 +7,7 @@ use pulsar_proto::topic_name::encode_form;
 
 use super::*;
 use crate::acks::Acks;
-use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Store, first_info};
+use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, first_info};
 use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
@@ -18,7 +18,7 @@ const FEW_CURSORS: usize = 4;
 pub(super) struct Slot {
     pub cursor: Cursor,
     pub phase: Phase,
-    failed_puts: Repeated,
+    failed_puts: LogThrottle,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) enum Phase {
 
 impl Slot {
     pub(super) fn new(cursor: Cursor, phase: Phase) -> Box<Slot> {
-        Box::new(Slot { cursor, phase, failed_puts: Repeated::default() })
+        Box::new(Slot { cursor, phase, failed_puts: LogThrottle::default() })
     }
 }
 
@@ -99,7 +99,7 @@ impl ManagedLedger {
             expected: Expected::Absent,
         };
         // Register the cursor now, so that trimming respects it while its node is being written.
-        let cursor = Cursor::new(new.name, acks, Some(Store::new(&info, Vec::new(), 0)));
+        let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), 0)));
         self.cursors.insert(id, Slot::new(cursor, Phase::Creating { token }));
         run(out, Purpose::CreateCursor(id), work);
     }
@@ -198,7 +198,7 @@ impl ManagedLedger {
             return;
         }
         if let Some(slot) = self.cursors.get_mut(&id) {
-            slot.cursor.ack(ack, token, &self.line, out);
+            slot.cursor.ack(ack, token, &self.ledger_list, out);
         }
         self.cursor_changed(now, id, out);
     }
@@ -211,7 +211,7 @@ impl ManagedLedger {
         if let Some(slot) = self.cursors.get_mut(&id) {
             for entry in first.entry.0..=last.0 {
                 let position = Position { entry: EntryId(entry), ..first };
-                slot.cursor.ack(&Ack::Individual { position, remaining: Vec::new() }, None, &self.line, out);
+                slot.cursor.ack(&Ack::Individual { position, remaining: Vec::new() }, None, &self.ledger_list, out);
             }
         }
         self.cursor_changed(now, id, out);
@@ -223,7 +223,7 @@ impl ManagedLedger {
             return;
         }
         if let Some(slot) = self.cursors.get_mut(&id) {
-            slot.cursor.ack_between(after, before, &self.line);
+            slot.cursor.ack_between(after, before, &self.ledger_list);
         }
         self.cursor_changed(now, id, out);
     }
@@ -334,8 +334,8 @@ impl ManagedLedger {
     #[must_use]
     pub fn next_unacked(&self, id: CursorId, from: Position) -> Position {
         match self.cursors.get(&id) {
-            Some(slot) => slot.cursor.acks.next_unacked(from, &self.line),
-            None => self.line.at_or_after(from),
+            Some(slot) => slot.cursor.acks.next_unacked(from, &self.ledger_list),
+            None => self.ledger_list.at_or_after(from),
         }
     }
 
@@ -345,7 +345,7 @@ impl ManagedLedger {
     pub fn backlog_entries(&self, id: CursorId) -> u64 {
         let Some(slot) = self.cursors.get(&id) else { return 0 };
         let acks = &slot.cursor.acks;
-        self.line.count(acks.mark_delete(), self.last_confirmed()).saturating_sub(acks.acked_entries())
+        self.ledger_list.count(acks.mark_delete(), self.last_confirmed()).saturating_sub(acks.acked_entries())
     }
 
     /// Returns the cursor's statistics, with at most `max_ranges` acknowledged ranges.
@@ -358,7 +358,7 @@ impl ManagedLedger {
     /// fewer.
     #[must_use]
     pub fn nth_unacked(&self, id: CursorId, n: u64) -> Option<Position> {
-        self.cursors.get(&id)?.cursor.acks.nth_unacked(n, &self.line)
+        self.cursors.get(&id)?.cursor.acks.nth_unacked(n, &self.ledger_list)
     }
 
     /// Returns the number of acknowledged ranges after the mark-delete position.
@@ -382,7 +382,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn drive_cursors(&mut self, now: Now, out: &mut Effects) {
-        if self.is_over() || self.closing.is_some() {
+        if self.is_fenced_or_closed() || self.closing.is_some() {
             return;
         }
         let live: Vec<CursorId> =
@@ -392,10 +392,10 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn cursor_answered(&mut self, now: Now, answer: Answer, out: &mut Effects) {
+    pub(super) fn cursor_answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
         // A response that belongs to no cursor is stale: its ledger is no longer being written.
         let Some(id) = self.writer_of(answer.ledger()) else { return };
-        if self.is_over() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
+        if self.is_fenced_or_closed() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
             return;
         }
         let idle = self.closing.is_none();
@@ -437,7 +437,7 @@ impl ManagedLedger {
             let cursor = &slot.cursor.name;
             tracing::warn!(managed_ledger = %self.name, cursor, %error, "cannot create a cursor ledger; storing the cursor in its metadata node until that works");
         }
-        let wanted = !self.is_over() && self.cursors.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
+        let wanted = !self.is_fenced_or_closed() && self.cursors.get(&id).is_some_and(|slot| slot.phase == Phase::Live);
         if wanted {
             self.with_cursor(id, out, |cursor, ml, _, work| {
                 cursor.ledger_created(now, created.ok(), ml.config, work);
@@ -467,7 +467,7 @@ impl ManagedLedger {
             }
             Err(error) => {
                 if slot.failed_puts.failed() {
-                    tracing::warn!(managed_ledger = %self.name, cursor = %slot.cursor.name, error = %Chain(&error), "cannot write the cursor's metadata node, trying again");
+                    tracing::warn!(managed_ledger = %self.name, cursor = %slot.cursor.name, error = %ErrorChain(&error), "cannot write the cursor's metadata node, trying again");
                 }
                 None
             }
@@ -483,12 +483,12 @@ impl ManagedLedger {
         &mut self,
         id: CursorId,
         out: &mut Effects,
-        decide: impl FnOnce(&mut Cursor, Around<'_>, &mut Effects, &mut Vec<CursorWork>) -> R,
+        decide: impl FnOnce(&mut Cursor, CursorContext<'_>, &mut Effects, &mut Vec<CursorWork>) -> R,
     ) -> Option<R> {
-        let around = Around { owner: self.owner, config: &self.config };
+        let context = CursorContext { owner: self.owner, config: &self.config };
         let slot = self.cursors.get_mut(&id)?;
         let mut asked = Vec::new();
-        let answer = decide(&mut slot.cursor, around, out, &mut asked);
+        let answer = decide(&mut slot.cursor, context, out, &mut asked);
         if asked.is_empty() {
             return Some(answer);
         }
@@ -535,7 +535,7 @@ impl ManagedLedger {
 }
 
 /// The parts of the managed ledger that a cursor's state machine needs.
-pub(super) struct Around<'a> {
+pub(super) struct CursorContext<'a> {
     pub owner: u64,
     pub config: &'a ManagedLedgerConfig,
 }

@@ -10,8 +10,8 @@ use super::*;
 use crate::config::Retention;
 use crate::effect::CursorError;
 use crate::formats::{ManagedLedgerInfo, NestedPositionInfo};
+use crate::ledger_list::LedgerSummary;
 use crate::limits::trimmable;
-use crate::line::Part;
 use crate::task::PutError;
 use crate::unknown::MANAGED_LEDGER_INFO;
 
@@ -23,7 +23,7 @@ pub(super) struct InfoPut {
     /// A ledger to seal before the node is written, with its last entry and length.
     close: Option<(LedgerId, EntryId, u64)>,
     value: Bytes,
-    then: Then,
+    then: InfoChange,
     /// When to retry after a failed attempt, in monotonic milliseconds.
     retry_at: Option<u64>,
 }
@@ -37,7 +37,7 @@ impl InfoPut {
 
 /// Selects the ledgers that [`ManagedLedger::request_trim`] keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum TrimKeeps {
     /// Keeps unconsumed ledgers and those within the retention policy.
     Retained,
     /// Keeps only unconsumed ledgers, ignoring the retention policy.
@@ -45,11 +45,11 @@ pub enum Kept {
 }
 
 /// The change that takes effect once the node is written.
-enum Then {
+enum InfoChange {
     /// Ledger `sealed` is closed, or dropped if it was empty, and adds go to `next`.
     Switched {
         sealed: LedgerId,
-        part: Part,
+        part: LedgerSummary,
         next: Box<Appender>,
         recovered: bool,
     },
@@ -78,20 +78,21 @@ impl ManagedLedger {
         };
         let sealed = appender.ledger();
         let close = (sealed, appender.last_confirmed(), appender.length());
-        let part = Part { closed_ms: Some(now.unix_ms), ..self.line.get(sealed).cloned().unwrap_or_default() };
+        let part =
+            LedgerSummary { closed_ms: Some(now.unix_ms), ..self.ledger_list.get(sealed).cloned().unwrap_or_default() };
         self.put_switched(sealed, part, next, Some(close), out);
     }
 
     /// Records the result of recovery and the next ledger in the node.
-    pub(super) fn name_recovered(&mut self, now: Now, found: Recovered, next: Box<Appender>, out: &mut Effects) {
+    pub(super) fn record_recovered(&mut self, now: Now, found: Recovered, next: Box<Appender>, out: &mut Effects) {
         let Writing::Recovering { ledger, .. } = self.writing else { return };
-        let part = Part {
+        let part = LedgerSummary {
             entries: (found.last.0 + 1) as u64,
             bytes: found.length,
             closed_ms: Some(now.unix_ms),
-            offload_context: self.line.get(ledger).and_then(|part| part.offload_context.clone()),
+            offload_context: self.ledger_list.get(ledger).and_then(|part| part.offload_context.clone()),
         };
-        let known = self.line.get(ledger).map_or(0, |part| part.entries);
+        let known = self.ledger_list.get(ledger).map_or(0, |part| part.entries);
         if part.entries < known {
             return self
                 .fence(format!("ledger {ledger} lost confirmed entries: {} of {known} are left", part.entries), out);
@@ -105,23 +106,23 @@ impl ManagedLedger {
     fn put_switched(
         &mut self,
         sealed: LedgerId,
-        part: Part,
+        part: LedgerSummary,
         next: Box<Appender>,
         close: Option<(LedgerId, EntryId, u64)>,
         out: &mut Effects,
     ) {
         let recovered = close.is_none();
-        let mut line = self.line.clone();
-        replace(&mut line, sealed, &part);
-        line.insert(next.ledger(), Part::default());
-        let info = self.info_of(&line, self.terminated);
-        self.start_put(info, close, Then::Switched { sealed, part, next, recovered }, out);
+        let mut ledger_list = self.ledger_list.clone();
+        replace(&mut ledger_list, sealed, &part);
+        ledger_list.insert(next.ledger(), LedgerSummary::default());
+        let info = self.info_of(&ledger_list, self.terminated);
+        self.start_put(info, close, InfoChange::Switched { sealed, part, next, recovered }, out);
     }
 
     /// Deletes the ledgers that all durable cursors have consumed, without waiting for the next
     /// [`ManagedLedger::tick`]. The open ledger always stays. [`Effect::AckDone`] follows when the ledgers are no
     /// longer part of the topic, even if there were none.
-    pub fn order_trim(&mut self, now: Now, kept: Kept, token: u64, out: &mut Effects) {
+    pub fn request_trim(&mut self, now: Now, keeps: TrimKeeps, token: u64, out: &mut Effects) {
         let refused = match &self.writing {
             Writing::Fenced { reason } => Some(CursorError::Fenced { reason: reason.clone() }),
             Writing::Closed => Some(CursorError::Closed),
@@ -131,7 +132,7 @@ impl ManagedLedger {
         if let Some(error) = refused {
             return out.push(Effect::AckDone { token, result: Err(error) });
         }
-        self.ordered_trims.push((kept, token));
+        self.trim_requests.push((keeps, token));
         self.trim(now, out);
     }
 
@@ -144,18 +145,18 @@ impl ManagedLedger {
         {
             return;
         }
-        let ordered = self.ordered_trims.take_all();
-        let is_truncated = ordered.iter().any(|(kept, _)| *kept == Kept::Unconsumed);
+        let requests = self.trim_requests.take_all();
+        let is_truncated = requests.iter().any(|(kept, _)| *kept == TrimKeeps::Unconsumed);
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
-        let tokens = ordered.into_iter().map(|(_, token)| token).collect();
-        let ledgers = trimmable(&self.line, self.slowest_durable(), retention, now.unix_ms);
+        let tokens = requests.into_iter().map(|(_, token)| token).collect();
+        let ledgers = trimmable(&self.ledger_list, self.slowest_durable(), retention, now.unix_ms);
         if ledgers.is_empty() {
             return self.answer(tokens, &Ok(()), out);
         }
-        let mut line = self.line.clone();
-        ledgers.iter().for_each(|&ledger| line.remove(ledger));
-        let info = self.info_of(&line, self.terminated);
-        self.start_put(info, None, Then::Trimmed { ledgers, tokens }, out);
+        let mut ledger_list = self.ledger_list.clone();
+        ledgers.iter().for_each(|&ledger| ledger_list.remove(ledger));
+        let info = self.info_of(&ledger_list, self.terminated);
+        self.start_put(info, None, InfoChange::Trimmed { ledgers, tokens }, out);
     }
 
     fn answer(&self, tokens: Vec<u64>, result: &Result<(), CursorError>, out: &mut Effects) {
@@ -164,11 +165,11 @@ impl ManagedLedger {
 
     /// Abandons all node writes, and fails the requests that are waiting for them.
     pub(super) fn give_up_info(&mut self, error: &CursorError, out: &mut Effects) {
-        let mut tokens: Vec<u64> = self.ordered_trims.take_all().into_iter().map(|(_, token)| token).collect();
+        let mut tokens: Vec<u64> = self.trim_requests.take_all().into_iter().map(|(_, token)| token).collect();
         match self.info_put.take().map(|put| put.then) {
-            Some(Then::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
-            Some(Then::Properties { token, .. }) => tokens.push(token),
-            Some(Then::Switched { .. } | Then::Terminated { .. }) | None => {}
+            Some(InfoChange::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
+            Some(InfoChange::Properties { token, .. }) => tokens.push(token),
+            Some(InfoChange::Switched { .. } | InfoChange::Terminated { .. }) | None => {}
         }
         self.answer(tokens, &Err(error.clone()), out);
     }
@@ -177,10 +178,10 @@ impl ManagedLedger {
     /// an earlier position.
     pub(super) fn kept_start(&self) -> Position {
         let trimming = match self.info_put.as_deref() {
-            Some(InfoPut { then: Then::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
+            Some(InfoPut { then: InfoChange::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],
         };
-        let first = self.line.iter().map(|(ledger, _)| ledger).find(|ledger| !trimming.contains(ledger));
+        let first = self.ledger_list.iter().map(|(ledger, _)| ledger).find(|ledger| !trimming.contains(ledger));
         let end = self.last_confirmed();
         first.map_or(end, |ledger| end.min(Position { ledger, entry: EntryId::NONE }))
     }
@@ -198,14 +199,14 @@ impl ManagedLedger {
         if !ready || self.info_put.is_some() || self.closing.is_some() {
             return false;
         }
-        let mut info = self.info_of(&self.line, self.terminated);
+        let mut info = self.info_of(&self.ledger_list, self.terminated);
         change(&mut info.properties, changes);
-        self.start_put(info, None, Then::Properties { changes: changes.to_vec(), token }, out);
+        self.start_put(info, None, InfoChange::Properties { changes: changes.to_vec(), token }, out);
         true
     }
 
     pub(super) fn is_putting_termination(&self) -> bool {
-        matches!(self.info_put.as_deref(), Some(InfoPut { then: Then::Terminated { .. }, .. }))
+        matches!(self.info_put.as_deref(), Some(InfoPut { then: InfoChange::Terminated { .. }, .. }))
     }
 
     /// Closes the drained open ledger and records the termination in the node.
@@ -217,19 +218,19 @@ impl ManagedLedger {
         };
         let ledger = appender.ledger();
         let close = (ledger, appender.last_confirmed(), appender.length());
-        if let Some(part) = self.line.get_mut(ledger) {
+        if let Some(part) = self.ledger_list.get_mut(ledger) {
             part.closed_ms = Some(now.unix_ms);
         }
-        let at = self.line.last();
-        let info = self.info_of(&self.line, Some(at));
-        self.start_put(info, Some(close), Then::Terminated { at }, out);
+        let at = self.ledger_list.last();
+        let info = self.info_of(&self.ledger_list, Some(at));
+        self.start_put(info, Some(close), InfoChange::Terminated { at }, out);
     }
 
-    pub(super) fn info_of(&self, line: &Line, terminated: Option<Position>) -> ManagedLedgerInfo {
+    pub(super) fn info_of(&self, ledger_list: &LedgerList, terminated: Option<Position>) -> ManagedLedgerInfo {
         let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
         ManagedLedgerInfo {
-            ledger_info: line.to_infos(),
+            ledger_info: ledger_list.to_infos(),
             terminated_position: terminated
                 .map(|at| NestedPositionInfo { ledger_id: at.ledger.0, entry_id: at.entry.0 }),
             properties,
@@ -249,7 +250,7 @@ impl ManagedLedger {
         &mut self,
         info: ManagedLedgerInfo,
         close: Option<(LedgerId, EntryId, u64)>,
-        then: Then,
+        then: InfoChange,
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "only one write to the metadata node may be in flight");
@@ -284,7 +285,7 @@ impl ManagedLedger {
             Ok(stat) => {
                 self.info_version = stat.version;
                 self.failed_puts.succeeded();
-                self.info_is(now, put.then, out);
+                self.apply_info_change(now, put.then, out);
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 self.fence(format!("metadata node {} was changed by another client", self.path()), out);
@@ -295,7 +296,7 @@ impl ManagedLedger {
             // The node may hold the old or the new value, so no other change may be tried until this one is settled.
             Err(error) => {
                 if self.failed_puts.failed() {
-                    tracing::warn!(managed_ledger = %self.name, error = %Chain(&error), "cannot write the managed ledger's metadata node, trying again");
+                    tracing::warn!(managed_ledger = %self.name, error = %ErrorChain(&error), "cannot write the managed ledger's metadata node, trying again");
                 }
                 put.retry_at = Some(now.monotonic_ms + RETRY_MS);
                 self.info_put = Some(put);
@@ -303,12 +304,12 @@ impl ManagedLedger {
         }
     }
 
-    fn info_is(&mut self, now: Now, then: Then, out: &mut Effects) {
+    fn apply_info_change(&mut self, now: Now, then: InfoChange, out: &mut Effects) {
         match then {
-            Then::Switched { sealed, part, next, recovered } => {
+            InfoChange::Switched { sealed, part, next, recovered } => {
                 let before = self.last_confirmed();
                 let empty = part.entries == 0;
-                replace(&mut self.line, sealed, &part);
+                replace(&mut self.ledger_list, sealed, &part);
                 if empty {
                     out.push(delete_ledger(sealed));
                 }
@@ -323,25 +324,25 @@ impl ManagedLedger {
                 }
                 self.trim(now, out);
             }
-            Then::Trimmed { ledgers, tokens } => {
+            InfoChange::Trimmed { ledgers, tokens } => {
                 for ledger in ledgers {
                     tracing::info!(managed_ledger = %self.name, %ledger, "ledger trimmed");
-                    self.line.remove(ledger);
+                    self.ledger_list.remove(ledger);
                     out.push(delete_ledger(ledger));
                 }
-                self.cache.drop_before(self.line.start());
+                self.cache.drop_before(self.ledger_list.start());
                 // Non-durable cursors do not prevent trimming, so move them past the trimmed ledgers.
-                self.cursors.values_mut().for_each(|slot| slot.cursor.acks.settle(&self.line));
+                self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));
                 self.answer(tokens, &Ok(()), out);
             }
-            Then::Terminated { at } => {
+            InfoChange::Terminated { at } => {
                 self.terminated = Some(at);
                 self.writing = Writing::Terminated;
                 self.fail_queued(&AddError::Terminated, out);
                 let tokens = self.terminating.take_all().into_iter();
                 out.extend(tokens.map(|token| Effect::Terminated { token, result: Ok(at) }));
             }
-            Then::Properties { changes, token } => {
+            InfoChange::Properties { changes, token } => {
                 change(&mut self.properties, &changes);
                 out.push(Effect::AckDone { token, result: Ok(()) });
             }
@@ -350,11 +351,11 @@ impl ManagedLedger {
 }
 
 /// Updates a ledger in the list, or removes it if it has no entries.
-fn replace(line: &mut Line, ledger: LedgerId, part: &Part) {
+fn replace(ledger_list: &mut LedgerList, ledger: LedgerId, part: &LedgerSummary) {
     if part.entries == 0 {
-        line.remove(ledger);
+        ledger_list.remove(ledger);
     } else {
-        line.insert(ledger, part.clone());
+        ledger_list.insert(ledger, part.clone());
     }
 }
 

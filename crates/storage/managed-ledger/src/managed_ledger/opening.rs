@@ -12,16 +12,16 @@ use pulsar_proto::topic_name::decode_form;
 
 use super::info::NEXT_INDEX;
 use super::*;
-use crate::cursor::{Cursor, Store};
+use crate::cursor::{Cursor, Persistence};
 use crate::cursor_ledger::{Replay, acks_of_info};
 use crate::effect;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
-use crate::line::Part;
+use crate::ledger_list::LedgerSummary;
 use crate::task::{self, Context};
 use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
 /// Number of cursors loaded, or ledgers deleted, concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENCY: usize = 32;
 
 /// How to open a managed ledger.
 #[derive(Clone, Debug)]
@@ -99,7 +99,7 @@ pub(crate) fn custom_metadata(
         ("pulsar/managed-ledger".to_owned(), Bytes::from(managed_ledger.to_owned())),
     ];
     custom.extend(cursor.map(|cursor| ("pulsar/cursor".to_owned(), Bytes::from(cursor.to_owned()))));
-    custom.extend(config.groups.iter().map(|groups| groups.note()));
+    custom.extend(config.groups.iter().map(|groups| groups.to_custom_metadata()));
     custom
 }
 
@@ -156,7 +156,7 @@ impl ManagedLedger {
         // The property is regenerated whenever the node is written.
         info.properties.retain(|property| property.key != NEXT_INDEX);
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
-        let mut line = Line::default();
+        let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
         let mut measured = None;
         let count = info.ledger_info.len();
@@ -164,7 +164,7 @@ impl ManagedLedger {
             let ledger = LedgerId(ledger_info.ledger_id);
             let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
             let part = if is_closed && (index + 1 < count || terminated.is_some()) {
-                Part {
+                LedgerSummary {
                     entries: ledger_info.entries.unwrap_or(0) as u64,
                     bytes: ledger_info.size.unwrap_or(0) as u64,
                     closed_ms: ledger_info.timestamp.map(|ms| ms as u64),
@@ -175,7 +175,7 @@ impl ManagedLedger {
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
                 next_index = next_index.max(found.next_index.unwrap_or(0));
                 measured = Some(ledger);
-                Part {
+                LedgerSummary {
                     entries: (found.last.0 + 1) as u64,
                     bytes: found.length,
                     closed_ms: Some(options.now.unix_ms),
@@ -183,13 +183,13 @@ impl ManagedLedger {
                 }
             };
             if part.entries > 0 {
-                line.insert(ledger, part);
+                ledger_list.insert(ledger, part);
             } else {
                 empty.push(ledger);
             }
         }
         // The index continues after the last entry, even if the previous owner did not store it in the node.
-        let last = line.last();
+        let last = ledger_list.last();
         if !last.entry.is_none() && measured != Some(last.ledger) {
             let found = task::next_index_at(context, last.ledger, last.entry).await.map_err(ledger_error)?;
             next_index = next_index.max(found.unwrap_or(0));
@@ -208,13 +208,13 @@ impl ManagedLedger {
             owner: options.owner,
             config,
             budget: Arc::clone(&context.cache),
-            line,
+            ledger_list,
             properties: info.properties.into(),
             terminated,
             unknown: unknown.into(),
             info_version: 0,
             info_put: None,
-            ordered_trims: OnDemand::default(),
+            trim_requests: OnDemand::default(),
             writing: Writing::Terminated,
             created_ms,
             ledger_created_ms: options.now.unix_ms,
@@ -223,25 +223,25 @@ impl ManagedLedger {
             queued: OnDemand::default(),
             sent_index: next_index,
             confirmed_index: next_index,
-            cursors: FewMap::default(),
+            cursors: SmallMap::default(),
             last_cursor: 0,
             cursor_ledgers: OnDemand::default(),
             cache: EntryCache::default(),
             counts: ReadCounts::default(),
             reads: OnDemand::default(),
-            readers: FewMap::default(),
+            readers: SmallMap::default(),
             searches: OnDemand::default(),
             terminating: OnDemand::default(),
             closing: None,
-            failed_recoveries: Repeated::default(),
-            failed_ledgers: Repeated::default(),
-            failed_puts: Repeated::default(),
+            failed_recoveries: LogThrottle::default(),
+            failed_ledgers: LogThrottle::default(),
+            failed_puts: LogThrottle::default(),
         };
         if let Some(appender) = &appender {
-            opened.line.insert(appender.ledger(), Part::default());
+            opened.ledger_list.insert(appender.ledger(), LedgerSummary::default());
         }
         // Write the node even for a terminated topic, because the new version fences earlier owners.
-        let value = opened.value_of(&opened.info_of(&opened.line, terminated));
+        let value = opened.value_of(&opened.info_of(&opened.ledger_list, terminated));
         match task::put(&*context.metadata, &path, value, version).await {
             Ok(stat) => opened.info_version = stat.version,
             Err(source) => {
@@ -268,7 +268,7 @@ impl ManagedLedger {
     async fn load_cursors(&mut self, context: &Context) -> Result<(), OpenError> {
         let path = self.path();
         let children = context.metadata.children(&path).await.map_err(|source| OpenError::Metadata { path, source })?;
-        for children in children.chunks(AT_ONCE) {
+        for children in children.chunks(MAX_CONCURRENCY) {
             // Wait for every load, even after an error: the write of a cancelled load might land after that of the next
             // attempt.
             for loaded in join_all(children.iter().map(|child| self.load_cursor(context, child))).await {
@@ -301,13 +301,13 @@ impl ManagedLedger {
             }
             Err(source) => return Err(metadata_error(&path, source)),
         };
-        let mut store = Store::new(&info, unknown, version);
+        let mut store = Persistence::new(&info, unknown, version);
         let acks = match store.in_info {
-            None => acks_of_info(&info, &self.line),
-            Some(ledger) => match replay(context, ledger, &self.line).await {
-                Ok(Some((replay, damage))) => {
-                    if let Some(error) = damage {
-                        tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
+            None => acks_of_info(&info, &self.ledger_list),
+            Some(ledger) => match replay(context, ledger, &self.ledger_list).await {
+                Ok(Some((replay, corruption))) => {
+                    if let Some(error) = corruption {
+                        tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %ErrorChain(&error),
                                 "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
                     }
                     let (acks, attached) = replay.finish();
@@ -315,13 +315,13 @@ impl ManagedLedger {
                     acks
                 }
                 // The ledger was never written to, so the node has the position.
-                Ok(None) => acks_of_info(&info, &self.line),
-                Err(ReplayError::Gone(error) | ReplayError::Damaged(error)) => {
-                    tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %Chain(&error),
+                Ok(None) => acks_of_info(&info, &self.ledger_list),
+                Err(ReplayError::Gone(error) | ReplayError::Corrupt(error)) => {
+                    tracing::error!(managed_ledger = %self.name, cursor = %child, %ledger, error = %ErrorChain(&error),
                             "cursor ledger is unreadable: falling back to the position in the metadata node, messages will be redelivered");
-                    acks_of_info(&info, &self.line)
+                    acks_of_info(&info, &self.ledger_list)
                 }
-                Err(ReplayError::Later(source)) => {
+                Err(ReplayError::Temporary(source)) => {
                     return Err(OpenError::Ledger { name: self.name.to_string(), source });
                 }
             },
@@ -403,7 +403,7 @@ impl ManagedLedger {
             Err(error) if !error.is_not_found() => return Err(metadata_error(error)),
             _ => {}
         }
-        for ledgers in info.ledger_info.chunks(AT_ONCE) {
+        for ledgers in info.ledger_info.chunks(MAX_CONCURRENCY) {
             join_all(ledgers.iter().map(|ledger| remove(context, LedgerId(ledger.ledger_id)))).await;
         }
         Ok(())
@@ -414,8 +414,8 @@ enum ReplayError {
     /// The ledger is permanently missing or undecodable.
     Gone(LedgerError),
     /// One entry of the ledger is permanently lost or corrupt.
-    Damaged(LedgerError),
-    Later(LedgerError),
+    Corrupt(LedgerError),
+    Temporary(LedgerError),
 }
 
 impl From<LedgerError> for ReplayError {
@@ -427,8 +427,8 @@ impl From<LedgerError> for ReplayError {
                 source: BookieError::NoLedger { .. } | BookieError::UnknownLedgerState { .. },
                 ..
             } => ReplayError::Gone(error),
-            _ if effect::lost(&error).is_some() => ReplayError::Damaged(error),
-            _ => ReplayError::Later(error),
+            _ if effect::lost(&error).is_some() => ReplayError::Corrupt(error),
+            _ => ReplayError::Temporary(error),
         }
     }
 }
@@ -438,31 +438,31 @@ impl From<LedgerError> for ReplayError {
 async fn replay<'a>(
     context: &Context,
     ledger: LedgerId,
-    line: &'a Line,
+    ledger_list: &'a LedgerList,
 ) -> Result<Option<(Replay<'a>, Option<LedgerError>)>, ReplayError> {
     let mut end = context.ledgers.open_recover(ledger).await?.last_confirmed;
-    let mut damage = None;
+    let mut corruption = None;
     let last = loop {
         if end.is_none() {
-            return damage.map_or(Ok(None), |error| Err(ReplayError::Gone(error)));
+            return corruption.map_or(Ok(None), |error| Err(ReplayError::Gone(error)));
         }
         match task::read(context, ledger, end, end, 0).await.map_err(ReplayError::from) {
-            Err(ReplayError::Damaged(error)) => {
-                damage = Some(error);
+            Err(ReplayError::Corrupt(error)) => {
+                corruption = Some(error);
                 end = end.previous();
             }
             read => break read?,
         }
     };
-    let Some(mut replay) = last.first().and_then(|last| Replay::new(end.0, &last.data, line).ok()) else {
+    let Some(mut replay) = last.first().and_then(|last| Replay::new(end.0, &last.data, ledger_list).ok()) else {
         return Ok(None);
     };
     let mut next = replay.begins_at;
     while next < end.0 {
         let read = task::read(context, ledger, EntryId(next), EntryId(end.0 - 1), REPLAY_BYTES).await;
         let entries = match read.map_err(ReplayError::from) {
-            Err(ReplayError::Damaged(error)) => {
-                damage = Some(error);
+            Err(ReplayError::Corrupt(error)) => {
+                corruption = Some(error);
                 Vec::new()
             }
             read => read?,
@@ -475,7 +475,7 @@ async fn replay<'a>(
         }
         next += entries.len().max(1) as i64;
     }
-    Ok(Some((replay, damage)))
+    Ok(Some((replay, corruption)))
 }
 
 const REPLAY_BYTES: usize = 1 << 20;

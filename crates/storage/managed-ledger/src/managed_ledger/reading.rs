@@ -41,10 +41,10 @@ pub(super) struct PendingRead {
     ledger: LedgerId,
     first: EntryId,
     last: EntryId,
-    waiting: Vec<Waiting>,
+    waiting: Vec<WaitingReader>,
 }
 
-struct Waiting {
+struct WaitingReader {
     reader: u64,
     from: Position,
     last: Position,
@@ -72,7 +72,7 @@ impl ManagedLedger {
         limit: ReadLimit,
         out: &mut Effects,
     ) -> Read {
-        let at = self.line.at_or_after(from);
+        let at = self.ledger_list.at_or_after(from);
         let last = last.min(self.last_confirmed());
         if at > last {
             self.moved(reader, at);
@@ -84,7 +84,7 @@ impl ManagedLedger {
             return Read::Ready(entries);
         }
         self.readers.insert(reader, at);
-        self.read_from_bookies(Waiting { reader, from: at, last, limit }, out);
+        self.read_from_bookies(WaitingReader { reader, from: at, last, limit }, out);
         Read::Pending
     }
 
@@ -121,7 +121,7 @@ impl ManagedLedger {
             }
             self.counts.cached_bytes += entry.data.len() as u64;
             entries.push(entry);
-            at = self.line.following(at);
+            at = self.ledger_list.following(at);
         }
         self.counts.cached += entries.len() as u64;
         entries
@@ -141,7 +141,7 @@ impl ManagedLedger {
         }
     }
 
-    fn read_from_bookies(&mut self, waiting: Waiting, out: &mut Effects) {
+    fn read_from_bookies(&mut self, waiting: WaitingReader, out: &mut Effects) {
         let Position { ledger, entry } = waiting.from;
         let joined =
             self.reads.iter_mut().find(|read| read.ledger == ledger && read.first <= entry && entry <= read.last);
@@ -149,7 +149,7 @@ impl ManagedLedger {
             read.waiting.push(waiting);
             return;
         }
-        let entries = self.line.get(ledger).map_or(0, |part| part.entries as i64);
+        let entries = self.ledger_list.get(ledger).map_or(0, |part| part.entries as i64);
         // Read a little ahead, because this reader or another one will continue from there.
         let wanted = (waiting.limit.max_entries as i64).clamp(64, 4096);
         let last = EntryId((entry.0 + wanted - 1).min(entries - 1));
@@ -186,7 +186,7 @@ impl ManagedLedger {
         }
     }
 
-    fn serve(&mut self, waiting: Waiting, entries: &[Entry], out: &mut Effects) {
+    fn serve(&mut self, waiting: WaitingReader, entries: &[Entry], out: &mut Effects) {
         let skip = entries.partition_point(|entry| entry.position < waiting.from);
         let end = entries.partition_point(|entry| entry.position <= waiting.last);
         let mut bytes = 0;
@@ -208,9 +208,9 @@ impl ManagedLedger {
     /// Fails the readers of the first entry, which is the one that the error is about. Readers of later entries start a
     /// new read.
     fn fail_reads(&mut self, read: PendingRead, error: Option<LedgerError>, out: &mut Effects) {
-        let (told, others): (Vec<Waiting>, Vec<Waiting>) =
+        let (failed, others): (Vec<WaitingReader>, Vec<WaitingReader>) =
             read.waiting.into_iter().partition(|waiting| waiting.from.entry == read.first);
-        for waiting in told {
+        for waiting in failed {
             let error = match &error {
                 Some(source) => ReadError::Ledger { ledger: read.ledger, source: source.clone() },
                 None => ReadError::Nothing { ledger: read.ledger },
@@ -235,7 +235,7 @@ impl ManagedLedger {
         let last = match lost {
             Lost::Entry => from,
             Lost::Ledger => {
-                let entries = self.line.get(from.ledger).map_or(0, |part| part.entries as i64);
+                let entries = self.ledger_list.get(from.ledger).map_or(0, |part| part.entries as i64);
                 Position { entry: from.entry.max(EntryId(entries - 1)), ..from }
             }
         };

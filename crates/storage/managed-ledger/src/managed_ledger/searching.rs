@@ -8,11 +8,11 @@ use crate::task::Purpose;
 /// A search in progress.
 pub(super) struct Search {
     span: Span,
-    wanted: Wanted,
+    query: SearchQuery,
 }
 
 #[derive(Clone, Copy)]
-enum Wanted {
+enum SearchQuery {
     Published { before_ms: u64, after: Position },
     Contents { cursor: CursorId, from: Position, max_entries: u64 },
 }
@@ -22,28 +22,28 @@ impl ManagedLedger {
     /// clock). The binary search takes one or two dozen reads, and may miss entries whose publish times are out of
     /// order. [`Effect::Found`] follows.
     pub fn find_published(&mut self, before_ms: u64, after: Position, token: u64, out: &mut Effects) {
-        self.search(Wanted::Published { before_ms, after }, token, out);
+        self.search(SearchQuery::Published { before_ms, after }, token, out);
     }
 
     /// Reads the cursor's first `max_entries` unacknowledged entries at or after `from`, and counts their messages.
     /// [`Effect::Scanned`] follows.
     pub fn scan(&mut self, cursor: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
-        self.search(Wanted::Contents { cursor, from, max_entries }, token, out);
+        self.search(SearchQuery::Contents { cursor, from, max_entries }, token, out);
     }
 
-    fn search(&mut self, wanted: Wanted, token: u64, out: &mut Effects) {
-        let (span, work) = match wanted {
-            Wanted::Published { before_ms, after } => {
-                let span = self.line.span(after);
+    fn search(&mut self, query: SearchQuery, token: u64, out: &mut Effects) {
+        let (span, work) = match query {
+            SearchQuery::Published { before_ms, after } => {
+                let span = self.ledger_list.span(after);
                 (span.clone(), Work::Find { span, time_ms: before_ms })
             }
-            Wanted::Contents { cursor, from, max_entries } => {
+            SearchQuery::Contents { cursor, from, max_entries } => {
                 let acks = self.cursors.get(&cursor).map(|slot| &slot.cursor.acks);
-                let span = acks.map(|acks| acks.unacked(&self.line).beginning_at(from)).unwrap_or_default();
+                let span = acks.map(|acks| acks.unacked(&self.ledger_list).beginning_at(from)).unwrap_or_default();
                 (span.clone(), Work::Scan { span, max_entries, read_bytes: self.config.read_bytes })
             }
         };
-        self.searches.insert(token, Search { span, wanted });
+        self.searches.insert(token, Search { span, query });
         run(out, Purpose::Search { token }, work);
     }
 
@@ -80,8 +80,8 @@ impl ManagedLedger {
         let search = self.searches.remove(&token)?;
         match result {
             Ok(result) => Some(Ok(result)),
-            Err(_) if search.span.ledgers().any(|ledger| self.line.get(ledger).is_none()) => {
-                self.search(search.wanted, token, out);
+            Err(_) if search.span.ledgers().any(|ledger| self.ledger_list.get(ledger).is_none()) => {
+                self.search(search.query, token, out);
                 None
             }
             Err((at, source)) => Some(Err(ReadError::Ledger { ledger: at.ledger, source })),

@@ -17,22 +17,22 @@ pub(super) struct Checksums {
 }
 
 /// Size of one read while checksumming the file, in bytes.
-const STRETCH: usize = 128 << 10;
+const READ_CHUNK_BYTES: usize = 128 << 10;
 
 impl Checksums {
     /// Computes the checksums of the file's current content.
     pub(super) fn of(file: &dyn DiskFile, begin: u64) -> io::Result<Checksums> {
         let mut checksums = Checksums { blocks: Vec::new(), first: Box::new([0; BLOCK]) };
-        let mut stretch = vec![0; STRETCH];
+        let mut chunk = vec![0; READ_CHUNK_BYTES];
         let mut offset = 0;
         loop {
-            let read = file.read_at(&mut stretch, begin + offset)?;
+            let read = file.read_at(&mut chunk, begin + offset)?;
             if offset == 0 {
                 let head = read.min(BLOCK);
-                checksums.first[..head].copy_from_slice(&stretch[..head]);
+                checksums.first[..head].copy_from_slice(&chunk[..head]);
             }
-            checksums.blocks.extend(stretch[..read].chunks(BLOCK).map(crc32c::crc32c));
-            if read < STRETCH {
+            checksums.blocks.extend(chunk[..read].chunks(BLOCK).map(crc32c::crc32c));
+            if read < READ_CHUNK_BYTES {
                 return Ok(checksums);
             }
             offset += read as u64;
@@ -60,7 +60,7 @@ impl Checksums {
     }
 
     /// Returns the offset of the first block in `bytes` whose checksum does not match. Partial blocks are not checked.
-    pub(super) fn find_damage(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
+    pub(super) fn find_corruption(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
         if !offset.is_multiple_of(BLOCK as u64) {
             return None;
         }
@@ -104,10 +104,10 @@ mod tests {
 
         let mut bytes = vec![0; 5 * BLOCK];
         file.read_at(&mut bytes, 0).unwrap();
-        assert_eq!(expected.find_damage(0, &bytes), None);
+        assert_eq!(expected.find_corruption(0, &bytes), None);
         bytes[3 * BLOCK + 5] ^= 1;
-        assert_eq!(expected.find_damage(0, &bytes), Some(3 * BLOCK as u64));
-        assert_eq!(expected.find_damage(2 * BLOCK as u64, &bytes[2 * BLOCK..]), Some(3 * BLOCK as u64));
+        assert_eq!(expected.find_corruption(0, &bytes), Some(3 * BLOCK as u64));
+        assert_eq!(expected.find_corruption(2 * BLOCK as u64, &bytes[2 * BLOCK..]), Some(3 * BLOCK as u64));
         expected.resize(2 * BLOCK as u64);
         assert_ne!(found.sum(), expected.sum());
     }

@@ -10,10 +10,10 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use redb::{Database, Durability, StorageError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::space::{self, TableSpace};
+use super::tables::{self, WriteTables};
 use super::{StoreStats, Witness, file};
 use crate::session::SessionCell;
-use crate::tree::{self, Fault, Now, Op, Reply};
+use crate::tree::{self, ApplyContext, ApplyError, Op, Reply};
 use crate::watch::Watchers;
 use crate::{Clock, Event, MetadataError, Session, SessionState};
 
@@ -29,7 +29,7 @@ const PAGES_PER_WRITE_BYTES: u64 = 64 << 10;
 type Answer = Result<Reply, MetadataError>;
 
 /// The database and commit state shared by writers, readers and the commit thread.
-pub(super) struct Core {
+pub(super) struct Committer {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) clock: Clock,
     /// `None` once the store is closed.
@@ -47,9 +47,9 @@ pub(super) struct Core {
     writes: AtomicU64,
 }
 
-impl Core {
-    pub(super) fn new(disk: Arc<dyn Disk>, clock: Clock, database: Database) -> Core {
-        Core {
+impl Committer {
+    pub(super) fn new(disk: Arc<dyn Disk>, clock: Clock, database: Database) -> Committer {
+        Committer {
             disk,
             clock,
             database: RwLock::new(Some(database)),
@@ -94,18 +94,18 @@ impl Core {
     pub(super) fn remove_orphans(&self) -> Result<(), StorageError> {
         let guard = self.database.read();
         let Some(database) = &*guard else { return Ok(()) };
-        let transaction = database.begin_write().map_err(space::of_transaction)?;
-        let mut tables = TableSpace::open(&transaction)?;
-        let owners = space::owners(&tables)?;
+        let transaction = database.begin_write().map_err(tables::from_transaction_error)?;
+        let mut tables = WriteTables::open(&transaction)?;
+        let owners = tables::owners(&tables)?;
         for session in &owners {
-            let now = Now { ms: (self.clock)(), session: *session };
+            let now = ApplyContext { ms: (self.clock)(), session: *session };
             match tree::apply(&mut tables, &Op::EndSession { session: *session }, now, &mut Vec::new()) {
-                Ok(_) | Err(Fault::Refused(_)) => {}
-                Err(Fault::Space(error)) => return Err(error),
+                Ok(_) | Err(ApplyError::Refused(_)) => {}
+                Err(ApplyError::Storage(error)) => return Err(error),
             }
         }
         drop(tables);
-        if owners.is_empty() { transaction.abort() } else { transaction.commit().map_err(space::of_commit) }
+        if owners.is_empty() { transaction.abort() } else { transaction.commit().map_err(tables::from_commit_error) }
     }
 
     /// Applies the operations in order in one transaction, and publishes their watch events. If the disk fails, the
@@ -131,12 +131,12 @@ impl Core {
             Err(error) => return refuse(ops, &MetadataError::Io(Arc::new(error))),
         };
 
-        let witness = self.witness.get().filter(|witness| witness.is_concerned(ops));
+        let witness = self.witness.get().filter(|witness| witness.must_record(ops));
         let mut commits = 0;
         let mut batch = Batch::new(self.session.get().generation);
-        let applied = database.begin_write().map_err(space::of_transaction).and_then(|mut transaction| {
+        let applied = database.begin_write().map_err(tables::from_transaction_error).and_then(|mut transaction| {
             transaction.set_durability(Durability::Immediate);
-            let mut tables = TableSpace::open(&transaction)?;
+            let mut tables = WriteTables::open(&transaction)?;
             for op in ops {
                 batch.apply(&mut tables, op, available, (self.clock)())?;
             }
@@ -151,7 +151,7 @@ impl Core {
             Err(error) => {
                 // The transaction was never committed, so it had no effect, but the database is unusable after a
                 // failure.
-                let error = space::into_io(error);
+                let error = tables::into_io(error);
                 self.stop(&error.to_string());
                 return refuse(ops, &MetadataError::Io(Arc::new(error)));
             }
@@ -163,12 +163,12 @@ impl Core {
             return batch.answers;
         }
         if let Err(error) = transaction.commit() {
-            let reason: Arc<str> = space::into_io(space::of_commit(error)).to_string().into();
+            let reason: Arc<str> = tables::into_io(tables::from_commit_error(error)).to_string().into();
             self.stop(&reason);
             return batch.answers.into_iter().map(|answer| Err(after_failed_commit(&answer, &reason))).collect();
         }
         if let Some(witness) = witness.filter(|_| commits > 0) {
-            (witness.tell)(commits);
+            (witness.record)(commits);
         }
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.writes.fetch_add(batch.answers.iter().filter(|answer| answer.is_ok()).count() as u64, Ordering::Relaxed);
@@ -195,17 +195,24 @@ impl Batch {
         Batch { answers: Vec::new(), events: Vec::new(), session, bytes: 0 }
     }
 
-    fn apply(&mut self, tables: &mut TableSpace<'_>, op: &Op, available: u64, now_ms: u64) -> Result<(), StorageError> {
+    fn apply(
+        &mut self,
+        tables: &mut WriteTables<'_>,
+        op: &Op,
+        available: u64,
+        now_ms: u64,
+    ) -> Result<(), StorageError> {
         let needed = self.bytes + PAGES_PER_WRITE_BYTES + 2 * op.bytes() as u64;
         let reserve = if op.grows() { FULL_BELOW_BYTES } else { DELETIONS_BELOW_BYTES };
         if available < needed + reserve {
             self.answers.push(Err(MetadataError::Full { available_bytes: available }));
             return Ok(());
         }
-        let answer = match tree::apply(tables, op, Now { ms: now_ms, session: self.session }, &mut self.events) {
+        let answer = match tree::apply(tables, op, ApplyContext { ms: now_ms, session: self.session }, &mut self.events)
+        {
             Ok(reply) => Ok(reply),
-            Err(Fault::Refused(error)) => Err(error),
-            Err(Fault::Space(error)) => return Err(error),
+            Err(ApplyError::Refused(error)) => Err(error),
+            Err(ApplyError::Storage(error)) => return Err(error),
         };
         if answer.is_ok() {
             self.bytes = needed;
@@ -236,37 +243,37 @@ fn after_failed_commit(answer: &Answer, reason: &Arc<str>) -> MetadataError {
 pub(super) struct Queue {
     state: Mutex<QueueState>,
     filled: Condvar,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct QueueState {
-    waiting: Vec<Waiting>,
+    waiting: Vec<QueuedWrite>,
     closed: bool,
 }
 
-struct Waiting {
+struct QueuedWrite {
     op: Op,
     answer: oneshot::Sender<Answer>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Queue {
     pub(super) fn new() -> Queue {
-        Queue { state: Mutex::default(), filled: Condvar::new(), room: Arc::new(Semaphore::new(QUEUE_BYTES)) }
+        Queue { state: Mutex::default(), filled: Condvar::new(), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
     }
 
     /// Waits for queue capacity, then for the commit of the operation.
     pub(super) async fn submit(&self, op: Op) -> Answer {
         let bytes = op.bytes().min(QUEUE_BYTES) as u32;
-        let room = self.room.clone().acquire_many_owned(bytes).await.map_err(|_| MetadataError::Closed)?;
+        let permit = self.capacity.clone().acquire_many_owned(bytes).await.map_err(|_| MetadataError::Closed)?;
         let (answer, answered) = oneshot::channel();
         {
             let mut state = self.state.lock();
             if state.closed {
                 return Err(MetadataError::Closed);
             }
-            state.waiting.push(Waiting { op, answer, _room: room });
+            state.waiting.push(QueuedWrite { op, answer, _permit: permit });
         }
         self.filled.notify_one();
         answered
@@ -276,25 +283,25 @@ impl Queue {
 
     /// Rejects further writes. Writes that are already queued are still committed.
     pub(super) fn close(&self) {
-        self.room.close();
+        self.capacity.close();
         self.state.lock().closed = true;
         self.filled.notify_one();
     }
 
     /// Main loop of the commit thread. Returns when the queue is closed and empty.
-    pub(super) fn run(&self, core: &Core) {
+    pub(super) fn run(&self, core: &Committer) {
         while let Some(batch) = self.take() {
             let (ops, answers): (Vec<Op>, Vec<_>) =
-                batch.into_iter().map(|waiting| (waiting.op, (waiting.answer, waiting._room))).unzip();
-            for ((sender, room), answer) in answers.into_iter().zip(core.commit(&ops)) {
+                batch.into_iter().map(|waiting| (waiting.op, (waiting.answer, waiting._permit))).unzip();
+            for ((sender, permit), answer) in answers.into_iter().zip(core.commit(&ops)) {
                 // Sending fails only if the caller dropped its future and no longer needs the result.
                 let _ = sender.send(answer);
-                drop(room);
+                drop(permit);
             }
         }
     }
 
-    fn take(&self) -> Option<Vec<Waiting>> {
+    fn take(&self) -> Option<Vec<QueuedWrite>> {
         let mut state = self.state.lock();
         while state.waiting.is_empty() {
             if state.closed {

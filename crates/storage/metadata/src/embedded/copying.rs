@@ -7,7 +7,7 @@ use std::sync::Arc;
 use disk::Disk;
 use redb::{Database, Durability, ReadTransaction, StorageError};
 
-use super::{EmbeddedStore, OpenError, file, space};
+use super::{EmbeddedStore, OpenError, file, tables};
 use crate::MetadataError;
 
 /// A point-in-time snapshot of the store; see [`EmbeddedStore::copy`]. While it exists, the store's file retains the
@@ -27,7 +27,7 @@ pub enum CopyError {
 
 impl From<StorageError> for CopyError {
     fn from(error: StorageError) -> CopyError {
-        CopyError::Io(space::into_io(error))
+        CopyError::Io(tables::into_io(error))
     }
 }
 
@@ -37,13 +37,13 @@ impl EmbeddedStore {
     ///
     /// # Errors
     /// [`MetadataError::Closed`], [`MetadataError::Stopped`], [`MetadataError::Io`].
-    pub fn copy<T>(&self, beside: impl FnOnce() -> T) -> Result<(StoreCopy, T), MetadataError> {
+    pub fn copy<T>(&self, while_paused: impl FnOnce() -> T) -> Result<(StoreCopy, T), MetadataError> {
         let _committing = self.core.committing.lock();
         self.core.check_running()?;
         let snapshot = self.core.database.read().as_ref().ok_or(MetadataError::Closed)?.begin_read();
-        let io = |error| MetadataError::Io(Arc::new(space::into_io(space::of_transaction(error))));
+        let io = |error| MetadataError::Io(Arc::new(tables::into_io(tables::from_transaction_error(error))));
         let snapshot = snapshot.map_err(io)?;
-        Ok((StoreCopy { snapshot }, beside()))
+        Ok((StoreCopy { snapshot }, while_paused()))
     }
 }
 
@@ -60,18 +60,18 @@ impl StoreCopy {
         dir: &Path,
         on_bytes: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> Result<(), CopyError> {
-        let (database, end_mark) = file::open(disk, dir)?;
+        let (database, close_marker) = file::open(disk, dir)?;
         self.fill(&database, on_bytes)?;
         drop(database);
-        end_mark.leave();
+        close_marker.write();
         Ok(())
     }
 
     fn fill(&self, database: &Database, on_bytes: &mut dyn FnMut(u64) -> io::Result<()>) -> Result<(), StorageError> {
-        let mut transaction = database.begin_write().map_err(space::of_transaction)?;
+        let mut transaction = database.begin_write().map_err(tables::from_transaction_error)?;
         transaction.set_durability(Durability::Immediate);
-        space::copy(&self.snapshot, &transaction, on_bytes)?;
-        transaction.commit().map_err(space::of_commit)
+        tables::copy(&self.snapshot, &transaction, on_bytes)?;
+        transaction.commit().map_err(tables::from_commit_error)
     }
 }
 

@@ -10,12 +10,12 @@ use parking_lot::RwLock;
 use redb::{Database, DatabaseError, StorageBackend};
 
 use super::checksums::Checksums;
-use super::{OpenError, quiet, space, sync_points};
+use super::{OpenError, quiet, sync_points, tables};
 
 /// Name of the store's file in its directory.
 pub const FILE: &str = "metadata.db";
 /// Temporary name of a store that is being created. The file is renamed once it is complete.
-const NEWBORN: &str = "metadata.db.new";
+const TEMP_FILE: &str = "metadata.db.new";
 
 const MAGIC: &[u8; 8] = b"HULSEMD\n";
 /// Version of the file format.
@@ -26,26 +26,26 @@ const FORMAT: u32 = 2;
 const FORMAT_AT: u64 = 8;
 /// Offset of the close marker in the header block. Its 8 bytes hold [`Checksums::sum`] after a clean shutdown, and 0
 /// while the store is open.
-const END_MARK_AT: u64 = 16;
+const CLOSE_MARKER_AT: u64 = 16;
 const OPEN: [u8; 8] = [0; 8];
 /// Bytes of database pages kept in memory, for reading and for the transaction being written.
 const CACHE_BYTES: usize = 6 << 20;
 
 /// Writes the close marker, which shows the next process that the store was closed cleanly and gives the checksum of
 /// the file.
-pub(super) struct EndMark {
+pub(super) struct CloseMarker {
     file: Arc<dyn DiskFile>,
     checksums: Arc<RwLock<Checksums>>,
     /// Set if a write or fsync failed, in which case reads may return data that is not durable.
     failed: Arc<AtomicBool>,
 }
 
-impl EndMark {
+impl CloseMarker {
     /// Writes the marker; call it after the database is closed. There is no fsync: if the marker is lost, the next
     /// start checks the store page by page.
-    pub(super) fn leave(&self) {
+    pub(super) fn write(&self) {
         if !self.failed.load(Ordering::Relaxed)
-            && let Err(error) = self.file.write_all_at(&self.checksums.read().sum(), END_MARK_AT)
+            && let Err(error) = self.file.write_all_at(&self.checksums.read().sum(), CLOSE_MARKER_AT)
         {
             tracing::warn!(%error, "cannot mark the metadata store as closed; the next start takes longer");
         }
@@ -53,7 +53,7 @@ impl EndMark {
 }
 
 /// Opens the store's database in directory `dir`, or creates it there.
-pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), OpenError> {
+pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker), OpenError> {
     let path = dir.join(FILE);
     let shown = disk.full_path(&path);
     let io = |doing: &'static str| {
@@ -62,9 +62,9 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
     };
     create_dir(disk, dir).map_err(io("create the directory of"))?;
     let names = disk.list(dir).map_err(io("list the directory of"))?;
-    if names.iter().any(|name| name == NEWBORN) {
+    if names.iter().any(|name| name == TEMP_FILE) {
         // A process crashed while creating the store, before any write was acknowledged.
-        disk.remove(&dir.join(NEWBORN)).map_err(io("remove the unfinished temporary file of"))?;
+        disk.remove(&dir.join(TEMP_FILE)).map_err(io("remove the unfinished temporary file of"))?;
     }
     if !names.iter().any(|name| name == FILE) {
         return create(disk, dir, &path, &shown);
@@ -72,23 +72,23 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
     let file = disk.open(&path, OpenMode::Write).map_err(io("open"))?;
     let header = check_header(&*file, &shown)?;
     let checksums = Checksums::of(&*file, HEADER_BYTES).map_err(io("read"))?;
-    let is_as_left = header.end_mark == checksums.sum();
+    let matches_close_marker = header.close_marker == checksums.sum();
     let backend = Backend::new(file, checksums);
-    if !is_as_left {
-        match header.end_mark {
+    if !matches_close_marker {
+        match header.close_marker {
             OPEN => tracing::info!("metadata store was not closed cleanly: checking it"),
             _ => {
                 tracing::warn!(file = %shown.display(), "metadata store changed since it was closed (checksum mismatch): checking it")
             }
         }
-        write_again(&*backend.file).map_err(io("rewrite"))?;
+        rewrite(&*backend.file).map_err(io("rewrite"))?;
         let head = backend.read(0, DATABASE_HEAD_BYTES).map_err(io("read"))?;
         let Some(flags) = flags_for_a_check(&head) else {
-            return Err(OpenError::Damaged { path: shown, reason: "its database header is invalid".into() });
+            return Err(OpenError::Corrupt { path: shown, reason: "its database header is invalid".into() });
         };
         backend.write(FLAGS_AT as u64, &[flags]).map_err(io("rewrite"))?;
     }
-    backend.file.write_all_at(&OPEN, END_MARK_AT).map_err(io("mark as open"))?;
+    backend.file.write_all_at(&OPEN, CLOSE_MARKER_AT).map_err(io("mark as open"))?;
     if header.format < FORMAT {
         // The older format merely lacks what this format adds, so updating the version number is enough.
         backend.file.write_all_at(&FORMAT.to_be_bytes(), FORMAT_AT).map_err(io("write the new format of"))?;
@@ -96,7 +96,7 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
     // The process that created the file may have crashed before the directory entry was durable.
     disk.sync_dir(dir, sync_points::APPEAR).map_err(io("fsync the directory of"))?;
     match database(backend.clone(), &shown) {
-        Err(damaged @ OpenError::Damaged { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(damaged),
+        Err(damaged @ OpenError::Corrupt { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(damaged),
         result => result,
     }
 }
@@ -106,7 +106,7 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, EndMark), O
 /// A commit that frees many pages truncates the file. If that commit is corrupt, the previous one is still intact, but
 /// the database needs the file to have its earlier length. A file shorter than its header states has lost data, and is
 /// still rejected.
-fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Database, EndMark)> {
+fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Database, CloseMarker)> {
     let len = backend.len().ok()?;
     if stated_len(&backend.read(0, REGIONS_AT + 8).ok()?) > len {
         return None;
@@ -125,7 +125,7 @@ fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Data
 /// After a failed fsync, Linux keeps serving the unwritten pages from the page cache, and no later fsync writes them.
 /// The previous process may have died in that state, so the data must be written again before any new commit depends on
 /// it.
-fn write_again(file: &dyn DiskFile) -> io::Result<()> {
+fn rewrite(file: &dyn DiskFile) -> io::Result<()> {
     let mut buf = vec![0; 1 << 20];
     let mut offset = 0;
     loop {
@@ -138,10 +138,10 @@ fn write_again(file: &dyn DiskFile) -> io::Result<()> {
     }
 }
 
-fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Database, EndMark), OpenError> {
+fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Database, CloseMarker), OpenError> {
     let io = |source| OpenError::Io { doing: "create", path: shown.to_owned(), source };
-    let newborn = dir.join(NEWBORN);
-    let file = disk.create(&newborn, OpenMode::Write).map_err(io)?;
+    let temp_path = dir.join(TEMP_FILE);
+    let file = disk.create(&temp_path, OpenMode::Write).map_err(io)?;
     let mut header = [0; BLOCK];
     header[..8].copy_from_slice(MAGIC);
     header[FORMAT_AT as usize..][..4].copy_from_slice(&FORMAT.to_be_bytes());
@@ -151,14 +151,14 @@ fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Dat
     let backend = Backend::new(file, checksums);
     let creating = backend.creating.clone();
     creating.store(true, Ordering::Relaxed);
-    let (database, end_mark) = database(backend, shown)?;
-    space::create_tables(&database).map_err(|error| io(space::into_io(error)))?;
+    let (database, close_marker) = database(backend, shown)?;
+    tables::create_tables(&database).map_err(|error| io(tables::into_io(error)))?;
     creating.store(false, Ordering::Relaxed);
 
     // The whole file is synced by now, so a file with the final name is always a complete store.
-    disk.rename(&newborn, path).map_err(io)?;
+    disk.rename(&temp_path, path).map_err(io)?;
     disk.sync_dir(dir, sync_points::APPEAR).map_err(io)?;
-    Ok((database, end_mark))
+    Ok((database, close_marker))
 }
 
 /// Creates the directory durably; otherwise a power loss could remove it together with acknowledged commits. An
@@ -171,12 +171,12 @@ fn create_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 /// The fields of the header block.
 struct Header {
     format: u32,
-    end_mark: [u8; 8],
+    close_marker: [u8; 8],
 }
 
 fn check_header(file: &dyn DiskFile, path: &Path) -> Result<Header, OpenError> {
     let path = || path.to_owned();
-    let mut header = [0; END_MARK_AT as usize + OPEN.len()];
+    let mut header = [0; CLOSE_MARKER_AT as usize + OPEN.len()];
     let read = file.read_at(&mut header, 0).map_err(|source| OpenError::Io { doing: "read", path: path(), source })?;
     if read < header.len() || header[..8] != *MAGIC {
         return Err(OpenError::Foreign { path: path() });
@@ -184,7 +184,9 @@ fn check_header(file: &dyn DiskFile, path: &Path) -> Result<Header, OpenError> {
     let format = u32::from_be_bytes(std::array::from_fn(|i| header[FORMAT_AT as usize + i]));
     match format {
         0 => Err(OpenError::Foreign { path: path() }),
-        1..=FORMAT => Ok(Header { format, end_mark: std::array::from_fn(|i| header[END_MARK_AT as usize + i]) }),
+        1..=FORMAT => {
+            Ok(Header { format, close_marker: std::array::from_fn(|i| header[CLOSE_MARKER_AT as usize + i]) })
+        }
         found => Err(OpenError::Newer { path: path(), found, supported: FORMAT }),
     }
 }
@@ -219,14 +221,17 @@ fn stated_len(head: &[u8]) -> u64 {
 /// closed.
 fn flags_for_a_check(head: &[u8]) -> Option<u8> {
     let sizes = SIZES.map(u32::to_le_bytes);
-    let is_sound = head.starts_with(DATABASE_MAGIC) && head[SIZES_AT..] == *sizes.as_flattened();
-    is_sound.then(|| head[FLAGS_AT] & !NEEDS_NO_CHECK | IS_TO_BE_CHECKED)
+    let is_valid = head.starts_with(DATABASE_MAGIC) && head[SIZES_AT..] == *sizes.as_flattened();
+    is_valid.then(|| head[FLAGS_AT] & !NEEDS_NO_CHECK | IS_TO_BE_CHECKED)
 }
 
-fn database(backend: Backend, path: &Path) -> Result<(Database, EndMark), OpenError> {
-    let end_mark =
-        EndMark { file: backend.file.clone(), checksums: backend.checksums.clone(), failed: backend.failed.clone() };
-    let damaged = |reason: String| OpenError::Damaged { path: path.to_owned(), reason };
+fn database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), OpenError> {
+    let close_marker = CloseMarker {
+        file: backend.file.clone(),
+        checksums: backend.checksums.clone(),
+        failed: backend.failed.clone(),
+    };
+    let damaged = |reason: String| OpenError::Corrupt { path: path.to_owned(), reason };
     let open = || {
         let mut builder = redb::Builder::new();
         builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
@@ -235,7 +240,7 @@ fn database(backend: Backend, path: &Path) -> Result<(Database, EndMark), OpenEr
     // redb panics on invalid data. That is not a bug in this program, so the panic message and location are not
     // printed.
     match quiet::catch(open) {
-        Ok(Ok(database)) => Ok((database, end_mark)),
+        Ok(Ok(database)) => Ok((database, close_marker)),
         Ok(Err(DatabaseError::Storage(redb::StorageError::Io(source))))
             if source.kind() != io::ErrorKind::InvalidData =>
         {
@@ -270,7 +275,7 @@ impl Backend {
         Backend { file, checksums, creating: Arc::default(), failed: Arc::default() }
     }
 
-    fn note<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    fn track_failure<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if result.is_err() {
             self.failed.store(true, Ordering::Relaxed);
         }
@@ -291,7 +296,7 @@ impl StorageBackend for Backend {
         if read < len {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "metadata file is shorter than it should be"));
         }
-        if let Some(damaged) = self.checksums.read().find_damage(offset, &bytes) {
+        if let Some(damaged) = self.checksums.read().find_corruption(offset, &bytes) {
             let offset = HEADER_BYTES + damaged;
             let reason =
                 format!("metadata file is corrupt at offset {offset}: the data read differs from the data written");
@@ -303,23 +308,23 @@ impl StorageBackend for Backend {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let grows = len > self.len()?;
         self.checksums.write().resize(len);
-        self.note(self.file.set_len(HEADER_BYTES + len))?;
+        self.track_failure(self.file.set_len(HEADER_BYTES + len))?;
         if grows && !self.creating.load(Ordering::Relaxed) {
             // The next header states the new length. If that header became durable before the length did, the database
             // would appear truncated and refuse to open.
-            self.note(self.file.sync(sync_points::GROW))?;
+            self.track_failure(self.file.sync(sync_points::GROW))?;
         }
         Ok(())
     }
 
     fn sync_data(&self, _eventual: bool) -> io::Result<()> {
         let creating = self.creating.load(Ordering::Relaxed);
-        self.note(self.file.sync(if creating { sync_points::CREATE } else { sync_points::COMMIT }))
+        self.track_failure(self.file.sync(if creating { sync_points::CREATE } else { sync_points::COMMIT }))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.checksums.write().expect(offset, data);
-        self.note(self.file.write_all_at(data, HEADER_BYTES + offset))
+        self.track_failure(self.file.write_all_at(data, HEADER_BYTES + offset))
     }
 }
 

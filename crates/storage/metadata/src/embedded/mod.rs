@@ -25,7 +25,7 @@ mod commit;
 mod copying;
 mod file;
 mod quiet;
-mod space;
+mod tables;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -39,11 +39,11 @@ use disk::Disk;
 use parking_lot::Mutex;
 use redb::{Database, StorageError};
 
-use self::commit::{Core, Queue};
+use self::commit::{Committer, Queue};
 pub use self::copying::{CopyError, StoreCopy};
-use self::file::EndMark;
+use self::file::CloseMarker;
 pub use self::file::FILE as STORE_FILE;
-use self::space::Snapshot;
+use self::tables::Snapshot;
 use crate::tree::{Op, Reply};
 use crate::{
     Clock, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch, path,
@@ -94,11 +94,11 @@ pub struct Witness {
     pub own_node: &'static str,
     /// Durably records the commit count and blocks until that is done; the commit's writers are acknowledged
     /// afterwards. A failure here does not undo the commit, and the count recorded earlier remains valid.
-    pub tell: Box<dyn Fn(u64) + Send + Sync>,
+    pub record: Box<dyn Fn(u64) + Send + Sync>,
 }
 
 impl Witness {
-    fn is_concerned(&self, ops: &[Op]) -> bool {
+    fn must_record(&self, ops: &[Op]) -> bool {
         ops.iter().any(|op| !matches!(op, Op::Put { path, .. } if path == self.own_node))
     }
 }
@@ -118,7 +118,7 @@ pub enum OpenError {
     )]
     Newer { path: PathBuf, found: u32, supported: u32 },
     #[error("metadata store `{path}` is corrupt ({reason}): restore it and the log from the same backup")]
-    Damaged { path: PathBuf, reason: String },
+    Corrupt { path: PathBuf, reason: String },
     #[error("cannot start the metadata commit thread: {0}")]
     Thread(#[source] io::Error),
 }
@@ -131,8 +131,8 @@ pub enum OpenError {
 /// disk that is filling up is detected earlier: writes that add data fail with [`MetadataError::Full`] while a few MiB
 /// are still free.
 pub struct EmbeddedStore {
-    core: Arc<Core>,
-    end_mark: EndMark,
+    core: Arc<Committer>,
+    close_marker: CloseMarker,
     /// Queue of the commit thread. `None` in inline mode.
     queue: Option<Arc<Queue>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -142,20 +142,20 @@ impl EmbeddedStore {
     /// Opens the store in directory `dir` of `disk`, creating both if necessary. The caller must ensure that no other
     /// process has the store open.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, clock: Clock, mode: Mode) -> Result<EmbeddedStore, OpenError> {
-        let (database, end_mark) = file::open(&*disk, dir)?;
+        let (database, close_marker) = file::open(&*disk, dir)?;
         let path = file::path_in(&*disk, dir);
-        let core = Arc::new(Core::new(disk, clock, database));
+        let core = Arc::new(Committer::new(disk, clock, database));
         core.remove_orphans().map_err(|error| OpenError::Io {
             doing: "remove the ephemeral nodes of an earlier process from",
             path,
-            source: space::into_io(error),
+            source: tables::into_io(error),
         })?;
         let queue = (mode == Mode::Threaded).then(|| Arc::new(Queue::new()));
         let thread = queue.clone().map(|queue| {
             let core = core.clone();
             thread::Builder::new().name("metadata".into()).spawn(move || queue.run(&core)).map_err(OpenError::Thread)
         });
-        Ok(EmbeddedStore { core, end_mark, queue, thread: Mutex::new(thread.transpose()?) })
+        Ok(EmbeddedStore { core, close_marker, queue, thread: Mutex::new(thread.transpose()?) })
     }
 
     /// Commits what is queued and closes the file, so that it opens without a check; later calls fail with
@@ -175,7 +175,7 @@ impl EmbeddedStore {
         // A database that has already failed may panic again when dropped; no more data can be lost by that.
         let closed = catch_unwind(AssertUnwindSafe(|| drop(database)));
         if result.is_ok() && closed.is_ok() {
-            self.end_mark.leave();
+            self.close_marker.write();
         }
         result
     }
@@ -191,14 +191,14 @@ impl EmbeddedStore {
     /// # Errors
     /// [`MetadataError::Io`], [`MetadataError::Stopped`] and [`MetadataError::Closed`].
     pub fn commits(&self) -> Result<u64, MetadataError> {
-        self.read_database(space::commits)
+        self.read_database(tables::commits)
     }
 
     /// Registers the witness that is notified of each later commit.
     ///
     /// # Panics
     /// Panics if the store already has a witness.
-    pub fn tell(&self, witness: Witness) {
+    pub fn set_witness(&self, witness: Witness) {
         let is_first = self.core.witness.set(witness).is_ok();
         assert!(is_first, "a store has one witness");
     }
@@ -236,7 +236,7 @@ impl EmbeddedStore {
         let database = guard.as_ref().ok_or(MetadataError::Closed)?;
         read(database).map_err(|error| {
             // The database is unusable after any failure, even that of a read.
-            let error = space::into_io(error);
+            let error = tables::into_io(error);
             self.core.stop(&error.to_string());
             MetadataError::Io(Arc::new(error))
         })

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use tonic::Streaming;
 
-use super::session::Keeper;
+use super::session::EtcdSession;
 use super::wire::proto::event::Type;
 use super::wire::proto::{Event as Change, WatchResponse};
 use crate::remote::Backoff;
 use crate::{Event, parent_of};
 
 /// Background task that runs the watch for the lifetime of the store. `next` is the first revision to receive.
-pub(super) async fn follow(keeper: Arc<Keeper>, mut next: i64) {
+pub(super) async fn follow(keeper: Arc<EtcdSession>, mut next: i64) {
     let mut backoff = Backoff::new();
     loop {
         match keeper.etcd.watch(next).await {
             Ok(changes) => {
                 let began = next;
-                take(&keeper, changes, &mut next).await;
+                publish_changes(&keeper, changes, &mut next).await;
                 if next > began {
                     backoff = Backoff::new();
                 }
@@ -29,7 +29,7 @@ pub(super) async fn follow(keeper: Arc<Keeper>, mut next: i64) {
 }
 
 /// Publishes events until the stream ends, and advances `next` past the last published revision.
-async fn take(keeper: &Keeper, mut changes: Streaming<WatchResponse>, next: &mut i64) {
+async fn publish_changes(keeper: &EtcdSession, mut changes: Streaming<WatchResponse>, next: &mut i64) {
     while let Ok(Some(response)) = changes.message().await {
         let now = response.header.map_or(0, |header| header.revision);
         if response.canceled {

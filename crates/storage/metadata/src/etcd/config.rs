@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_as_the_original_writes_it() {
+    fn parses_the_file_as_pulsar_writes_it() {
         let whole = "---\nuseTls: true\ntlsProvider: null\ntlsTrustCertsFilePath: \"/ca.pem\"\ntlsKeyFilePath: '/k.pem'\n\
                      tlsCertificateFilePath: /c.pem\nauthority: \"etcd0\"\n";
         let of_windows = format!("\u{feff}{}", whole.replace('\n', "\r\n"));

@@ -22,8 +22,8 @@
 mod changes;
 pub(crate) mod config;
 mod requests;
-mod secured;
 mod session;
+mod tls_connector;
 mod wire;
 
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use self::requests::Request;
-use self::session::Keeper;
+use self::session::EtcdSession;
 use crate::{
     ConnectError, ConnectOptions, CreateMode, Created, Expected, MAX_VALUE_BYTES, MetadataError, MetadataStore, Node,
     SessionWatch, Stat, Watch, path,
@@ -42,7 +42,7 @@ use crate::{
 
 /// A store backed by an etcd session (a lease), which is replaced when it is lost.
 pub(crate) struct EtcdStore {
-    keeper: Arc<Keeper>,
+    keeper: Arc<EtcdSession>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -50,10 +50,10 @@ pub(crate) struct EtcdStore {
 impl EtcdStore {
     /// Connects to `endpoints`, each of which is `http://host:port` or `https://host:port`.
     pub(crate) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<EtcdStore, ConnectError> {
-        let (keeper, revision) = Keeper::connect(endpoints, options).await?;
+        let (keeper, revision) = EtcdSession::connect(endpoints, options).await?;
         let keeper = Arc::new(keeper);
         let tasks =
-            vec![tokio::spawn(keeper.clone().keep()), tokio::spawn(changes::follow(keeper.clone(), revision + 1))];
+            vec![tokio::spawn(keeper.clone().maintain()), tokio::spawn(changes::follow(keeper.clone(), revision + 1))];
         Ok(EtcdStore { keeper, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
     }
 

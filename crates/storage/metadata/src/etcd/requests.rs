@@ -10,15 +10,15 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
-use super::session::Keeper;
+use super::session::EtcdSession;
 use super::wire::proto::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
-use super::wire::{self, Failure, inner, key, nested, seen, when};
+use super::wire::{self, Failure, found_key, inner, key, nested, when};
 use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
 /// Delay before a request is sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Timeout of one attempt of a repeatable request. The next attempt may reach another server.
-const TRY_WITHIN: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of keys per page of a listing.
 const PAGE_KEYS: i64 = 1000;
 /// etcd's default for the largest request (`--max-request-bytes`).
@@ -26,13 +26,13 @@ const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
-    keeper: &'a Keeper,
+    keeper: &'a EtcdSession,
     deadline: Instant,
-    _room: SemaphorePermit<'a>,
+    _permit: SemaphorePermit<'a>,
 }
 
 /// Why an etcd request failed.
-enum Fault {
+enum RequestError {
     /// etcd rejected the request, which had no effect.
     Refused(Status),
     /// No response arrived, so the request may have taken effect.
@@ -45,24 +45,24 @@ enum Fault {
 
 /// Whether a write may be sent again when its answer is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Again {
+enum Resend {
     /// The write is conditional, so a successful retry proves that it took effect exactly once.
-    Expecting,
+    Conditional,
     /// A retry could overwrite what other clients wrote in between.
     Never,
 }
 
 impl<'a> Request<'a> {
     /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
-    pub(super) async fn begin(keeper: &'a Keeper, bytes: usize) -> Result<Request<'a>, MetadataError> {
+    pub(super) async fn begin(keeper: &'a EtcdSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
         let deadline = Instant::now() + keeper.operation_timeout;
-        Ok(Request { keeper, deadline, _room: keeper.room.enter(bytes, deadline).await? })
+        Ok(Request { keeper, deadline, _permit: keeper.in_flight.acquire(bytes, deadline).await? })
     }
 
     pub(super) async fn get(self, path: &str) -> Result<Option<Node>, MetadataError> {
         let lease = self.keeper.lease()?;
         let request = RangeRequest { key: key(path), ..RangeRequest::default() };
-        let answer = self.read(&request).await.map_err(|fault| of_read(path, fault))?;
+        let answer = self.read(&request).await.map_err(|fault| read_error(path, fault))?;
         let found = answer.kvs.into_iter().next().map(|kv| Node { stat: stat(&kv, lease), value: kv.value });
         Ok(found.or_else(|| (path == "/").then(root)))
     }
@@ -70,7 +70,7 @@ impl<'a> Request<'a> {
     pub(super) async fn exists(self, path: &str) -> Result<bool, MetadataError> {
         self.keeper.lease()?;
         let request = RangeRequest { key: key(path), count_only: true, ..RangeRequest::default() };
-        let answer = self.read(&request).await.map_err(|fault| of_read(path, fault))?;
+        let answer = self.read(&request).await.map_err(|fault| read_error(path, fault))?;
         Ok(answer.count > 0 || path == "/")
     }
 
@@ -90,12 +90,12 @@ impl<'a> Request<'a> {
         loop {
             let answer = match self.read(&request).await {
                 // The revision was compacted during the listing, so start again.
-                Err(Fault::Refused(status)) if status.code() == Code::OutOfRange && request.revision > 0 => {
+                Err(RequestError::Refused(status)) if status.code() == Code::OutOfRange && request.revision > 0 => {
                     names.clear();
                     request = RangeRequest { key: start.clone(), revision: 0, ..request };
                     continue;
                 }
-                other => other.map_err(|fault| of_read(path, fault))?,
+                other => other.map_err(|fault| read_error(path, fault))?,
             };
             let keys = answer.kvs.iter().filter_map(|kv| std::str::from_utf8(kv.key.get(skip..)?).ok());
             let name_of = |rest: &str| rest.split('/').next().unwrap_or_default().to_owned();
@@ -110,12 +110,12 @@ impl<'a> Request<'a> {
 
     pub(super) async fn put(self, path: &str, value: &Bytes, expected: Expected) -> Result<Stat, MetadataError> {
         self.keeper.lease()?;
-        let failed = |fault| of_write(path, value, fault);
+        let failed = |fault| write_error(path, value, fault);
         match expected {
             // A single transaction for both cases would carry the value twice.
             Expected::Any => loop {
                 if let Ok(stat) =
-                    self.overwrite(path, value, wire::is_there(path), Again::Never).await.map_err(failed)?
+                    self.overwrite(path, value, wire::is_there(path), Resend::Never).await.map_err(failed)?
                 {
                     return Ok(stat);
                 }
@@ -129,7 +129,7 @@ impl<'a> Request<'a> {
             Expected::Version(version) => {
                 // No node has a negative version (below 1 in etcd's numbering), so -1 never matches.
                 let is_expected = wire::version_is(path, if version < 0 { -1 } else { version.saturating_add(1) });
-                let written = self.overwrite(path, value, is_expected, Again::Expecting).await.map_err(failed)?;
+                let written = self.overwrite(path, value, is_expected, Resend::Conditional).await.map_err(failed)?;
                 written.map_err(|found| MetadataError::BadVersion { path: path.into(), expected, found })
             }
         }
@@ -141,15 +141,16 @@ impl<'a> Request<'a> {
         path: &str,
         value: &Bytes,
         is_expected: Compare,
-        again: Again,
-    ) -> Result<Result<Stat, Option<i64>>, Fault> {
-        let lease = self.keeper.lease().map_err(Fault::Failed)?;
-        let txn = when(vec![is_expected], vec![wire::look(path), wire::overwrite(path, value)], vec![wire::look(path)]);
-        let answer = self.write(again, &txn).await?;
-        let before = answer.responses.first().and_then(seen);
+        resend: Resend,
+    ) -> Result<Result<Stat, Option<i64>>, RequestError> {
+        let lease = self.keeper.lease().map_err(RequestError::Failed)?;
+        let txn =
+            when(vec![is_expected], vec![wire::get_key(path), wire::overwrite(path, value)], vec![wire::get_key(path)]);
+        let answer = self.write(resend, &txn).await?;
+        let before = answer.responses.first().and_then(found_key);
         match (answer.succeeded, before) {
             (true, Some(before)) => Ok(Ok(Stat { version: before.version, ..stat(before, lease) })),
-            (true, None) => Err(Fault::Failed(nonsense(path))),
+            (true, None) => Err(RequestError::Failed(unexpected_response(path))),
             (false, found) => Ok(Err(found.map(|kv| kv.version - 1))),
         }
     }
@@ -162,7 +163,7 @@ impl<'a> Request<'a> {
         let stat = if mode.is_ephemeral() {
             self.add_ephemeral(path, value, lease).await?
         } else {
-            self.add(path, value, lease).await.map_err(|fault| of_write(path, value, fault))??
+            self.add(path, value, lease).await.map_err(|fault| write_error(path, value, fault))??
         };
         Ok(Created { path: path.into(), stat })
     }
@@ -178,8 +179,8 @@ impl<'a> Request<'a> {
         loop {
             let number = self.take_number(parent).await?;
             let path = format!("{prefix}{number:010}");
-            let txn = when(vec![], vec![nested(self.adding(&path, value, lease))], vec![]);
-            let answer = self.write(Again::Never, &txn).await.map_err(|fault| of_write(&path, value, fault))?;
+            let txn = when(vec![], vec![nested(self.add_txn(&path, value, lease))], vec![]);
+            let answer = self.write(Resend::Never, &txn).await.map_err(|fault| write_error(&path, value, fault))?;
             match added(&path, inner(answer.responses.first()), lease, lease) {
                 Ok(stat) => return Ok(Created { path, stat }),
                 // The parent was deleted at some point, and its counter restarted at 0.
@@ -190,28 +191,32 @@ impl<'a> Request<'a> {
     }
 
     async fn take_number(&self, parent: &str) -> Result<i64, MetadataError> {
-        let counted = when(vec![wire::is_not_ephemeral(parent)], vec![wire::look(parent), wire::touch(parent)], vec![]);
+        let counted =
+            when(vec![wire::is_not_ephemeral(parent)], vec![wire::get_key(parent), wire::touch(parent)], vec![]);
         let nothing = Bytes::new();
-        let first = nested(self.adding(parent, &nothing, 0));
+        let first = nested(self.add_txn(parent, &nothing, 0));
         let txn = when(vec![wire::is_there(parent)], vec![nested(counted)], vec![first]);
         // Skipping a number is harmless, so this transaction may be repeated.
-        let answer = self.repeat(&txn).await.map_err(|fault| of_write(parent, &nothing, fault))?;
+        let answer = self.repeat(&txn).await.map_err(|fault| write_error(parent, &nothing, fault))?;
         let answered = inner(answer.responses.first());
         if !answer.succeeded {
             return added(parent, answered, 0, 0).map(|stat| stat.version);
         }
         match answered {
-            Some(counted) if counted.succeeded => {
-                counted.responses.first().and_then(seen).map(|before| before.version).ok_or_else(|| nonsense(parent))
-            }
+            Some(counted) if counted.succeeded => counted
+                .responses
+                .first()
+                .and_then(found_key)
+                .map(|before| before.version)
+                .ok_or_else(|| unexpected_response(parent)),
             _ => Err(MetadataError::EphemeralParent { path: parent.into() }),
         }
     }
 
     /// Adds a node that must not exist yet.
-    async fn add(&self, path: &str, value: &Bytes, lease: i64) -> Result<Result<Stat, MetadataError>, Fault> {
-        let txn = when(vec![], vec![nested(self.adding(path, value, lease))], vec![]);
-        let answer = self.write(Again::Expecting, &txn).await?;
+    async fn add(&self, path: &str, value: &Bytes, lease: i64) -> Result<Result<Stat, MetadataError>, RequestError> {
+        let txn = when(vec![], vec![nested(self.add_txn(path, value, lease))], vec![]);
+        let answer = self.write(Resend::Conditional, &txn).await?;
         Ok(added(path, inner(answer.responses.first()), lease, lease))
     }
 
@@ -228,10 +233,10 @@ impl<'a> Request<'a> {
             Err(fault) => fault,
         };
         match &fault {
-            Fault::Refused(_) | Fault::NotSent(_) => attempts.refused(path),
-            Fault::Unanswered(_) if attempts.was_only_one(path) => {
-                let look = RangeRequest { key: key(path), keys_only: true, ..RangeRequest::default() };
-                if let Ok(found) = self.read(&look).await
+            RequestError::Refused(_) | RequestError::NotSent(_) => attempts.refused(path),
+            RequestError::Unanswered(_) if attempts.was_only_one(path) => {
+                let lookup = RangeRequest { key: key(path), keys_only: true, ..RangeRequest::default() };
+                if let Ok(found) = self.read(&lookup).await
                     && let Some(kv) = found.kvs.first().filter(|kv| kv.lease == lease)
                     && attempts.was_only_one(path)
                 {
@@ -240,7 +245,7 @@ impl<'a> Request<'a> {
             }
             _ => {}
         }
-        Err(of_write(path, value, fault))
+        Err(write_error(path, value, fault))
     }
 
     pub(super) async fn delete(self, path: &str, expected: Expected) -> Result<(), MetadataError> {
@@ -258,15 +263,15 @@ impl<'a> Request<'a> {
             let txn = when(
                 vec![is_expected.clone(), wire::is_not_newer(path, known), wire::has_nothing_below(path)],
                 vec![wire::remove(path)],
-                vec![wire::look(path), wire::look_below(path)],
+                vec![wire::get_key(path), wire::get_first_key_below(path)],
             );
-            let answer = self.write(Again::Expecting, &txn).await;
-            let answer = answer.map_err(|fault| of_write(path, &Bytes::new(), fault))?;
+            let answer = self.write(Resend::Conditional, &txn).await;
+            let answer = answer.map_err(|fault| write_error(path, &Bytes::new(), fault))?;
             if answer.succeeded {
                 self.keeper.attempts.forget(path);
                 return Ok(());
             }
-            let Some(found) = answer.responses.first().and_then(seen) else {
+            let Some(found) = answer.responses.first().and_then(found_key) else {
                 return Err(MetadataError::NotFound { path: path.into() });
             };
             if found.create_revision > known {
@@ -291,12 +296,12 @@ impl<'a> Request<'a> {
     pub(super) async fn delete_recursive(self, path: &str) -> Result<(), MetadataError> {
         self.keeper.lease()?;
         let txn = when(vec![], vec![wire::remove(path), wire::remove_below(path)], vec![]);
-        self.repeat(&txn).await.map(drop).map_err(|fault| of_write(path, &Bytes::new(), fault))
+        self.repeat(&txn).await.map(drop).map_err(|fault| write_error(path, &Bytes::new(), fault))
     }
 
     /// Builds the transaction that adds a node and its missing parents, unless the node exists or an ancestor is
     /// ephemeral. On failure, the transaction returns the node and then its ancestors, nearest first.
-    fn adding(&self, path: &str, value: &Bytes, lease: i64) -> TxnRequest {
+    fn add_txn(&self, path: &str, value: &Bytes, lease: i64) -> TxnRequest {
         let ancestors = ancestors(path);
         let mut compare = vec![wire::version_is(path, 0)];
         compare.extend(ancestors.iter().map(|ancestor| wire::is_not_ephemeral(ancestor)));
@@ -306,30 +311,34 @@ impl<'a> Request<'a> {
         };
         let mut success: Vec<RequestOp> = ancestors.iter().rev().map(add_missing).collect();
         success.push(wire::add(path, value, lease));
-        let mut failure = vec![wire::look(path)];
-        failure.extend(ancestors.iter().map(|ancestor| wire::look(ancestor)));
+        let mut failure = vec![wire::get_key(path)];
+        failure.extend(ancestors.iter().map(|ancestor| wire::get_key(ancestor)));
         when(compare, success, failure)
     }
 
     /// Performs a linearizable read, retrying until there is a response or the deadline passes.
-    async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, Fault> {
+    async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, RequestError> {
         loop {
-            match self.once(self.soon(), self.keeper.etcd.range(request.clone())).await {
+            match self.once(self.attempt_deadline(), self.keeper.etcd.range(request.clone())).await {
                 Ok(answer) => {
-                    self.keeper.saw(answer.header.map_or(0, |header| header.revision));
+                    self.keeper.observe_revision(answer.header.map_or(0, |header| header.revision));
                     return Ok(answer);
                 }
-                Err(Fault::Unanswered(_) | Fault::NotSent(_)) if !self.is_late() => sleep(RETRY_AFTER).await,
+                Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) if !self.is_past_deadline() => {
+                    sleep(RETRY_AFTER).await
+                }
                 Err(fault) => return Err(fault),
             }
         }
     }
 
     /// Performs a transaction that is safe to repeat, retrying until there is a response or the deadline passes.
-    async fn repeat(&self, txn: &TxnRequest) -> Result<TxnResponse, Fault> {
+    async fn repeat(&self, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
         loop {
-            match self.txn(self.soon(), txn).await {
-                Err(Fault::Unanswered(_) | Fault::NotSent(_)) if !self.is_late() => sleep(RETRY_AFTER).await,
+            match self.txn(self.attempt_deadline(), txn).await {
+                Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) if !self.is_past_deadline() => {
+                    sleep(RETRY_AFTER).await
+                }
                 result => return result,
             }
         }
@@ -337,78 +346,84 @@ impl<'a> Request<'a> {
 
     /// Performs a write transaction. It is always retried if it was never sent, but after a lost response only if
     /// `resend` allows that.
-    async fn write(&self, again: Again, txn: &TxnRequest) -> Result<TxnResponse, Fault> {
+    async fn write(&self, resend: Resend, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
         let lost = loop {
             match self.txn(self.deadline, txn).await {
-                Err(Fault::NotSent(_)) if !self.is_late() => sleep(RETRY_AFTER).await,
-                Err(Fault::Unanswered(lost)) if again == Again::Expecting => break lost,
+                Err(RequestError::NotSent(_)) if !self.is_past_deadline() => sleep(RETRY_AFTER).await,
+                Err(RequestError::Unanswered(lost)) if resend == Resend::Conditional => break lost,
                 result => return result,
             }
         };
-        while !self.is_late() {
+        while !self.is_past_deadline() {
             match self.txn(self.deadline, txn).await {
-                Ok(answer) if happened(&answer) => return Ok(answer),
-                Err(Fault::Unanswered(_) | Fault::NotSent(_)) => sleep(RETRY_AFTER).await,
+                Ok(answer) if took_effect(&answer) => return Ok(answer),
+                Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) => sleep(RETRY_AFTER).await,
                 _ => break,
             }
         }
-        Err(Fault::Unanswered(lost))
+        Err(RequestError::Unanswered(lost))
     }
 
-    async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, Fault> {
+    async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
         let answer = self.once(deadline, self.keeper.etcd.txn(txn.clone())).await?;
-        self.keeper.saw(answer.header.map_or(0, |header| header.revision));
+        self.keeper.observe_revision(answer.header.map_or(0, |header| header.revision));
         Ok(answer)
     }
 
-    async fn once<T>(&self, deadline: Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Fault> {
+    async fn once<T>(
+        &self,
+        deadline: Instant,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, RequestError> {
         let status = match timeout_at(deadline, call).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
             Err(_) => {
                 let within = self.keeper.operation_timeout;
-                return Err(Fault::Unanswered(format!("etcd did not answer in time (at most {within:?})").into()));
+                return Err(RequestError::Unanswered(
+                    format!("etcd did not answer in time (at most {within:?})").into(),
+                ));
             }
         };
         Err(match Failure::of(&status) {
-            Failure::NotSent => Fault::NotSent(status.to_string().into()),
-            Failure::Unanswered => Fault::Unanswered(status.to_string().into()),
+            Failure::NotSent => RequestError::NotSent(status.to_string().into()),
+            Failure::Unanswered => RequestError::Unanswered(status.to_string().into()),
             // The only lease that a request names is the session's.
-            Failure::Refused if status.code() == Code::NotFound => Fault::Failed(MetadataError::SessionLost),
-            Failure::Refused => Fault::Refused(status),
+            Failure::Refused if status.code() == Code::NotFound => RequestError::Failed(MetadataError::SessionLost),
+            Failure::Refused => RequestError::Refused(status),
         })
     }
 
-    fn soon(&self) -> Instant {
-        self.deadline.min(Instant::now() + TRY_WITHIN)
+    fn attempt_deadline(&self) -> Instant {
+        self.deadline.min(Instant::now() + ATTEMPT_TIMEOUT)
     }
 
-    fn is_late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         Instant::now() >= self.deadline
     }
 }
 
 /// Returns whether a write transaction took effect.
-fn happened(answer: &TxnResponse) -> bool {
+fn took_effect(answer: &TxnResponse) -> bool {
     // A transaction without a condition of its own wraps one nested transaction that has the condition.
     answer.succeeded && inner(answer.responses.first()).is_none_or(|inner| inner.succeeded)
 }
 
 /// Interprets the response to [`Request::add_txn`].
 fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session: i64) -> Result<Stat, MetadataError> {
-    let answer = answer.ok_or_else(|| nonsense(path))?;
+    let answer = answer.ok_or_else(|| unexpected_response(path))?;
     if answer.succeeded {
         let fresh = KeyValue { version: 1, lease, ..KeyValue::default() };
         return Ok(stat(&fresh, session));
     }
-    if let Some(found) = answer.responses.first().and_then(seen) {
+    if let Some(found) = answer.responses.first().and_then(found_key) {
         let found = Some(found.version - 1);
         return Err(MetadataError::BadVersion { path: path.into(), expected: Expected::Absent, found });
     }
-    let ephemeral = answer.responses.iter().filter_map(seen).find(|kv| kv.lease != 0);
+    let ephemeral = answer.responses.iter().filter_map(found_key).find(|kv| kv.lease != 0);
     match ephemeral.and_then(|kv| std::str::from_utf8(&kv.key).ok()) {
         Some(parent) => Err(MetadataError::EphemeralParent { path: parent.into() }),
-        None => Err(nonsense(path)),
+        None => Err(unexpected_response(path)),
     }
 }
 
@@ -444,28 +459,28 @@ fn root() -> Node {
 }
 
 /// Returns the error for a response that does not fit the request. The write may have taken effect.
-fn nonsense(path: &str) -> MetadataError {
+fn unexpected_response(path: &str) -> MetadataError {
     MetadataError::OutcomeUnknown { reason: format!("unexpected response from etcd for `{path}`").into() }
 }
 
-fn of_read(path: &str, fault: Fault) -> MetadataError {
+fn read_error(path: &str, fault: RequestError) -> MetadataError {
     match fault {
-        Fault::Failed(error) => error,
-        Fault::Unanswered(reason) | Fault::NotSent(reason) => MetadataError::Unreachable { reason },
-        Fault::Refused(status) => refused(path, &status),
+        RequestError::Failed(error) => error,
+        RequestError::Unanswered(reason) | RequestError::NotSent(reason) => MetadataError::Unreachable { reason },
+        RequestError::Refused(status) => refused(path, &status),
     }
 }
 
-fn of_write(path: &str, value: &Bytes, fault: Fault) -> MetadataError {
+fn write_error(path: &str, value: &Bytes, fault: RequestError) -> MetadataError {
     match fault {
-        Fault::Failed(error) => error,
-        Fault::Unanswered(reason) => MetadataError::OutcomeUnknown { reason },
-        Fault::NotSent(reason) => MetadataError::Unreachable { reason },
-        Fault::Refused(status) if is_too_large(&status) => {
+        RequestError::Failed(error) => error,
+        RequestError::Unanswered(reason) => MetadataError::OutcomeUnknown { reason },
+        RequestError::NotSent(reason) => MetadataError::Unreachable { reason },
+        RequestError::Refused(status) if is_too_large(&status) => {
             let way_out = "; raise `--max-request-bytes` of the etcd servers";
             MetadataError::TooLarge { path: path.into(), size: value.len(), limit: DEFAULT_MAX_REQUEST_BYTES, way_out }
         }
-        Fault::Refused(status) => refused(path, &status),
+        RequestError::Refused(status) => refused(path, &status),
     }
 }
 

@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
 use super::config::Config;
-use super::secured::Way;
+use super::tls_connector::TlsConnector;
 use super::wire::proto::RangeRequest;
-use super::wire::{Etcd, because, below};
-use crate::remote::{Attempts, Backoff, NoSession, Room, first_session, tell_interruption};
+use super::wire::{Etcd, below, describe};
+use crate::remote::{Attempts, Backoff, InFlightLimit, NoSession, first_session, log_interruption};
 use crate::session::SessionCell;
 use crate::watch::Watchers;
 use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, secured};
@@ -25,14 +25,14 @@ const GRANT_WITHIN: Duration = Duration::from_secs(5);
 const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// The etcd client and its current lease, shared by requests and background tasks.
-pub(super) struct Keeper {
+pub(super) struct EtcdSession {
     pub(super) etcd: Etcd,
     endpoints: String,
     ttl_seconds: i64,
     pub(super) operation_timeout: Duration,
     pub(super) session: SessionCell,
     pub(super) attempts: Attempts,
-    pub(super) room: Room,
+    pub(super) in_flight: InFlightLimit,
     pub(super) watchers: Watchers,
     lease: Mutex<Option<Lease>>,
     revision: AtomicI64,
@@ -47,23 +47,26 @@ struct Lease {
     renewed: Instant,
 }
 
-impl Keeper {
+impl EtcdSession {
     /// Connects and gets the first lease. Also returns the store's revision at that time.
-    pub(super) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<(Keeper, i64), ConnectError> {
+    pub(super) async fn connect(
+        endpoints: &[String],
+        options: &ConnectOptions,
+    ) -> Result<(EtcdSession, i64), ConnectError> {
         let config = options.config_path.as_deref().map(|path| secured::read(path, Config::parse));
         let config = config.transpose()?.unwrap_or_default();
         let etcd = match endpoints.iter().map(|endpoint| endpoint.strip_prefix("https://")).collect::<Option<Vec<_>>>()
         {
             Some(servers) => {
-                let way = Way::new(servers.into_iter().map(str::to_owned).collect(), &config)?;
-                Etcd::secured(way)
+                let connector = TlsConnector::new(servers.into_iter().map(str::to_owned).collect(), &config)?;
+                Etcd::secured(connector)
             }
             None if config.wants_tls => {
                 return Err(ConnectError::Unprotected("`useTls: true` needs addresses with https://"));
             }
             None => Etcd::new(endpoints).map_err(|error| ConnectError::Refused { reason: error.to_string() })?,
         };
-        let keeper = Keeper {
+        let keeper = EtcdSession {
             etcd: etcd.with_login(config.login),
             endpoints: endpoints.join(","),
             // etcd counts whole seconds.
@@ -71,7 +74,7 @@ impl Keeper {
             operation_timeout: options.operation_timeout,
             session: SessionCell::new(1),
             attempts: Attempts::default(),
-            room: Room::new(),
+            in_flight: InFlightLimit::new(),
             watchers: Watchers::default(),
             lease: Mutex::new(None),
             revision: AtomicI64::new(0),
@@ -81,9 +84,9 @@ impl Keeper {
             keeper.first_lease().await.map_err(|status| match status.code() {
                 // etcd reports a wrong or missing password as `InvalidArgument`.
                 Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
-                    NoSession::Ever(ConnectError::Refused { reason: status.message().to_owned() })
+                    NoSession::Permanent(ConnectError::Refused { reason: status.message().to_owned() })
                 }
-                _ => NoSession::Yet(because(&status)),
+                _ => NoSession::Temporary(describe(&status)),
             })
         };
         let first = first_session(&keeper.endpoints, options.connect_deadline, open).await?;
@@ -107,12 +110,12 @@ impl Keeper {
         let asked = Instant::now();
         let granted = timeout(GRANT_WITHIN, self.etcd.grant(self.ttl_seconds)).await;
         let granted = granted.map_err(|_| Status::deadline_exceeded("no answer"))??;
-        self.saw(granted.header.map_or(0, |header| header.revision));
+        self.observe_revision(granted.header.map_or(0, |header| header.revision));
         Ok(Lease { id: granted.id, ttl: seconds(granted.ttl), renewed: asked })
     }
 
     /// Background task that runs for the lifetime of the store. Each loop iteration covers one session.
-    pub(super) async fn keep(self: Arc<Self>) {
+    pub(super) async fn maintain(self: Arc<Self>) {
         loop {
             let Some(lease) = *self.lease.lock() else { return };
             self.renew_until_lost(lease).await;
@@ -122,16 +125,16 @@ impl Keeper {
             tracing::warn!(endpoints = self.endpoints, "metadata session lost");
 
             let next = self.replace(lease.id).await;
-            let mut place = self.lease.lock();
+            let mut current = self.lease.lock();
             if self.closed.load(Ordering::Acquire) {
                 return;
             }
-            *place = Some(next);
+            *current = Some(next);
             let Session { generation, .. } = self.session.get();
             // Publish `Resync` only once reads and writes work again.
             self.session.set(Session { state: SessionState::Alive, generation: generation + 1, timeout: next.ttl });
             self.watchers.publish(&[Event::Resync]);
-            drop(place);
+            drop(current);
             tracing::info!(endpoints = self.endpoints, "new metadata session");
         }
     }
@@ -142,13 +145,13 @@ impl Keeper {
             sleep_until(due).await;
             // Until this deadline, a renewal may have reached the server even if its response was lost. After it, other
             // clients may have taken over this session's ephemeral nodes.
-            let over = lease.renewed + lease.ttl;
+            let expires_at = lease.renewed + lease.ttl;
             loop {
                 let asked = Instant::now();
-                if asked >= over {
+                if asked >= expires_at {
                     return;
                 }
-                match timeout((lease.ttl / 3).min(over - asked), self.etcd.keep_alive(lease.id)).await {
+                match timeout((lease.ttl / 3).min(expires_at - asked), self.etcd.keep_alive(lease.id)).await {
                     Ok(Ok(0)) => return,
                     Ok(Ok(ttl)) => {
                         lease = Lease { ttl: seconds(ttl), renewed: asked, ..lease };
@@ -194,7 +197,7 @@ impl Keeper {
         let lease = self.lease.lock();
         let session = self.session.get();
         if lease.is_some() && session.state != state {
-            tell_interruption(&self.endpoints, session.state, state);
+            log_interruption(&self.endpoints, session.state, state);
             self.session.set(Session { state, ..session });
         }
     }
@@ -208,7 +211,7 @@ impl Keeper {
     }
 
     /// Records the store revision reported in a response.
-    pub(super) fn saw(&self, revision: i64) {
+    pub(super) fn observe_revision(&self, revision: i64) {
         self.revision.fetch_max(revision, Ordering::AcqRel);
     }
 

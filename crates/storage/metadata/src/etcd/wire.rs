@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::secured::Way;
+use super::tls_connector::TlsConnector;
 use crate::secured::Login;
 
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
@@ -67,10 +67,10 @@ impl Etcd {
     }
 
     /// Creates a client that connects over TLS.
-    pub(super) fn secured(way: Arc<Way>) -> Etcd {
+    pub(super) fn secured(tls_connector: Arc<TlsConnector>) -> Etcd {
         // The URI is a placeholder, because the connector chooses the server.
         let endpoint = prepared(Endpoint::from_static("http://etcd"));
-        let connector = tower::service_fn(move |uri| Arc::clone(&way).connect(uri));
+        let connector = tower::service_fn(move |uri| Arc::clone(&tls_connector).connect(uri));
         Etcd { channel: endpoint.connect_with_connector_lazy(connector), user: None }
     }
 
@@ -138,12 +138,14 @@ impl Etcd {
         let Some(user) = &self.user else { return self.call(path, request, None).await };
         let tried = user.token.lock().await.clone();
         match self.call(path, request.clone(), tried.clone()).await {
-            Err(status) if wants_token(&status) => self.call(path, request, self.token_after(user, tried).await?).await,
+            Err(status) if wants_token(&status) => {
+                self.call(path, request, self.refresh_token(user, tried).await?).await
+            }
             answer => answer,
         }
     }
 
-    async fn token_after(&self, user: &User, refused: Option<Token>) -> Result<Option<Token>, Status> {
+    async fn refresh_token(&self, user: &User, refused: Option<Token>) -> Result<Option<Token>, Status> {
         let mut token = user.token.lock().await;
         if *token == refused {
             *token = self.log_in(&user.login).await?;
@@ -209,7 +211,7 @@ fn prepared(endpoint: Endpoint) -> Endpoint {
 }
 
 /// Describes a failed call by its message and its root cause.
-pub(super) fn because(status: &Status) -> String {
+pub(super) fn describe(status: &Status) -> String {
     let mut last = status.source();
     while let Some(deeper) = last.and_then(|cause| cause.source()) {
         last = Some(deeper);
@@ -313,11 +315,11 @@ fn op(request: Op) -> RequestOp {
 }
 
 /// Reads a key without its value.
-pub(super) fn look(path: &str) -> RequestOp {
+pub(super) fn get_key(path: &str) -> RequestOp {
     op(Op::Range(RangeRequest { key: key(path), keys_only: true, ..RangeRequest::default() }))
 }
 
-pub(super) fn look_below(path: &str) -> RequestOp {
+pub(super) fn get_first_key_below(path: &str) -> RequestOp {
     let (key, range_end) = below(path);
     op(Op::Range(RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() }))
 }
@@ -355,7 +357,7 @@ pub(super) fn nested(txn: TxnRequest) -> RequestOp {
 }
 
 /// Returns the key that a [`get_key`] operation found.
-pub(super) fn seen(response: &ResponseOp) -> Option<&KeyValue> {
+pub(super) fn found_key(response: &ResponseOp) -> Option<&KeyValue> {
     match &response.response {
         Some(proto::response_op::Response::Range(range)) => range.kvs.first(),
         _ => None,

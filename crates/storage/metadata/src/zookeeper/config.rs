@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use tls::{ClientSettings, Identity, Speaking};
+use tls::{ClientSettings, Identity, ProtocolSettings};
 
 use crate::secured::{self, BadConfig, Login};
 
@@ -39,7 +39,7 @@ impl Config {
     }
 
     /// Returns whether the client authenticates itself, by password or by certificate.
-    pub(super) fn is_somebody(&self) -> bool {
+    pub(super) fn has_credentials(&self) -> bool {
         self.digest.is_some() || self.sasl.is_some() || self.tls.as_ref().is_some_and(|tls| tls.identity.is_some())
     }
 }
@@ -101,12 +101,12 @@ impl Keys {
     fn tls(&mut self) -> Result<ClientSettings, String> {
         let versions = self.take("zookeeper.ssl.enabledProtocols").or(self.take("zookeeper.ssl.protocol"));
         let ciphers = self.take("zookeeper.ssl.ciphersuites");
-        let speaking = Speaking::parse(&versions.unwrap_or_default(), &ciphers.unwrap_or_default());
+        let speaking = ProtocolSettings::parse(&versions.unwrap_or_default(), &ciphers.unwrap_or_default());
         Ok(ClientSettings {
             trusted: self.store("trustStore")?,
             identity: self.store("keyStore")?.map(|both| Identity { certificates: both.clone(), key: both }),
             checks_host: self.switch("zookeeper.ssl.hostnameVerification")?.unwrap_or(true),
-            speaking: speaking.map_err(|error| error.to_string())?,
+            protocol_settings: speaking.map_err(|error| error.to_string())?,
             ..ClientSettings::default()
         })
     }
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_protects_is_done_or_refused() {
+    fn security_settings_are_applied_or_refused() {
         for (keys, expected) in [
             ("", Ok(false)),
             ("request.timeout=5", Ok(false)),

@@ -18,11 +18,11 @@
 //! are values that exceed the default packet limit of the servers ([`sizes`]).
 
 pub(crate) mod config;
+mod connector;
 mod requests;
 mod session;
 mod sizes;
 mod tunnel;
-mod way;
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use bytes::Bytes;
 use tokio::task::JoinHandle;
 
 use self::requests::Request;
-use self::session::Keeper;
+use self::session::ZooKeeperSession;
 use crate::{
     ConnectError, ConnectOptions, CreateMode, Created, Expected, MetadataError, MetadataStore, Node, SessionWatch,
     Stat, Watch, path,
@@ -39,7 +39,7 @@ use crate::{
 
 /// A store backed by a ZooKeeper session, which is replaced when it is lost.
 pub(crate) struct ZooKeeperStore {
-    keeper: Arc<Keeper>,
+    keeper: Arc<ZooKeeperSession>,
     task: JoinHandle<()>,
 }
 
@@ -50,8 +50,8 @@ impl ZooKeeperStore {
         chroot: Option<&str>,
         options: &ConnectOptions,
     ) -> Result<ZooKeeperStore, ConnectError> {
-        let keeper = Arc::new(Keeper::connect(servers, chroot, options).await?);
-        let task = tokio::spawn(keeper.clone().keep());
+        let keeper = Arc::new(ZooKeeperSession::connect(servers, chroot, options).await?);
+        let task = tokio::spawn(keeper.clone().maintain());
         Ok(ZooKeeperStore { keeper, task })
     }
 }

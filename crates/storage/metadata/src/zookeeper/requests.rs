@@ -11,8 +11,8 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use zookeeper_client::{Client, CreateMode as ZkMode, Error as ZkError, Stat as ZkStat};
 
-use super::session::Keeper;
-use super::sizes::Sizes;
+use super::session::ZooKeeperSession;
+use super::sizes::SizeLimits;
 use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of};
 
 /// Delay before a request is sent again. The client library waits for a connection by itself; this delay prevents a
@@ -20,19 +20,19 @@ use crate::{CreateMode, Created, Expected, MetadataError, Node, Stat, parent_of}
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Maximum number of concurrent requests of one recursive deletion.
-const SIDE_BY_SIDE: usize = 64;
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
-    keeper: &'a Keeper,
+    keeper: &'a ZooKeeperSession,
     deadline: Instant,
     /// Whether the value is so large that a server might close the connection. Such a value is not sent twice.
-    is_unusual: bool,
-    _room: SemaphorePermit<'a>,
+    is_large: bool,
+    _permit: SemaphorePermit<'a>,
 }
 
 /// Why a ZooKeeper request failed.
-enum Fault {
+enum RequestError {
     /// ZooKeeper rejected the request, which had no effect.
     Refused(ZkError),
     /// The connection broke or the deadline passed before the response arrived.
@@ -43,13 +43,13 @@ enum Fault {
 
 impl<'a> Request<'a> {
     /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
-    pub(super) async fn begin(keeper: &'a Keeper, bytes: usize) -> Result<Request<'a>, MetadataError> {
+    pub(super) async fn begin(keeper: &'a ZooKeeperSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
         let deadline = Instant::now() + keeper.operation_timeout;
         Ok(Request {
             keeper,
             deadline,
-            is_unusual: Sizes::is_unusual(bytes),
-            _room: keeper.room.enter(bytes, deadline).await?,
+            is_large: SizeLimits::exceeds_default_limit(bytes),
+            _permit: keeper.in_flight.acquire(bytes, deadline).await?,
         })
     }
 
@@ -58,30 +58,30 @@ impl<'a> Request<'a> {
             self.read(path, |client: Client| async move { Ok((client.get_data(path).await?, client.session_id().0)) });
         match read.await {
             Ok(((value, stat), session)) => Ok(Some(Node { value: value.into(), stat: convert(&stat, session) })),
-            Err(Fault::Refused(ZkError::NoNode)) => Ok(None),
-            Err(fault) => Err(of_read(path, fault)),
+            Err(RequestError::Refused(ZkError::NoNode)) => Ok(None),
+            Err(fault) => Err(read_error(path, fault)),
         }
     }
 
     pub(super) async fn exists(self, path: &str) -> Result<bool, MetadataError> {
         let read = self.read(path, |client: Client| async move { client.check_stat(path).await });
-        read.await.map(|stat| stat.is_some()).map_err(|fault| of_read(path, fault))
+        read.await.map(|stat| stat.is_some()).map_err(|fault| read_error(path, fault))
     }
 
     pub(super) async fn children(self, path: &str) -> Result<Vec<String>, MetadataError> {
         match self.list(path).await {
             Ok(names) => Ok(names),
-            Err(fault) => Err(of_read(path, fault)),
+            Err(fault) => Err(read_error(path, fault)),
         }
     }
 
-    async fn list(&self, path: &str) -> Result<Vec<String>, Fault> {
+    async fn list(&self, path: &str) -> Result<Vec<String>, RequestError> {
         match self.read(path, |client: Client| async move { client.list_children(path).await }).await {
             Ok(mut names) => {
                 names.sort_unstable();
                 Ok(names)
             }
-            Err(Fault::Refused(ZkError::NoNode)) => Ok(Vec::new()),
+            Err(RequestError::Refused(ZkError::NoNode)) => Ok(Vec::new()),
             Err(fault) => Err(fault),
         }
     }
@@ -90,20 +90,20 @@ impl<'a> Request<'a> {
         match expected {
             Expected::Any => loop {
                 match self.set(path, value, None).await {
-                    Err(Fault::Refused(ZkError::NoNode)) => {}
-                    result => return result.map_err(|fault| of_write(path, fault)),
+                    Err(RequestError::Refused(ZkError::NoNode)) => {}
+                    result => return result.map_err(|fault| write_error(path, fault)),
                 }
                 // If another client creates the node first, the next iteration overwrites it, as if that creation had
                 // preceded this call.
                 match self.add(path, value, ZkMode::Persistent).await {
-                    Err(Fault::Refused(ZkError::NodeExists)) => {}
+                    Err(RequestError::Refused(ZkError::NodeExists)) => {}
                     Ok((_, stat)) => return Ok(stat),
                     Err(fault) => return Err(self.not_added(path, fault).await),
                 }
             },
             Expected::Absent => match self.add(path, value, ZkMode::Persistent).await {
                 Ok((_, stat)) => Ok(stat),
-                Err(Fault::Refused(ZkError::NodeExists)) => Err(self.mismatch(path, expected).await),
+                Err(RequestError::Refused(ZkError::NodeExists)) => Err(self.mismatch(path, expected).await),
                 Err(fault) => Err(self.not_added(path, fault).await),
             },
             Expected::Version(version) => {
@@ -113,10 +113,10 @@ impl<'a> Request<'a> {
                 };
                 match self.set(path, value, Some(version)).await {
                     Ok(stat) => Ok(stat),
-                    Err(Fault::Refused(ZkError::BadVersion | ZkError::NoNode)) => {
+                    Err(RequestError::Refused(ZkError::BadVersion | ZkError::NoNode)) => {
                         Err(self.mismatch(path, expected).await)
                     }
-                    Err(fault) => Err(of_write(path, fault)),
+                    Err(fault) => Err(write_error(path, fault)),
                 }
             }
         }
@@ -131,7 +131,7 @@ impl<'a> Request<'a> {
         };
         match self.add(path, value, zk_mode).await {
             Ok((path, stat)) => Ok(Created { path, stat }),
-            Err(Fault::Refused(ZkError::NodeExists)) => Err(self.mismatch(path, Expected::Absent).await),
+            Err(RequestError::Refused(ZkError::NodeExists)) => Err(self.mismatch(path, Expected::Absent).await),
             Err(fault) => Err(self.not_added(path, fault).await),
         }
     }
@@ -142,31 +142,31 @@ impl<'a> Request<'a> {
             Expected::Version(version) if (0..=i64::from(i32::MAX)).contains(&version) => Some(version as i32),
             Expected::Absent | Expected::Version(_) => return Err(self.mismatch_of_existing(path, expected).await),
         };
-        let once_more = version.is_some();
-        match self.write(once_more, |client: Client| async move { client.delete(path, version).await }).await {
+        let may_resend = version.is_some();
+        match self.write(may_resend, |client: Client| async move { client.delete(path, version).await }).await {
             Ok(()) => {
                 self.keeper.attempts.forget(path);
                 Ok(())
             }
-            Err(Fault::Refused(ZkError::BadVersion)) => Err(self.mismatch_of_existing(path, expected).await),
-            Err(fault) => Err(of_write(path, fault)),
+            Err(RequestError::Refused(ZkError::BadVersion)) => Err(self.mismatch_of_existing(path, expected).await),
+            Err(fault) => Err(write_error(path, fault)),
         }
     }
 
     /// Deletes the subtree level by level, leaves first. Every step is safe to repeat, so lost responses are harmless.
     pub(super) async fn delete_recursive(self, path: &str) -> Result<(), MetadataError> {
-        let failed = |fault| of_write(path, fault);
+        let failed = |fault| write_error(path, fault);
         loop {
             let mut levels = vec![vec![path.to_owned()]];
             while let Some(level) = levels.last().filter(|level| !level.is_empty()) {
                 let lists: Vec<_> = level.iter().map(|parent| self.paths_below(parent)).collect();
-                let below = stream::iter(lists).buffered(SIDE_BY_SIDE).try_collect::<Vec<_>>().await;
+                let below = stream::iter(lists).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await;
                 levels.push(below.map_err(failed)?.concat());
             }
             let mut whole = true;
             for level in levels.iter().rev() {
                 let deletions: Vec<_> = level.iter().map(|node| self.delete_leaf(node)).collect();
-                let gone = stream::iter(deletions).buffered(SIDE_BY_SIDE).try_collect::<Vec<_>>().await;
+                let gone = stream::iter(deletions).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await;
                 whole &= gone.map_err(failed)?.iter().all(|gone| *gone);
             }
             if whole {
@@ -175,24 +175,24 @@ impl<'a> Request<'a> {
         }
     }
 
-    async fn paths_below(&self, parent: &str) -> Result<Vec<String>, Fault> {
+    async fn paths_below(&self, parent: &str) -> Result<Vec<String>, RequestError> {
         Ok(self.list(parent).await?.into_iter().map(|child| format!("{parent}/{child}")).collect())
     }
 
     /// Deletes a node and returns whether it is gone. It is not if another client has added a child in the meantime.
-    async fn delete_leaf(&self, path: &str) -> Result<bool, Fault> {
+    async fn delete_leaf(&self, path: &str) -> Result<bool, RequestError> {
         match self.repeat(|client: Client| async move { client.delete(path, None).await }).await {
-            Ok(()) | Err(Fault::Refused(ZkError::NoNode)) => {
+            Ok(()) | Err(RequestError::Refused(ZkError::NoNode)) => {
                 self.keeper.attempts.forget(path);
                 Ok(true)
             }
-            Err(Fault::Refused(ZkError::NotEmpty)) => Ok(false),
+            Err(RequestError::Refused(ZkError::NotEmpty)) => Ok(false),
             Err(fault) => Err(fault),
         }
     }
 
     /// Overwrites a node.
-    async fn set(&self, path: &str, value: &Bytes, version: Option<i32>) -> Result<Stat, Fault> {
+    async fn set(&self, path: &str, value: &Bytes, version: Option<i32>) -> Result<Stat, RequestError> {
         let set = |client: Client| async move {
             client.set_data(path, value, version).await.map(|stat| convert(&stat, client.session_id().0))
         };
@@ -200,20 +200,20 @@ impl<'a> Request<'a> {
     }
 
     /// Adds a node after adding its missing parents, and returns its full path.
-    async fn add(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), Fault> {
+    async fn add(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), RequestError> {
         loop {
             let added = match mode {
                 ZkMode::Ephemeral => self.add_ephemeral(path, value).await,
                 _ => self.add_once(path, value, mode).await,
             };
             match added {
-                Err(Fault::Refused(ZkError::NoNode)) => {
+                Err(RequestError::Refused(ZkError::NoNode)) => {
                     let parent = match path.strip_suffix('/') {
                         Some(parent) => parent,
                         None => parent_of(path).unwrap_or("/"),
                     };
                     self.repeat(|client: Client| async move {
-                        client.mkdir(parent, &self.keeper.way.new_node(ZkMode::Persistent)).await
+                        client.mkdir(parent, &self.keeper.connector.new_node(ZkMode::Persistent)).await
                     })
                     .await?;
                 }
@@ -222,22 +222,22 @@ impl<'a> Request<'a> {
         }
     }
 
-    async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), Fault> {
+    async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), RequestError> {
         let sequential = matches!(mode, ZkMode::PersistentSequential | ZkMode::EphemeralSequential);
         let create = |client: Client| async move {
-            let (stat, sequence) = client.create(path, value, &self.keeper.way.new_node(mode)).await?;
+            let (stat, sequence) = client.create(path, value, &self.keeper.connector.new_node(mode)).await?;
             let path = if sequential { format!("{path}{sequence}") } else { path.to_owned() };
             Ok((path, convert(&stat, client.session_id().0)))
         };
         self.write(!sequential, create).await
     }
 
-    async fn add_ephemeral(&self, path: &str, value: &Bytes) -> Result<(String, Stat), Fault> {
+    async fn add_ephemeral(&self, path: &str, value: &Bytes) -> Result<(String, Stat), RequestError> {
         self.keeper.attempts.begin(path);
         let added = self.add_once(path, value, ZkMode::Ephemeral).await;
         match &added {
-            Err(Fault::Refused(_)) => self.keeper.attempts.refused(path),
-            Err(Fault::Unanswered(_)) if self.keeper.attempts.was_only_one(path) => {
+            Err(RequestError::Refused(_)) => self.keeper.attempts.refused(path),
+            Err(RequestError::Unanswered(_)) if self.keeper.attempts.was_only_one(path) => {
                 let found = self.read(path, |client: Client| async move {
                     Ok(client.check_stat(path).await?.map(|stat| convert(&stat, client.session_id().0)))
                 });
@@ -255,9 +255,9 @@ impl<'a> Request<'a> {
 
     /// Converts the error of a failed creation. ZooKeeper does not say which ancestor is ephemeral, so this finds the
     /// nearest one that exists.
-    async fn not_added(&self, path: &str, fault: Fault) -> MetadataError {
-        if !matches!(fault, Fault::Refused(ZkError::NoChildrenForEphemerals)) {
-            return of_write(path, fault);
+    async fn not_added(&self, path: &str, fault: RequestError) -> MetadataError {
+        if !matches!(fault, RequestError::Refused(ZkError::NoChildrenForEphemerals)) {
+            return write_error(path, fault);
         }
         let mut at = parent_of(path).unwrap_or("/");
         while let Ok(None) = self.read(at, |client: Client| async move { client.check_stat(at).await }).await {
@@ -273,7 +273,7 @@ impl<'a> Request<'a> {
                 let found = stat.map(|stat| i64::from(stat.version));
                 MetadataError::BadVersion { path: path.into(), expected, found }
             }
-            Err(fault) => of_read(path, fault),
+            Err(fault) => read_error(path, fault),
         }
     }
 
@@ -290,7 +290,7 @@ impl<'a> Request<'a> {
         &self,
         path: &str,
         read: impl Fn(Client) -> F,
-    ) -> Result<T, Fault> {
+    ) -> Result<T, RequestError> {
         self.repeat(|client: Client| {
             // Both requests are sent at once, and the server answers them in this order.
             let answer = read(client.clone());
@@ -307,10 +307,13 @@ impl<'a> Request<'a> {
     }
 
     /// Performs a request that is safe to repeat, retrying until there is a response or the deadline passes.
-    async fn repeat<T, F: Future<Output = Result<T, ZkError>>>(&self, call: impl Fn(Client) -> F) -> Result<T, Fault> {
+    async fn repeat<T, F: Future<Output = Result<T, ZkError>>>(
+        &self,
+        call: impl Fn(Client) -> F,
+    ) -> Result<T, RequestError> {
         loop {
-            match self.once(call(self.keeper.client().map_err(Fault::Failed)?)).await {
-                Err(Fault::Unanswered(_)) if !self.is_late() => tokio::time::sleep(RETRY_AFTER).await,
+            match self.once(call(self.keeper.client().map_err(RequestError::Failed)?)).await {
+                Err(RequestError::Unanswered(_)) if !self.is_past_deadline() => tokio::time::sleep(RETRY_AFTER).await,
                 result => return result,
             }
         }
@@ -320,40 +323,40 @@ impl<'a> Request<'a> {
     /// outcome.
     async fn write<T, F: Future<Output = Result<T, ZkError>>>(
         &self,
-        once_more: bool,
+        may_resend: bool,
         call: impl Fn(Client) -> F,
-    ) -> Result<T, Fault> {
-        let client = self.keeper.client().map_err(Fault::Failed)?;
+    ) -> Result<T, RequestError> {
+        let client = self.keeper.client().map_err(RequestError::Failed)?;
         let lost = match self.once(call(client.clone())).await {
-            Err(Fault::Unanswered(lost)) if once_more && !self.is_unusual => lost,
+            Err(RequestError::Unanswered(lost)) if may_resend && !self.is_large => lost,
             result => return result,
         };
-        while !self.is_late() {
+        while !self.is_past_deadline() {
             match self.once(call(client.clone())).await {
                 Ok(done) => return Ok(done),
-                Err(Fault::Unanswered(_)) => tokio::time::sleep(RETRY_AFTER).await,
-                Err(Fault::Refused(_) | Fault::Failed(_)) => break,
+                Err(RequestError::Unanswered(_)) => tokio::time::sleep(RETRY_AFTER).await,
+                Err(RequestError::Refused(_) | RequestError::Failed(_)) => break,
             }
         }
-        Err(Fault::Unanswered(lost))
+        Err(RequestError::Unanswered(lost))
     }
 
-    async fn once<T>(&self, call: impl Future<Output = Result<T, ZkError>>) -> Result<T, Fault> {
+    async fn once<T>(&self, call: impl Future<Output = Result<T, ZkError>>) -> Result<T, RequestError> {
         match timeout_at(self.deadline, call).await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(ZkError::SessionExpired | ZkError::AuthFailed | ZkError::ClientClosed)) => {
-                Err(Fault::Failed(MetadataError::SessionLost))
+                Err(RequestError::Failed(MetadataError::SessionLost))
             }
-            Ok(Err(error)) if is_unanswered(&error) => Err(Fault::Unanswered(error.to_string().into())),
-            Ok(Err(error)) => Err(Fault::Refused(error)),
+            Ok(Err(error)) if is_unanswered(&error) => Err(RequestError::Unanswered(error.to_string().into())),
+            Ok(Err(error)) => Err(RequestError::Refused(error)),
             Err(_) => {
                 let within = self.keeper.operation_timeout;
-                Err(Fault::Unanswered(format!("ZooKeeper did not answer within {within:?}").into()))
+                Err(RequestError::Unanswered(format!("ZooKeeper did not answer within {within:?}").into()))
             }
         }
     }
 
-    fn is_late(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         Instant::now() >= self.deadline
     }
 }
@@ -383,19 +386,19 @@ pub(super) fn is_unanswered(error: &ZkError) -> bool {
     )
 }
 
-fn of_read(path: &str, fault: Fault) -> MetadataError {
+fn read_error(path: &str, fault: RequestError) -> MetadataError {
     match fault {
-        Fault::Failed(error) => error,
-        Fault::Unanswered(reason) => MetadataError::Unreachable { reason },
-        Fault::Refused(error) => refused(path, error),
+        RequestError::Failed(error) => error,
+        RequestError::Unanswered(reason) => MetadataError::Unreachable { reason },
+        RequestError::Refused(error) => refused(path, error),
     }
 }
 
-fn of_write(path: &str, fault: Fault) -> MetadataError {
+fn write_error(path: &str, fault: RequestError) -> MetadataError {
     match fault {
-        Fault::Failed(error) => error,
-        Fault::Unanswered(reason) => MetadataError::OutcomeUnknown { reason },
-        Fault::Refused(error) => refused(path, error),
+        RequestError::Failed(error) => error,
+        RequestError::Unanswered(reason) => MetadataError::OutcomeUnknown { reason },
+        RequestError::Refused(error) => refused(path, error),
     }
 }
 

@@ -14,9 +14,9 @@ use zookeeper_client::{
     WatchedEvent,
 };
 
-use super::sizes::Sizes;
-use super::way::Way;
-use crate::remote::{Attempts, Backoff, NoSession, Room, first_session, tell_interruption};
+use super::connector::Connector;
+use super::sizes::SizeLimits;
+use crate::remote::{Attempts, Backoff, InFlightLimit, NoSession, first_session, log_interruption};
 use crate::session::SessionCell;
 use crate::watch::Watchers;
 use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, parent_of};
@@ -28,25 +28,25 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// The ZooKeeper client and its current session, shared by requests and the background task.
-pub(super) struct Keeper {
+pub(super) struct ZooKeeperSession {
     servers: String,
-    pub(super) way: Arc<Way>,
+    pub(super) connector: Arc<Connector>,
     chroot: Option<String>,
     session_timeout: Duration,
     pub(super) operation_timeout: Duration,
     pub(super) session: SessionCell,
     pub(super) attempts: Attempts,
-    pub(super) room: Room,
-    pub(super) sizes: Sizes,
+    pub(super) in_flight: InFlightLimit,
+    pub(super) sizes: SizeLimits,
     watchers: Watchers,
     /// The current session, or `None` between sessions. Events are received and published under this lock, so that they
     /// stay in order.
-    live: Mutex<Option<Live>>,
+    live: Mutex<Option<LiveSession>>,
     closed: AtomicBool,
 }
 
 /// A session with its recursive watch.
-struct Live {
+struct LiveSession {
     client: Client,
     events: PersistentWatcher,
     /// Set when the connection is back after a loss but the watch has not been restored yet.
@@ -56,43 +56,45 @@ struct Live {
 }
 
 /// What the background task has to do next.
-enum Turn {
-    Reconnected(Client),
-    Over,
+enum NextAction {
+    RestoreWatch(Client),
+    ReplaceSession,
 }
 
-impl Keeper {
+impl ZooKeeperSession {
     pub(super) async fn connect(
         servers: &[String],
         chroot: Option<&str>,
         options: &ConnectOptions,
-    ) -> Result<Keeper, ConnectError> {
-        let way = Arc::new(Way::to(servers, options).await?);
-        let keeper = Keeper {
-            sizes: Sizes::new(way.clone(), options),
-            way,
+    ) -> Result<ZooKeeperSession, ConnectError> {
+        let connector = Arc::new(Connector::new(servers, options).await?);
+        let keeper = ZooKeeperSession {
+            sizes: SizeLimits::new(connector.clone(), options),
+            connector,
             servers: servers.join(","),
             chroot: chroot.map(str::to_owned),
             session_timeout: options.session_timeout,
             operation_timeout: options.operation_timeout,
             session: SessionCell::new(1),
             attempts: Attempts::default(),
-            room: Room::new(),
+            in_flight: InFlightLimit::new(),
             watchers: Watchers::default(),
             live: Mutex::new(None),
             closed: AtomicBool::new(false),
         };
         let open = || async {
             keeper.open().await.map_err(|error| match error {
-                ZkError::Unimplemented => NoSession::Ever(ConnectError::TooOld { service: "ZooKeeper", oldest: "3.6" }),
-                ZkError::AuthFailed => {
-                    NoSession::Ever(ConnectError::Refused { reason: "authentication failed".into() })
+                ZkError::Unimplemented => {
+                    NoSession::Permanent(ConnectError::TooOld { service: "ZooKeeper", oldest: "3.6" })
                 }
-                ZkError::NoAuth => NoSession::Ever(ConnectError::Refused {
+                ZkError::AuthFailed => {
+                    NoSession::Permanent(ConnectError::Refused { reason: "authentication failed".into() })
+                }
+                ZkError::NoAuth => NoSession::Permanent(ConnectError::Refused {
                     reason: "this client is not authorized to access its nodes".into(),
                 }),
-                ZkError::NoHosts => NoSession::Yet(keeper.way.obstacle()),
-                error => NoSession::Yet(error.to_string()),
+                ZkError::NoHosts => NoSession::Temporary(keeper.connector.failure_reason()),
+                error => NoSession::Temporary(error.to_string()),
             })
         };
         let first = first_session(&keeper.servers, options.connect_deadline, open).await?;
@@ -103,22 +105,22 @@ impl Keeper {
     }
 
     /// Makes one attempt to get a session.
-    async fn open(&self) -> Result<Live, ZkError> {
-        let mut client = self.way.session(self.session_timeout).await?;
+    async fn open(&self) -> Result<LiveSession, ZkError> {
+        let mut client = self.connector.session(self.session_timeout).await?;
         if let Some(chroot) = &self.chroot {
-            client.mkdir(chroot, &self.way.new_node(CreateMode::Persistent)).await?;
+            client.mkdir(chroot, &self.connector.new_node(CreateMode::Persistent)).await?;
             client = client.chroot(chroot.clone()).expect("the path of the chroot was checked");
         }
         let events = client.watch("/", AddWatchMode::PersistentRecursive).await?;
-        Ok(Live { client, events, reconnected: false, follower: None })
+        Ok(LiveSession { client, events, reconnected: false, follower: None })
     }
 
     /// Background task that runs for the lifetime of the store.
-    pub(super) async fn keep(self: Arc<Self>) {
+    pub(super) async fn maintain(self: Arc<Self>) {
         loop {
             match poll_fn(|cx| self.follow(cx)).await {
-                Turn::Reconnected(client) => self.watch_again(&client).await,
-                Turn::Over => self.replace().await,
+                NextAction::RestoreWatch(client) => self.watch_again(&client).await,
+                NextAction::ReplaceSession => self.replace().await,
             }
         }
     }
@@ -128,8 +130,8 @@ impl Keeper {
     async fn watch_again(&self, client: &Client) {
         match client.watch("/", AddWatchMode::PersistentRecursive).await {
             Ok(events) => {
-                let mut place = self.live.lock();
-                let Some(live) = &mut *place else { return };
+                let mut current = self.live.lock();
+                let Some(live) = &mut *current else { return };
                 // From here on, the new watch receives at least what the old one does. It must exist before the old one
                 // is dropped, or the client library would remove both.
                 live.events = events;
@@ -161,37 +163,37 @@ impl Keeper {
             }
             backoff.wait().await;
         };
-        let mut place = self.live.lock();
+        let mut current = self.live.lock();
         if self.closed.load(Ordering::Acquire) {
             return;
         }
         let timeout = live.client.session_timeout();
-        *place = Some(live);
+        *current = Some(live);
         // Publish `Resync` only once reads and writes work again.
         let Session { generation, .. } = self.session.get();
         self.session.set(Session { state: SessionState::Alive, generation: generation + 1, timeout });
         self.watchers.publish(&[Event::Resync]);
-        drop(place);
+        drop(current);
         tracing::info!(servers = self.servers, "new metadata session");
     }
 
     /// Publishes events as they arrive, until the watch must be restored or the session replaced.
-    fn follow(&self, cx: &mut Context<'_>) -> Poll<Turn> {
-        let mut place = self.live.lock();
-        if let Some(live) = &mut *place {
+    fn follow(&self, cx: &mut Context<'_>) -> Poll<NextAction> {
+        let mut current = self.live.lock();
+        if let Some(live) = &mut *current {
             live.follower = Some(cx.waker().clone());
         }
-        self.drain(&mut place);
-        match &*place {
-            None => Poll::Ready(Turn::Over),
-            Some(live) if live.reconnected => Poll::Ready(Turn::Reconnected(live.client.clone())),
+        self.drain(&mut current);
+        match &*current {
+            None => Poll::Ready(NextAction::ReplaceSession),
+            Some(live) if live.reconnected => Poll::Ready(NextAction::RestoreWatch(live.client.clone())),
             Some(_) => Poll::Pending,
         }
     }
 
     /// Publishes the events that have already arrived.
-    fn drain(&self, place: &mut Option<Live>) {
-        while let Some(live) = place {
+    fn drain(&self, current: &mut Option<LiveSession>) {
+        while let Some(live) = current {
             // The channel stores only one waker, so every caller must register the background task's waker.
             let waker = live.follower.clone().unwrap_or_else(|| Waker::noop().clone());
             let Poll::Ready(event) = pin!(live.events.changed()).poll(&mut Context::from_waker(&waker)) else {
@@ -201,7 +203,7 @@ impl Keeper {
                 match event.session_state {
                     ZkState::Disconnected | ZkState::ConnectedReadOnly => self.set(SessionState::Suspended),
                     ZkState::SyncConnected => live.reconnected = true,
-                    ZkState::AuthFailed | ZkState::Expired | ZkState::Closed => *place = None,
+                    ZkState::AuthFailed | ZkState::Expired | ZkState::Closed => *current = None,
                 }
                 waker.wake();
             } else {
@@ -228,7 +230,7 @@ impl Keeper {
 
     fn set(&self, state: SessionState) {
         let session = self.session.get();
-        tell_interruption(&self.servers, session.state, state);
+        log_interruption(&self.servers, session.state, state);
         self.session.set(Session { state, ..session });
     }
 
@@ -246,8 +248,8 @@ impl Keeper {
     pub(super) fn watch(&self, prefix: &str) -> Watch {
         // The event of a write arrives before its response. Draining first therefore publishes all acknowledged writes
         // before the new watch exists, and the watch receives only later changes.
-        let mut place = self.live.lock();
-        self.drain(&mut place);
+        let mut current = self.live.lock();
+        self.drain(&mut current);
         self.watchers.watch(prefix)
     }
 

@@ -12,15 +12,15 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use zookeeper_client::Error as ZkError;
 
+use super::connector::Connector;
 use super::requests::is_unanswered;
-use super::way::Way;
 use crate::{ConnectOptions, MetadataError, path};
 
 /// ZooKeeper's default for `jute.maxbuffer`, in bytes. Every server accepts packets of this size.
-const EVERY_SERVER_TAKES: usize = 0xf_ffff;
+const DEFAULT_SERVER_LIMIT: usize = 0xf_ffff;
 
 /// Upper bound of the bytes that a packet needs in addition to its value.
-const AROUND: usize = 256 + path::MAX_PATH_BYTES;
+const PACKET_OVERHEAD: usize = 256 + path::MAX_PATH_BYTES;
 
 /// Probe sizes are rounded up to a multiple of this, so that a growing value is not probed on every write.
 const STEP: usize = 1 << 20;
@@ -29,78 +29,78 @@ const STEP: usize = 1 << 20;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// Path of the probe. No such node exists, so writing it has no effect.
-const NOWHERE: &str = "/hulse-size-trial";
+const PROBE_PATH: &str = "/hulse-size-trial";
 /// Bytes of a probe packet other than its value: request type and id, lengths of path and value, version, and the path.
-const AROUND_TRIAL: usize = 20 + NOWHERE.len();
+const PROBE_OVERHEAD: usize = 20 + PROBE_PATH.len();
 
 /// The known packet size limits of the client and the servers.
-pub(super) struct Sizes {
-    way: Arc<Way>,
+pub(super) struct SizeLimits {
+    connector: Arc<Connector>,
     /// This client's packet size limit (`jute.maxbuffer`).
-    ours: usize,
+    client_limit: usize,
     within: Duration,
     /// The largest packet that the current server is known to accept.
-    taken: AtomicUsize,
+    largest_accepted: AtomicUsize,
     /// The smallest packet that was rejected, and when. The lock is held during a probe.
     refused: Mutex<Option<(usize, Instant)>>,
 }
 
-impl Sizes {
-    pub(super) fn new(way: Arc<Way>, options: &ConnectOptions) -> Sizes {
-        Sizes {
-            way,
-            ours: options.max_packet_bytes,
+impl SizeLimits {
+    pub(super) fn new(connector: Arc<Connector>, options: &ConnectOptions) -> SizeLimits {
+        SizeLimits {
+            connector,
+            client_limit: options.max_packet_bytes,
             within: options.operation_timeout,
-            taken: AtomicUsize::new(EVERY_SERVER_TAKES),
+            largest_accepted: AtomicUsize::new(DEFAULT_SERVER_LIMIT),
             refused: Mutex::new(None),
         }
     }
 
     /// Returns whether a value of this size needs servers with a higher limit than the default.
-    pub(super) fn is_unusual(size: usize) -> bool {
-        size + AROUND > EVERY_SERVER_TAKES
+    pub(super) fn exceeds_default_limit(size: usize) -> bool {
+        size + PACKET_OVERHEAD > DEFAULT_SERVER_LIMIT
     }
 
     /// Forgets the probed limit, because the connection may now lead to another server.
     pub(super) fn forget(&self) {
-        self.taken.store(EVERY_SERVER_TAKES, Ordering::Release);
+        self.largest_accepted.store(DEFAULT_SERVER_LIMIT, Ordering::Release);
     }
 
     /// Rejects a value that would make the server close the connection.
     pub(super) async fn check(&self, path: &str, size: usize) -> Result<(), MetadataError> {
         let too_large = |packet: usize, way_out| {
-            let limit = packet.saturating_sub(AROUND);
+            let limit = packet.saturating_sub(PACKET_OVERHEAD);
             Err(MetadataError::TooLarge { path: path.into(), size, limit, way_out })
         };
-        if size + AROUND > self.ours {
-            return too_large(self.ours, "; raise `jute.maxbuffer` here and on the ZooKeeper servers");
+        if size + PACKET_OVERHEAD > self.client_limit {
+            return too_large(self.client_limit, "; raise `jute.maxbuffer` here and on the ZooKeeper servers");
         }
-        if size + AROUND <= self.taken.load(Ordering::Acquire) {
+        if size + PACKET_OVERHEAD <= self.largest_accepted.load(Ordering::Acquire) {
             return Ok(());
         }
-        let packet = (size + AROUND).next_multiple_of(STEP).min(self.ours);
+        let packet = (size + PACKET_OVERHEAD).next_multiple_of(STEP).min(self.client_limit);
         let mut refused = self.refused.lock().await;
         // Another call may have probed while this one waited for the lock.
-        let is_taken = packet <= self.taken.load(Ordering::Acquire);
+        let is_taken = packet <= self.largest_accepted.load(Ordering::Acquire);
         let is_refused = refused.is_some_and(|(least, at)| packet >= least && at.elapsed() < TRY_AGAIN_AFTER);
-        if is_taken || (!is_refused && self.is_taken(packet).await?) {
-            self.taken.fetch_max(packet, Ordering::AcqRel);
+        if is_taken || (!is_refused && self.probe(packet).await?) {
+            self.largest_accepted.fetch_max(packet, Ordering::AcqRel);
             return Ok(());
         }
         if !is_refused {
             *refused = Some((packet, Instant::now()));
         }
         let way_out = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
-        too_large(self.taken.load(Ordering::Acquire), way_out)
+        too_large(self.largest_accepted.load(Ordering::Acquire), way_out)
     }
 
-    async fn is_taken(&self, packet: usize) -> Result<bool, MetadataError> {
+    async fn probe(&self, packet: usize) -> Result<bool, MetadataError> {
         let trial = async {
-            let client = self.way.session(self.within).await?;
-            let value = vec![0; packet - AROUND_TRIAL];
+            let client = self.connector.session(self.within).await?;
+            let value = vec![0; packet - PROBE_OVERHEAD];
             // Try twice, in case the connection was lost for another reason.
             for _ in 0..2 {
-                match client.set_data(NOWHERE, &value, Some(i32::MAX)).await {
+                match client.set_data(PROBE_PATH, &value, Some(i32::MAX)).await {
                     Err(error) if is_unanswered(&error) => drop(client.check_stat("/").await?),
                     // Any response shows that the server read the packet.
                     _ => return Ok(true),

@@ -16,16 +16,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::secured::dial;
+use crate::secured::connect_tls;
 
-const DIAL_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed `accept`, as when the process is out of file descriptors.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// Accepts connections until it is dropped. Established connections stay open until either end closes, so that a
 /// session can still be closed cleanly.
 pub(super) struct Tunnel {
-    pub(super) entrance: SocketAddr,
+    pub(super) local_address: SocketAddr,
     far_end: Arc<FarEnd>,
     accepting: JoinHandle<()>,
 }
@@ -40,8 +40,8 @@ impl Tunnel {
     pub(super) async fn to(server: &str, tls: ClientTls) -> io::Result<Tunnel> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let far_end = Arc::new(FarEnd { server: server.to_owned(), tls, failure: Mutex::new(None) });
-        let entrance = listener.local_addr()?;
-        Ok(Tunnel { entrance, accepting: tokio::spawn(accept(listener, far_end.clone())), far_end })
+        let local_address = listener.local_addr()?;
+        Ok(Tunnel { local_address, accepting: tokio::spawn(accept(listener, far_end.clone())), far_end })
     }
 
     /// Returns why the last connection failed. The client library sees only that the connection was closed.
@@ -64,17 +64,17 @@ async fn accept(listener: TcpListener, far_end: Arc<FarEnd>) {
         };
         // Connections are checked one at a time, so untrusted clients occupy only the kernel's accept queue.
         match check_is_ours(&near).await {
-            Ok(()) => drop(tokio::spawn(far_end.clone().carry(near))),
-            Err(error) => far_end.note(&error),
+            Ok(()) => drop(tokio::spawn(far_end.clone().forward(near))),
+            Err(error) => far_end.record_failure(&error),
         }
     }
 }
 
 impl FarEnd {
-    async fn carry(self: Arc<Self>, mut near: TcpStream) {
+    async fn forward(self: Arc<Self>, mut near: TcpStream) {
         let carried = async {
             near.set_nodelay(true)?;
-            let mut far = timeout(DIAL_WITHIN, dial(&self.tls, &self.server, None)).await??;
+            let mut far = timeout(CONNECT_TIMEOUT, connect_tls(&self.tls, &self.server, None)).await??;
             let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), tokio::io::split(&mut far));
             // The end of either direction closes both, because an unreachable server would never close its half.
             tokio::select! {
@@ -84,11 +84,11 @@ impl FarEnd {
         };
         match carried.await {
             Ok(_) => *self.failure.lock() = None,
-            Err(error) => self.note(&error),
+            Err(error) => self.record_failure(&error),
         }
     }
 
-    fn note(&self, error: &io::Error) {
+    fn record_failure(&self, error: &io::Error) {
         let failure = format!("TLS to {}: {error}", self.server);
         if self.failure.lock().replace(failure.clone()) != Some(failure) {
             tracing::info!(server = self.server, %error, "TLS connection to ZooKeeper failed");

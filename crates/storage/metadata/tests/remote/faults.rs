@@ -11,10 +11,10 @@ use metadata::{
 };
 
 use crate::remote::servers::Server;
-use crate::remote::servers::proxy::Weather;
+use crate::remote::servers::proxy::NetworkCondition;
 use crate::remote::{Remote, on_every_server, options, run, until, value};
 
-async fn hears(watch: &mut Watch, path: &str) {
+async fn wait_for_event(watch: &mut Watch, path: &str) {
     while watch.next().await.expect("the watch goes on").path() != Some(path) {}
 }
 
@@ -82,7 +82,7 @@ fn a_server_that_stops_for_longer_than_the_session_ends_it() {
         ] {
             assert!(matches!(refused, Err(MetadataError::SessionLost)), "{refused:?}");
         }
-        server.go_on();
+        server.resume();
         session_is(&store, SessionState::Alive).await;
         assert!(store.session().current().generation > before.generation);
         while watch.next().await.expect("the watch goes on") != Event::Resync {}
@@ -103,13 +103,13 @@ fn a_watch_misses_nothing_silently() {
         let store = remote.store();
         store.put("/a", value(""), Expected::Any).await.unwrap();
         let mut watch = store.watch("/a");
-        remote.proxy.set(Weather::Cut);
+        remote.proxy.set(NetworkCondition::Cut);
         for number in 0..10 {
             others.put(&format!("/a/{number}"), value("x"), Expected::Absent).await.unwrap();
         }
-        remote.proxy.set(Weather::Fine);
+        remote.proxy.set(NetworkCondition::Healthy);
         others.put("/a/last", value("x"), Expected::Absent).await.unwrap();
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         loop {
             match watch.next().await.expect("the watch goes on") {
                 Event::Resync => {
@@ -118,15 +118,15 @@ fn a_watch_misses_nothing_silently() {
                 }
                 Event::Created { path } if &*path == "/a/last" => {
                     let expected: Vec<String> = (0..10).map(|number| format!("/a/{number}")).collect();
-                    assert_eq!(heard, expected);
+                    assert_eq!(received, expected);
                     break;
                 }
-                Event::Created { path } => heard.push(path.to_string()),
+                Event::Created { path } => received.push(path.to_string()),
                 _ => {}
             }
         }
         others.put("/a/again", value("x"), Expected::Absent).await.unwrap();
-        hears(&mut watch, "/a/again").await;
+        wait_for_event(&mut watch, "/a/again").await;
     });
 }
 
@@ -139,17 +139,17 @@ fn a_watch_whose_revision_is_compacted_starts_over() {
         let store = remote.store();
         let mut watch = store.watch("/a");
         store.put("/a/first", value("x"), Expected::Any).await.unwrap();
-        hears(&mut watch, "/a/first").await;
-        remote.proxy.set(Weather::Cut);
+        wait_for_event(&mut watch, "/a/first").await;
+        remote.proxy.set(NetworkCondition::Cut);
         for number in 0..10 {
             others.put("/a/others", value(&number.to_string()), Expected::Any).await.unwrap();
         }
         // There are more than ten revisions, so this discards all but the last few.
         compact(&server, 10);
-        remote.proxy.set(Weather::Fine);
+        remote.proxy.set(NetworkCondition::Healthy);
         while watch.next().await.expect("the watch goes on") != Event::Resync {}
         others.put("/a/last", value("x"), Expected::Any).await.unwrap();
-        hears(&mut watch, "/a/last").await;
+        wait_for_event(&mut watch, "/a/last").await;
     }));
 }
 
@@ -168,12 +168,12 @@ fn compact(server: &Server, revision: i64) {
 #[test]
 fn calls_end_in_time_while_a_server_cannot_be_reached() {
     on_every_server(async |mut server: Server| {
-        let patient = ConnectOptions {
+        let short_timeout = ConnectOptions {
             session_timeout: Duration::from_secs(4),
             operation_timeout: Duration::from_millis(300),
             ..options()
         };
-        let store = connect(&server.address(), &patient).await.unwrap();
+        let store = connect(&server.address(), &short_timeout).await.unwrap();
         // A server that has just started may take longer than the operation timeout.
         until(async || store.put("/a", value("x"), Expected::Any).await.is_ok()).await;
         server.kill();

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use metadata::conformance::{RULES, Subject};
 use metadata::{Address, MetadataStore, SessionState, connect};
 
-use crate::remote::servers::proxy::Weather;
+use crate::remote::servers::proxy::NetworkCondition;
 use crate::remote::servers::{Kind, Server};
 use crate::remote::{Remote, options, run, within};
 
@@ -17,9 +17,9 @@ impl Subject for Remote {
     }
 
     async fn expire_session(&self) {
-        self.proxy.set(Weather::Cut);
+        self.proxy.set(NetworkCondition::Cut);
         self.session_is(SessionState::Lost).await;
-        self.proxy.set(Weather::Fine);
+        self.proxy.set(NetworkCondition::Healthy);
     }
 
     async fn restart(&self) {

@@ -60,7 +60,7 @@ impl Files {
         within(connect(address, &options)).await
     }
 
-    async fn gets_in(&self, address: &Address, config: &str) -> Arc<dyn MetadataStore> {
+    async fn assert_connects(&self, address: &Address, config: &str) -> Arc<dyn MetadataStore> {
         let store = self.connect(address, config, 30).await.unwrap_or_else(|error| panic!("{config}: {error}"));
         within(works(&*store)).await;
         store
@@ -73,7 +73,7 @@ impl Files {
     }
 
     /// Asserts that no session is established before the deadline, and returns the reason.
-    async fn reaches_nobody(&self, address: &Address, config: &str) -> String {
+    async fn assert_unreachable(&self, address: &Address, config: &str) -> String {
         match self.connect(address, config, 2).await.err() {
             Some(ConnectError::Unreachable { reason, .. }) => reason,
             other => panic!("{config}: {other:?}"),
@@ -100,17 +100,17 @@ fn etcd_is_reached_over_tls() {
     let trusting = "useTls: true\ntlsTrustCertsFilePath: ~/ca.pem\n";
     let known = format!("{trusting}tlsCertificateFilePath: ~/client.pem\ntlsKeyFilePath: ~/client.pem\n");
     run(async {
-        files.gets_in(&address, &known).await;
-        files.gets_in(&address, &format!("{known}authority: etcd0")).await;
-        files.reaches_nobody(&address, &format!("{known}authority: etcd1")).await;
-        files.reaches_nobody(&address, trusting).await;
-        files.reaches_nobody(&address, &known.replace("ca.pem", "others.pem")).await;
+        files.assert_connects(&address, &known).await;
+        files.assert_connects(&address, &format!("{known}authority: etcd0")).await;
+        files.assert_unreachable(&address, &format!("{known}authority: etcd1")).await;
+        files.assert_unreachable(&address, trusting).await;
+        files.assert_unreachable(&address, &known.replace("ca.pem", "others.pem")).await;
         files.is_refused(&server.address(), &known, "needs addresses with https://").await;
     });
 }
 
 #[test]
-fn etcd_is_told_a_password_whenever_it_asks() {
+fn etcd_client_authenticates_whenever_required() {
     let files = Files::new();
     let Some(mut server) = files.server(Kind::Etcd, "--bcrypt-cost 4") else { return };
     let (address, endpoint) = (server.address(), format!("--endpoints=127.0.0.1:{}", server.port()));
@@ -120,13 +120,13 @@ fn etcd_is_told_a_password_whenever_it_asks() {
     };
     let login = "user: hulse\npassword: secret";
     run(async {
-        let early = files.gets_in(&address, login).await;
+        let early = files.assert_connects(&address, login).await;
         "user add root:root; user add hulse:secret; user add guest:guest; role add tree; user grant-role hulse tree; \
          role grant-permission tree --prefix=true readwrite /; auth enable"
             .split("; ")
             .for_each(order);
         within(works(&*early)).await;
-        let store = files.gets_in(&address, login).await;
+        let store = files.assert_connects(&address, login).await;
         files.is_refused(&address, "", "user name is empty").await;
         files.is_refused(&address, "user: hulse\npassword: guess", "authentication failed").await;
         files.is_refused(&address, "user: guest\npassword: guest", "permission denied").await;
@@ -151,13 +151,13 @@ fn zookeeper_is_reached_over_tls() {
     let trusting = "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=~/ca.pem\n";
     let known = format!("{trusting}zookeeper.ssl.keyStore.location=~/client.pem\nzkEnableSecurity=true\n");
     run(async {
-        let store = files.gets_in(&address, &known).await;
-        files.reaches_nobody(&address, trusting).await;
-        let why = files.reaches_nobody(&address, &known.replace("ca.pem", "others.pem")).await;
+        let store = files.assert_connects(&address, &known).await;
+        files.assert_unreachable(&address, trusting).await;
+        let why = files.assert_unreachable(&address, &known.replace("ca.pem", "others.pem")).await;
         assert!(why.contains("UnknownIssuer"), "{why}");
-        let why = files.reaches_nobody(&by_other_name, &known).await;
+        let why = files.assert_unreachable(&by_other_name, &known).await;
         assert!(why.contains("not valid for name"), "{why}");
-        files.gets_in(&by_other_name, &format!("{known}zookeeper.ssl.hostnameVerification=false")).await;
+        files.assert_connects(&by_other_name, &format!("{known}zookeeper.ssl.hostnameVerification=false")).await;
         server.kill();
         server.start_again().await;
         within(until(async || store.exists("/a").await.is_ok())).await;
@@ -166,7 +166,7 @@ fn zookeeper_is_reached_over_tls() {
 }
 
 #[test]
-fn nodes_of_zookeeper_are_only_for_who_logs_in_as_their_maker() {
+fn zookeeper_nodes_are_restricted_to_their_creator() {
     let files = Files::new();
     let sections = [
         ("Server", "user_hulse=secret"),
@@ -181,11 +181,13 @@ fn nodes_of_zookeeper_are_only_for_who_logs_in_as_their_maker() {
     let address = server.address();
     run(async {
         for login in [sasl, "zookeeper.digest=hulse:secret\n"] {
-            let maker = files.gets_in(&address, &format!("{login}zkEnableSecurity=true")).await;
-            files.gets_in(&address, login).await;
-            for stranger in ["", "zookeeper.digest=hulse:guess"] {
-                let stranger = files.connect(&address, stranger, 30).await.unwrap();
-                for refused in [stranger.get("/a/b").await.err(), stranger.delete("/a/b", Expected::Any).await.err()] {
+            let maker = files.assert_connects(&address, &format!("{login}zkEnableSecurity=true")).await;
+            files.assert_connects(&address, login).await;
+            for other_config in ["", "zookeeper.digest=hulse:guess"] {
+                let other_client = files.connect(&address, other_config, 30).await.unwrap();
+                for refused in
+                    [other_client.get("/a/b").await.err(), other_client.delete("/a/b", Expected::Any).await.err()]
+                {
                     assert!(format!("{refused:?}").contains("not authorized"), "{login}: {refused:?}");
                 }
             }

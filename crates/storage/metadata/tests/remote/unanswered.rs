@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metadata::{ConnectOptions, CreateMode, Expected, MetadataError, MetadataStore, SessionState, connect};
 
-use crate::remote::servers::proxy::{Proxy, Weather};
+use crate::remote::servers::proxy::{NetworkCondition, Proxy};
 use crate::remote::servers::{Kind, Server};
 use crate::remote::{Remote, options, run, until, value, within};
 
@@ -81,7 +81,7 @@ impl Write {
     }
 }
 
-fn told(result: &Result<(), MetadataError>) -> &'static str {
+fn reported_outcome(result: &Result<(), MetadataError>) -> &'static str {
     match result {
         Ok(()) => "done",
         Err(error) if error.is_outcome_unknown() => "unknown",
@@ -89,7 +89,7 @@ fn told(result: &Result<(), MetadataError>) -> &'static str {
     }
 }
 
-async fn check(kind: Kind, server: &Server, weather: Weather, round: &str) {
+async fn check(kind: Kind, server: &Server, weather: NetworkCondition, round: &str) {
     let remote = Remote::new(server, "unanswered").await;
     let witness = connect(&remote.direct(server), &options()).await.unwrap();
     for (write, without_answers, without_requests) in TABLE {
@@ -97,8 +97,8 @@ async fn check(kind: Kind, server: &Server, weather: Weather, round: &str) {
             // If the response with the sequence number is lost, another number can be taken.
             _ if write == Write::CreateNumbered && kind == Kind::Etcd => "done",
             // The deletion is conditional on the last revision seen, so it can be sent again.
-            Weather::NoRequests if write == Write::DeleteAny && kind == Kind::Etcd => "done",
-            Weather::NoAnswers => without_answers,
+            NetworkCondition::NoRequests if write == Write::DeleteAny && kind == Kind::Etcd => "done",
+            NetworkCondition::NoAnswers => without_answers,
             _ => without_requests,
         };
         write.prepare(&*remote.store(), round).await;
@@ -106,16 +106,16 @@ async fn check(kind: Kind, server: &Server, weather: Weather, round: &str) {
         remote.proxy.set(weather);
         let writing = write.perform(remote.store(), round);
         let breaking = async {
-            if weather == Weather::NoAnswers {
+            if weather == NetworkCondition::NoAnswers {
                 until(async || write.has_begun(&*witness, round).await).await;
             } else {
-                remote.proxy.swallows(write.path(round).rsplit_once('/').unwrap().0).await;
+                remote.proxy.wait_until_dropped(write.path(round).rsplit_once('/').unwrap().0).await;
             }
-            remote.proxy.set(Weather::Cut);
-            remote.proxy.set(Weather::Fine);
+            remote.proxy.set(NetworkCondition::Cut);
+            remote.proxy.set(NetworkCondition::Healthy);
         };
         let (result, ()) = within(async { tokio::join!(writing, breaking) }).await;
-        assert_eq!(told(&result), expected, "{write:?} {weather:?}: {result:?}");
+        assert_eq!(reported_outcome(&result), expected, "{write:?} {weather:?}: {result:?}");
         if result.is_ok() {
             assert!(write.has_happened(&*witness, round).await, "{write:?} {weather:?} is said to be done");
         }
@@ -146,19 +146,19 @@ async fn check_appending(server: &Server) {
         })
         .await;
         let proxy = &remotes[cut % WRITERS].proxy;
-        proxy.set([Weather::NoAnswers, Weather::NoRequests][cut % 2]);
+        proxy.set([NetworkCondition::NoAnswers, NetworkCondition::NoRequests][cut % 2]);
         tokio::task::yield_now().await;
-        proxy.set(Weather::Cut);
-        proxy.set(Weather::Fine);
+        proxy.set(NetworkCondition::Cut);
+        proxy.set(NetworkCondition::Healthy);
     }
-    let mut told = Vec::new();
+    let mut outcomes = Vec::new();
     for writer in writers {
-        told.extend(writer.await.unwrap());
+        outcomes.extend(writer.await.unwrap());
     }
     let list = witness.get("/list").await.unwrap().unwrap().value;
     let list: Vec<&str> = std::str::from_utf8(&list).unwrap().split_whitespace().collect();
-    assert!(told.iter().filter(|(_, told)| *told == "done").count() > WORDS, "hardly anything was written");
-    for (word, told) in &told {
+    assert!(outcomes.iter().filter(|(_, told)| *told == "done").count() > WORDS, "hardly anything was written");
+    for (word, told) in &outcomes {
         let found = list.iter().filter(|found| *found == word).count();
         match *told {
             "done" => assert_eq!(found, 1, "{word}"),
@@ -183,7 +183,7 @@ async fn append(store: Arc<dyn MetadataStore>, writer: usize, words: usize) -> V
             };
             let list = [&node.value[..], b" ", word.as_bytes()].concat();
             let written = store.put("/list", list.into(), Expected::Version(node.stat.version)).await.map(drop);
-            results.push((word, told(&written)));
+            results.push((word, reported_outcome(&written)));
             if written.is_ok() {
                 break;
             }
@@ -199,20 +199,20 @@ fn a_late_deletion_spares_what_came_after_the_node() {
     let Some(server) = Server::start(Kind::Etcd) else { return };
     run(within(async {
         let proxy = Proxy::to(server.port()).await;
-        let impatient = ConnectOptions {
+        let short_timeout = ConnectOptions {
             operation_timeout: Duration::from_secs(3),
             session_timeout: Duration::from_secs(20),
             ..options()
         };
-        let store = connect(&server.address_through(proxy.port), &impatient).await.unwrap();
+        let store = connect(&server.address_through(proxy.port), &short_timeout).await.unwrap();
         let others = connect(&server.address(), &options()).await.unwrap();
         store.create("/locks/a", value("ours"), CreateMode::Ephemeral).await.unwrap();
-        proxy.set(Weather::LateRequests);
+        proxy.set(NetworkCondition::LateRequests);
         let deleted = store.delete("/locks/a", Expected::Any).await;
-        assert_eq!(told(&deleted), "unknown", "{deleted:?}");
+        assert_eq!(reported_outcome(&deleted), "unknown", "{deleted:?}");
         others.delete("/locks/a", Expected::Any).await.unwrap();
         others.create("/locks/a", value("theirs"), CreateMode::Ephemeral).await.unwrap();
-        proxy.set(Weather::Fine);
+        proxy.set(NetworkCondition::Healthy);
         // The delayed request reaches the server before this write.
         until(async || store.put("/after", value(""), Expected::Any).await.is_ok()).await;
         assert_eq!(others.get("/locks/a").await.unwrap().unwrap().value, value("theirs"));
@@ -222,8 +222,8 @@ fn a_late_deletion_spares_what_came_after_the_node() {
 fn on(kind: Kind) {
     let Some(server) = Server::start(kind) else { return };
     run(async {
-        check(kind, &server, Weather::NoAnswers, "answers").await;
-        check(kind, &server, Weather::NoRequests, "requests").await;
+        check(kind, &server, NetworkCondition::NoAnswers, "answers").await;
+        check(kind, &server, NetworkCondition::NoRequests, "requests").await;
         within(check_appending(&server)).await;
     });
 }

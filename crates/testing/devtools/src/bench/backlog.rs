@@ -7,16 +7,16 @@ use super::figures::Figures;
 use super::load::Plan;
 use super::process::Meter;
 use super::pulsar::TOPICS_PATH;
-use super::{kafka, now, patiently, peers};
+use super::{java_servers, kafka, now, with_timeout};
 use crate::run::{self, Failed, block_on};
 
 pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let messages = plan.messages_of(megabytes);
-    block_on(patiently("filling", plan.fill(messages)))?;
+    block_on(with_timeout("filling", plan.fill(messages)))?;
     // Let background work from the writes finish, so that it is not counted as a cost of reading.
     std::thread::sleep(plan.warmup);
     let meter = Meter::start(&plan.target.pids)?;
-    block_on(patiently("draining", plan.drain(messages)))?;
+    block_on(with_timeout("draining", plan.drain(messages)))?;
     let (took, usage) = meter.read()?;
     let delivered = (messages * plan.shape.subscriptions) as f64;
     let mut figures = Figures::default();
@@ -30,7 +30,7 @@ pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<F
     let (Plan { name, size, target, .. }, messages) = (plan, plan.messages_of(megabytes));
     block_on(async {
         target.send(Method::PUT, &format!("{TOPICS_PATH}/{name}/partitions"), plan.shape.topics.to_string()).await?;
-        target.ask(Method::PUT, &format!("{TOPICS_PATH}/{name}/subscription/bench")).await
+        target.request(Method::PUT, &format!("{TOPICS_PATH}/{name}/subscription/bench")).await
     })?;
     let mut figures = Figures::default();
     let produce = format!("produce -s {size} -r 100000000 -o {} --warmup-time 0", plan.window);
@@ -46,7 +46,7 @@ pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<F
 /// Runs Kafka's tools and uses the rates that they print, which exclude JVM startup and joining the consumer group.
 pub(crate) fn kafka_tools(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let (Plan { name, size, .. }, address, messages) = (plan, &plan.target.address, plan.messages_of(megabytes));
-    block_on(patiently("creating the topic", kafka::create(plan)))?;
+    block_on(with_timeout("creating the topic", kafka::create(plan)))?;
     let produce = format!(
         "ProducerPerformance --num-records {messages} --record-size {size} --throughput -1 \
          --producer-props bootstrap.servers={address} acks=all linger.ms=1 batch.size=131072"
@@ -54,15 +54,15 @@ pub(crate) fn kafka_tools(plan: &Plan, megabytes: u64) -> Result<Figures, Failed
     let consume = format!("ConsumerPerformance --messages {messages} --bootstrap-server {address}");
     let mut figures = Figures::default();
     for (title, what, field) in [("msg/s in", produce, 1), ("msg/s out", consume, 9)] {
-        let said = peers::kafka_tool(&format!("org.apache.kafka.tools.{what} --topic {name}"))?;
-        figures.compare(title, rate(&said, field).ok_or_else(|| Failed(format!("cannot find a rate in: {said}")))?);
+        let output = java_servers::kafka_tool(&format!("org.apache.kafka.tools.{what} --topic {name}"))?;
+        figures.compare(title, rate(&output, field).ok_or_else(|| Failed(format!("cannot find a rate in: {output}")))?);
     }
     Ok(figures)
 }
 
 /// Parses the number at the start of field `field` of the last line.
-fn rate(said: &str, field: usize) -> Option<f64> {
-    said.lines().last()?.split(", ").nth(field)?.split(' ').next()?.parse().ok()
+fn rate(output: &str, field: usize) -> Option<f64> {
+    output.lines().last()?.split(", ").nth(field)?.split(' ').next()?.parse().ok()
 }
 
 #[cfg(test)]

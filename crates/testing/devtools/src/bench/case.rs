@@ -7,17 +7,17 @@ use std::str::FromStr;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Case {
     name: String,
-    pub(crate) work: Work,
+    pub(crate) work: Workload,
     /// The message size in bytes, or `None` to use the `--size` option.
     pub(crate) size: Option<u64>,
-    pub(crate) shape: Shape,
+    pub(crate) shape: Topology,
     pub(crate) disturbance: Option<Disturbance>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// Messages are produced and consumed at the same time.
-    Flow(Pace),
+    Flow(PublishMode),
     /// A backlog is read as fast as possible.
     Drain {
         megabytes: u64,
@@ -34,7 +34,7 @@ pub(crate) enum Work {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum PublishMode {
     /// A fixed rate, in batches of the messages that are due within a millisecond. Latency is measured from when a
     /// batch was due, so a late generator does not lower the rate.
     Rate { messages_per_second: u64 },
@@ -46,7 +46,7 @@ pub(crate) enum Pace {
 
 /// The topics, subscriptions and consumers of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct Topology {
     /// The number of topics or partitions, which a Pulsar broker treats alike.
     pub(crate) topics: u64,
     /// The number of subscriptions per topic.
@@ -72,14 +72,15 @@ pub(crate) enum Disturbance {
     Reconnects { clients: u64 },
 }
 
-impl Shape {
-    pub(crate) const PLAIN: Shape = Shape { topics: 1, subscriptions: 1, shared: None, keys: None, is_batched: true };
+impl Topology {
+    pub(crate) const PLAIN: Topology =
+        Topology { topics: 1, subscriptions: 1, shared: None, keys: None, is_batched: true };
 }
 
 impl Case {
     /// Returns whether the case takes much longer than a measured window. Such a case runs only in the first round.
     pub(crate) fn is_long(&self) -> bool {
-        matches!(self.work, Work::Create { .. } | Work::Tools { .. })
+        matches!(self.work, Workload::Create { .. } | Workload::Tools { .. })
             || matches!(self.disturbance, Some(Disturbance::CatchUp { .. }))
             || self.shape.topics > 10_000
     }
@@ -87,18 +88,18 @@ impl Case {
     /// Applies one modifier. Returns `None` if it is unknown or incompatible with the rest of the case.
     fn add(&mut self, detail: &str) -> Option<()> {
         match (self.work, word(detail)) {
-            (Work::Create { .. } | Work::Idle, _) => return None,
+            (Workload::Create { .. } | Workload::Idle, _) => return None,
             (_, ("size", Some(bytes @ 1..=1_048_576))) => self.size = Some(bytes),
             (_, ("partitions" | "topics", Some(count @ 1..))) => self.shape.topics = count,
-            (Work::Tools { .. }, _) => return None,
-            (Work::Flow(_), ("subscriptions", Some(0))) => self.shape.subscriptions = 0,
+            (Workload::Tools { .. }, _) => return None,
+            (Workload::Flow(_), ("subscriptions", Some(0))) => self.shape.subscriptions = 0,
             (_, ("subscriptions", Some(count @ 1..))) => self.shape.subscriptions = count,
             (_, ("shared", Some(count @ 1..))) => self.shape.shared = Some(count),
             // Keys disable batching, because a whole batch would go to the consumer of its first key.
             (_, ("keys", Some(count @ 1..))) => (self.shape.keys, self.shape.is_batched) = (Some(count), false),
             (_, ("unbatched", None)) => self.shape.is_batched = false,
-            (Work::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(detail)?),
-            (Work::Flow(_) | Work::Drain { .. }, _) => return None,
+            (Workload::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(detail)?),
+            (Workload::Flow(_) | Workload::Drain { .. }, _) => return None,
         }
         Some(())
     }
@@ -116,8 +117,8 @@ impl FromStr for Case {
         let mut parts = text.split('+');
         let first = parts.next().unwrap_or_default();
         let work = work(first).ok_or_else(|| wrong(first))?;
-        let mut case = Case { name: text.to_owned(), work, size: None, shape: Shape::PLAIN, disturbance: None };
-        case.shape.is_batched = work != Work::Flow(Pace::Single);
+        let mut case = Case { name: text.to_owned(), work, size: None, shape: Topology::PLAIN, disturbance: None };
+        case.shape.is_batched = work != Workload::Flow(PublishMode::Single);
         parts.try_for_each(|part| case.add(part).ok_or_else(|| wrong(part)))?;
         Ok(case)
     }
@@ -129,15 +130,15 @@ impl fmt::Display for Case {
     }
 }
 
-fn work(text: &str) -> Option<Work> {
+fn work(text: &str) -> Option<Workload> {
     Some(match word(text) {
-        ("rate", Some(messages_per_second @ 1..)) => Work::Flow(Pace::Rate { messages_per_second }),
-        ("full", None) => Work::Flow(Pace::Full),
-        ("single", None) => Work::Flow(Pace::Single),
-        ("drain", Some(megabytes @ 1..)) => Work::Drain { megabytes },
-        ("tools", Some(megabytes @ 1..)) => Work::Tools { megabytes },
-        ("create", Some(topics @ 1..)) => Work::Create { topics },
-        ("idle", None) => Work::Idle,
+        ("rate", Some(messages_per_second @ 1..)) => Workload::Flow(PublishMode::Rate { messages_per_second }),
+        ("full", None) => Workload::Flow(PublishMode::Full),
+        ("single", None) => Workload::Flow(PublishMode::Single),
+        ("drain", Some(megabytes @ 1..)) => Workload::Drain { megabytes },
+        ("tools", Some(megabytes @ 1..)) => Workload::Tools { megabytes },
+        ("create", Some(topics @ 1..)) => Workload::Create { topics },
+        ("idle", None) => Workload::Idle,
         _ => return None,
     })
 }
@@ -195,7 +196,7 @@ mod tests {
         let case: Case = "full+size-100+partitions-16+shared-5+keys-7+catch-up-40".parse().unwrap();
         assert_eq!(
             case.shape,
-            Shape { topics: 16, subscriptions: 1, shared: Some(5), keys: Some(7), is_batched: false }
+            Topology { topics: 16, subscriptions: 1, shared: Some(5), keys: Some(7), is_batched: false }
         );
         assert_eq!((case.size, case.disturbance), (Some(100), Some(Disturbance::CatchUp { megabytes: 40 })));
     }

@@ -8,19 +8,19 @@ use futures_util::future::try_join_all;
 use http_client::Method;
 use tokio::time::sleep;
 
-use super::bare::Bare;
-use super::case::{Disturbance, Shape};
+use super::case::{Disturbance, Topology};
 use super::load::Plan;
-use super::{now, patiently, pulsar};
+use super::raw_connection::RawConnection;
+use super::{now, pulsar, with_timeout};
 use crate::run::{self, Failed, failed};
 
-pub(crate) struct Prepared<'a> {
+pub(crate) struct PreparedDisturbance<'a> {
     disturbance: Disturbance,
     plan: &'a Plan,
     neighbour: Plan,
     /// Producers that keep their topics loaded.
     producers: Vec<Producer>,
-    clients: Vec<Bare>,
+    clients: Vec<RawConnection>,
 }
 
 const CATCH_UP_BYTES_PER_SECOND: u64 = 100_000_000;
@@ -29,9 +29,9 @@ const CATCH_UP_BYTES_PER_SECOND: u64 = 100_000_000;
 const BETWEEN_UNLOADS: Duration = Duration::from_millis(3500);
 const BETWEEN_SCRAPES: Duration = Duration::from_millis(500);
 
-impl<'a> Prepared<'a> {
+impl<'a> PreparedDisturbance<'a> {
     pub(crate) async fn new(disturbance: Disturbance, plan: &'a Plan) -> Result<Self, Failed> {
-        let mut neighbour = Plan { name: format!("{}-beside", plan.name), shape: Shape::PLAIN, ..plan.clone() };
+        let mut neighbour = Plan { name: format!("{}-beside", plan.name), shape: Topology::PLAIN, ..plan.clone() };
         let (mut producers, mut connected) = (Vec::new(), Vec::new());
         match disturbance {
             Disturbance::Unload | Disturbance::UnloadBundles | Disturbance::Rollover { .. } => {}
@@ -60,7 +60,7 @@ impl<'a> Prepared<'a> {
                 connected = connect(&neighbour, clients).await?;
             }
         }
-        Ok(Prepared { disturbance, plan, neighbour, producers, clients: connected })
+        Ok(PreparedDisturbance { disturbance, plan, neighbour, producers, clients: connected })
     }
 
     /// Returns how long the flow is measured before the disturbance. Returns `None` if the disturbance is a server
@@ -78,7 +78,7 @@ impl<'a> Prepared<'a> {
         }
     }
 
-    pub(crate) async fn happen(&mut self) -> Result<(), Failed> {
+    pub(crate) async fn run(&mut self) -> Result<(), Failed> {
         let (plan, neighbour) = (self.plan, &self.neighbour);
         match self.disturbance {
             Disturbance::Unload => repeat(plan, Method::PUT, &pulsar::path(plan, "unload"), BETWEEN_UNLOADS).await?,
@@ -86,18 +86,18 @@ impl<'a> Prepared<'a> {
                 repeat(plan, Method::PUT, "/admin/v2/namespaces/public/default/unload", BETWEEN_UNLOADS).await?
             }
             Disturbance::Rollover { .. } => await_rollover(plan).await?,
-            Disturbance::Compaction { .. } => patiently("compaction", compact(neighbour)).await?,
+            Disturbance::Compaction { .. } => with_timeout("compaction", compact(neighbour)).await?,
             Disturbance::Trimming { .. } => {
-                drop(plan.target.ask(Method::DELETE, &pulsar::path(neighbour, "truncate")).await?)
+                drop(plan.target.request(Method::DELETE, &pulsar::path(neighbour, "truncate")).await?)
             }
             Disturbance::CatchUp { megabytes } => {
-                patiently("catching up", neighbour.drain(plan.messages_of(megabytes))).await?
+                with_timeout("catching up", neighbour.drain(plan.messages_of(megabytes))).await?
             }
             Disturbance::Scrapes { .. } => repeat(plan, Method::GET, "/metrics/", BETWEEN_SCRAPES).await?,
             Disturbance::NewTopics { .. } => self.producers = pulsar::populate(neighbour).await?,
             Disturbance::Reconnects { clients } => {
                 self.clients.clear();
-                self.clients = patiently("reconnecting", connect(neighbour, clients)).await?;
+                self.clients = with_timeout("reconnecting", connect(neighbour, clients)).await?;
             }
         }
         Ok(())
@@ -113,7 +113,7 @@ impl<'a> Prepared<'a> {
 async fn repeat(plan: &Plan, method: Method, path: &str, pause: Duration) -> Result<(), Failed> {
     let end = now() + plan.measured;
     loop {
-        plan.target.ask(method.clone(), path).await?;
+        plan.target.request(method.clone(), path).await?;
         if now() + pause >= end {
             return Ok(());
         }
@@ -130,7 +130,7 @@ async fn await_rollover(plan: &Plan) -> Result<(), Failed> {
 }
 
 async fn compact(plan: &Plan) -> Result<(), Failed> {
-    plan.target.ask(Method::PUT, &pulsar::path(plan, "compaction")).await?;
+    plan.target.request(Method::PUT, &pulsar::path(plan, "compaction")).await?;
     loop {
         match field(plan, "compaction", "status").await?.as_str() {
             Some("RUNNING") => sleep(Duration::from_millis(100)).await,
@@ -141,17 +141,17 @@ async fn compact(plan: &Plan) -> Result<(), Failed> {
 }
 
 async fn field(plan: &Plan, verb: &str, name: &str) -> Result<serde_json::Value, Failed> {
-    let answer = plan.target.ask(Method::GET, &pulsar::path(plan, verb)).await?;
+    let answer = plan.target.request(Method::GET, &pulsar::path(plan, verb)).await?;
     Ok(serde_json::from_slice::<serde_json::Value>(&answer).map_err(failed)?[name].clone())
 }
 
 /// Connects all clients at once, each with a producer. A rejected client (for example by a handshake limit) retries
 /// with backoff, like an official client.
-async fn connect(plan: &Plan, clients: u64) -> Result<Vec<Bare>, Failed> {
+async fn connect(plan: &Plan, clients: u64) -> Result<Vec<RawConnection>, Failed> {
     let one = async |index| {
         let mut backoff = Duration::from_millis(100);
         loop {
-            match Bare::producing(&plan.target.address, pulsar::topic(plan, index % plan.shape.topics)).await {
+            match RawConnection::producing(&plan.target.address, pulsar::topic(plan, index % plan.shape.topics)).await {
                 Err(_) if backoff < Duration::from_secs(5) => sleep(backoff).await,
                 done => return done,
             }

@@ -20,7 +20,7 @@ pub(crate) struct Row {
 
 /// The reference that the ratios of a table use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Versus {
+pub(crate) enum RatioReference {
     /// The first server's value for this case, divided by this row's value.
     FirstServer,
     /// This row's value, divided by the value of this server's first case.
@@ -71,7 +71,7 @@ impl Row {
 }
 
 /// Formats a Markdown table with every column that any run has.
-pub(crate) fn table(rows: &[&Row], versus: Versus) -> String {
+pub(crate) fn table(rows: &[&Row], versus: RatioReference) -> String {
     let mut columns: Vec<Column> = Vec::new();
     for (column, _) in rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.values) {
         match columns.iter_mut().find(|known| known.title == column.title) {
@@ -85,8 +85,8 @@ pub(crate) fn table(rows: &[&Row], versus: Versus) -> String {
         let ratios: Vec<_> = (0..rows.len()).map(|index| ratio(&rows[..index], rows[index], column, versus)).collect();
         if column.is_compared && ratios.iter().any(Option::is_some) {
             let title = match versus {
-                Versus::FirstServer => "first ÷ this",
-                Versus::FirstCase => "this ÷ first",
+                RatioReference::FirstServer => "first ÷ this",
+                RatioReference::FirstCase => "this ÷ first",
             };
             printed
                 .push((title.to_owned(), ratios.iter().map(|ratio| ratio.map(number).unwrap_or_default()).collect()));
@@ -117,11 +117,11 @@ pub(crate) fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-fn ratio(above: &[&Row], row: &Row, column: Column, versus: Versus) -> Option<f64> {
+fn ratio(above: &[&Row], row: &Row, column: Column, versus: RatioReference) -> Option<f64> {
     let of = |row: &Row| median(row.values(column));
     Some(match versus {
-        Versus::FirstServer => of(above.iter().find(|first| first.case == row.case)?) / of(row),
-        Versus::FirstCase => of(row) / of(above.iter().find(|first| first.server == row.server)?),
+        RatioReference::FirstServer => of(above.iter().find(|first| first.case == row.case)?) / of(row),
+        RatioReference::FirstCase => of(row) / of(above.iter().find(|first| first.server == row.server)?),
     })
 }
 
@@ -155,13 +155,16 @@ mod tests {
             assert_eq!(table(&rows, versus).lines().skip(2).collect::<Vec<_>>(), expected)
         };
         check(
-            Versus::FirstServer,
+            RatioReference::FirstServer,
             ["| x | a | 10.0 ±10% |  |", "| x | b | 200 | 0.050 |", "| y | a | 15.0 |  |", "| y | b | – | – |"],
         );
         check(
-            Versus::FirstCase,
+            RatioReference::FirstCase,
             ["| x | a | 10.0 ±10% |  |", "| x | b | 200 |  |", "| y | a | 15.0 | 1.50 |", "| y | b | – | – |"],
         );
-        assert_eq!(table(&rows[1..2], Versus::FirstServer), "| case | server | CPU |\n|---|---|--:|\n| x | b | 200 |");
+        assert_eq!(
+            table(&rows[1..2], RatioReference::FirstServer),
+            "| case | server | CPU |\n|---|---|--:|\n| x | b | 200 |"
+        );
     }
 }

@@ -9,27 +9,27 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::case::{Disturbance, Pace};
-use super::disturbance::Prepared;
+use super::case::{Disturbance, PublishMode};
+use super::disturbance::PreparedDisturbance;
 use super::figures::{Figures, ms};
-use super::load::{Load, Plan, beside, until};
+use super::load::{Load, Plan, until, with_background};
 use super::process::{self, Meter};
-use super::server::Folder;
-use super::{floor, kafka, locked, patiently};
+use super::server::ScratchDir;
+use super::{baseline, kafka, locked, with_timeout};
 use crate::run::{Failed, block_on, failed};
 
 /// The time to wait per topic for its cursor ledger. A subscription's first acknowledgement creates that ledger, which
 /// is a one-time cost and must not be measured.
-const FOR_A_CURSOR_LEDGER: Duration = Duration::from_micros(300);
+const CURSOR_LEDGER_WAIT: Duration = Duration::from_micros(300);
 
-pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
+pub(crate) fn run(plan: &Plan, pace: PublishMode, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
     if plan.target.kind.is_kafka() {
-        block_on(patiently("creating the topic", kafka::create(plan)))?;
+        block_on(with_timeout("creating the topic", kafka::create(plan)))?;
     }
     let load = Load::new(plan.clone());
-    let ending = Ending::default();
+    let ending = Shutdown::default();
     let figures = thread::scope(|threads| {
-        threads.spawn(|| ending.run(async { beside(load.consume(), std::future::pending::<()>()).await }));
+        threads.spawn(|| ending.run(async { with_background(load.consume(), std::future::pending::<()>()).await }));
         threads.spawn(|| {
             ending.run(async {
                 until(|| load.is_subscribed.load(Relaxed)).await;
@@ -37,13 +37,13 @@ pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> 
             })
         });
         threads.spawn(|| {
-            while matches!(pace, Pace::Rate { .. }) && !*ending.is_over.borrow() {
-                load.beat();
+            while matches!(pace, PublishMode::Rate { .. }) && !*ending.is_over.borrow() {
+                load.sleep_until_tick();
             }
         });
         ending.run(async {
-            patiently("the first message of every topic", passed(&load, plan.shape.topics)).await?;
-            sleep(FOR_A_CURSOR_LEDGER.mul_f64(plan.shape.topics as f64)).await;
+            with_timeout("the first message of every topic", wait_until_delivered(&load, plan.shape.topics)).await?;
+            sleep(CURSOR_LEDGER_WAIT.mul_f64(plan.shape.topics as f64)).await;
             match disturbance {
                 None => steady(&load, pace).await,
                 Some(disturbance) => disturbed(&load, disturbance).await,
@@ -55,12 +55,12 @@ pub(crate) fn run(plan: &Plan, pace: Pace, disturbance: Option<Disturbance>) -> 
 
 /// Stops all threads as soon as one of them finishes, and records the first failure.
 #[derive(Default)]
-struct Ending {
+struct Shutdown {
     is_over: watch::Sender<bool>,
     failure: OnceLock<Failed>,
 }
 
-impl Ending {
+impl Shutdown {
     fn run<T>(&self, work: impl Future<Output = Result<T, Failed>>) -> Option<T> {
         let mut is_over = self.is_over.subscribe();
         let done = block_on(async {
@@ -76,7 +76,7 @@ impl Ending {
     }
 }
 
-async fn steady(load: &Load, pace: Pace) -> Result<Figures, Failed> {
+async fn steady(load: &Load, pace: PublishMode) -> Result<Figures, Failed> {
     let plan = &load.plan;
     sleep(plan.warmup).await;
     let (meter, published, consumed) =
@@ -92,11 +92,11 @@ async fn steady(load: &Load, pace: Pace) -> Result<Figures, Failed> {
 
     let mut figures = Figures::default();
     match pace {
-        Pace::Rate { .. } => figures.show("msg/s in", rate),
-        Pace::Full | Pace::Single => figures.compare("msg/s in", rate),
+        PublishMode::Rate { .. } => figures.show("msg/s in", rate),
+        PublishMode::Full | PublishMode::Single => figures.compare("msg/s in", rate),
     }
-    if pace == Pace::Single {
-        let syncs = floor::syncs_per_second(Folder::new()?.path()).map_err(failed)?;
+    if pace == PublishMode::Single {
+        let syncs = baseline::syncs_per_second(ScratchDir::new()?.path()).map_err(failed)?;
         figures.show("disk syncs/s", syncs);
         figures.show("msg/s ÷ syncs/s", rate / syncs);
     }
@@ -112,7 +112,7 @@ async fn steady(load: &Load, pace: Pace) -> Result<Figures, Failed> {
 /// Measures a quiet window, followed by a window that lasts until the disturbance is over.
 async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Failed> {
     let plan = &load.plan;
-    let mut prepared = patiently("preparing the disturbance", Prepared::new(disturbance, plan)).await?;
+    let mut prepared = with_timeout("preparing the disturbance", PreparedDisturbance::new(disturbance, plan)).await?;
     sleep(plan.warmup).await;
     let first_us = load.now_us();
     if let Some(quiet) = prepared.quiet_before() {
@@ -121,7 +121,7 @@ async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Fai
     }
     load.begin_window();
     let (began_us, window) = (load.now_us(), sleep(plan.measured));
-    prepared.happen().await?;
+    prepared.run().await?;
     let ended_us = load.now_us();
     window.await;
     finish(load).await?;
@@ -143,10 +143,10 @@ async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Fai
 /// Stops the load and waits for the messages in flight, whose latency is still recorded.
 async fn finish(load: &Load) -> Result<(), Failed> {
     load.limit.store(0, Relaxed);
-    patiently("the last messages", passed(load, load.offered.load(Relaxed))).await
+    with_timeout("the last messages", wait_until_delivered(load, load.offered.load(Relaxed))).await
 }
 
-async fn passed(load: &Load, messages: u64) -> Result<(), Failed> {
+async fn wait_until_delivered(load: &Load, messages: u64) -> Result<(), Failed> {
     until(|| load.has_passed(messages)).await;
     Ok(())
 }

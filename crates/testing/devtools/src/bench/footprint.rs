@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use http_client::Method;
 
-use super::case::Shape;
+use super::case::Topology;
 use super::figures::{Figures, ms};
 use super::load::Plan;
 use super::process::{Meter, rss_bytes};
 use super::server::Server;
-use super::{now, patiently, pulsar};
+use super::{now, pulsar, with_timeout};
 use crate::run::{Failed, block_on};
 
 pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Failed> {
     let mut figures = Figures::default();
     figures.compare("healthy after ms", ms(healthy_after));
-    figures.compare("idle CPU %", block_on(rest(plan))?);
+    figures.compare("idle CPU %", block_on(idle_cpu_percent(plan))?);
     figures.compare("RSS MB", rss_bytes(&plan.target.pids)? as f64 / 1e6);
     Ok(figures)
 }
@@ -23,13 +23,13 @@ pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Fail
 /// Measures creating `topics` topics and restarting with them. Each topic gets one message and keeps its producer, so
 /// that it stays loaded.
 pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Figures, Failed> {
-    let plan = Plan { shape: Shape { topics, ..plan.shape }, ..plan.clone() };
+    let plan = Plan { shape: Topology { topics, ..plan.shape }, ..plan.clone() };
     let mut figures = Figures::default();
     block_on(async {
         let (empty_bytes, started) = (rss_bytes(&plan.target.pids)?, now());
-        let _producers = patiently("creating the topics", pulsar::populate(&plan)).await?;
+        let _producers = with_timeout("creating the topics", pulsar::populate(&plan)).await?;
         figures.compare("created/s", topics as f64 / (now() - started).as_secs_f64());
-        figures.show("idle CPU %", rest(&plan).await?);
+        figures.show("idle CPU %", idle_cpu_percent(&plan).await?);
         figures
             .compare("KB each", rss_bytes(&plan.target.pids)?.saturating_sub(empty_bytes) as f64 / 1e3 / topics as f64);
         for (title, path) in [
@@ -38,7 +38,7 @@ pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Fi
             ("/metrics ms", "/metrics/"),
         ] {
             let started = now();
-            plan.target.ask(Method::GET, path).await?;
+            plan.target.request(Method::GET, path).await?;
             figures.show(title, ms(now() - started));
         }
         Ok(())
@@ -53,7 +53,7 @@ pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Fi
 }
 
 /// Leaves the server idle for one window and returns its CPU use in percent of a core.
-async fn rest(plan: &Plan) -> Result<f64, Failed> {
+async fn idle_cpu_percent(plan: &Plan) -> Result<f64, Failed> {
     tokio::time::sleep(plan.warmup).await;
     let meter = Meter::start(&plan.target.pids)?;
     tokio::time::sleep(plan.measured).await;

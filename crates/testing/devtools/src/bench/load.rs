@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until};
 
-use super::case::{Pace, Shape};
+use super::case::{PublishMode, Topology};
 use super::latencies::Latencies;
 use super::plot::Timeline;
 use super::target::Target;
@@ -27,7 +27,7 @@ pub(crate) struct Plan {
     pub(crate) target: Target,
     /// The prefix of the run's topic names.
     pub(crate) name: String,
-    pub(crate) shape: Shape,
+    pub(crate) shape: Topology,
     pub(crate) warmup: Duration,
     pub(crate) measured: Duration,
     pub(crate) size: u64,
@@ -53,7 +53,7 @@ pub(crate) struct Load {
     pub(crate) publish: Mutex<Windows>,
     pub(crate) end_to_end: Mutex<Windows>,
     /// Wakes the schedule when a counter or the clock has advanced.
-    moved: Notify,
+    progress: Notify,
     started: Instant,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Batch {
 /// not measured.
 pub(crate) struct Schedule<'a> {
     load: &'a Load,
-    pace: Pace,
+    pace: PublishMode,
     batches: u64,
     /// The last tick whose messages were sent.
     tick: Option<u64>,
@@ -86,7 +86,7 @@ pub(crate) struct Schedule<'a> {
 /// rate.
 const AHEAD_MESSAGES: u64 = 50_000;
 /// The limit on bytes in flight, which large messages reach before the limits on the message count.
-const UNDER_WAY_BYTES: u64 = 64 << 20;
+const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
 /// The length of a tick. It is one millisecond, the batching delay of the official clients.
 const TICK_US: u64 = 1000;
 
@@ -102,15 +102,16 @@ impl Plan {
         } else {
             pulsar::create(self).await?
         }
-        let load = Load::new(Plan { shape: Shape { subscriptions: 0, ..self.shape }, ..self.clone() });
+        let load = Load::new(Plan { shape: Topology { subscriptions: 0, ..self.shape }, ..self.clone() });
         load.limit.store(messages, Relaxed);
-        beside(load.produce(Pace::Full), until(|| load.published.load(Relaxed) >= messages)).await
+        with_background(load.produce(PublishMode::Full), until(|| load.published.load(Relaxed) >= messages)).await
     }
 
     /// Consumes the backlog that [`fill`](Self::fill) created.
     pub(crate) async fn drain(&self, messages: u64) -> Result<(), Failed> {
         let load = Load::new(self.clone());
-        beside(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.shape.subscriptions)).await
+        with_background(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.shape.subscriptions))
+            .await
     }
 
     /// Deletes the run's topics, so that the server can discard the messages.
@@ -130,13 +131,13 @@ impl Load {
             consumed: AtomicU64::new(0),
             publish: Mutex::default(),
             end_to_end: Mutex::default(),
-            moved: Notify::new(),
+            progress: Notify::new(),
             started: now(),
         })
     }
 
     /// Produces messages until an error occurs or the future is dropped.
-    pub(crate) async fn produce(self: &Arc<Self>, pace: Pace) -> Result<(), Failed> {
+    pub(crate) async fn produce(self: &Arc<Self>, pace: PublishMode) -> Result<(), Failed> {
         let schedule = Schedule { load: self, pace, batches: 0, tick: None };
         if self.plan.target.kind.is_kafka() {
             kafka::produce(self, schedule).await
@@ -156,9 +157,9 @@ impl Load {
 
     /// Blocks until the next tick and wakes the schedule. The runtime's timers are not used, because they would add a
     /// millisecond to every latency.
-    pub(crate) fn beat(&self) {
+    pub(crate) fn sleep_until_tick(&self) {
         std::thread::sleep(Duration::from_micros(TICK_US - self.now_us() % TICK_US));
-        self.moved.notify_one();
+        self.progress.notify_one();
     }
 
     /// Starts a new measurement window, which ends the previous one.
@@ -171,14 +172,14 @@ impl Load {
     pub(crate) fn on_published(&self, batch: Batch) {
         locked(&self.publish).record(batch, self.now_us());
         self.published.fetch_add(batch.messages, Relaxed);
-        self.moved.notify_one();
+        self.progress.notify_one();
     }
 
     /// Records a consumed batch, and waits if the consumers' rate limit requires it.
     pub(crate) async fn on_consumed(&self, batch: Batch) {
         locked(&self.end_to_end).record(batch, self.now_us());
         let consumed = self.consumed.fetch_add(batch.messages, Relaxed);
-        self.moved.notify_one();
+        self.progress.notify_one();
         if let Some(rate) = self.plan.read_bytes_per_second {
             let due = self.started + Duration::from_secs_f64((consumed * self.plan.size) as f64 / rate as f64);
             sleep_until(due.into()).await;
@@ -196,7 +197,7 @@ impl Load {
 
     async fn wait(&self, is_met: impl Fn() -> bool) {
         while !is_met() {
-            self.moved.notified().await;
+            self.progress.notified().await;
         }
     }
 }
@@ -218,22 +219,22 @@ impl Schedule<'_> {
         if self.batches == plan.shape.topics {
             load.wait(|| load.has_passed(offered)).await;
         }
-        let most = UNDER_WAY_BYTES / plan.size;
+        let most = MAX_IN_FLIGHT_BYTES / plan.size;
         let (messages, due_us) = match self.pace {
             _ if self.batches < plan.shape.topics => (1, None),
-            Pace::Single => (1, None),
-            Pace::Full => {
+            PublishMode::Single => (1, None),
+            PublishMode::Full => {
                 load.wait(|| load.has_delivered(offered.saturating_sub(AHEAD_MESSAGES.min(most)))).await;
                 (plan.batch_messages, None)
             }
-            Pace::Rate { messages_per_second } => {
+            PublishMode::Rate { messages_per_second } => {
                 let (tick, messages) = next_due(self.tick.unwrap_or(load.now_us() / TICK_US), messages_per_second);
                 self.tick = Some(tick);
                 load.wait(|| load.now_us() >= tick * TICK_US).await;
                 (messages, Some(tick * TICK_US))
             }
         };
-        let window = if self.pace == Pace::Single { 1 } else { plan.window.min(most).max(messages) };
+        let window = if self.pace == PublishMode::Single { 1 } else { plan.window.min(most).max(messages) };
         load.wait(|| offered + messages <= load.published.load(Relaxed) + window).await;
         let messages = messages.min(load.limit.load(Relaxed).saturating_sub(offered));
         load.wait(|| messages > 0).await;
@@ -246,7 +247,7 @@ impl Schedule<'_> {
 
 /// Runs `work` concurrently with `background`. Returns the result of `work`, or the error of `background` if that fails
 /// first.
-pub(crate) async fn beside<T>(
+pub(crate) async fn with_background<T>(
     background: impl Future<Output = Result<(), Failed>>,
     work: impl Future<Output = T>,
 ) -> Result<T, Failed> {

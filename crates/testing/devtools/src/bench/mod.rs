@@ -10,22 +10,22 @@
 //! - To change what is measured, start in `flow`; to change how it is shown, in `figures`.
 
 mod backlog;
-pub(crate) mod bare;
+pub(crate) mod baseline;
 pub(crate) mod bookie;
 mod case;
 mod disturbance;
 mod figures;
-pub(crate) mod floor;
 mod flow;
 mod footprint;
+mod java_servers;
 mod kafka;
 pub(crate) mod latencies;
 mod load;
-mod peers;
 mod plot;
 mod process;
 mod pulsar;
-mod referee;
+pub(crate) mod raw_connection;
+mod runner;
 pub(crate) mod server;
 mod startup;
 mod suites;
@@ -41,9 +41,9 @@ use rand::{RngCore, SeedableRng};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::case::Case;
-use self::figures::Versus;
+use self::figures::RatioReference;
 use self::load::Plan;
-use self::referee::{Contestant, Entry};
+use self::runner::{ServerSource, ServerUnderTest};
 use self::suites::{Subject, Suite};
 use self::target::{Kind, Target};
 use crate::run::{self, Failed, block_on, failed};
@@ -108,7 +108,7 @@ pub(crate) struct Args {
 const BATCH_BYTES: u64 = 100 << 10;
 const LARGEST_BATCH_BYTES: u64 = 4 << 20;
 /// The timeout after which a step is considered stuck.
-const PATIENCE: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let subjects = args.subjects();
@@ -120,7 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             return Err(Failed("--window must be at least the number of messages in a batch".to_owned()));
         }
     }
-    if let Some(done) = again_optimised("referee") {
+    if let Some(done) = rerun_optimized("referee") {
         return done;
     }
     // Raise the file descriptor limit, because thousands of clients each need a socket.
@@ -129,7 +129,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let contestants = args.contestants()?;
     println!("Machine: {}.", process::machine());
     println!("Command: `cargo xtask {}`", std::env::args().skip(1).collect::<Vec<_>>().join(" "));
-    referee::run(args, &subjects, &contestants)
+    runner::run(args, &subjects, &contestants)
 }
 
 impl Args {
@@ -138,36 +138,38 @@ impl Args {
             [] => vec![Subject {
                 title: "Cases",
                 servers: suites::ALL,
-                versus: Versus::FirstServer,
+                versus: RatioReference::FirstServer,
                 cases: self.cases.clone(),
             }],
             suites => suites.iter().flat_map(|suite| suite.subjects()).collect(),
         }
     }
 
-    fn contestants(&self) -> Result<Vec<Contestant>, Failed> {
+    fn contestants(&self) -> Result<Vec<ServerUnderTest>, Failed> {
         let kinds = match (&self.servers[..], &self.targets[..]) {
             ([], []) if self.suites.is_empty() => &[Kind::Hulse],
             ([], []) => suites::ALL,
             (named, _) => named,
         };
         let mut all = Vec::new();
-        let mut enter = |label: &str, entry| all.push(Contestant { label: label.to_owned(), entry });
+        let mut enter = |label: &str, entry| all.push(ServerUnderTest { label: label.to_owned(), entry });
         for named in &self.hulse {
             let (label, binary) = named.split_once('=').unwrap_or((named, named));
-            enter(label, Entry::Hulse { binary: binary.to_owned() });
+            enter(label, ServerSource::Hulse { binary: binary.to_owned() });
         }
         for kind in kinds {
             match kind {
-                Kind::Hulse if self.hulse.is_empty() => enter("Hulse", Entry::Hulse { binary: run::release_binary()? }),
+                Kind::Hulse if self.hulse.is_empty() => {
+                    enter("Hulse", ServerSource::Hulse { binary: run::release_binary()? })
+                }
                 Kind::Hulse | Kind::Running => {}
-                Kind::Floor => enter("floor", Entry::Floor),
-                Kind::Pulsar => enter("Pulsar", Entry::Java(*kind)),
-                Kind::Kafka => enter("Kafka", Entry::Java(*kind)),
-                Kind::KafkaNoSync => enter("Kafka, no sync", Entry::Java(*kind)),
+                Kind::Floor => enter("floor", ServerSource::Floor),
+                Kind::Pulsar => enter("Pulsar", ServerSource::Java(*kind)),
+                Kind::Kafka => enter("Kafka", ServerSource::Java(*kind)),
+                Kind::KafkaNoSync => enter("Kafka, no sync", ServerSource::Java(*kind)),
             }
         }
-        self.targets.iter().for_each(|target| enter(&target.label, Entry::Running(target.clone())));
+        self.targets.iter().for_each(|target| enter(&target.label, ServerSource::Running(target.clone())));
         Ok(all)
     }
 
@@ -197,13 +199,15 @@ impl Args {
     }
 }
 
-pub(crate) async fn patiently<T>(what: &str, work: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
-    tokio::time::timeout(PATIENCE, work).await.map_err(|_| Failed(format!("{what} took more than {PATIENCE:?}")))?
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
+    tokio::time::timeout(STEP_TIMEOUT, work)
+        .await
+        .map_err(|_| Failed(format!("{what} took more than {STEP_TIMEOUT:?}")))?
 }
 
 /// In a debug build, reruns the same command built with `profile` and returns its result. An unoptimized load generator
 /// would take CPU time from the server.
-fn again_optimised(profile: &str) -> Option<Result<(), Failed>> {
+fn rerun_optimized(profile: &str) -> Option<Result<(), Failed>> {
     if !cfg!(debug_assertions) {
         return None;
     }

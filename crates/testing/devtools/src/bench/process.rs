@@ -40,13 +40,13 @@ impl Sub for Usage {
 pub(crate) struct Meter<'a> {
     pids: &'a [u32],
     usage: Usage,
-    of_threads: Duration,
+    thread_cpu: Duration,
     started: Instant,
 }
 
 impl<'a> Meter<'a> {
     pub(crate) fn start(pids: &'a [u32]) -> Result<Self, Failed> {
-        Ok(Meter { pids, usage: Usage::of(pids)?, of_threads: cpu_of_threads(pids), started: now() })
+        Ok(Meter { pids, usage: Usage::of(pids)?, thread_cpu: cpu_of_threads(pids), started: now() })
     }
 
     /// Returns the elapsed time and the resources used since the start.
@@ -55,7 +55,7 @@ impl<'a> Meter<'a> {
         let mut usage = end.usage - self.usage;
         // Per-thread CPU times have nanosecond precision but vanish when a thread exits. Use them only if they agree
         // with the process's coarser total, within its rounding.
-        let fine = end.of_threads.saturating_sub(self.of_threads);
+        let fine = end.thread_cpu.saturating_sub(self.thread_cpu);
         if fine.abs_diff(usage.cpu) <= Duration::from_millis(20) {
             usage.cpu = fine;
         }
@@ -123,7 +123,7 @@ mod tests {
     use super::{cpu, field};
 
     #[test]
-    fn the_kernel_s_lines() {
+    fn proc_files_are_parsed() {
         let stat = "42 (a) b) S 1 42 42 0 -1 4194560 900 0 7 0 123 45 0 0 20 0 5 0 100 200 300";
         assert_eq!(cpu(stat), Some(Duration::from_millis(1680)));
         assert_eq!(field("Name:\tx\nVmRSS:\t   1234 kB\n", "VmRSS:"), Some(1234));

@@ -13,14 +13,14 @@ use http_client::Method;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::case::Shape;
+use super::case::Topology;
 use super::incompressible;
-use super::load::{Acks, Batch, Load, Plan, Schedule, beside};
+use super::load::{Acks, Batch, Load, Plan, Schedule, with_background};
 use crate::run::{Failed, failed};
 
 pub(crate) const TOPICS_PATH: &str = "/admin/v2/persistent/public/default";
 /// The maximum number of concurrent requests when many producers or consumers are opened.
-const AT_ONCE: usize = 500;
+const MAX_CONCURRENT_REQUESTS: usize = 500;
 /// The maximum number of consumer connections. Up to this limit, each consumer of a topic has its own.
 const CONNECTIONS: u64 = 100;
 
@@ -55,15 +55,15 @@ pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
     if plan.target.web.is_none() {
         // The server rejects new consumers until it notices that the load's consumers have disconnected.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        for consumer in consumers(&Plan { shape: Shape { shared: None, ..plan.shape }, ..plan.clone() }).await? {
+        for consumer in consumers(&Plan { shape: Topology { shared: None, ..plan.shape }, ..plan.clone() }).await? {
             consumer.unsubscribe().await.map_err(failed)?;
         }
         return Ok(());
     }
     let topics: Vec<String> =
-        serde_json::from_slice(&plan.target.ask(Method::GET, TOPICS_PATH).await?).map_err(failed)?;
+        serde_json::from_slice(&plan.target.request(Method::GET, TOPICS_PATH).await?).map_err(failed)?;
     for name in topics.iter().filter_map(|topic| topic.rsplit('/').next()).filter(|name| name.starts_with(&plan.name)) {
-        plan.target.ask(Method::DELETE, &format!("{TOPICS_PATH}/{name}?force=true")).await?;
+        plan.target.request(Method::DELETE, &format!("{TOPICS_PATH}/{name}?force=true")).await?;
     }
     Ok(())
 }
@@ -71,7 +71,7 @@ pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
 /// Opens one producer per topic, all on one connection.
 pub(crate) async fn producers(plan: &Plan, options: ProducerOptions) -> Result<Vec<Producer>, Failed> {
     let client = client(&plan.target.address, 1)?;
-    many(0..plan.shape.topics, async |index| {
+    map_concurrently(0..plan.shape.topics, async |index| {
         client.producer(&topic(plan, index), options.clone()).await.map_err(failed)
     })
     .await
@@ -81,7 +81,7 @@ pub(crate) async fn producers(plan: &Plan, options: ProducerOptions) -> Result<V
 pub(crate) async fn populate(plan: &Plan) -> Result<Vec<Producer>, Failed> {
     let producers = producers(plan, ProducerOptions { batching: None, ..Default::default() }).await?;
     let payload = incompressible(16);
-    many(&producers, async |producer| producer.send(payload.clone()).await.map_err(failed)).await?;
+    map_concurrently(&producers, async |producer| producer.send(payload.clone()).await.map_err(failed)).await?;
     Ok(producers)
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
             producers[topic].end_batches();
         }
     };
-    beside(send, failures.recv()).await?.map_or(Ok(()), Err)
+    with_background(send, failures.recv()).await?.map_or(Ok(()), Err)
 }
 
 pub(crate) async fn consume(load: &Arc<Load>) -> Result<(), Failed> {
@@ -136,7 +136,7 @@ pub(crate) async fn consume(load: &Arc<Load>) -> Result<(), Failed> {
 }
 
 async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
-    let Shape { topics, subscriptions, shared, keys, .. } = plan.shape;
+    let Topology { topics, subscriptions, shared, keys, .. } = plan.shape;
     let of_a_topic = subscriptions * shared.unwrap_or(1);
     let client = client(&plan.target.address, of_a_topic.clamp(1, CONNECTIONS))?;
     let options = ConsumerOptions {
@@ -153,7 +153,7 @@ async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
         let name = format!("bench-{}", index % subscriptions);
         client.subscribe(&[topic(plan, index / of_a_topic)], &name, options.clone()).await.map_err(failed)
     };
-    many(0..topics * of_a_topic, subscribe).await
+    map_concurrently(0..topics * of_a_topic, subscribe).await
 }
 
 async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
@@ -189,9 +189,9 @@ async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
     }
 }
 
-async fn many<I, T>(
+async fn map_concurrently<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> Result<T, Failed>,
 ) -> Result<Vec<T>, Failed> {
-    stream::iter(items).map(|item| work(item)).buffered(AT_ONCE).try_collect().await
+    stream::iter(items).map(|item| work(item)).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await
 }

@@ -19,25 +19,25 @@ pub(crate) struct Server {
     kind: Kind,
     command: Command,
     child: Child,
-    place: Place,
+    resources: ServerResources,
     started: Instant,
 }
 
-pub(crate) struct Place {
-    pub(crate) folder: Folder,
+pub(crate) struct ServerResources {
+    pub(crate) folder: ScratchDir,
     /// Ports that were free when they were chosen. The first is for clients and the second for HTTP.
     pub(crate) ports: [u16; 3],
 }
 
 /// An empty directory that is removed on drop. It is under the build directory, because the system's temporary
 /// directory may not be on a disk.
-pub(crate) struct Folder(PathBuf);
+pub(crate) struct ScratchDir(PathBuf);
 
 impl Server {
     /// Starts `hulse standalone`. `command` is the binary or a wrapper that runs it, and `settings` are `key=value`
     /// pairs.
     pub(crate) fn hulse(mut command: Command, settings: &[String]) -> Result<Self, Failed> {
-        let place = Place::new()?;
+        let place = ServerResources::new()?;
         let ports = [format!("brokerServicePort={}", place.ports[0]), format!("webServicePort={}", place.ports[1])];
         command.args(["standalone", "--data-dir"]).arg(place.folder.path());
         command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
@@ -45,16 +45,16 @@ impl Server {
         Server::launch(Kind::Hulse, place, command)
     }
 
-    pub(crate) fn floor() -> Result<Self, Failed> {
+    pub(crate) fn baseline() -> Result<Self, Failed> {
         // Run the current executable, even if it has been rebuilt in the meantime.
-        let (place, mut command) = (Place::new()?, Command::new("/proc/self/exe"));
+        let (place, mut command) = (ServerResources::new()?, Command::new("/proc/self/exe"));
         command.arg("floor").arg(place.folder.path()).arg(place.ports[0].to_string());
         Server::launch(Kind::Floor, place, command)
     }
 
-    pub(crate) fn launch(kind: Kind, place: Place, mut command: Command) -> Result<Self, Failed> {
+    pub(crate) fn launch(kind: Kind, resources: ServerResources, mut command: Command) -> Result<Self, Failed> {
         let (child, started) = spawn(&mut command)?;
-        Ok(Server { kind, command, child, place, started })
+        Ok(Server { kind, command, child, resources, started })
     }
 
     /// Waits until the server is healthy and returns its startup time. The health check exercises a topic and the log.
@@ -78,13 +78,13 @@ impl Server {
             Kind::Hulse => self.answers("brokers/health"),
             // Pulsar creates the default namespace last.
             Kind::Pulsar => self.answers("namespaces/public/default") && self.answers("brokers/health"),
-            _ => TcpStream::connect((Ipv4Addr::LOCALHOST, self.place.ports[0])).is_ok(),
+            _ => TcpStream::connect((Ipv4Addr::LOCALHOST, self.resources.ports[0])).is_ok(),
         }
     }
 
     fn answers(&self, path: &str) -> bool {
         let ask = || -> std::io::Result<String> {
-            let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.place.ports[1]))?;
+            let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.resources.ports[1]))?;
             socket.set_nodelay(true)?;
             socket.write_all(
                 format!("GET /admin/v2/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes(),
@@ -141,13 +141,13 @@ impl Server {
             address: self.address(),
             pids: vec![self.child.id()],
             web: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
-                .then(|| format!("http://127.0.0.1:{}", self.place.ports[1])),
-            folder: Some(self.place.folder.path().to_owned()),
+                .then(|| format!("http://127.0.0.1:{}", self.resources.ports[1])),
+            folder: Some(self.resources.folder.path().to_owned()),
         }
     }
 
     pub(crate) fn address(&self) -> String {
-        format!("{}127.0.0.1:{}", if self.kind.is_kafka() { "" } else { "pulsar://" }, self.place.ports[0])
+        format!("{}127.0.0.1:{}", if self.kind.is_kafka() { "" } else { "pulsar://" }, self.resources.ports[0])
     }
 
     fn kill(&mut self) {
@@ -163,25 +163,25 @@ impl Drop for Server {
     }
 }
 
-impl Place {
+impl ServerResources {
     pub(crate) fn new() -> Result<Self, Failed> {
         // Use ports below the ephemeral range, because any outgoing connection could take an ephemeral port while the
         // server starts.
         let first = 10_000 + (std::process::id() % 2000) as u16 * 10;
         let mut free = (first..32_768).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
         let mut port = || free.next().ok_or_else(|| Failed("no free port".to_owned()));
-        Ok(Place { folder: Folder::new()?, ports: [port()?, port()?, port()?] })
+        Ok(ServerResources { folder: ScratchDir::new()?, ports: [port()?, port()?, port()?] })
     }
 }
 
-impl Folder {
+impl ScratchDir {
     pub(crate) fn new() -> Result<Self, Failed> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let path =
             run::target().join(format!("bench-data-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed)));
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path).map_err(|error| Failed(format!("cannot create {}: {error}", path.display())))?;
-        Ok(Folder(path))
+        Ok(ScratchDir(path))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -189,7 +189,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }

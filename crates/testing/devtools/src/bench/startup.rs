@@ -23,7 +23,7 @@ const STARTS: usize = 10;
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub(crate) fn startup(args: &StartupArgs) -> Result<(), Failed> {
-    if let Some(done) = super::again_optimised("referee") {
+    if let Some(done) = super::rerun_optimized("referee") {
         return done;
     }
     let binary = run::release_binary()?;

@@ -1,7 +1,7 @@
 //! The benchmark suites: which cases run on which servers. Each subject of a suite is one result table.
 
 use super::case::Case;
-use super::figures::Versus;
+use super::figures::RatioReference;
 use super::target::Kind::{self, Floor, Hulse, Kafka, KafkaNoSync, Pulsar};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -21,7 +21,7 @@ pub(crate) enum Suite {
 pub(crate) struct Subject {
     pub(crate) title: &'static str,
     pub(crate) servers: &'static [Kind],
-    pub(crate) versus: Versus,
+    pub(crate) versus: RatioReference,
     pub(crate) cases: Vec<Case>,
 }
 
@@ -37,7 +37,7 @@ impl Suite {
     pub(crate) fn subjects(self) -> Vec<Subject> {
         let catch_up = |servers| subject("Beside a reader that catches up", servers, "rate-10000+catch-up-4000");
         let growth = |title, details| Subject {
-            versus: Versus::FirstCase,
+            versus: RatioReference::FirstCase,
             ..subject(title, &[Hulse], &each("rate-10000", details))
         };
         match self {
@@ -69,7 +69,7 @@ impl Suite {
 
 fn subject(title: &'static str, servers: &'static [Kind], cases: &str) -> Subject {
     let cases = cases.split_whitespace().map(|case| case.parse().expect("the test below parses them")).collect();
-    Subject { title, servers, versus: Versus::FirstServer, cases }
+    Subject { title, servers, versus: RatioReference::FirstServer, cases }
 }
 
 /// Returns one case for each modifier in `details`.

@@ -46,7 +46,7 @@ impl Kind {
 
 impl Target {
     /// Sends an HTTP request without a body. An error status is a failure.
-    pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Bytes, Failed> {
+    pub(crate) async fn request(&self, method: Method, path: &str) -> Result<Bytes, Failed> {
         self.send(method, path, String::new()).await
     }
 
@@ -54,7 +54,7 @@ impl Target {
         let url = self.web.clone().ok_or_else(|| Failed("the server's HTTP port is not known".to_owned()))? + path;
         let mut request = Request { method, body: json.into(), ..Request::get(&url) };
         request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let answer = http_client::send(request, Limits { time: super::PATIENCE, answer_bytes: 2 << 30 }, None)
+        let answer = http_client::send(request, Limits { time: super::STEP_TIMEOUT, response_bytes: 2 << 30 }, None)
             .await
             .map_err(failed)?;
         match answer.status.is_success() {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_with_what_would_be_right() {
+    fn invalid_targets_are_rejected_with_the_expected_form() {
         for bad in [
             "",
             "pulsar://h:1@1",

@@ -18,9 +18,9 @@ use pulsar_proto::{Command, PayloadBlock};
 use serde::{Deserialize, Serialize};
 
 use self::profile::Profile;
-use crate::bench::bare::Bare;
-use crate::bench::server::{Folder, Server};
-use crate::bench::{incompressible, now, patiently, wall_clock_ms};
+use crate::bench::raw_connection::RawConnection;
+use crate::bench::server::{ScratchDir, Server};
+use crate::bench::{incompressible, now, wall_clock_ms, with_timeout};
 use crate::run::{self, Failed, block_on, failed};
 
 #[derive(clap::Parser)]
@@ -69,7 +69,7 @@ const SLOWEST: Duration = Duration::from_secs(25);
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let mut expected: Expected = serde_json::from_slice(&fs::read(EXPECTED).map_err(failed)?).map_err(failed)?;
-    if let Some(why) = obstacle() {
+    if let Some(why) = unsupported_reason() {
         return skip(args, why);
     }
     let compiler = String::from_utf8_lossy(&run::output("rustc", &["--version"])?).trim().to_owned();
@@ -114,7 +114,7 @@ fn skip(args: &Args, why: &str) -> Result<(), Failed> {
     if args.write { Err(Failed(format!("{EXPECTED} was not updated"))) } else { Ok(()) }
 }
 
-fn obstacle() -> Option<&'static str> {
+fn unsupported_reason() -> Option<&'static str> {
     let has_crc = fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains(" sse4_2"));
     if !cfg!(all(target_arch = "x86_64", target_env = "gnu")) || !has_crc {
         return Some("this is not Linux with glibc on x86-64 with SSE 4.2");
@@ -150,7 +150,7 @@ fn count(binary: &str, subscription: SubType) -> Result<Option<BTreeMap<String, 
 
 /// Runs a server under callgrind from start to stop. Returns callgrind's output and how long the messages took.
 fn record(binary: &str, run: Run) -> Result<(String, Duration), Failed> {
-    let folder = Folder::new()?;
+    let folder = ScratchDir::new()?;
     let counts = folder.path().join("counts");
     let mut valgrind = std::process::Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--quiet", "--vgdb=no"]).args(profile::FORMAT);
@@ -159,23 +159,23 @@ fn record(binary: &str, run: Run) -> Result<(String, Duration), Failed> {
     let settings = ["numIOThreads=1", "journalCommitOnIoThreads=false"].map(str::to_owned);
     let mut server = Server::hulse(valgrind, &settings)?;
     server.wait_until_healthy()?;
-    let took = block_on(patiently("the messages", exchange(&server.address(), run)))?;
+    let took = block_on(with_timeout("the messages", exchange(&server.address(), run)))?;
     server.stop()?;
     Ok((fs::read_to_string(counts).map_err(failed)?, took))
 }
 
 async fn exchange(address: &str, Run { subscription, messages, at_least }: Run) -> Result<Duration, Failed> {
     let topic = "persistent://public/default/counted".to_owned();
-    let mut connection = Bare::producing(address, topic.clone()).await?;
-    connection.say(CommandSubscribe {
+    let mut connection = RawConnection::producing(address, topic.clone()).await?;
+    connection.queue(CommandSubscribe {
         topic,
         subscription: "counted".to_owned(),
         sub_type: subscription as i32,
         request_id: 1,
         ..Default::default()
     });
-    connection.hear().await?;
-    connection.say(CommandFlow { consumer_id: 0, message_permits: 1_000_000 });
+    connection.receive().await?;
+    connection.queue(CommandFlow { consumer_id: 0, message_permits: 1_000_000 });
     let payload = incompressible(1024);
     let started = now();
     for sequence_id in 0..messages {
@@ -196,11 +196,11 @@ async fn exchange(address: &str, Run { subscription, messages, at_least }: Run) 
         let block = PayloadBlock::build(&metadata, &payload).into_bytes();
         encode_payload_command(CommandSend { sequence_id, ..Default::default() }, block.len(), &mut connection.unsent);
         connection.unsent.extend_from_slice(&block);
-        match (connection.hear().await?, connection.hear().await?) {
+        match (connection.receive().await?, connection.receive().await?) {
             // The ACK is sent together with the next message, so that the server always gets both in one read.
             (Command::SendReceipt(_), Command::Message(message))
             | (Command::Message(message), Command::SendReceipt(_)) => {
-                connection.say(CommandAck { message_id: vec![message.message_id], ..Default::default() });
+                connection.queue(CommandAck { message_id: vec![message.message_id], ..Default::default() });
             }
             other => return Err(Failed(format!("expected a receipt and a message, got {other:?}"))),
         }

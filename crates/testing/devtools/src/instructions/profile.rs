@@ -45,8 +45,8 @@ impl<'a> Profile<'a> {
     /// one. Work that occurs only when threads happen to contend is therefore not counted.
     pub(super) fn per_message(&self, shorter: &Profile, messages: u64) -> BTreeMap<String, u64> {
         let mut functions = BTreeMap::new();
-        for (place, Instruction { function, runs }) in &self.0 {
-            let more = runs.saturating_sub(shorter.0.get(place).map_or(0, |instruction| instruction.runs));
+        for (location, Instruction { function, runs }) in &self.0 {
+            let more = runs.saturating_sub(shorter.0.get(location).map_or(0, |instruction| instruction.runs));
             if let each @ 1.. = (more + messages / 10) / messages {
                 *functions.entry((*function).to_owned()).or_default() += each;
             }

@@ -6,14 +6,14 @@ use clap::ValueEnum;
 use metadata::ServiceUri;
 use tokio::time::{Instant, timeout};
 
-use super::cluster::{Cluster, Keeper};
-use super::outcome::{Ended, Outcome, skipped};
-use super::{crashes, ends, single, written};
+use super::cluster::{BookieControl, Cluster};
+use super::outcome::{NotPassed, Outcome, skipped};
+use super::{crashes, single, unclosed, written};
 use crate::bench::bookie::Version;
 use crate::run::Failed;
 
 /// The timeout for a hanging case. Cases that wait for a bookie to be replaced take the longest.
-const PATIENCE: Duration = Duration::from_secs(300);
+const CASE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Case {
@@ -60,10 +60,10 @@ impl Case {
             Case::Digests => written::digests(cluster).await,
             Case::Sizes => written::sizes(cluster).await,
             Case::BatchReads => written::batch_reads(cluster).await,
-            Case::Unclosed => ends::unclosed(cluster).await,
-            Case::Fencing => ends::fencing(cluster).await,
-            Case::Empty => ends::empty(cluster).await,
-            Case::RacingRecoveries => ends::racing_recoveries(cluster).await,
+            Case::Unclosed => unclosed::unclosed(cluster).await,
+            Case::Fencing => unclosed::fencing(cluster).await,
+            Case::Empty => unclosed::empty(cluster).await,
+            Case::RacingRecoveries => unclosed::racing_recoveries(cluster).await,
             Case::LongPoll => single::long_poll(cluster).await,
             Case::ExplicitLac => single::explicit_lac(cluster).await,
             Case::OwnIds => written::own_ids(cluster).await,
@@ -78,14 +78,19 @@ impl Case {
 }
 
 /// Runs the cases and prints one line for each. Returns an error if any case failed.
-pub(super) async fn run(uri: &ServiceUri, cases: &[Case], versions: &[Version], keeper: &Keeper) -> Result<(), Failed> {
+pub(super) async fn run(
+    uri: &ServiceUri,
+    cases: &[Case],
+    versions: &[Version],
+    keeper: &BookieControl,
+) -> Result<(), Failed> {
     let cases = if cases.is_empty() { Case::value_variants() } else { cases };
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     for version in versions {
         let cluster = Cluster::new(uri, *version, keeper);
         for case in cases {
             let began = Instant::now();
-            let ended = timeout(PATIENCE, case.run(&cluster)).await;
+            let ended = timeout(CASE_TIMEOUT, case.run(&cluster)).await;
             let name = case.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
             let name = format!("{name} over {version:?}");
             match ended.unwrap_or_else(|late| Err(late.into())) {
@@ -93,11 +98,11 @@ pub(super) async fn run(uri: &ServiceUri, cases: &[Case], versions: &[Version], 
                     passed += 1;
                     println!("PASS {name} {:.2} s", began.elapsed().as_secs_f64());
                 }
-                Err(Ended::Failed(why)) => {
+                Err(NotPassed::Failed(why)) => {
                     failed += 1;
                     println!("FAIL {name}: {why}");
                 }
-                Err(Ended::Skipped(why)) => {
+                Err(NotPassed::Skipped(why)) => {
                     skipped += 1;
                     println!("SKIP {name}: {why}");
                 }

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::outcome::{Ended, Outcome, equal};
+use super::outcome::{NotPassed, Outcome, equal};
 use crate::bench::bookie::Version;
 use crate::run;
 
@@ -23,14 +23,14 @@ use crate::run;
 const PASSWORD: &[u8] = b"secret";
 
 /// The timeout of one request to a bookie.
-const REQUEST: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for work that runs while bookies are down.
-const ABSENCE: Duration = Duration::from_secs(150);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The commands that kill and restart bookies.
 #[derive(clap::Args, Clone, Default)]
-pub(crate) struct Keeper {
+pub(crate) struct BookieControl {
     /// Command that kills a bookie; the port is appended. Without it, `kill PORT` is printed and an input line signals
     /// completion
     #[arg(long, value_name = "COMMAND", requires = "start")]
@@ -44,12 +44,12 @@ pub(crate) struct Keeper {
 pub(super) struct Cluster {
     uri: ServiceUri,
     version: Version,
-    keeper: Keeper,
+    control: BookieControl,
 }
 
 impl Cluster {
-    pub(super) fn new(uri: &ServiceUri, version: Version, keeper: &Keeper) -> Cluster {
-        Cluster { uri: uri.clone(), version, keeper: keeper.clone() }
+    pub(super) fn new(uri: &ServiceUri, version: Version, keeper: &BookieControl) -> Cluster {
+        Cluster { uri: uri.clone(), version, control: keeper.clone() }
     }
 
     /// Creates a client with its own session and connections, so that it shares only the bookies and the metadata with
@@ -60,8 +60,8 @@ impl Cluster {
         let store = metadata::connect(&self.uri.store, &ConnectOptions::default()).await?;
         let config = RemoteConfig {
             protocol: self.version.protocol(),
-            add_timeout: REQUEST,
-            read_timeout: REQUEST,
+            add_timeout: REQUEST_TIMEOUT,
+            read_timeout: REQUEST_TIMEOUT,
             ..RemoteConfig::default()
         };
         let stores = DirectoryStores { ledgers: store.clone(), root, racks: store.clone() };
@@ -75,34 +75,36 @@ impl Cluster {
         for bookie in bookies {
             self.kill(bookie).await?;
         }
-        let done = timeout(ABSENCE, work).await;
+        let done = timeout(OUTAGE_TIMEOUT, work).await;
         for bookie in bookies {
-            self.order("start", self.keeper.start.as_deref(), bookie).await?;
+            self.control_bookie("start", self.control.start.as_deref(), bookie).await?;
         }
         done?
     }
 
     pub(super) async fn kill(&self, bookie: &BookieId) -> Outcome {
-        self.order("kill", self.keeper.kill.as_deref(), bookie).await
+        self.control_bookie("kill", self.control.kill.as_deref(), bookie).await
     }
 
-    async fn order(&self, what: &str, command: Option<&str>, bookie: &BookieId) -> Outcome {
+    async fn control_bookie(&self, what: &str, command: Option<&str>, bookie: &BookieId) -> Outcome {
         let port = bookie.0.rsplit(':').next().unwrap_or_default();
         let (order, command) = (format!("{what} {port}"), command.map(|command| format!("{command} {port}")));
         // Block on another thread, because this one serves the sessions and connections.
         let done = spawn_blocking(move || match command {
-            Some(command) => run::command("sh", &["-c", &command], &[]).map_err(|run::Failed(why)| Ended::Failed(why)),
-            None => ask(&order),
+            Some(command) => {
+                run::command("sh", &["-c", &command], &[]).map_err(|run::Failed(why)| NotPassed::Failed(why))
+            }
+            None => prompt(&order),
         });
         done.await?
     }
 }
 
 /// Prints a line and waits for a line on standard input.
-pub(super) fn ask(order: &str) -> Outcome {
+pub(super) fn prompt(order: &str) -> Outcome {
     println!("{order}");
     match std::io::stdin().read_line(&mut String::new())? {
-        0 => Err(Ended::Skipped(format!("no response to `{order}` on standard input"))),
+        0 => Err(NotPassed::Skipped(format!("no response to `{order}` on standard input"))),
         _ => Ok(()),
     }
 }
@@ -123,7 +125,7 @@ impl Client {
     pub(super) fn ledgers_with(&self, (ensemble, write, ack): (u32, u32, u32), config: LedgersConfig) -> Ledgers {
         let quorums = Quorums::new(ensemble, write, ack).expect("the cases use valid quorums");
         let config = LedgersConfig { quorums, ..config };
-        Ledgers::over(self.store.clone(), self.bookies.clone(), config, StdRng::from_os_rng())
+        Ledgers::with_bookies(self.store.clone(), self.bookies.clone(), config, StdRng::from_os_rng())
     }
 
     /// Returns a client for requests to one specific bookie.

@@ -6,7 +6,7 @@ use bookkeeper_proto::{BookieId, EntryId, LedgerId, Segment};
 use bytes::Bytes;
 use ledger::{AddError, Ledgers, OpenLedger, WriteError};
 
-use super::outcome::{Ended, Outcome, equal, refused};
+use super::outcome::{NotPassed, Outcome, equal, refused};
 
 /// Returns the payload of entry `id`. The test programs of other clients write the same payloads.
 pub(super) fn entry(id: i64) -> Bytes {
@@ -47,7 +47,7 @@ pub(super) async fn expect_fenced(mut writer: OpenLedger<'_>) -> Outcome {
 /// Returns the ledger's fragments from its metadata.
 pub(super) async fn segments(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<Segment>> {
     let metadata = ledgers.metadata(ledger).await?;
-    Ok(metadata.ok_or_else(|| Ended::Failed(format!("no ledger {ledger}")))?.segments)
+    Ok(metadata.ok_or_else(|| NotPassed::Failed(format!("no ledger {ledger}")))?.segments)
 }
 
 /// Returns the bookies of a ledger whose ensemble has not changed.

@@ -3,7 +3,7 @@
 use bookkeeper_proto::{EntryId, LedgerId};
 use tokio::task::spawn_blocking;
 
-use super::cluster::{Cluster, ask};
+use super::cluster::{Cluster, prompt};
 use super::entries::{append, expect, expect_fenced};
 use super::outcome::{Outcome, equal};
 
@@ -17,7 +17,7 @@ pub(super) async fn write(cluster: &Cluster) -> Outcome {
     append(&mut open, 0..ENTRIES).await?;
     let ids = format!("{} {}", closed.ledger(), open.ledger());
     closed.close().await?;
-    spawn_blocking(move || ask(&ids)).await??;
+    spawn_blocking(move || prompt(&ids)).await??;
     expect_fenced(open).await
 }
 

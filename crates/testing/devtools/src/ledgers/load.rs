@@ -7,47 +7,47 @@ use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, AddSink, LedgerId};
 use bytes::Bytes;
-use ledger::{LedgerWriter, Ledgers, NewAdd, NewLedger, Seats, Succession, WriterEffect};
+use ledger::{EnsembleChangeOutcome, EnsembleSlots, LedgerWriter, Ledgers, NewAdd, NewLedger, WriterEffect};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep_until};
 
-use super::outcome::{Ended, Outcome};
+use super::outcome::{NotPassed, Outcome};
 use crate::bench::incompressible;
 use crate::bench::latencies::Latencies;
 
 // The test program that uses BookKeeper's Java client has the same interval and entry size.
-const EVERY: Duration = Duration::from_millis(1);
+const ADD_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const BYTES: usize = 1024;
 
 /// A load generator that writes a new ledger on three or more bookies.
 pub(super) struct Load {
     ledgers: Arc<Ledgers>,
     writer: LedgerWriter,
-    seats: Seats,
+    slots: EnsembleSlots,
     sink: Arc<dyn AddSink>,
-    sender: UnboundedSender<Heard>,
-    heard: UnboundedReceiver<Heard>,
+    sender: UnboundedSender<LoadEvent>,
+    events: UnboundedReceiver<LoadEvent>,
     effects: Vec<WriterEffect>,
     payload: Bytes,
     began: Instant,
-    felt: Felt,
+    stats: AddStats,
 }
 
 impl Load {
     pub(super) async fn begin(ledgers: Arc<Ledgers>) -> Outcome<Load> {
-        let NewLedger { writer, seats } = ledgers.create(Vec::new()).await?;
-        let (sender, heard) = unbounded_channel();
+        let NewLedger { writer, slots } = ledgers.create(Vec::new()).await?;
+        let (sender, events) = unbounded_channel();
         Ok(Load {
             ledgers,
             writer,
-            seats,
-            sink: Arc::new(Ends(sender.clone())),
+            slots,
+            sink: Arc::new(CompletionSink(sender.clone())),
             sender,
-            heard,
+            events,
             effects: Vec::new(),
             payload: incompressible(BYTES),
             began: Instant::now(),
-            felt: Felt::default(),
+            stats: AddStats::default(),
         })
     }
 
@@ -57,21 +57,21 @@ impl Load {
 
     /// Adds entries at the fixed rate until `work` is done, and then waits until all are confirmed. Returns the latency
     /// statistics of that period and the result of `work`.
-    pub(super) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> Outcome<(Felt, T)> {
+    pub(super) async fn run_during<T>(&mut self, work: impl Future<Output = T>) -> Outcome<(AddStats, T)> {
         let (started, mut sent, mut work) = (Instant::now(), 0, pin!(work));
         let mut done = None;
         loop {
             if self.writer.pending() == 0
                 && let Some(done) = done
             {
-                return Ok((take(&mut self.felt), done));
+                return Ok((take(&mut self.stats), done));
             }
             // Any branch order is correct: received events stay queued, a due add stays due, and finished work is not
             // polled again.
             tokio::select! {
                 result = &mut work, if done.is_none() => done = Some(result),
-                Some(heard) = self.heard.recv() => self.hear(heard),
-                () = sleep_until(started + EVERY * sent), if done.is_none() => {
+                Some(event) = self.events.recv() => self.on_event(event),
+                () = sleep_until(started + ADD_INTERVAL * sent), if done.is_none() => {
                     let (payload, payload_crc) = (self.payload.clone(), crc32c::crc32c(&self.payload));
                     let owner = self.began.elapsed().as_micros() as u64;
                     self.writer.add(NewAdd { prefix: b"", payload, payload_crc, owner }, &mut self.effects)?;
@@ -82,13 +82,13 @@ impl Load {
         }
     }
 
-    fn hear(&mut self, heard: Heard) {
-        match heard {
-            Heard::Added(done) => {
+    fn on_event(&mut self, event: LoadEvent) {
+        match event {
+            LoadEvent::Added(done) => {
                 done.into_iter().for_each(|done| self.writer.on_event(done.into(), &mut self.effects));
             }
-            Heard::Succession(succession) => {
-                self.writer.on_event(self.seats.take(succession), &mut self.effects);
+            LoadEvent::EnsembleChanged(succession) => {
+                self.writer.on_event(self.slots.apply_change(succession), &mut self.effects);
             }
         }
     }
@@ -96,47 +96,47 @@ impl Load {
     fn perform(&mut self) -> Outcome {
         for effect in self.effects.drain(..) {
             match effect {
-                WriterEffect::Send(op) => self.seats.at(op.seat).add(op, &self.sink),
-                WriterEffect::Confirmed { owner, .. } => self.felt.confirmed(Duration::from_micros(owner), self.began),
+                WriterEffect::Send(op) => self.slots.at(op.slot).add(op, &self.sink),
+                WriterEffect::Confirmed { owner, .. } => self.stats.confirmed(Duration::from_micros(owner), self.began),
                 WriterEffect::Failed { error, .. } => return Err(error.into()),
                 WriterEffect::ChangeEnsemble(change) => {
-                    let (ledgers, vacancies) = (self.ledgers.clone(), self.seats.vacancies(&change));
+                    let (ledgers, vacancies) = (self.ledgers.clone(), self.slots.failed_slots(&change));
                     let sender = self.sender.clone();
                     tokio::spawn(async move {
-                        let _ = sender.send(Heard::Succession(ledgers.replace_bookies(&vacancies).await));
+                        let _ = sender.send(LoadEvent::EnsembleChanged(ledgers.replace_bookies(&vacancies).await));
                     });
                 }
-                WriterEffect::TellLac(_) => unreachable!("the load never requests an explicit LAC"),
-                WriterEffect::Seal { .. } => return Err(Ended::Failed("the ledger has ended".to_owned())),
+                WriterEffect::SendLac(_) => unreachable!("the load never requests an explicit LAC"),
+                WriterEffect::Seal { .. } => return Err(NotPassed::Failed("the ledger has ended".to_owned())),
             }
         }
         Ok(())
     }
 }
 
-enum Heard {
+enum LoadEvent {
     Added(Vec<AddDone>),
-    Succession(Succession),
+    EnsembleChanged(EnsembleChangeOutcome),
 }
 
-struct Ends(UnboundedSender<Heard>);
+struct CompletionSink(UnboundedSender<LoadEvent>);
 
-impl AddSink for Ends {
+impl AddSink for CompletionSink {
     fn added(&self, done: Vec<AddDone>) {
         // An error means that the load has ended and needs no result.
-        let _ = self.0.send(Heard::Added(done));
+        let _ = self.0.send(LoadEvent::Added(done));
     }
 }
 
 /// The add latencies and the longest pause that a ledger's writer has observed.
 #[derive(Default)]
-pub(super) struct Felt {
+pub(super) struct AddStats {
     latencies: Latencies,
     last_confirmed: Option<Instant>,
     longest_pause: Duration,
 }
 
-impl Felt {
+impl AddStats {
     fn confirmed(&mut self, sent: Duration, began: Instant) {
         let now = Instant::now();
         let took = (now - began).saturating_sub(sent);
@@ -146,7 +146,7 @@ impl Felt {
     }
 }
 
-impl std::fmt::Display for Felt {
+impl std::fmt::Display for AddStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| ms(self.latencies.quantile(share)));

@@ -1,14 +1,13 @@
 //! Tests and benchmarks Hulse's BookKeeper client against a running cluster of Hulse or Java bookies.
 //!
 //! Read first: [`Case`], the list of test cases, which is also the place to add one. The cases are implemented by
-//! subject in `written`, `ends`, `single` and `crashes`. `cluster` creates clients and kills and restarts bookies.
+//! subject in `written`, `unclosed`, `single` and `crashes`. `cluster` creates clients and kills and restarts bookies.
 //! `exchange` shares ledgers with another client. `outage` measures add latency while a bookie is killed, and
 //! `replication` while its data is re-replicated. `takeover` provides a writer for tests that cut it off.
 
 mod cases;
 mod cluster;
 mod crashes;
-mod ends;
 mod entries;
 mod exchange;
 mod load;
@@ -17,6 +16,7 @@ mod outcome;
 mod replication;
 mod single;
 mod takeover;
+mod unclosed;
 mod written;
 
 use bookkeeper_proto::LedgerId;
@@ -24,8 +24,8 @@ use clap::{Parser, Subcommand};
 use metadata::ServiceUri;
 
 use self::cases::Case;
-use self::cluster::{Cluster, Keeper};
-use self::outcome::Ended;
+use self::cluster::{BookieControl, Cluster};
+use self::outcome::NotPassed;
 use crate::bench::bookie::Version;
 use crate::run::{Failed, block_on};
 
@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Outage {
         uri: ServiceUri,
         #[command(flatten)]
-        keeper: Keeper,
+        keeper: BookieControl,
     },
     /// Write closed ledgers, kill a bookie, and measure the re-replication rate and the add latency during it
     Replication {
@@ -71,7 +71,7 @@ pub(crate) struct Cases {
     #[arg(long, value_delimiter = ',', default_value = "v2,v3")]
     protocols: Vec<Version>,
     #[command(flatten)]
-    keeper: Keeper,
+    keeper: BookieControl,
 }
 
 pub(crate) fn run(command: Command) -> Result<(), Failed> {
@@ -80,19 +80,23 @@ pub(crate) fn run(command: Command) -> Result<(), Failed> {
             Command::Cases(Cases { uri, cases, protocols, keeper }) => {
                 return cases::run(&uri, &cases, &protocols, &keeper).await;
             }
-            Command::Write { uri } => exchange::write(&Cluster::new(&uri, Version::V2, &Keeper::default())).await,
-            Command::Read { uri, ledgers } => {
-                exchange::read(&Cluster::new(&uri, Version::V2, &Keeper::default()), &ledgers).await
+            Command::Write { uri } => {
+                exchange::write(&Cluster::new(&uri, Version::V2, &BookieControl::default())).await
             }
-            Command::Append { uri } => takeover::write(&Cluster::new(&uri, Version::V2, &Keeper::default())).await,
+            Command::Read { uri, ledgers } => {
+                exchange::read(&Cluster::new(&uri, Version::V2, &BookieControl::default()), &ledgers).await
+            }
+            Command::Append { uri } => {
+                takeover::write(&Cluster::new(&uri, Version::V2, &BookieControl::default())).await
+            }
             Command::TakeOver { uri, ledger } => {
-                takeover::take(&Cluster::new(&uri, Version::V2, &Keeper::default()), LedgerId(ledger)).await
+                takeover::take(&Cluster::new(&uri, Version::V2, &BookieControl::default()), LedgerId(ledger)).await
             }
             Command::Outage { uri, keeper } => outage::measure(&Cluster::new(&uri, Version::V2, &keeper)).await,
             Command::Replication { uri, megabytes } => {
-                replication::measure(&Cluster::new(&uri, Version::V2, &Keeper::default()), megabytes).await
+                replication::measure(&Cluster::new(&uri, Version::V2, &BookieControl::default()), megabytes).await
             }
         };
-        done.map_err(|(Ended::Failed(why) | Ended::Skipped(why))| Failed(why))
+        done.map_err(|(NotPassed::Failed(why) | NotPassed::Skipped(why))| Failed(why))
     })
 }

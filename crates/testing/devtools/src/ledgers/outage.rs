@@ -18,12 +18,12 @@ pub(super) const MEASURED: Duration = Duration::from_secs(10);
 pub(super) async fn measure(cluster: &Cluster) -> Outcome {
     let ledgers = Arc::new(cluster.client().await?.ledgers((3, 3, 2)));
     let mut load = Load::begin(ledgers.clone()).await?;
-    load.beside(sleep(WARMUP)).await?;
-    let (felt, ()) = load.beside(sleep(MEASURED)).await?;
-    println!("with all bookies: {felt}");
+    load.run_during(sleep(WARMUP)).await?;
+    let (stats, ()) = load.run_during(sleep(MEASURED)).await?;
+    println!("with all bookies: {stats}");
     let lost = members(&ledgers, load.ledger()).await?.remove(1);
-    let (felt, (killed, ())) = load.beside(async { tokio::join!(cluster.kill(&lost), sleep(MEASURED)) }).await?;
+    let (stats, (killed, ())) = load.run_during(async { tokio::join!(cluster.kill(&lost), sleep(MEASURED)) }).await?;
     killed?;
-    println!("while one is killed: {felt}");
+    println!("while one is killed: {stats}");
     Ok(())
 }

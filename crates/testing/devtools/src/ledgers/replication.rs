@@ -11,7 +11,7 @@ use super::cluster::Cluster;
 use super::entries::{members, segments};
 use super::load::{BYTES, Load};
 use super::outage::{MEASURED, WARMUP};
-use super::outcome::{Ended, Outcome, holds};
+use super::outcome::{NotPassed, Outcome, holds};
 use crate::bench::incompressible;
 
 /// The number of entries in each ledger that is to be re-replicated.
@@ -20,7 +20,7 @@ const LEDGER_BYTES: u64 = ENTRIES * BYTES as u64;
 /// The number of adds in flight while those ledgers are written.
 const WINDOW: usize = 1000;
 /// The interval between checks of the ledgers' ensembles.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
     let ledgers = Arc::new(cluster.client().await?.ledgers((3, 3, 2)));
@@ -29,20 +29,20 @@ pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
         written.push(fill(&ledgers).await?);
     }
     let mut load = Load::begin(ledgers.clone()).await?;
-    load.beside(sleep(WARMUP)).await?;
-    let (felt, ()) = load.beside(sleep(MEASURED)).await?;
-    println!("with all bookies: {felt}");
+    load.run_during(sleep(WARMUP)).await?;
+    let (stats, ()) = load.run_during(sleep(MEASURED)).await?;
+    println!("with all bookies: {stats}");
 
     let lost = members(&ledgers, load.ledger()).await?.remove(1);
     let held = still_with(&ledgers, &lost, written).await?;
     let begins = async {
         cluster.kill(&lost).await?;
         let killed = Instant::now();
-        Ok::<_, Ended>((until_fewer(&ledgers, &lost, held).await?, killed.elapsed()))
+        Ok::<_, NotPassed>((until_fewer(&ledgers, &lost, held).await?, killed.elapsed()))
     };
-    let (felt, begun) = load.beside(begins).await?;
+    let (stats, begun) = load.run_during(begins).await?;
     let (mut left, after) = begun?;
-    println!("until the first ledgers are copied, {:.1} s: {felt}", after.as_secs_f64());
+    println!("until the first ledgers are copied, {:.1} s: {stats}", after.as_secs_f64());
 
     holds(!left.is_empty(), "enough data was written to measure its re-replication")?;
     let (count, began) = (left.len() as u64, Instant::now());
@@ -50,11 +50,11 @@ pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
         while !left.is_empty() {
             left = until_fewer(&ledgers, &lost, left).await?;
         }
-        Ok::<_, Ended>(began.elapsed().as_secs_f64())
+        Ok::<_, NotPassed>(began.elapsed().as_secs_f64())
     };
-    let (felt, seconds) = load.beside(ends).await?;
+    let (stats, seconds) = load.run_during(ends).await?;
     let seconds = seconds?;
-    println!("while {count} more are: {felt}");
+    println!("while {count} more are: {stats}");
     let (rate, entries) = ((count * LEDGER_BYTES) as f64 / seconds / 1e6, (count * ENTRIES) as f64 / seconds);
     println!("copied in {seconds:.1} s: {rate:.1} MB/s, {entries:.0} entries/s");
     Ok(())
@@ -80,7 +80,7 @@ async fn until_fewer(ledgers: &Ledgers, bookie: &BookieId, held: Vec<LedgerId>) 
         if left.len() < held.len() {
             return Ok(left);
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

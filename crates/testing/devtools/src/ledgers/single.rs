@@ -7,7 +7,7 @@ use ledger::Quorums;
 
 use super::cluster::Cluster;
 use super::entries::{append, expect, members};
-use super::outcome::{Ended, Outcome, equal, holds};
+use super::outcome::{NotPassed, Outcome, equal, holds};
 
 pub(super) async fn long_poll(cluster: &Cluster) -> Outcome {
     let client = cluster.client().await?;
@@ -18,12 +18,12 @@ pub(super) async fn long_poll(cluster: &Cluster) -> Outcome {
     let known = reader.last_confirmed;
     let has_news = ledgers.follow(&mut reader, Duration::from_millis(200)).await?;
     holds(!has_news, "a reader waits while nothing is added")?;
-    let patience = Duration::from_secs(10);
-    let (has_news, appended) = tokio::join!(ledgers.follow(&mut reader, patience), append(&mut writer, 5..8));
+    let timeout = Duration::from_secs(10);
+    let (has_news, appended) = tokio::join!(ledgers.follow(&mut reader, timeout), append(&mut writer, 5..8));
     appended?;
     holds(has_news? && reader.last_confirmed > known, "the next entry wakes it")?;
     let last = writer.close().await?;
-    let has_news = ledgers.follow(&mut reader, patience).await?;
+    let has_news = ledgers.follow(&mut reader, timeout).await?;
     holds(has_news && reader.last_confirmed == last, "the reader learns that the ledger is closed")?;
     Ok(ledgers.delete(reader.ledger).await?)
 }
@@ -34,7 +34,7 @@ pub(super) async fn explicit_lac(cluster: &Cluster) -> Outcome {
     let mut writer = ledgers.write(Vec::new()).await?;
     let ledger = writer.ledger();
     append(&mut writer, 0..5).await?;
-    writer.tell_lac().await;
+    writer.send_explicit_lac().await;
     equal(ledgers.open_read_only(ledger).await?.last_confirmed, EntryId(4), "the LAC that a reader sees")?;
     expect(&ledgers, ledger, 0..5).await?;
     writer.close().await?;
@@ -64,7 +64,7 @@ pub(super) async fn lists_of_entries(cluster: &Cluster) -> Outcome {
     for (position, id) in members(&ledgers, ledger).await?.iter().enumerate() {
         let held = match client.bookie(id).await?.list_entries(ledger).await {
             Err(BookieError::Gone { .. }) => {
-                return Err(Ended::Skipped(format!(
+                return Err(NotPassed::Skipped(format!(
                     "{id} does not answer: Java bookies with DbLedgerStorage never do"
                 )));
             }

@@ -13,9 +13,9 @@ use super::entries::{entry, expect};
 use super::outcome::Outcome;
 
 /// The number of entries sent in one round.
-const TOGETHER: usize = 10;
+const ENTRIES_PER_ROUND: usize = 10;
 /// The interval between rounds, provided that the previous round is confirmed by then.
-const EVERY: Duration = Duration::from_millis(10);
+const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Writes a ledger. Prints `ledger ID`, and then `confirmed ENTRY MS` with the last confirmed entry and the time since
 /// it was sent.
@@ -24,10 +24,10 @@ pub(super) async fn write(cluster: &Cluster) -> Outcome {
     let mut writer = ledgers.write(Vec::new()).await?;
     println!("ledger {}", writer.ledger());
     // The thread is never joined, because the writer may be fenced before any input arrives.
-    let told = thread::spawn(|| stdin().read_line(&mut String::new()));
+    let stop_request = thread::spawn(|| stdin().read_line(&mut String::new()));
     let mut due = Instant::now();
-    while !told.is_finished() && write_round(&mut writer, due).await.is_ok() {
-        due = Instant::now().max(due + EVERY);
+    while !stop_request.is_finished() && write_round(&mut writer, due).await.is_ok() {
+        due = Instant::now().max(due + ROUND_INTERVAL);
     }
     println!("closed at {}", writer.close().await?);
     Ok(())
@@ -37,7 +37,7 @@ pub(super) async fn write(cluster: &Cluster) -> Outcome {
 async fn write_round(writer: &mut OpenLedger<'_>, due: Instant) -> Result<(), NotOpen> {
     sleep_until(due).await;
     let (mut confirmed, sent) = (writer.last_confirmed(), Instant::now());
-    for id in (confirmed.next().0..).take(TOGETHER) {
+    for id in (confirmed.next().0..).take(ENTRIES_PER_ROUND) {
         writer.add(entry(id))?;
     }
     while writer.pending() > 0 {

@@ -55,7 +55,7 @@ pub(super) async fn own_ids(cluster: &Cluster) -> Outcome {
     let client = cluster.client().await?;
     let ledgers = client.ledgers((3, 2, 2));
     // The id is above all allocated ids and differs on every run.
-    let ledger = LedgerId((1 << 40) + ledgers.draw_id().await?.0);
+    let ledger = LedgerId((1 << 40) + ledgers.allocate_id().await?.0);
     let mut writer = ledgers.write_as(ledger, Vec::new()).await?;
     append(&mut writer, 0..20).await?;
     let is_taken = |error: &LedgerError| matches!(error, LedgerError::Exists { .. });

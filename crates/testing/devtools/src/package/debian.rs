@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use super::manual::Page;
-use super::{Files, OTHER_NAMES, VERSION, architecture, zipped};
+use super::{OTHER_NAMES, TarBuilder, VERSION, architecture, zipped};
 use crate::run::{Failed, failed};
 
 pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> {
     let packaging = Path::new("packaging");
-    let mut files = Files::new("./");
+    let mut files = TarBuilder::new("./");
     for folder in ["usr/", "usr/bin/", "usr/lib/", "usr/lib/systemd/", "usr/lib/systemd/system/", "usr/share/"] {
         files.folder(folder, 0o755, 0)?;
     }
@@ -34,7 +34,7 @@ pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> 
         files.copy(&format!("etc/hulse/{name}"), &packaging.join(name), 0o644)?;
     }
 
-    let mut control = Files::new("./");
+    let mut control = TarBuilder::new("./");
     let text = fs::read_to_string(packaging.join("debian/control")).map_err(failed)?;
     let text = text
         .replace("@VERSION@", VERSION)

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{Files, OTHER_NAMES, VERSION, architecture};
+use super::{OTHER_NAMES, TarBuilder, VERSION, architecture};
 use crate::run::{Failed, failed};
 
 /// The numeric user and group id under which the server runs in the container.
 const USER: u64 = 10_000;
 
 pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
-    let mut files = Files::new("");
+    let mut files = TarBuilder::new("");
     files.folder("bin/", 0o755, 0)?;
     files.add("bin/hulse", binary, 0o755)?;
     for name in OTHER_NAMES {
@@ -54,7 +54,7 @@ pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
         json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [listed] });
     let for_docker = json!([{ "Config": blob(&config), "RepoTags": [name, "hulse:latest"], "Layers": [blob(&layer)] }]);
 
-    let mut image = Files::new("");
+    let mut image = TarBuilder::new("");
     image.add("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
     image.add("index.json", &text(&index)?, 0o644)?;
     image.add("manifest.json", &text(&for_docker)?, 0o644)?;

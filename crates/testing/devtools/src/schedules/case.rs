@@ -98,8 +98,8 @@ impl Case {
 }
 
 pub(crate) fn stream(seed: u64, what: u32, who: u32) -> SmallRng {
-    let place = (u64::from(what) << 32 | u64::from(who)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    SmallRng::seed_from_u64(seed ^ place)
+    let stream_id = (u64::from(what) << 32 | u64::from(who)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    SmallRng::seed_from_u64(seed ^ stream_id)
 }
 
 /// The batching delay of the producers.

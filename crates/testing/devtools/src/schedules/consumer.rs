@@ -12,11 +12,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::case::Kind;
-use super::model::{Number, Place};
+use super::model::{MessageNumber, MessagePosition};
 use super::topic::{SHARED, Subscription, Topic};
 
 /// A handle to one consumer that runs in its own task.
-pub(crate) struct Member {
+pub(crate) struct ConsumerHandle {
     leave: Arc<AtomicU8>,
     task: JoinHandle<()>,
 }
@@ -27,15 +27,15 @@ pub(crate) enum Leaving {
     /// The consumer sends its pending acknowledgements and closes cleanly.
     Closing = 1,
     /// The consumer's connection is dropped.
-    Vanishing = 2,
+    Disconnecting = 2,
 }
 
-impl Member {
+impl ConsumerHandle {
     /// Starts a consumer. `own` is a dedicated client; only a consumer that has one can leave by disconnecting.
     pub(crate) fn join(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Option<Client>) -> Self {
         let leave = Arc::new(AtomicU8::new(0));
-        let task = tokio::spawn(live(topic, subscription, id, own, leave.clone()));
-        Member { leave, task }
+        let task = tokio::spawn(run_consumer(topic, subscription, id, own, leave.clone()));
+        ConsumerHandle { leave, task }
     }
 
     /// Makes the consumer leave and waits until it has.
@@ -46,16 +46,22 @@ impl Member {
     }
 }
 
-struct Life {
+struct ConsumerTask {
     topic: Arc<Topic>,
     subscription: Subscription,
     id: u32,
     consumer: Consumer,
     random: SmallRng,
-    held: Vec<(MessageId, Place)>,
+    held: Vec<(MessageId, MessagePosition)>,
 }
 
-async fn live(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Option<Client>, leave: Arc<AtomicU8>) {
+async fn run_consumer(
+    topic: Arc<Topic>,
+    subscription: Subscription,
+    id: u32,
+    own: Option<Client>,
+    leave: Arc<AtomicU8>,
+) {
     let mut random = topic.case.stream(1000 + id);
     let connection = if own.is_some() { id } else { SHARED };
     if let Some(client) = &own {
@@ -63,12 +69,12 @@ async fn live(topic: Arc<Topic>, subscription: Subscription, id: u32, own: Optio
     }
     topic.with(subscription, |model| model.joins(id, connection));
     if let Some(consumer) = subscribe(&topic, subscription, id, connection, &mut random, &leave).await {
-        let mut life = Life { topic: topic.clone(), subscription, id, consumer, random, held: Vec::new() };
+        let mut life = ConsumerTask { topic: topic.clone(), subscription, id, consumer, random, held: Vec::new() };
         while leave.load(Ordering::Relaxed) == 0 && topic.check().is_ok() {
             life.step().await;
         }
         topic.with(subscription, |model| model.leaves(id));
-        if leave.load(Ordering::Relaxed) == Leaving::Vanishing as u8
+        if leave.load(Ordering::Relaxed) == Leaving::Disconnecting as u8
             && let Some(client) = &own
         {
             client.close().await;
@@ -90,7 +96,7 @@ async fn subscribe(
     random: &mut SmallRng,
     leave: &AtomicU8,
 ) -> Option<Consumer> {
-    let tried = subscription == Subscription::Tried;
+    let tried = subscription == Subscription::UnderTest;
     let options = ConsumerOptions {
         subscription_type: if tried { topic.case.subscription_type() } else { SubscriptionType::Exclusive },
         initial_position: InitialPosition::Earliest,
@@ -119,7 +125,7 @@ async fn subscribe(
     None
 }
 
-impl Life {
+impl ConsumerTask {
     async fn step(&mut self) {
         match self.consumer.try_receive() {
             Some(received) => self.take(received).await,
@@ -139,23 +145,23 @@ impl Life {
             Err(error) => return self.topic.fails(&format!("consumer {}: {}", self.id, crate::run::failed(error).0)),
         };
         let id = message.id().id();
-        let place = Place {
+        let place = MessagePosition {
             partition: u32::try_from(id.partition).unwrap_or(0),
             ledger: id.ledger_id,
             entry: id.entry_id,
             index: id.batch_index.max(0),
         };
         let text = message.payload.split(|byte| *byte == b' ').next().and_then(|text| std::str::from_utf8(text).ok());
-        let number: Number = text.and_then(|text| text.parse().ok()).unwrap_or(Number::MAX);
+        let number: MessageNumber = text.and_then(|text| text.parse().ok()).unwrap_or(MessageNumber::MAX);
         let delivered = self.topic.with(self.subscription, |model| model.delivered(self.id, number, place));
         if let Err(broken) = delivered {
-            return self.topic.broke(self.subscription, &broken);
+            return self.topic.report_violation(self.subscription, &broken);
         }
         self.held.push((message.id(), place));
         if self.subscription == Subscription::Audit {
             return self.acknowledge_through(false).await;
         }
-        if self.topic.is_calm() {
+        if self.topic.is_draining() {
             // Confirm only some acknowledgements, because each receipt waits for the disk.
             let with_receipt = self.random.random_range(0..10) == 0;
             return self.acknowledge(self.held.len() - 1, with_receipt).await;
@@ -166,8 +172,8 @@ impl Life {
             500..650 => self.acknowledge(self.held.len() - 1, true).await,
             650..750 if ordered => self.acknowledge_through(false).await,
             750..850 if ordered => self.acknowledge_through(true).await,
-            850..880 => self.refuse(),
-            880..884 => self.give_everything_back().await,
+            850..880 => self.negative_acknowledge(),
+            880..884 => self.redeliver_all().await,
             // Stall, so that the receiver queue fills up.
             884..890 => sleep(Duration::from_millis(self.random.random_range(50..500))).await,
             _ => {}
@@ -180,7 +186,7 @@ impl Life {
 
     /// Acknowledges some of the held messages, or all of them in the final phase.
     async fn settle_held(&mut self) {
-        while !self.held.is_empty() && (self.topic.is_calm() || self.random.random_range(0..4) == 0) {
+        while !self.held.is_empty() && (self.topic.is_draining() || self.random.random_range(0..4) == 0) {
             let which = self.random.random_range(0..self.held.len());
             let with_receipt = self.random.random_range(0..4) == 0;
             self.acknowledge(which, with_receipt).await;
@@ -191,7 +197,7 @@ impl Life {
         let (id, place) = self.held.remove(which);
         self.topic.with(self.subscription, |model| model.acknowledged(self.id, place));
         if !with_receipt {
-            return self.told(self.consumer.acknowledge(id));
+            return self.check_ack(self.consumer.acknowledge(id));
         }
         // After an error the outcome is unknown, and the message may be redelivered.
         if let Ok(Acknowledged::Stored) = self.consumer.acknowledge_confirmed(id).await {
@@ -208,43 +214,43 @@ impl Life {
         self.held.retain(|(_, at)| at.partition != place.partition || *at > place);
         self.topic.with(self.subscription, |model| model.acknowledged_through(self.id, place));
         if !with_receipt {
-            return self.told(self.consumer.acknowledge_cumulative(id));
+            return self.check_ack(self.consumer.acknowledge_cumulative(id));
         }
         if let Ok(outcome) = self.consumer.acknowledge_cumulative_confirmed(id).await {
             let last = match outcome {
                 Acknowledged::Stored => place,
-                Acknowledged::WithItsBatch => Place { index: -1, ..place },
+                Acknowledged::WithItsBatch => MessagePosition { index: -1, ..place },
             };
             self.topic.with(self.subscription, |model| model.confirmed_through(self.id, last));
         }
     }
 
-    fn refuse(&mut self) {
+    fn negative_acknowledge(&mut self) {
         let Some((id, place)) = self.held.pop() else { return };
-        self.topic.with(self.subscription, |model| model.refused(self.id, place));
-        self.told(self.consumer.negative_acknowledge(id));
+        self.topic.with(self.subscription, |model| model.nacked(self.id, place));
+        self.check_ack(self.consumer.negative_acknowledge(id));
     }
 
-    async fn give_everything_back(&mut self) {
+    async fn redeliver_all(&mut self) {
         if self.is_in_order() {
             self.held.clear();
-            self.topic.with(self.subscription, |model| model.rewinds(self.id));
+            self.topic.with(self.subscription, |model| model.redeliver_all(self.id));
             return self.consumer.redeliver_unacknowledged();
         }
         let topic = self.topic.clone();
-        let _turn = topic.turns.lock().await;
+        let _turn = topic.takeback_lock.lock().await;
         let began = self.topic.with(self.subscription, |model| {
             let began = model.now();
-            model.doubts(Some(self.id), "requests redelivery of everything");
+            model.begin_takeback(Some(self.id), "requests redelivery of everything");
             began
         });
         self.held.clear();
         self.consumer.redeliver_unacknowledged();
-        self.topic.hear_out().await;
-        self.topic.with(self.subscription, |model| model.settled(Some(self.id), began));
+        self.topic.wait_for_in_flight().await;
+        self.topic.with(self.subscription, |model| model.finish_takeback(Some(self.id), began));
     }
 
-    fn told(&self, done: Result<(), client::AckError>) {
+    fn check_ack(&self, done: Result<(), client::AckError>) {
         if let Err(error) = done {
             self.topic.fails(&format!("consumer {}: {error}", self.id));
         }

@@ -2,22 +2,22 @@
 
 use std::fmt;
 
-use super::model::{Number, Place};
+use super::model::{MessageNumber, MessagePosition};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
-    Sent { number: Number },
-    Stored { number: Number, place: Place },
+    Sent { number: MessageNumber },
+    Stored { number: MessageNumber, place: MessagePosition },
     Joins { consumer: u32, connection: u32 },
     Leaves { consumer: u32 },
-    Rewinds { consumer: u32 },
-    Doubts { consumer: Option<u32>, why: &'static str },
-    Settled { consumer: Option<u32> },
+    RedeliverAll { consumer: u32 },
+    TakebackStarted { consumer: Option<u32>, why: &'static str },
+    TakebackFinished { consumer: Option<u32> },
     Ended,
-    Delivered { consumer: u32, number: Number, place: Place },
-    Acknowledged { consumer: u32, number: Number },
-    Confirmed { consumer: u32, number: Number },
-    Refused { consumer: u32, number: Number },
+    Delivered { consumer: u32, number: MessageNumber, place: MessagePosition },
+    Acknowledged { consumer: u32, number: MessageNumber },
+    Confirmed { consumer: u32, number: MessageNumber },
+    Nacked { consumer: u32, number: MessageNumber },
 }
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl History {
     }
 
     /// Formats the events of the given messages, and all consumer and server events since the first of them was sent.
-    pub(crate) fn of(&self, messages: &[Number]) -> String {
+    pub(crate) fn of(&self, messages: &[MessageNumber]) -> String {
         let is_about = |event: &Event| event.number().is_none_or(|number| messages.contains(&number));
         let first = self.events.iter().position(|(_, event)| event.number().is_some() && is_about(event));
         let lines: Vec<String> =
@@ -63,19 +63,19 @@ fn line((at, event): &(u64, Event)) -> String {
 }
 
 impl Event {
-    fn number(&self) -> Option<Number> {
+    fn number(&self) -> Option<MessageNumber> {
         match *self {
             Event::Sent { number }
             | Event::Stored { number, .. }
             | Event::Delivered { number, .. }
             | Event::Acknowledged { number, .. }
             | Event::Confirmed { number, .. }
-            | Event::Refused { number, .. } => Some(number),
+            | Event::Nacked { number, .. } => Some(number),
             Event::Joins { .. }
             | Event::Leaves { .. }
-            | Event::Rewinds { .. }
-            | Event::Doubts { .. }
-            | Event::Settled { .. }
+            | Event::RedeliverAll { .. }
+            | Event::TakebackStarted { .. }
+            | Event::TakebackFinished { .. }
             | Event::Ended => None,
         }
     }
@@ -88,11 +88,11 @@ impl fmt::Display for Event {
             Event::Stored { number, place } => write!(f, "message {number} has a receipt: {place}"),
             Event::Joins { consumer, connection } => write!(f, "consumer {consumer} joins on connection {connection}"),
             Event::Leaves { consumer } => write!(f, "consumer {consumer} leaves"),
-            Event::Rewinds { consumer } => write!(f, "consumer {consumer} requests redelivery of everything"),
-            Event::Doubts { consumer: None, why } => write!(f, "{why}"),
-            Event::Doubts { consumer: Some(consumer), why } => write!(f, "consumer {consumer} {why}"),
-            Event::Settled { consumer: None } => write!(f, "everything sent before that has arrived"),
-            Event::Settled { consumer: Some(consumer) } => {
+            Event::RedeliverAll { consumer } => write!(f, "consumer {consumer} requests redelivery of everything"),
+            Event::TakebackStarted { consumer: None, why } => write!(f, "{why}"),
+            Event::TakebackStarted { consumer: Some(consumer), why } => write!(f, "consumer {consumer} {why}"),
+            Event::TakebackFinished { consumer: None } => write!(f, "everything sent before that has arrived"),
+            Event::TakebackFinished { consumer: Some(consumer) } => {
                 write!(f, "everything sent before that to consumer {consumer} has arrived")
             }
             Event::Ended => write!(f, "the server has ended"),
@@ -103,7 +103,7 @@ impl fmt::Display for Event {
             Event::Confirmed { consumer, number } => {
                 write!(f, "consumer {consumer} has the receipt for its acknowledgement of message {number}")
             }
-            Event::Refused { consumer, number } => {
+            Event::Nacked { consumer, number } => {
                 write!(f, "consumer {consumer} negatively acknowledges message {number}")
             }
         }

@@ -75,7 +75,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
             }
         }
         println!("{:5.0} s: {figures}; every promise was kept", (now() - began).as_secs_f64());
-        server.end(server::End::Stop).await
+        server.end(server::Termination::Stop).await
     });
     drop(server);
     done?;

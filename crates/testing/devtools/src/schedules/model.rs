@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::history::{Event, History};
 
 /// The index of a message among all messages sent to a topic.
-pub(crate) type Number = usize;
+pub(crate) type MessageNumber = usize;
 
 /// The position of one copy of a message. A producer that gets no receipt resends, so a message may have several
 /// copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct MessagePosition {
     pub(crate) partition: u32,
     pub(crate) ledger: i64,
     pub(crate) entry: i64,
@@ -43,9 +43,9 @@ pub(crate) struct Rules {
 
 /// A violated guarantee and the messages involved.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Broken {
+pub(crate) struct Violation {
     pub(crate) what: String,
-    pub(crate) messages: Vec<Number>,
+    pub(crate) messages: Vec<MessageNumber>,
 }
 
 pub(crate) struct Model {
@@ -54,10 +54,10 @@ pub(crate) struct Model {
     tick: u64,
     messages: Vec<Message>,
     /// The unacknowledged messages of each ordering scope (partition or key).
-    open: HashMap<String, BTreeSet<Number>>,
-    copies: BTreeMap<Place, Copy>,
+    open: HashMap<String, BTreeSet<MessageNumber>>,
+    copies: BTreeMap<MessagePosition, Copy>,
     /// The copies that have no confirmed acknowledgement.
-    unconfirmed: BTreeSet<Place>,
+    unconfirmed: BTreeSet<MessagePosition>,
     consumers: HashMap<u32, Consumer>,
     restarted_at: u64,
     /// Whether the server is taking back the messages of all consumers, from [`Self::begin_takeback`] until that has
@@ -68,13 +68,13 @@ pub(crate) struct Model {
 
 struct Message {
     /// The ordering scope (partition or key) of the message, if it has one.
-    chain: Option<String>,
-    stored_at: Option<Place>,
-    copies: Vec<Place>,
+    order_scope: Option<String>,
+    stored_at: Option<MessagePosition>,
+    copies: Vec<MessagePosition>,
 }
 
 struct Copy {
-    number: Number,
+    number: MessageNumber,
     holders: Vec<Holder>,
     /// Whether a consumer has acknowledged the copy. The server may not have received that, so the copy may still be
     /// redelivered.
@@ -107,12 +107,12 @@ struct Consumer {
     empty_at: u64,
     /// The messages that the consumer has negatively acknowledged. The server may have taken back the whole batch while
     /// the consumer still receives the rest of it.
-    refused: BTreeSet<Place>,
+    nacked: BTreeSet<MessagePosition>,
     /// The entries that the consumer negatively acknowledged when the server may already have taken them back. That can
     /// affect a later copy in the consumer's queue.
-    refused_again: BTreeSet<Place>,
+    nacked_again: BTreeSet<MessagePosition>,
     /// A message that arrives before this tick may be one that the server has since taken back.
-    doubtful_until: u64,
+    uncertain_until: u64,
 }
 
 /// The value of [`Consumer::uncertain_until`] while the end of the uncertainty is not known.
@@ -141,23 +141,23 @@ impl Model {
     }
 
     /// Records that the next message was given to a partition's producer, and returns its number.
-    pub(crate) fn sent(&mut self, partition: u32, key: Option<&str>) -> Number {
+    pub(crate) fn sent(&mut self, partition: u32, key: Option<&str>) -> MessageNumber {
         let number = self.messages.len();
-        let chain = match (self.rules.order, key) {
+        let order_scope = match (self.rules.order, key) {
             (Order::Partitions, _) => Some(format!("partition {partition}")),
             (Order::Keys, Some(key)) => Some(format!("key {key}")),
             (Order::Keys, None) | (Order::Nothing, _) => None,
         };
-        if let Some(chain) = &chain {
+        if let Some(chain) = &order_scope {
             self.open.entry(chain.clone()).or_default().insert(number);
         }
-        self.messages.push(Message { chain, stored_at: None, copies: Vec::new() });
+        self.messages.push(Message { order_scope, stored_at: None, copies: Vec::new() });
         self.note(Event::Sent { number });
         number
     }
 
     /// Records the receipt of a published message.
-    pub(crate) fn stored(&mut self, number: Number, place: Place) {
+    pub(crate) fn stored(&mut self, number: MessageNumber, place: MessagePosition) {
         self.messages[number].stored_at = Some(place);
         self.note(Event::Stored { number, place });
     }
@@ -165,11 +165,11 @@ impl Model {
     /// Records a new consumer. Call it before the consumer subscribes.
     pub(crate) fn joins(&mut self, consumer: u32, connection: u32) {
         let joined_at = self.note(Event::Joins { consumer, connection });
-        let doubtful_until = if self.is_moving { OPEN } else { 0 };
-        let (refused, refused_again) = Default::default();
+        let uncertain_until = if self.is_moving { OPEN } else { 0 };
+        let (nacked, nacked_again) = Default::default();
         self.consumers.insert(
             consumer,
-            Consumer { connection, joined_at, empty_at: joined_at, refused, refused_again, doubtful_until },
+            Consumer { connection, joined_at, empty_at: joined_at, nacked, nacked_again, uncertain_until },
         );
     }
 
@@ -177,17 +177,17 @@ impl Model {
     pub(crate) fn leaves(&mut self, consumer: u32) {
         self.note(Event::Leaves { consumer });
         self.consumers.remove(&consumer);
-        self.has_nothing(consumer);
+        self.release_messages(consumer);
     }
 
     /// Records that a consumer requested redelivery of everything on a subscription with per-partition order. Its next
     /// delivery starts from the first unacknowledged message, because clients discard the messages that were in flight.
-    pub(crate) fn rewinds(&mut self, consumer: u32) {
-        self.note(Event::Rewinds { consumer });
-        self.has_nothing(consumer);
+    pub(crate) fn redeliver_all(&mut self, consumer: u32) {
+        self.note(Event::RedeliverAll { consumer });
+        self.release_messages(consumer);
     }
 
-    fn has_nothing(&mut self, consumer: u32) {
+    fn release_messages(&mut self, consumer: u32) {
         for copy in self.copies.values_mut() {
             copy.holders.retain(|holder| holder.consumer != consumer);
         }
@@ -204,11 +204,11 @@ impl Model {
     /// Records that the server starts taking back unacknowledged messages without individual requests. This affects one
     /// consumer when it requests redelivery of everything, or all consumers (`None`) when the topic is unloaded or the
     /// server stops.
-    pub(crate) fn doubts(&mut self, consumer: Option<u32>, why: &'static str) {
-        self.note(Event::Doubts { consumer, why });
+    pub(crate) fn begin_takeback(&mut self, consumer: Option<u32>, why: &'static str) {
+        self.note(Event::TakebackStarted { consumer, why });
         self.is_moving |= consumer.is_none();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
-            one.doubtful_until = OPEN;
+            one.uncertain_until = OPEN;
         }
         for holder in self.copies.values_mut().flat_map(|copy| &mut copy.holders) {
             holder.returning |= consumer.is_none_or(|only| only == holder.consumer);
@@ -217,11 +217,11 @@ impl Model {
 
     /// Records that all messages sent before the takeback have arrived. `began` is the value of [`Self::now`] before
     /// [`Self::begin_takeback`] was called.
-    pub(crate) fn settled(&mut self, consumer: Option<u32>, began: u64) {
-        let now = self.note(Event::Settled { consumer });
+    pub(crate) fn finish_takeback(&mut self, consumer: Option<u32>, began: u64) {
+        let now = self.note(Event::TakebackFinished { consumer });
         self.is_moving &= consumer.is_some();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
-            one.doubtful_until = now;
+            one.uncertain_until = now;
         }
         // A message that arrived since `began` may be a redelivery or may have been sent earlier, so its holder is
         // kept.
@@ -237,7 +237,7 @@ impl Model {
         self.restarted_at = self.note(Event::Ended);
         self.is_moving = false;
         self.copies.values_mut().for_each(|copy| copy.holders.clear());
-        self.consumers.values_mut().for_each(|one| one.doubtful_until = self.restarted_at);
+        self.consumers.values_mut().for_each(|one| one.uncertain_until = self.restarted_at);
     }
 
     pub(crate) fn now(&self) -> u64 {
@@ -248,9 +248,14 @@ impl Model {
     ///
     /// # Errors
     /// A [`Violation`] if the delivery violates a guarantee.
-    pub(crate) fn delivered(&mut self, consumer: u32, number: Number, place: Place) -> Result<(), Broken> {
+    pub(crate) fn delivered(
+        &mut self,
+        consumer: u32,
+        number: MessageNumber,
+        place: MessagePosition,
+    ) -> Result<(), Violation> {
         let now = self.note(Event::Delivered { consumer, number, place });
-        let broken = |what: String, messages: &[Number]| Err(Broken { what, messages: messages.to_vec() });
+        let broken = |what: String, messages: &[MessageNumber]| Err(Violation { what, messages: messages.to_vec() });
         if number >= self.messages.len() {
             return broken(format!("message {number} was never sent"), &[]);
         }
@@ -266,19 +271,19 @@ impl Model {
         {
             return broken(format!("message {number} came again after the receipt of its acknowledgement"), &[number]);
         }
-        let batch = Place { index: 0, ..place };
+        let batch = MessagePosition { index: 0, ..place };
         // The messages after a negatively acknowledged one in the same batch are still delivered, even if another
         // consumer now has the batch.
-        let is_left_over = one.refused.range(batch..place).next().is_some() || one.refused_again.contains(&batch);
+        let is_left_over = one.nacked.range(batch..place).next().is_some() || one.nacked_again.contains(&batch);
         // An earlier holder's acknowledgement may have reached the server after this copy was sent, which frees its key
         // for other consumers.
         let may_be_over = self.rules.one_holder && known.is_some_and(|copy| copy.acknowledged);
-        let certain = one.empty_at > one.doubtful_until && !is_left_over && !may_be_over;
+        let certain = one.empty_at > one.uncertain_until && !is_left_over && !may_be_over;
         if certain {
             self.check_holders(consumer, number, place)?;
             self.check_order(consumer, number, place)?;
         }
-        let has_refused = one.refused.range(batch..=Place { index: i32::MAX, ..place }).next().is_some();
+        let has_refused = one.nacked.range(batch..=MessagePosition { index: i32::MAX, ..place }).next().is_some();
         let holder = Holder { consumer, since: now, returning: !certain || has_refused };
         let copy = self.copies.entry(place).or_insert_with(|| {
             self.messages[number].copies.push(place);
@@ -292,17 +297,17 @@ impl Model {
         copy.holders.retain(|holder| holder.consumer != consumer);
         copy.holders.push(holder);
         if !copy.acknowledged
-            && let Some(chain) = &self.messages[number].chain
+            && let Some(chain) = &self.messages[number].order_scope
         {
             self.open.entry(chain.clone()).or_default().insert(number);
         }
         Ok(())
     }
 
-    fn check_holders(&self, consumer: u32, number: Number, place: Place) -> Result<(), Broken> {
+    fn check_holders(&self, consumer: u32, number: MessageNumber, place: MessagePosition) -> Result<(), Violation> {
         let holder = self.copies.get(&place).and_then(|copy| copy.holders.iter().find(|holder| !holder.returning));
         match holder.filter(|_| self.rules.one_holder) {
-            Some(holder) => Err(Broken {
+            Some(holder) => Err(Violation {
                 what: format!("consumer {consumer} was given message {number}, which {} still has", holder.consumer),
                 messages: vec![number],
             }),
@@ -310,15 +315,16 @@ impl Model {
         }
     }
 
-    fn check_order(&self, consumer: u32, number: Number, place: Place) -> Result<(), Broken> {
-        let Some(chain) = &self.messages[number].chain else { return Ok(()) };
+    fn check_order(&self, consumer: u32, number: MessageNumber, place: MessagePosition) -> Result<(), Violation> {
+        let Some(chain) = &self.messages[number].order_scope else { return Ok(()) };
         for &other in self.open.get(chain).into_iter().flatten().filter(|other| **other != number) {
             let copies = self.messages[other].copies.iter().map(|at| (at, &self.copies[at]));
             let mut unacknowledged = copies.clone().filter(|(_, copy)| !copy.acknowledged);
-            let elsewhere =
-                |(_, copy): (&Place, &Copy)| copy.holders.iter().any(|one| one.consumer != consumer && !one.returning);
+            let elsewhere = |(_, copy): (&MessagePosition, &Copy)| {
+                copy.holders.iter().any(|one| one.consumer != consumer && !one.returning)
+            };
             if self.rules.one_holder && unacknowledged.clone().any(elsewhere) {
-                return Err(Broken {
+                return Err(Violation {
                     what: format!(
                         "consumer {consumer} was given message {number} of {chain}, of which another still has {other}"
                     ),
@@ -328,7 +334,7 @@ impl Model {
             let came = copies.clone().any(|(at, _)| *at < place);
             let has = |copy: &Copy| copy.holders.iter().any(|one| one.consumer == consumer);
             if other < number && (!came || unacknowledged.any(|(at, copy)| *at < place && !has(copy))) {
-                return Err(Broken {
+                return Err(Violation {
                     what: format!("consumer {consumer} was given message {number} of {chain} before message {other}"),
                     messages: vec![other, number],
                 });
@@ -338,14 +344,14 @@ impl Model {
     }
 
     /// Records that a consumer has acknowledged a message.
-    pub(crate) fn acknowledged(&mut self, consumer: u32, place: Place) {
-        self.mark(place);
-        let number = self.copies.get(&place).map_or(Number::MAX, |copy| copy.number);
+    pub(crate) fn acknowledged(&mut self, consumer: u32, place: MessagePosition) {
+        self.mark_acknowledged(place);
+        let number = self.copies.get(&place).map_or(MessageNumber::MAX, |copy| copy.number);
         self.note(Event::Acknowledged { consumer, number });
     }
 
     /// Records that a consumer has acknowledged everything in the partition up to and including a message.
-    pub(crate) fn acknowledged_through(&mut self, consumer: u32, place: Place) {
+    pub(crate) fn acknowledged_through(&mut self, consumer: u32, place: MessagePosition) {
         for at in self.through(place) {
             if !self.copies[&at].acknowledged {
                 self.acknowledged(consumer, at);
@@ -353,17 +359,17 @@ impl Model {
         }
     }
 
-    fn through(&self, place: Place) -> Vec<Place> {
-        let first = Place { ledger: i64::MIN, ..place };
+    fn through(&self, place: MessagePosition) -> Vec<MessagePosition> {
+        let first = MessagePosition { ledger: i64::MIN, ..place };
         self.unconfirmed.range(first..=place).copied().collect()
     }
 
-    fn mark(&mut self, place: Place) {
+    fn mark_acknowledged(&mut self, place: MessagePosition) {
         let Some(copy) = self.copies.get_mut(&place) else { return };
         copy.acknowledged = true;
         let number = copy.number;
         let message = &self.messages[number];
-        if let Some(chain) = &message.chain
+        if let Some(chain) = &message.order_scope
             && message.copies.iter().all(|at| self.copies[at].acknowledged)
             && let Some(open) = self.open.get_mut(chain)
         {
@@ -372,7 +378,7 @@ impl Model {
     }
 
     /// Records the receipt for the acknowledgement of a message.
-    pub(crate) fn confirmed(&mut self, consumer: u32, place: Place) {
+    pub(crate) fn confirmed(&mut self, consumer: u32, place: MessagePosition) {
         let Some(copy) = self.copies.get(&place) else { return };
         let number = copy.number;
         let at = self.note(Event::Confirmed { consumer, number });
@@ -386,8 +392,8 @@ impl Model {
     }
 
     /// Records the receipt for the acknowledgement of all messages of an entry.
-    pub(crate) fn confirmed_entry(&mut self, consumer: u32, place: Place) {
-        for at in self.through(Place { index: i32::MAX, ..place }) {
+    pub(crate) fn confirmed_entry(&mut self, consumer: u32, place: MessagePosition) {
+        for at in self.through(MessagePosition { index: i32::MAX, ..place }) {
             if (at.ledger, at.entry) == (place.ledger, place.entry) {
                 self.confirmed(consumer, at);
             }
@@ -395,24 +401,24 @@ impl Model {
     }
 
     /// Records the receipt for a cumulative acknowledgement up to and including a message.
-    pub(crate) fn confirmed_through(&mut self, consumer: u32, place: Place) {
+    pub(crate) fn confirmed_through(&mut self, consumer: u32, place: MessagePosition) {
         for at in self.through(place) {
             self.confirmed(consumer, at);
         }
     }
 
     /// Records that a consumer has negatively acknowledged a message, and thereby its whole batch.
-    pub(crate) fn refused(&mut self, consumer: u32, place: Place) {
-        let number = self.copies.get(&place).map_or(Number::MAX, |copy| copy.number);
-        self.note(Event::Refused { consumer, number });
+    pub(crate) fn nacked(&mut self, consumer: u32, place: MessagePosition) {
+        let number = self.copies.get(&place).map_or(MessageNumber::MAX, |copy| copy.number);
+        self.note(Event::Nacked { consumer, number });
         if let Some(one) = self.consumers.get_mut(&consumer) {
-            one.refused.insert(place);
+            one.nacked.insert(place);
             let mut holders = self.copies.get(&place).into_iter().flat_map(|copy| &copy.holders);
             if self.rules.one_holder && !holders.any(|holder| holder.consumer == consumer && !holder.returning) {
-                one.refused_again.insert(Place { index: 0, ..place });
+                one.nacked_again.insert(MessagePosition { index: 0, ..place });
             }
         }
-        let entry = Place { index: i32::MIN, ..place }..=Place { index: i32::MAX, ..place };
+        let entry = MessagePosition { index: i32::MIN, ..place }..=MessagePosition { index: i32::MAX, ..place };
         for (_, copy) in self.copies.range_mut(entry) {
             let own = copy.holders.iter_mut().find(|holder| holder.consumer == consumer);
             own.into_iter().for_each(|holder| holder.returning = true);
@@ -420,7 +426,7 @@ impl Model {
     }
 
     /// Returns the first few messages that were sent but are not yet acknowledged.
-    pub(crate) fn unfinished(&self) -> Vec<Number> {
+    pub(crate) fn unfinished(&self) -> Vec<MessageNumber> {
         let is_done = |message: &Message| {
             !message.copies.is_empty() && message.copies.iter().all(|place| self.copies[place].acknowledged)
         };
@@ -432,8 +438,8 @@ impl Model {
     ///
     /// # Errors
     /// A [`Violation`] if a message was lost.
-    pub(crate) fn check_whole(&self, other: &Model) -> Result<(), Broken> {
-        let lost = |number: Number, place: &Place| Broken {
+    pub(crate) fn check_complete(&self, other: &Model) -> Result<(), Violation> {
+        let lost = |number: MessageNumber, place: &MessagePosition| Violation {
             what: format!("message {number}, stored at {place}, never came"),
             messages: vec![number],
         };
@@ -465,7 +471,7 @@ impl Consumer {
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for MessagePosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}:{}:{}:{}", self.ledger, self.entry, self.partition, self.index)
     }

@@ -1,6 +1,6 @@
 //! Table-driven tests that check that the model accepts valid histories and detects injected bugs.
 
-use super::{Model, Order, Place, Rules};
+use super::{MessagePosition, Model, Order, Rules};
 
 /// Applies a sequence of events to a model, written as space-separated words:
 ///
@@ -41,21 +41,21 @@ fn played(rules: Rules, events: &str) -> String {
             }
             ("-", name) => model.leaves(u32::from(name.chars().next().unwrap())),
             ("X", "") => {
-                model.doubts(None, "the server is killed");
+                model.begin_takeback(None, "the server is killed");
                 model.ended();
             }
             ("*", "") => {
                 doubt = model.now();
-                model.doubts(None, "the topic moves");
+                model.begin_takeback(None, "the topic moves");
             }
-            (".", "") => model.settled(None, doubt),
-            (_, "^") => model.rewinds(consumer),
+            (".", "") => model.finish_takeback(None, doubt),
+            (_, "^") => model.redeliver_all(consumer),
             (_, "?") => model.queue_is_empty(consumer),
             (_, "*") => {
                 doubt = model.now();
-                model.doubts(Some(consumer), "gives everything back");
+                model.begin_takeback(Some(consumer), "gives everything back");
             }
-            (_, ".") => model.settled(Some(consumer), doubt),
+            (_, ".") => model.finish_takeback(Some(consumer), doubt),
             (_, rest) => {
                 let is_mark = |c: char| !c.is_ascii_digit() && c != '@';
                 let (message, what) = rest.split_at(rest.find(is_mark).unwrap_or(rest.len()));
@@ -64,7 +64,7 @@ fn played(rules: Rules, events: &str) -> String {
                 match what {
                     "!" => model.acknowledged(consumer, place),
                     "=" => model.confirmed(consumer, place),
-                    "~" => model.refused(consumer, place),
+                    "~" => model.nacked(consumer, place),
                     "<" => model.acknowledged_through(consumer, place),
                     "<=" => model.confirmed_through(consumer, place),
                     _ => {
@@ -76,7 +76,7 @@ fn played(rules: Rules, events: &str) -> String {
             }
         }
     }
-    match model.check_whole(&audit) {
+    match model.check_complete(&audit) {
         Err(broken) => broken.what,
         Ok(()) => match model.unfinished()[..] {
             [] => "fine".to_owned(),
@@ -85,14 +85,14 @@ fn played(rules: Rules, events: &str) -> String {
     }
 }
 
-fn at(entry: usize) -> Place {
-    Place { partition: 0, ledger: 5, entry: entry as i64, index: 0 }
+fn at(entry: usize) -> MessagePosition {
+    MessagePosition { partition: 0, ledger: 5, entry: entry as i64, index: 0 }
 }
 
 /// Checks that the result of `events` contains `expected`.
 fn check(rules: Rules, events: &str, expected: &str) {
-    let said = played(rules, events);
-    assert!(said.contains(expected), "{events}: expected `{expected}`, got `{said}`");
+    let result = played(rules, events);
+    assert!(result.contains(expected), "{events}: expected `{expected}`, got `{result}`");
 }
 
 const EXCLUSIVE: Rules = Rules { order: Order::Partitions, one_holder: false };
@@ -100,7 +100,7 @@ const SHARED: Rules = Rules { order: Order::Nothing, one_holder: true };
 const KEY_SHARED: Rules = Rules { order: Order::Keys, one_holder: true };
 
 #[test]
-fn whatever_has_a_receipt_comes() {
+fn every_stored_message_is_delivered() {
     check(SHARED, "s s +A A? A0 A0! A1 A1!", "fine");
     check(SHARED, "s s +A A? A0 A0!", "message 1, stored at 5:1:0:0, never came");
     check(SHARED, "s s +A A? A0 A1 A1!", "open: [0]");
@@ -111,7 +111,7 @@ fn whatever_has_a_receipt_comes() {
 }
 
 #[test]
-fn what_is_acknowledged_with_a_receipt_does_not_come_again() {
+fn a_confirmed_acknowledgement_prevents_redelivery() {
     let again = "message 0 came again after the receipt";
     check(SHARED, "s +A A? A0 A0! A0= A? A0", again);
     check(SHARED, "s +A A? A0 A0! A0= -A +B B0", again);
@@ -156,7 +156,7 @@ fn keys_are_in_order_and_at_one_consumer() {
 }
 
 #[test]
-fn what_lay_in_a_queue_during_a_move_takes_nothing_from_who_has_it_now() {
+fn a_message_buffered_during_an_unload_does_not_replace_the_current_holder() {
     check(KEY_SHARED, "sx sx +A +B A? * . B? B0 A0 B1 B0! B1!", "fine");
     check(KEY_SHARED, "sx sx +A +B A? * . B? A0 B1", "message 1 of key x before message 0");
     check(SHARED, "s +A +B +C A? * . B? C? B0 A0 C0", "which 66 still has");
@@ -169,23 +169,23 @@ fn an_acknowledgement_from_before_a_crash_may_free_a_key_whose_message_is_on_its
 }
 
 #[test]
-fn a_refusal_of_what_was_taken_back_may_hit_its_next_copy() {
+fn a_nack_of_a_taken_back_message_may_affect_its_next_copy() {
     check(SHARED, "s +A +B A? B? A0 A0~ B0 A0", "which 66 still has");
     check(SHARED, "s +A +B A? B? A0 A0~ A0~ B0 A0 B0!", "fine");
     check(SHARED, "s +A +B A? A0 * . A0~ A? B? B0 A0 B0!", "fine");
 }
 
 #[test]
-fn nothing_is_given_to_two() {
+fn no_message_is_held_by_two_consumers() {
     check(SHARED, "s +A +B A? B? A0 B0", "which 65 still has");
     check(SHARED, "s +A +B A? B? A0 A0~ B0 B0!", "fine");
     check(SHARED, "s +A +B A? B? A0 * B0 . B0!", "fine");
 }
 
 #[test]
-fn the_rest_of_a_refused_batch_is_handed_out_although_somebody_else_has_it() {
+fn the_rest_of_a_nacked_batch_is_delivered_although_another_consumer_has_it() {
     let (a, b) = (1, 2);
-    let entry = |index| Place { index, ..at(0) };
+    let entry = |index| MessagePosition { index, ..at(0) };
     let hand_out = |again: i32| {
         let mut model = Model::new(SHARED);
         for index in 0..3 {
@@ -198,7 +198,7 @@ fn the_rest_of_a_refused_batch_is_handed_out_although_somebody_else_has_it() {
         }
         model.delivered(a, 0, entry(0)).unwrap();
         model.delivered(a, 1, entry(1)).unwrap();
-        model.refused(a, entry(1));
+        model.nacked(a, entry(1));
         (0..3).for_each(|index| model.delivered(b, index as usize, entry(index)).unwrap());
         model.delivered(a, again as usize, entry(again)).map_err(|broken| broken.what)
     };

@@ -11,18 +11,18 @@ use tokio::sync::Mutex as Turns;
 use tokio::time::sleep;
 
 use super::case::{Case, Kind, stream};
-use super::consumer::{Leaving, Member};
-use super::model::Broken;
-use super::server::{End, Server};
+use super::consumer::{ConsumerHandle, Leaving};
+use super::model::Violation;
+use super::server::{Server, Termination};
 use super::topic::{self, Subscription, Topic};
 use crate::bench::now;
 use crate::run::{Failed, failed};
 
 /// The duration of the phase of random actions and restarts.
-const UNREST: Duration = Duration::from_secs(5);
+const CHAOS_DURATION: Duration = Duration::from_secs(5);
 
 /// How long without a delivery counts as a stall. It is longer than any retry delay of the client or the server.
-const SILENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The counters for the progress line.
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub(crate) struct Figures {
 /// # Errors
 /// An error if a guarantee was violated or the server failed an operation.
 pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Result<Figures, Failed> {
-    server.end(End::Stop).await?;
+    server.end(Termination::Stop).await?;
     server.configure(vec![
         format!("acknowledgmentAtBatchIndexLevelEnabled={}", Case::has_batch_index(seed)),
         // Small ledgers, so that some are closed and deleted between the restarts.
@@ -62,30 +62,30 @@ pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Resu
 
     let mut figures = Figures { schedules: topics.len(), ..Default::default() };
     let mut random = stream(seed, 0, 0);
-    let calm_at = now() + UNREST;
+    let calm_at = now() + CHAOS_DURATION;
     while now() < calm_at && topics.iter().all(|topic| topic.check().is_ok()) {
         sleep(Duration::from_millis(random.random_range(300..2500))).await;
-        let end = if random.random_range(0..3) == 0 { End::Stop } else { End::Kill };
+        let end = if random.random_range(0..3) == 0 { Termination::Stop } else { Termination::Kill };
         restart(server, &topics, &turns, end).await?;
-        *(if end == End::Kill { &mut figures.kills } else { &mut figures.stops }) += 1;
+        *(if end == Termination::Kill { &mut figures.kills } else { &mut figures.stops }) += 1;
     }
-    topics.iter().for_each(|topic| topic.calm_down());
+    topics.iter().for_each(|topic| topic.start_draining());
     let mut ends = Vec::new();
     for play in plays {
         ends.push(play.await.map_err(failed)?);
     }
     topics.iter().try_for_each(|topic| topic.check())?;
-    let ends = ends.into_iter().collect::<Result<Vec<Cast>, Failed>>()?;
+    let ends = ends.into_iter().collect::<Result<Vec<TopicClients>, Failed>>()?;
 
     // The guarantees must also hold after one more crash.
-    restart(server, &topics, &turns, End::Kill).await?;
+    restart(server, &topics, &turns, Termination::Kill).await?;
     for (topic, cast) in topics.iter().zip(ends) {
         finish(topic, cast).await?;
-        let [messages, deliveries, confirmed] = topic.with(Subscription::Tried, |model| model.figures());
+        let [messages, deliveries, confirmed] = topic.with(Subscription::UnderTest, |model| model.figures());
         figures += Figures { messages, deliveries, confirmed, ..Default::default() };
     }
     client.close().await;
-    match server.complaints()[..] {
+    match server.logged_errors()[..] {
         [] => Ok(figures),
         ref lines => Err(Failed(format!("the server logged errors:\n{}", lines.join("\n")))),
     }
@@ -96,52 +96,57 @@ fn client_of(address: &str) -> Result<Client, Failed> {
     Ok(Client::new(url, ClientOptions { longest_backoff: Duration::from_millis(400), ..Default::default() }))
 }
 
-async fn restart(server: &mut Server, topics: &[Arc<Topic>], turns: &Turns<()>, end: End) -> Result<(), Failed> {
+async fn restart(
+    server: &mut Server,
+    topics: &[Arc<Topic>],
+    turns: &Turns<()>,
+    end: Termination,
+) -> Result<(), Failed> {
     let _turn = turns.lock().await;
-    let why = if end == End::Kill { "the server is killed" } else { "the server is stopped" };
+    let why = if end == Termination::Kill { "the server is killed" } else { "the server is stopped" };
     for topic in topics {
-        topic.doubts(why);
+        topic.begin_takeback(why);
     }
     server.end(end).await?;
     for topic in topics {
-        topic.hear_out().await;
+        topic.wait_for_in_flight().await;
         topic.ended();
     }
     server.start().await
 }
 
 /// The producers and consumers of one topic.
-struct Cast {
+struct TopicClients {
     producers: Vec<Producer>,
-    audit: Member,
-    members: Vec<Member>,
+    audit: ConsumerHandle,
+    members: Vec<ConsumerHandle>,
     /// The number of consumers created so far.
     joined: u32,
     address: String,
 }
 
 /// Starts the first consumers and then the producers, so that both subscriptions exist before the first message.
-async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result<Cast, Failed> {
-    let audit = Member::join(topic.clone(), Subscription::Audit, 1, None);
-    let members = vec![Member::join(topic.clone(), Subscription::Tried, 2, None)];
+async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result<TopicClients, Failed> {
+    let audit = ConsumerHandle::join(topic.clone(), Subscription::Audit, 1, None);
+    let members = vec![ConsumerHandle::join(topic.clone(), Subscription::UnderTest, 2, None)];
     while !topic.has_subscriptions().await {
         topic.check()?;
         sleep(Duration::from_millis(10)).await;
     }
-    Ok(Cast { producers: topic::producers(topic, client).await?, audit, members, joined: 2, address })
+    Ok(TopicClients { producers: topic::producers(topic, client).await?, audit, members, joined: 2, address })
 }
 
 /// Runs the random actions on one topic. Returns once the final phase has started and all messages are acknowledged.
-async fn play_topic(topic: Arc<Topic>, mut cast: Cast) -> Result<Cast, Failed> {
+async fn play_topic(topic: Arc<Topic>, mut cast: TopicClients) -> Result<TopicClients, Failed> {
     let mut random = topic.case.stream(1);
     let sending = tokio::spawn(topic::send(topic.clone(), std::mem::take(&mut cast.producers)));
-    while !topic.is_calm() && topic.check().is_ok() {
+    while !topic.is_draining() && topic.check().is_ok() {
         sleep(Duration::from_millis(random.random_range(5..400))).await;
-        let place = random.random_range(0..cast.members.len().max(1));
-        let how = if random.random_range(0..2) == 0 { Leaving::Closing } else { Leaving::Vanishing };
+        let member_index = random.random_range(0..cast.members.len().max(1));
+        let how = if random.random_range(0..2) == 0 { Leaving::Closing } else { Leaving::Disconnecting };
         match random.random_range(0..10) {
             0 => topic.unload().await,
-            1..5 if !cast.members.is_empty() => cast.members.swap_remove(place).leave(how).await,
+            1..5 if !cast.members.is_empty() => cast.members.swap_remove(member_index).leave(how).await,
             _ if cast.members.len() < topic.case.most_consumers() => {
                 cast.join(&topic, random.random_range(0..2) == 0)?
             }
@@ -156,12 +161,12 @@ async fn play_topic(topic: Arc<Topic>, mut cast: Cast) -> Result<Cast, Failed> {
     Ok(cast)
 }
 
-impl Cast {
+impl TopicClients {
     /// Adds a consumer. If `own` is set, it gets its own connection.
     fn join(&mut self, topic: &Arc<Topic>, own: bool) -> Result<(), Failed> {
         self.joined += 1;
         let own = own.then(|| client_of(&self.address)).transpose()?;
-        self.members.push(Member::join(topic.clone(), Subscription::Tried, self.joined, own));
+        self.members.push(ConsumerHandle::join(topic.clone(), Subscription::UnderTest, self.joined, own));
         Ok(())
     }
 }
@@ -182,13 +187,13 @@ async fn drain(topic: &Topic) {
         let deliveries = Subscription::ALL.map(|subscription| topic.with(subscription, |model| model.figures()[1]));
         if deliveries != last.1 {
             last = (now(), deliveries);
-        } else if now() - last.0 > SILENCE {
+        } else if now() - last.0 > STALL_TIMEOUT {
             let stats = topic.stats(*subscription).await.unwrap_or_default();
             let what = format!(
                 "delivery has stalled, but messages {unfinished:?} are unacknowledged and the backlog is {backlog:?}: {stats}"
             );
             let messages = unfinished.iter().take(1).copied().collect();
-            topic.broke(*subscription, &Broken { what, messages });
+            topic.report_violation(*subscription, &Violation { what, messages });
         }
         sleep(Duration::from_millis(20)).await;
     }
@@ -196,7 +201,7 @@ async fn drain(topic: &Topic) {
 
 /// Sends one more message per partition, to check that the restarted server delivers new messages and redelivers none
 /// whose acknowledgement was confirmed.
-async fn finish(topic: &Topic, Cast { producers, audit, members, .. }: Cast) -> Result<(), Failed> {
+async fn finish(topic: &Topic, TopicClients { producers, audit, members, .. }: TopicClients) -> Result<(), Failed> {
     for partition in 0..topic.case.partitions {
         topic::send_one(topic, &producers, partition, None, 0).await?;
     }
@@ -208,10 +213,10 @@ async fn finish(topic: &Topic, Cast { producers, audit, members, .. }: Cast) -> 
         producer.close().await;
     }
     for (subscription, other) in
-        [(Subscription::Tried, Subscription::Audit), (Subscription::Audit, Subscription::Tried)]
+        [(Subscription::UnderTest, Subscription::Audit), (Subscription::Audit, Subscription::UnderTest)]
     {
-        if let Err(broken) = topic.check_whole(subscription, other) {
-            topic.broke(subscription, &broken);
+        if let Err(broken) = topic.check_complete(subscription, other) {
+            topic.report_violation(subscription, &broken);
         }
     }
     topic.delete().await;

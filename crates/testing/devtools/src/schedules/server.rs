@@ -24,7 +24,7 @@ pub(crate) struct Server {
 
 /// The way in which the server is terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Termination {
     Kill,
     Stop,
 }
@@ -97,16 +97,16 @@ impl Server {
 
     /// Terminates the server and waits for it to exit. After [`Termination::Stop`], the exit status must indicate
     /// success.
-    pub(crate) async fn end(&mut self, end: End) -> Result<(), Failed> {
+    pub(crate) async fn end(&mut self, end: Termination) -> Result<(), Failed> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         match end {
             // An error means that the process has already exited, which its status reports.
-            End::Kill => drop(child.kill()),
-            End::Stop => run::command("kill", &["-TERM", &child.id().to_string()], &[])?,
+            Termination::Kill => drop(child.kill()),
+            Termination::Stop => run::command("kill", &["-TERM", &child.id().to_string()], &[])?,
         }
         for _ in 0..12_000 {
             match child.try_wait() {
-                Ok(Some(status)) if end == End::Stop && !status.success() => {
+                Ok(Some(status)) if end == Termination::Stop && !status.success() => {
                     return Err(Failed(format!("the server did not stop cleanly: {status}")));
                 }
                 Ok(Some(_)) => return Ok(()),
@@ -119,7 +119,7 @@ impl Server {
     }
 
     /// Returns the first few panics and errors in the server's log. No schedule justifies any.
-    pub(crate) fn complaints(&self) -> Vec<String> {
+    pub(crate) fn logged_errors(&self) -> Vec<String> {
         let log = fs::read(self.log_path()).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let is_bad = |line: &&str| line.contains("panicked") || line.contains(" ERROR ");

@@ -12,7 +12,7 @@ use tokio::sync::Mutex as Turns;
 use tokio::time::{sleep, timeout};
 
 use super::case::{BATCH_DELAY, Case};
-use super::model::{Broken, Model, Number, Order, Place, Rules};
+use super::model::{MessageNumber, MessagePosition, Model, Order, Rules, Violation};
 use super::server::{Rest, Server};
 use crate::bench::{locked, now};
 use crate::run::{Failed, failed};
@@ -21,12 +21,12 @@ use crate::run::{Failed, failed};
 /// reads every message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subscription {
-    Tried,
+    UnderTest,
     Audit,
 }
 
 impl Subscription {
-    pub(crate) const ALL: [Self; 2] = [Self::Tried, Self::Audit];
+    pub(crate) const ALL: [Self; 2] = [Self::UnderTest, Self::Audit];
 
     pub(crate) fn name(self) -> &'static str {
         ["tried", "audit"][self as usize]
@@ -41,12 +41,12 @@ pub(crate) struct Topic {
     /// The clients, by the connection id that the models use.
     clients: std::sync::Mutex<BTreeMap<u32, Client>>,
     models: [std::sync::Mutex<Model>; 2],
-    broken: std::sync::Mutex<Option<String>>,
+    failure: std::sync::Mutex<Option<String>>,
     began: Instant,
     /// Whether the final phase has started, in which consumers receive and acknowledge everything.
-    calm: AtomicBool,
+    draining: AtomicBool,
     /// Held by the task that makes the server take messages back, until all messages sent before have arrived.
-    pub(crate) turns: Arc<Turns<()>>,
+    pub(crate) takeback_lock: Arc<Turns<()>>,
 }
 
 /// The id of the connection that most consumers share.
@@ -58,7 +58,7 @@ impl Topic {
         case: Case,
         client: &Client,
         server: &Server,
-        turns: Arc<Turns<()>>,
+        takeback_lock: Arc<Turns<()>>,
     ) -> Result<Arc<Self>, Failed> {
         let audit = Rules { order: Order::Partitions, one_holder: false };
         let model = |rules| std::sync::Mutex::new(Model::new(rules));
@@ -69,10 +69,10 @@ impl Topic {
             folder: server.folder().to_owned(),
             clients: std::sync::Mutex::new(BTreeMap::from([(SHARED, client.clone())])),
             models: [model(case.rules()), model(audit)],
-            broken: std::sync::Mutex::default(),
+            failure: std::sync::Mutex::default(),
             began: now(),
-            calm: AtomicBool::new(false),
-            turns,
+            draining: AtomicBool::new(false),
+            takeback_lock,
         };
         if case.partitions > 1 {
             let answer = rest.call("PUT", &topic.path("/partitions"), &case.partitions.to_string()).await;
@@ -98,7 +98,7 @@ impl Topic {
     }
 
     /// Records a violation and writes the subscription's history to a file. Only the first failure is reported.
-    pub(crate) fn broke(&self, subscription: Subscription, broken: &Broken) {
+    pub(crate) fn report_violation(&self, subscription: Subscription, broken: &Violation) {
         let (history, whole) =
             self.with(subscription, |model| (model.history.of(&broken.messages), model.history.whole()));
         let file = self.folder.join(format!("{}-{}.history", self.case.topic(), subscription.name()));
@@ -108,19 +108,19 @@ impl Topic {
     }
 
     pub(crate) fn fails(&self, why: &str) {
-        locked(&self.broken).get_or_insert_with(|| format!("{}: {why}", self.case));
+        locked(&self.failure).get_or_insert_with(|| format!("{}: {why}", self.case));
     }
 
     pub(crate) fn check(&self) -> Result<(), Failed> {
-        locked(&self.broken).clone().map_or(Ok(()), |why| Err(Failed(why)))
+        locked(&self.failure).clone().map_or(Ok(()), |why| Err(Failed(why)))
     }
 
-    pub(crate) fn is_calm(&self) -> bool {
-        self.calm.load(Ordering::Relaxed)
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn calm_down(&self) {
-        self.calm.store(true, Ordering::Relaxed);
+    pub(crate) fn start_draining(&self) {
+        self.draining.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn add_client(&self, connection: u32, client: &Client) {
@@ -136,7 +136,7 @@ impl Topic {
     }
 
     /// Waits until everything that the server has sent so far has arrived. This also works if the server has exited.
-    pub(crate) async fn hear_out(&self) {
+    pub(crate) async fn wait_for_in_flight(&self) {
         let clients: Vec<Client> = locked(&self.clients).values().cloned().collect();
         for client in clients {
             // A response may overtake messages that wait to be written, but those are written before the following
@@ -148,9 +148,9 @@ impl Topic {
         }
     }
 
-    pub(crate) fn doubts(&self, why: &'static str) -> [u64; 2] {
+    pub(crate) fn begin_takeback(&self, why: &'static str) -> [u64; 2] {
         let began = Subscription::ALL.map(|subscription| self.with(subscription, |model| model.now()));
-        self.with_both(|model| model.doubts(None, why));
+        self.with_both(|model| model.begin_takeback(None, why));
         began
     }
 
@@ -160,14 +160,14 @@ impl Topic {
 
     /// Unloads the topic, which makes the server close and reopen it.
     pub(crate) async fn unload(&self) {
-        let _turn = self.turns.lock().await;
-        let began = self.doubts("the topic is unloaded");
+        let _turn = self.takeback_lock.lock().await;
+        let began = self.begin_takeback("the topic is unloaded");
         let answer = self.rest.call("PUT", &self.path("/unload"), "").await;
-        self.hear_out().await;
+        self.wait_for_in_flight().await;
         let is_done = matches!(answer, Ok((204, _)));
         for (subscription, began) in Subscription::ALL.into_iter().zip(began) {
             // If the unload is not known to have succeeded, consumers may still hold their messages.
-            self.with(subscription, |model| model.settled(None, if is_done { began } else { 0 }));
+            self.with(subscription, |model| model.finish_takeback(None, if is_done { began } else { 0 }));
         }
         if !is_done {
             self.fails(&format!("cannot unload the topic: {answer:?}"));
@@ -212,9 +212,9 @@ impl Topic {
     }
 
     /// The final check: `subscription` must have received every message that `other` received.
-    pub(crate) fn check_whole(&self, subscription: Subscription, other: Subscription) -> Result<(), Broken> {
+    pub(crate) fn check_complete(&self, subscription: Subscription, other: Subscription) -> Result<(), Violation> {
         let other = locked(&self.models[other as usize]);
-        self.with(subscription, |model| model.check_whole(&other))
+        self.with(subscription, |model| model.check_complete(&other))
     }
 }
 
@@ -223,7 +223,7 @@ pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec
     let case = topic.case;
     let mut producers = Vec::new();
     for partition in 0..case.partitions {
-        let told = topic.clone();
+        let receipt_topic = topic.clone();
         let options = ProducerOptions {
             batching: case.batched.then_some(Batching {
                 max_messages: 10,
@@ -231,7 +231,7 @@ pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec
                 ..Default::default()
             }),
             send_timeout: None,
-            on_receipt: Some(Arc::new(move |receipt: &Receipt| told.stored(partition, receipt))),
+            on_receipt: Some(Arc::new(move |receipt: &Receipt| receipt_topic.stored(partition, receipt))),
             ..Default::default()
         };
         let suffix = if case.partitions > 1 { format!("-partition-{partition}") } else { String::new() };
@@ -244,7 +244,7 @@ pub(crate) async fn producers(topic: &Arc<Topic>, client: &Client) -> Result<Vec
 /// Sends messages until the final phase starts, and then waits for all receipts.
 pub(crate) async fn send(topic: Arc<Topic>, producers: Vec<Producer>) -> Result<Vec<Producer>, Failed> {
     let mut random = topic.case.stream(0);
-    while !topic.is_calm() && topic.check().is_ok() {
+    while !topic.is_draining() && topic.check().is_ok() {
         burst(&topic, &producers, &mut random).await?;
         sleep(Duration::from_millis(random.random_range(0..30))).await;
     }
@@ -289,8 +289,8 @@ impl Topic {
         match &receipt.outcome {
             Ok(id) => {
                 for ((number, _), index) in receipt.tags.iter().zip(0..) {
-                    let place = Place { partition, ledger: id.ledger_id, entry: id.entry_id, index };
-                    self.with_both(|model| model.stored(*number as Number, place));
+                    let place = MessagePosition { partition, ledger: id.ledger_id, entry: id.entry_id, index };
+                    self.with_both(|model| model.stored(*number as MessageNumber, place));
                 }
             }
             Err(error) => self.fails(&format!("message {:?} was not stored: {error}", receipt.tags)),

@@ -9,12 +9,12 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use super::agenda::Moment;
+use super::context::SimContext;
+use super::event_queue::SimTime;
+use super::injected_bug::{BuggyAccess, InjectedBug};
 use super::network::{Access, Network, Route};
 use super::plan::Plan;
-use super::planted::{Misled, Planted};
-use super::repairs::Ways;
-use super::scene::Scene;
+use super::repairs::BookieConnections;
 use super::store::Store;
 use crate::streams::stream;
 
@@ -28,7 +28,7 @@ pub(super) struct Client {
     /// The BookKeeper client for recoveries, which may have an injected bug.
     pub(super) recovering: Arc<Ledgers>,
     /// The process is paused until this time.
-    pub(super) stopped_until: Moment,
+    pub(super) stopped_until: SimTime,
     pub(super) is_alive: bool,
     rng: StdRng,
 }
@@ -37,18 +37,19 @@ impl Client {
     /// Starts a process for client `number`. `incarnation` is the number of its earlier processes.
     pub(super) fn start(
         plan: &Plan,
-        (number, life): (usize, u32),
-        scene: &Scene,
+        (number, incarnation): (usize, u32),
+        sim: &SimContext,
         network: &Network,
         session: MemoryStore,
     ) -> Client {
-        let mut rng = StdRng::seed_from_u64(stream(plan.seed, ("client", number, life)).random());
-        let store = Arc::new(Store::new(plan, (number, life), scene.clone(), session));
+        let mut rng = StdRng::seed_from_u64(stream(plan.seed, ("client", number, incarnation)).random());
+        let store = Arc::new(Store::new(plan, (number, incarnation), sim.clone(), session));
         let one = Quorums::new(1, 1, 1).expect("1/1/1 are valid quorums");
         let (network, bookies) = (network.clone(), plan.bookies);
         let all: Vec<usize> = (0..bookies).collect();
-        let ledgers = |planted, rng: &mut StdRng| ledgers(&store, &network, number, &all, (one, planted), rng);
-        let recoveries = plan.planted.filter(|planted| planted.misleads_recoveries());
+        let ledgers =
+            |injected_bug, rng: &mut StdRng| ledgers(&store, &network, number, &all, (one, injected_bug), rng);
+        let recoveries = plan.injected_bug.filter(|injected_bug| injected_bug.affects_recovery());
         let (reading, recovering) = (ledgers(None, &mut rng), ledgers(recoveries, &mut rng));
         Client {
             number,
@@ -57,24 +58,24 @@ impl Client {
             bookies,
             ledgers: reading,
             recovering,
-            stopped_until: Moment::ZERO,
+            stopped_until: SimTime::ZERO,
             is_alive: true,
             rng,
         }
     }
 
     /// Returns connections to all bookies, and a random generator to choose among them, for auto-recovery.
-    pub(super) fn ways(&mut self) -> (Ways, StdRng) {
-        let all = (0..self.bookies).map(|bookie| (bookie_id(bookie), way(&self.network, self.number, bookie)));
-        (Ways(all.collect()), StdRng::seed_from_u64(self.rng.random()))
+    pub(super) fn bookie_connections(&mut self) -> (BookieConnections, StdRng) {
+        let all = (0..self.bookies).map(|bookie| (bookie_id(bookie), connect(&self.network, self.number, bookie)));
+        (BookieConnections(all.collect()), StdRng::seed_from_u64(self.rng.random()))
     }
 
     /// Returns a BookKeeper client that creates ledgers with these quorums on random bookies. `injected_bug` affects
     /// its recoveries.
-    pub(super) fn ledgers_with(&mut self, quorums: Quorums, planted: Option<Planted>) -> Arc<Ledgers> {
+    pub(super) fn ledgers_with(&mut self, quorums: Quorums, injected_bug: Option<InjectedBug>) -> Arc<Ledgers> {
         let mut order: Vec<usize> = (0..self.bookies).collect();
         order.shuffle(&mut self.rng);
-        ledgers(&self.store, &self.network, self.number, &order, (quorums, planted), &mut self.rng)
+        ledgers(&self.store, &self.network, self.number, &order, (quorums, injected_bug), &mut self.rng)
     }
 }
 
@@ -82,7 +83,7 @@ pub(super) fn bookie_id(number: usize) -> BookieId {
     BookieId(format!("bookie-{number}:3181"))
 }
 
-fn way(network: &Network, client: usize, bookie: usize) -> Arc<dyn BookieAccess> {
+fn connect(network: &Network, client: usize, bookie: usize) -> Arc<dyn BookieAccess> {
     Arc::new(Access { network: network.clone(), route: Route { client, bookie } })
 }
 
@@ -91,17 +92,17 @@ fn ledgers(
     network: &Network,
     client: usize,
     order: &[usize],
-    (quorums, planted): (Quorums, Option<Planted>),
+    (quorums, injected_bug): (Quorums, Option<InjectedBug>),
     rng: &mut StdRng,
 ) -> Arc<Ledgers> {
-    let way = |bookie: usize| -> Arc<dyn BookieAccess> {
-        let access = way(network, client, bookie);
-        match planted {
-            Some(planted) => Arc::new(Misled::new(access, planted)),
+    let access_to = |bookie: usize| -> Arc<dyn BookieAccess> {
+        let access = connect(network, client, bookie);
+        match injected_bug {
+            Some(planted) => Arc::new(BuggyAccess::new(access, planted)),
             None => access,
         }
     };
-    let bookies = order.iter().map(|bookie| (bookie_id(*bookie), way(*bookie))).collect();
+    let bookies = order.iter().map(|bookie| (bookie_id(*bookie), access_to(*bookie))).collect();
     // Only some of the clients delay ensemble changes, so that both modes are tested.
     let config =
         LedgersConfig { quorums, delays_ensemble_changes: order[0].is_multiple_of(2), ..LedgersConfig::default() };

@@ -6,9 +6,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
+use super::conditions::NetworkConditions;
 use super::machine::Crash;
 use super::plan::{Cut, Fault, Plan, PlannedFault, QuorumSizes, Step, Work};
-use super::weather::Weather;
 use crate::streams::stream;
 
 /// Length of the period in which steps and faults begin.
@@ -22,12 +22,12 @@ impl Plan {
     pub fn draw(seed: u64) -> Plan {
         let mut shape = stream(seed, "shape");
         let (clients, bookies) = (shape.random_range(2..=4), shape.random_range(3..=6));
-        let weather = Weather {
+        let conditions = NetworkConditions {
             delay_us: *[200, 1_000, 5_000].choose(&mut shape).expect("a choice"),
             stragglers: *[0.0, 0.1, 0.5].choose(&mut shape).expect("a choice"),
             breaks: *[0.0, 0.03, 0.15].choose(&mut shape).expect("a choice"),
             metadata_failures: *[0.0, 0.2, 0.6].choose(&mut shape).expect("a choice"),
-            patience: Duration::from_millis(*[30, 100, 400].choose(&mut shape).expect("a choice")),
+            timeout: Duration::from_millis(*[30, 100, 400].choose(&mut shape).expect("a choice")),
         };
         let moments: Vec<Duration> = (0..shape.random_range(1..=3)).map(|_| ms(300..SPAN_MS, &mut shape)).collect();
         // If a bookie is lost permanently, each entry must be on at least two bookies, and a replacement bookie must
@@ -43,7 +43,7 @@ impl Plan {
             let fault = Fault::Crash { bookie: shape.random_range(0..bookies), crash: Crash::ForEver };
             faults.push(PlannedFault { at: near(&moments, &mut shape), lasts: Duration::ZERO, fault });
         }
-        Plan { seed, clients, bookies, weather, steps, faults, planted: None }
+        Plan { seed, clients, bookies, conditions, steps, faults, injected_bug: None }
     }
 }
 

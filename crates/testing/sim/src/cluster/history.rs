@@ -6,24 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bookkeeper_proto::LedgerId;
-use ledger::{Ledgers, NewLedger, Succession, WriterEvent};
+use ledger::{EnsembleChangeOutcome, Ledgers, NewLedger, WriterEvent};
 use metadata::MemoryStore;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::agenda::{Event, Moment};
 use super::client::Client;
+use super::context::SimContext;
+use super::event_queue::{Event, SimTime};
 use super::machine::{Crash, Machine};
+use super::model::Model;
 use super::network::{Direction, Network};
 use super::plan::{Plan, Work};
-use super::promises::Promises;
-use super::scene::Scene;
 use super::store::LATEST_WRITE;
 use super::tasks::Tasks;
-use super::writing::{Post, Writing};
-use crate::broken::Broken;
+use super::writer_driver::{ResponseQueue, WriterDriver};
 use crate::executor;
 use crate::harness::{Counts, Record, quietly};
+use crate::invariant::InvariantError;
 use crate::streams::stream;
 
 mod checks;
@@ -39,37 +39,37 @@ pub struct Outcome {
 }
 
 /// Runs a plan to its end or to the first violated invariant. With `keep_log`, the event log is returned too.
-pub fn play(plan: &Plan, story: bool) -> (Result<Outcome, Broken>, Vec<String>) {
-    play_on(Promises::default(), story, |scene| History::new(plan, scene).live())
+pub fn play(plan: &Plan, keep_log: bool) -> (Result<Outcome, InvariantError>, Vec<String>) {
+    play_on(Model::default(), keep_log, |sim| History::new(plan, sim).run())
 }
 
 /// Creates the shared context of a history and calls `run`, which runs the history and returns its trace hash.
 pub(super) fn play_on(
-    promises: Promises,
-    story: bool,
-    live: impl FnOnce(&Scene) -> Result<u64, Broken>,
-) -> (Result<Outcome, Broken>, Vec<String>) {
-    let scene = Scene::new(if story { Record::telling() } else { Record::default() }, promises);
-    let played = quietly(|| live(&scene));
+    model: Model,
+    keep_log: bool,
+    run: impl FnOnce(&SimContext) -> Result<u64, InvariantError>,
+) -> (Result<Outcome, InvariantError>, Vec<String>) {
+    let sim = SimContext::new(if keep_log { Record::with_log() } else { Record::default() }, model);
+    let played = quietly(|| run(&sim));
     // Scheduled events hold references to the context, so clear them to break the cycle.
-    scene.agenda.clear();
-    let (counts, story) = scene.take_record().into_parts();
-    (played.map(|trace| Outcome { counts, trace }), story)
+    sim.events.clear();
+    let (counts, log) = sim.take_record().into_parts();
+    (played.map(|trace| Outcome { counts, trace }), log)
 }
 
 struct History<'a> {
     plan: &'a Plan,
-    scene: Scene,
+    sim: SimContext,
     network: Network,
     machines: Vec<Machine>,
     clients: Vec<Client>,
-    lives: Vec<u32>,
+    incarnations: Vec<u32>,
     /// Keeps alive the in-memory metadata tree that the clients' sessions share.
     root: Arc<MemoryStore>,
-    tasks: Tasks<Ended>,
-    post: Post,
+    tasks: Tasks<TaskOutput>,
+    responses: ResponseQueue,
     /// The active writers, by their ledgers' numbers in the plan.
-    writings: BTreeMap<usize, Writing>,
+    writers: BTreeMap<usize, WriterDriver>,
     /// The ledgers that were created, by their numbers in the plan.
     created: BTreeMap<usize, LedgerId>,
     /// Whether auto-recovery has processed all ledgers, with no fault since.
@@ -79,16 +79,16 @@ struct History<'a> {
 }
 
 /// The output of a client's task.
-enum Ended {
+enum TaskOutput {
     Created {
         number: usize,
         client: usize,
         ledgers: Arc<Ledgers>,
         new: Box<NewLedger>,
     },
-    Succession {
+    EnsembleChanged {
         number: usize,
-        succession: Succession,
+        succession: EnsembleChangeOutcome,
     },
     /// It is time to look for replacement bookies again.
     Retry {
@@ -98,25 +98,25 @@ enum Ended {
 }
 
 /// Time within which all clients must finish once all faults are healed.
-const PATIENCE: Duration = Duration::from_secs(600);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl<'a> History<'a> {
-    fn new(plan: &'a Plan, scene: &Scene) -> History<'a> {
+    fn new(plan: &'a Plan, sim: &SimContext) -> History<'a> {
         let root = Arc::new(MemoryStore::new());
-        let network = Network::new(plan.seed, scene.clone(), plan.weather, plan.clients, plan.bookies);
-        let machine = |number| Machine::new(plan, number, scene.clone(), network.clone(), root.clone());
-        let client = |number| Client::start(plan, (number, 0), scene, &network, root.connect());
+        let network = Network::new(plan.seed, sim.clone(), plan.conditions, plan.clients, plan.bookies);
+        let machine = |number| Machine::new(plan, number, sim.clone(), network.clone(), root.clone());
+        let client = |number| Client::start(plan, (number, 0), sim, &network, root.connect());
         History {
             machines: (0..plan.bookies).map(machine).collect(),
             clients: (0..plan.clients).map(client).collect(),
-            lives: vec![0; plan.clients],
+            incarnations: vec![0; plan.clients],
             plan,
-            scene: scene.clone(),
+            sim: sim.clone(),
             network,
             root,
             tasks: Tasks::default(),
-            post: Post::default(),
-            writings: BTreeMap::new(),
+            responses: ResponseQueue::default(),
+            writers: BTreeMap::new(),
             created: BTreeMap::new(),
             is_repaired: false,
             scheduling: stream(plan.seed, "scheduling"),
@@ -125,25 +125,25 @@ impl<'a> History<'a> {
     }
 
     /// Runs the plan, lets all clients finish, cuts the power of all machines, and then reads everything back.
-    fn live(&mut self) -> Result<u64, Broken> {
+    fn run(&mut self) -> Result<u64, InvariantError> {
         executor::run(ledger::initialize(&*self.root, "sim"), 1, || ())
             .expect("a store in memory answers at once")
-            .map_err(|error| Broken(format!("the cluster cannot be initialized: {error}")))?;
+            .map_err(|error| InvariantError(format!("the cluster cannot be initialized: {error}")))?;
         self.start_all()?;
-        for (place, step) in self.plan.steps.iter().enumerate() {
-            self.scene.agenda.at(step.at, Event::Step(place));
+        for (index, step) in self.plan.steps.iter().enumerate() {
+            self.sim.events.at(step.at, Event::Step(index));
         }
-        for (place, fault) in self.plan.faults.iter().enumerate() {
-            self.scene.agenda.at(fault.at, Event::Fault(place));
-            self.scene.agenda.at(fault.at + fault.lasts, Event::FaultEnds(place));
+        for (index, fault) in self.plan.faults.iter().enumerate() {
+            self.sim.events.at(fault.at, Event::Fault(index));
+            self.sim.events.at(fault.at + fault.lasts, Event::FaultEnds(index));
         }
         self.pass_time(self.plan.end())?;
 
-        self.scene.tell(|| "all faults are healed".to_owned());
-        self.network.calm();
-        self.clients.iter().for_each(|client| client.store.calm());
+        self.sim.log(|| "all faults are healed".to_owned());
+        self.network.stop_random_faults();
+        self.clients.iter().for_each(|client| client.store.stop_random_faults());
         // Wait until all delayed requests and late writes have arrived.
-        self.pass_time(self.plan.end() + LATEST_WRITE + self.plan.weather.patience)?;
+        self.pass_time(self.plan.end() + LATEST_WRITE + self.plan.conditions.timeout)?;
         // A lock taken by a write with an unknown outcome is released only when its session ends.
         self.clients.iter().for_each(|client| client.store.renew_session());
         for ledger in self.existing() {
@@ -164,74 +164,74 @@ impl<'a> History<'a> {
         }
         self.existing().into_iter().for_each(|ledger| self.check_ledger(ledger));
 
-        self.scene.tell(|| "all machines lose power".to_owned());
+        self.sim.log(|| "all machines lose power".to_owned());
         self.machines.iter_mut().for_each(|machine| machine.crash(Crash::PowerLoss { after: 0 }));
         self.start_all()?;
         for ledger in self.existing() {
             let reader = self.scheduling.random_range(0..self.clients.len());
-            let errand = self.errand(reader, true);
-            self.spawn(reader, errand.read(ledger));
+            let operation = self.operation(reader, true);
+            self.spawn(reader, operation.read(ledger));
         }
         self.finish()?;
         self.machines.iter().for_each(|machine| machine.disk().trace().hash(&mut self.trace));
         Ok(self.trace.finish())
     }
 
-    fn start_all(&mut self) -> Result<(), Broken> {
+    fn start_all(&mut self) -> Result<(), InvariantError> {
         self.machines.iter_mut().try_for_each(Machine::start)
     }
 
-    fn pass_time(&mut self, until: Moment) -> Result<(), Broken> {
-        while let Some(event) = self.scene.agenda.next(until) {
-            self.happen(event)?;
+    fn pass_time(&mut self, until: SimTime) -> Result<(), InvariantError> {
+        while let Some(event) = self.sim.events.next(until) {
+            self.handle_event(event)?;
         }
         Ok(())
     }
 
     /// Runs until all client tasks have finished.
-    fn finish(&mut self) -> Result<(), Broken> {
-        let latest = self.scene.agenda.now() + PATIENCE;
+    fn finish(&mut self) -> Result<(), InvariantError> {
+        let latest = self.sim.events.now() + CONVERGENCE_TIMEOUT;
         self.settle()?;
         while !self.tasks.is_empty() {
-            let event = self.scene.agenda.next(latest);
-            let event = event.ok_or_else(|| Broken("a client task never finishes".to_owned()))?;
-            self.happen(event)?;
+            let event = self.sim.events.next(latest);
+            let event = event.ok_or_else(|| InvariantError("a client task never finishes".to_owned()))?;
+            self.handle_event(event)?;
         }
         Ok(())
     }
 
     /// Processes one event and all work that it triggers at the same instant.
-    fn happen(&mut self, event: Event) -> Result<(), Broken> {
-        let now = self.scene.agenda.now();
+    fn handle_event(&mut self, event: Event) -> Result<(), InvariantError> {
+        let now = self.sim.events.now();
         if let Some(client) = self.client_of(&event)
             && self.clients[client].stopped_until > now
         {
-            self.scene.agenda.at(self.clients[client].stopped_until, event);
+            self.sim.events.at(self.clients[client].stopped_until, event);
             return Ok(());
         }
         (now, &event).hash(&mut self.trace);
         match event {
-            Event::Step(place) => self.begin(self.plan.steps[place].work),
-            Event::Fault(place) => self.break_something(place),
-            Event::FaultEnds(place) => self.mend(place)?,
+            Event::Step(index) => self.begin(self.plan.steps[index].work),
+            Event::Fault(index) => self.inject_fault(index),
+            Event::FaultEnds(index) => self.heal_fault(index)?,
             Event::Request { route, connection, about, request } => {
                 if !self.network.is_delivered(route, connection) {
                     return Ok(());
                 }
                 if let Some(until) = self.network.held_until(route, Direction::ToBookie) {
-                    self.scene.agenda.at(until, Event::Request { route, connection, about, request });
+                    self.sim.events.at(until, Event::Request { route, connection, about, request });
                     return Ok(());
                 }
-                self.scene.tell(|| format!("bookie {} receives from client {}: {about}", route.bookie, route.client));
+                self.sim.log(|| format!("bookie {} receives from client {}: {about}", route.bookie, route.client));
                 self.machines[route.bookie].receive(route, *request);
             }
             Event::Answer { route, deliver } => match self.network.held_until(route, Direction::ToClient) {
-                Some(until) => self.scene.agenda.at(until, Event::Answer { route, deliver }),
+                Some(until) => self.sim.events.at(until, Event::Answer { route, deliver }),
                 None => deliver(),
             },
-            Event::Deadline(route) => self.network.give_up_late(route),
-            Event::Broken(route) => self.network.notice_break(route),
-            Event::Committed { bookie, life } => self.machines[bookie].committed(life),
+            Event::Deadline(route) => self.network.expire_requests(route),
+            Event::ConnectionBroken(route) => self.network.notice_break(route),
+            Event::Committed { bookie, incarnation } => self.machines[bookie].committed(incarnation),
             // The sleeping task may have been dropped.
             Event::Alarm { wake, .. } => drop(wake.send(())),
             Event::LateWrite(write) => write(),
@@ -242,41 +242,41 @@ impl<'a> History<'a> {
 
     /// Returns the client whose process handles an event.
     fn client_of(&self, event: &Event) -> Option<usize> {
-        let Event::Step(place) = event else { return event.client() };
-        match self.plan.steps[*place].work {
+        let Event::Step(index) = event else { return event.client() };
+        match self.plan.steps[*index].work {
             Work::Create { client, .. }
             | Work::Recover { client, .. }
             | Work::Read { client, .. }
             | Work::Delete { client, .. }
             | Work::Repair { client, .. } => Some(client),
-            Work::Add { ledger, .. } | Work::Close { ledger } => Some(self.writings.get(&ledger)?.client),
+            Work::Add { ledger, .. } | Work::Close { ledger } => Some(self.writers.get(&ledger)?.client),
         }
     }
 
     /// Delivers bookie responses to writers and runs woken tasks until all are idle, then checks the ledgers whose
     /// metadata changed.
-    fn settle(&mut self) -> Result<(), Broken> {
+    fn settle(&mut self) -> Result<(), InvariantError> {
         loop {
-            if let Some((number, done)) = self.post.next() {
-                self.write(number, |writing| writing.answered(done));
+            if let Some((number, done)) = self.responses.next() {
+                self.write(number, |writer| writer.answered(done));
             } else if let Some(ended) = self.tasks.run(&mut self.scheduling) {
                 match ended {
-                    Ended::Created { number, client, ledgers, new } => {
+                    TaskOutput::Created { number, client, ledgers, new } => {
                         self.created.insert(number, new.writer.ledger());
-                        let shared = (self.scene.clone(), &self.post, self.plan.planted);
-                        self.writings.insert(number, Writing::new((client, number), ledgers, *new, shared));
+                        let shared = (self.sim.clone(), &self.responses, self.plan.injected_bug);
+                        self.writers.insert(number, WriterDriver::new((client, number), ledgers, *new, shared));
                     }
-                    Ended::Succession { number, succession } => {
-                        self.write(number, |writing| writing.succeeded(succession));
+                    TaskOutput::EnsembleChanged { number, succession } => {
+                        self.write(number, |writer| writer.on_ensemble_change(succession));
                         self.retry_later(number);
                     }
-                    Ended::Retry { number } => self.write(number, |writing| writing.hear(WriterEvent::Retry)),
-                    Ended::Nothing => {}
+                    TaskOutput::Retry { number } => self.write(number, |writer| writer.on_event(WriterEvent::Retry)),
+                    TaskOutput::Nothing => {}
                 }
             } else {
-                let changed = self.scene.promises(|promises| Ok(promises.take_changed()));
+                let changed = self.sim.with_model(|model| Ok(model.take_changed()));
                 changed.into_iter().for_each(|ledger| self.check_ledger(ledger));
-                return self.scene.broken().map_or(Ok(()), Err);
+                return self.sim.violation().map_or(Ok(()), Err);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bookie::{BookieConfig, BookieCore, Priority};
+use bookie::{BookieConfig, BookieStateMachine, Priority};
 use bookkeeper_proto::{AddDone, AddSink, BookieError, BookieId, EntryId, LedgerId, LedgersRoot};
 use bytes::Bytes;
 use disk::simulated::{Fault, SimDisk};
@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::agenda::{Event, Moment};
 use super::client::bookie_id;
+use super::context::SimContext;
+use super::event_queue::{Event, SimTime};
+use super::injected_bug::InjectedBug;
 use super::network::{Network, Reply, Request, Route};
 use super::plan::Plan;
-use super::planted::Planted;
-use super::scene::Scene;
-use crate::broken::{Broken, promise};
 use crate::executor;
+use crate::invariant::{InvariantError, ensure_invariant};
 use crate::streams::stream;
 
 pub(super) struct Machine {
     number: usize,
     id: BookieId,
-    scene: Scene,
+    sim: SimContext,
     network: Network,
     /// The metadata store in which the bookie registers.
     metadata: Arc<MemoryStore>,
     disk: SimDisk,
     process: Process,
     /// Number of processes started so far. It identifies commits of earlier processes, which are ignored.
-    life: u32,
+    incarnation: u32,
     rng: SmallRng,
     /// The end of a slow-disk fault, and the time that it adds to each commit until then.
-    slow: (Moment, Duration),
+    slow: (SimTime, Duration),
 }
 
 enum Process {
@@ -50,7 +50,7 @@ enum Process {
 }
 
 struct Running {
-    core: BookieCore,
+    core: BookieStateMachine,
     /// The session that keeps the bookie registered.
     _session: MemoryStore,
     waiting: Vec<bookie::Request>,
@@ -74,25 +74,25 @@ impl Machine {
     pub(super) fn new(
         plan: &Plan,
         number: usize,
-        scene: Scene,
+        sim: SimContext,
         network: Network,
         metadata: Arc<MemoryStore>,
     ) -> Machine {
         let mut rng = stream(plan.seed, ("machine", number));
         let disk = SimDisk::new(rng.random());
-        if plan.planted == Some(Planted::AnswersBeforeSync) {
+        if plan.injected_bug == Some(InjectedBug::AnswersBeforeSync) {
             disk.skip_sync(bookie::SYNC_COMMIT);
         }
-        let slow = (Moment::ZERO, Duration::ZERO);
+        let slow = (SimTime::ZERO, Duration::ZERO);
         Machine {
             number,
             id: bookie_id(number),
-            scene,
+            sim,
             network,
             metadata,
             disk,
             process: Process::Killed,
-            life: 0,
+            incarnation: 0,
             rng,
             slow,
         }
@@ -117,20 +117,25 @@ impl Machine {
     }
 
     /// Starts the bookie from the content of its disk, unless it is running or permanently lost.
-    pub(super) fn start(&mut self) -> Result<(), Broken> {
+    pub(super) fn start(&mut self) -> Result<(), InvariantError> {
         if matches!(self.process, Process::Runs(_) | Process::Lost) {
             return Ok(());
         }
         let number = self.number;
-        let opened = BookieCore::open(config(number), Arc::new(self.disk.clone()));
-        let (core, recovered) = opened.map_err(|error| Broken(format!("bookie {number} does not start: {error}")))?;
-        promise!(recovered.damage.is_empty(), "bookie {number} finds corruption after a crash: {:?}", recovered.damage);
-        self.scene.tell(|| format!("bookie {number} starts, {} ledgers", recovered.ledgers));
-        self.life += 1;
+        let opened = BookieStateMachine::open(config(number), Arc::new(self.disk.clone()));
+        let (core, recovered) =
+            opened.map_err(|error| InvariantError(format!("bookie {number} does not start: {error}")))?;
+        ensure_invariant!(
+            recovered.corruption.is_empty(),
+            "bookie {number} finds corruption after a crash: {:?}",
+            recovered.corruption
+        );
+        self.sim.log(|| format!("bookie {number} starts, {} ledgers", recovered.ledgers));
+        self.incarnation += 1;
         let session = self.metadata.connect();
         let path = LedgersRoot::default().writable_bookie(&self.id);
         let registered = executor::run(session.create(&path, Bytes::new(), CreateMode::Ephemeral), 1, || ());
-        promise!(matches!(registered, Some(Ok(_))), "bookie {number} cannot register: {registered:?}");
+        ensure_invariant!(matches!(registered, Some(Ok(_))), "bookie {number} cannot register: {registered:?}");
         let running = Running { core, _session: session, waiting: Vec::new(), committing: None };
         self.process = Process::Runs(Box::new(running));
         Ok(())
@@ -138,7 +143,7 @@ impl Machine {
 
     /// Handles a request that has arrived at the machine.
     pub(super) fn receive(&mut self, route: Route, request: Request) {
-        let way = WayBack { network: self.network.clone(), route, disk: self.disk.clone() };
+        let reply_path = ReplyPath { network: self.network.clone(), route, disk: self.disk.clone() };
         let running = match &mut self.process {
             Process::Runs(running) => running,
             Process::Killed => return request.refuse(&self.network, route),
@@ -147,27 +152,27 @@ impl Machine {
         let posted = match request {
             Request::Add { op, reply } => {
                 let priority = if op.recovery { Priority::High } else { Priority::Normal };
-                let sink: Arc<dyn AddSink> = Arc::new(AnswerAdd(way, Mutex::new(Some(reply))));
+                let sink: Arc<dyn AddSink> = Arc::new(AnswerAdd(reply_path, Mutex::new(Some(reply))));
                 bookie::Request::Add { op, priority, sink }
             }
             Request::Fence { key, reply } => {
                 let (ledger, reader) = (reply.ledger(), running.core.reader());
                 let done = Box::new(move |result: Result<(), BookieError>| {
-                    way.answer(reply, result.and_then(|()| reader.fenced(ledger)));
+                    reply_path.answer(reply, result.and_then(|()| reader.fenced(ledger)));
                 });
                 bookie::Request::Fence { ledger, key, done }
             }
             Request::Forget { reply } => {
                 let ledger = reply.ledger();
-                bookie::Request::Delete { ledger, done: Box::new(move |result| way.answer(reply, result)) }
+                bookie::Request::Delete { ledger, done: Box::new(move |result| reply_path.answer(reply, result)) }
             }
             Request::Read { first, last, max_bytes, reply } => {
                 let found = running.core.reader().read_many(reply.ledger(), first, last, max_bytes);
-                return way.answer(reply, found);
+                return reply_path.answer(reply, found);
             }
             Request::ReadLac { reply } => {
                 let found = running.core.reader().read_lac(reply.ledger());
-                return way.answer(reply, found.map(|lac| lac.last_add_confirmed));
+                return reply_path.answer(reply, found.map(|lac| lac.last_add_confirmed));
             }
         };
         running.waiting.push(posted);
@@ -183,18 +188,18 @@ impl Machine {
         running.committing = Some(std::mem::take(&mut running.waiting));
         let (slow_until, slow) = self.slow;
         let usual = Duration::from_micros(self.rng.random_range(80..400));
-        let takes = if self.scene.agenda.now() < slow_until { usual + slow } else { usual };
-        self.scene.agenda.after(takes, Event::Committed { bookie: self.number, life: self.life });
+        let takes = if self.sim.events.now() < slow_until { usual + slow } else { usual };
+        self.sim.events.after(takes, Event::Committed { bookie: self.number, incarnation: self.incarnation });
     }
 
     /// Completes the commit in progress, which applies and answers its requests.
-    pub(super) fn committed(&mut self, life: u32) {
+    pub(super) fn committed(&mut self, incarnation: u32) {
         let Process::Runs(running) = &mut self.process else { return };
-        if life != self.life {
+        if incarnation != self.incarnation {
             return;
         }
         if running.core.is_read_only() {
-            self.scene.count("commit while read-only");
+            self.sim.count("commit while read-only");
             // There may be free space again. In production a timer checks that.
             running.core.tick();
         }
@@ -213,16 +218,16 @@ impl Machine {
         }
         match crash {
             Crash::Kill => {
-                self.scene.tell(|| format!("bookie {number} is killed"));
-                self.scene.count("bookie killed");
+                self.sim.log(|| format!("bookie {number} is killed"));
+                self.sim.count("bookie killed");
                 self.disk.crash_now();
                 self.disk = self.disk.after_kill(self.rng.random());
                 self.process = Process::Killed;
             }
             Crash::PowerLoss { after: 0 } => self.lose_power(),
             Crash::ForEver => {
-                self.scene.tell(|| format!("bookie {number} is lost for ever"));
-                self.scene.count("bookie lost for ever");
+                self.sim.log(|| format!("bookie {number} is lost for ever"));
+                self.sim.count("bookie lost for ever");
                 self.disk.crash_now();
                 self.process = Process::Lost;
             }
@@ -232,8 +237,8 @@ impl Machine {
 
     fn lose_power(&mut self) {
         let number = self.number;
-        self.scene.tell(|| format!("bookie {number} loses power"));
-        self.scene.count("bookie lost power");
+        self.sim.log(|| format!("bookie {number} loses power"));
+        self.sim.count("bookie lost power");
         self.disk.crash_now();
         self.disk = self.disk.after_crash(self.rng.random());
         self.process = Process::WithoutPower;
@@ -254,7 +259,7 @@ impl Machine {
         self.disk.set_capacity_bytes(None);
     }
 
-    pub(super) fn slow_down(&mut self, until: Moment, commit: Duration) {
+    pub(super) fn slow_down(&mut self, until: SimTime, commit: Duration) {
         self.slow = (until, commit);
     }
 }
@@ -276,13 +281,13 @@ fn config(number: usize) -> BookieConfig {
 }
 
 /// The path from a bookie back to the requesting client. Responses are dropped once the machine has crashed.
-struct WayBack {
+struct ReplyPath {
     network: Network,
     route: Route,
     disk: SimDisk,
 }
 
-impl WayBack {
+impl ReplyPath {
     fn answer<T: Send + 'static>(&self, reply: Reply<T>, result: Result<T, BookieError>) {
         if !self.disk.has_crashed() {
             self.network.answer(self.route, reply, result);
@@ -291,7 +296,7 @@ impl WayBack {
 }
 
 /// Forwards the result of one add to its client.
-struct AnswerAdd(WayBack, Mutex<Option<Reply<Bytes>>>);
+struct AnswerAdd(ReplyPath, Mutex<Option<Reply<Bytes>>>);
 
 impl AddSink for AnswerAdd {
     fn added(&self, done: Vec<AddDone>) {

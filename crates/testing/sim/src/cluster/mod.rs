@@ -2,35 +2,35 @@
 //! ledgers, a metadata store, and the network between them.
 //!
 //! A seed generates a [`Plan`], and [`play`] runs it in virtual time on one thread. All decisions are made by product
-//! code: [`bookie::BookieCore`], [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`],
+//! code: [`bookie::BookieStateMachine`], [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`],
 //! [`auto_recovery::Repairer`] and [`metadata::MemoryStore`].
 //!
 //! Read [`Plan`] first, then `model.rs` (the invariants) and `history.rs` (the event loop).
 
-mod agenda;
-mod around;
+mod bookie_faults;
 pub mod brokers;
 mod client;
+mod conditions;
+mod context;
 mod draw;
-mod errands;
+mod event_queue;
 mod explore;
 mod history;
+mod injected_bug;
 mod machine;
+mod model;
 mod network;
+mod operations;
 mod plan;
-mod planted;
-mod promises;
 mod repairs;
-mod scene;
 mod shrink;
 mod store;
 mod tasks;
-mod weather;
-mod writing;
+mod writer_driver;
 
-pub use explore::{Survey, Violation, explore};
+pub use conditions::NetworkConditions;
+pub use explore::{Coverage, Violation, explore};
 pub use history::{Outcome, play};
+pub use injected_bug::InjectedBug;
 pub use machine::Crash;
 pub use plan::{Cut, Fault, Plan, PlannedFault, QuorumSizes, Step, Work};
-pub use planted::Planted;
-pub use weather::Weather;

@@ -12,9 +12,9 @@ use ledger::BookieAccess;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::agenda::{Event, Moment};
-use super::scene::Scene;
-use super::weather::{LocalWeather, Weather};
+use super::conditions::{NetworkConditions, RouteConditions};
+use super::context::SimContext;
+use super::event_queue::{Event, SimTime};
 use crate::streams::stream;
 
 /// The network path between one client and one bookie.
@@ -42,14 +42,14 @@ pub(super) enum Request {
 
 /// The kind and target of a request, for the event log and the trace.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Subject {
+pub(super) struct RequestInfo {
     pub(super) what: &'static str,
     pub(super) ledger: LedgerId,
     /// [`EntryId::NONE`] if the request concerns the whole ledger.
     pub(super) entry: EntryId,
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for RequestInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.entry.is_none() {
             true => write!(f, "{} ledger {}", self.what, self.ledger),
@@ -72,14 +72,14 @@ impl Request {
 }
 
 /// The destination of the response to a request. Only the first result counts.
-pub(super) struct Reply<T>(Arc<Awaited<T>>);
+pub(super) struct Reply<T>(Arc<PendingReply<T>>);
 
-struct Awaited<T> {
-    about: Subject,
-    taker: Mutex<Option<Taker<T>>>,
+struct PendingReply<T> {
+    about: RequestInfo,
+    callback: Mutex<Option<Callback<T>>>,
 }
 
-type Taker<T> = Box<dyn FnOnce(Result<T, BookieError>) + Send>;
+type Callback<T> = Box<dyn FnOnce(Result<T, BookieError>) + Send>;
 
 impl<T: Send + 'static> Reply<T> {
     pub(super) fn ledger(&self) -> LedgerId {
@@ -92,30 +92,30 @@ impl<T: Send + 'static> Reply<T> {
     }
 }
 
-impl<T> Awaited<T> {
+impl<T> PendingReply<T> {
     fn settle(&self, result: Result<T, BookieError>) {
         // Release the lock before the call, because the callback may send the next request.
-        let taker = self.taker.lock().take();
-        if let Some(taker) = taker {
-            taker(result);
+        let callback = self.callback.lock().take();
+        if let Some(callback) = callback {
+            callback(result);
         }
     }
 }
 
 /// A request of any type that may still be waiting for its response.
-trait Open: Send + Sync {
-    fn about(&self) -> Subject;
+trait PendingRequest: Send + Sync {
+    fn about(&self) -> RequestInfo;
     fn is_answered(&self) -> bool;
     fn give_up(&self);
 }
 
-impl<T> Open for Awaited<T> {
-    fn about(&self) -> Subject {
+impl<T> PendingRequest for PendingReply<T> {
+    fn about(&self) -> RequestInfo {
         self.about
     }
 
     fn is_answered(&self) -> bool {
-        self.taker.lock().is_none()
+        self.callback.lock().is_none()
     }
 
     fn give_up(&self) {
@@ -126,153 +126,159 @@ impl<T> Open for Awaited<T> {
 /// All routes of a cluster. Clones share the same network.
 #[derive(Clone)]
 pub(super) struct Network {
-    scene: Scene,
+    sim: SimContext,
     bookies: usize,
-    lines: Arc<Vec<Mutex<Line>>>,
+    routes: Arc<Vec<Mutex<RouteState>>>,
 }
 
 /// The state of one route.
-struct Line {
-    weather: LocalWeather,
+struct RouteState {
+    conditions: RouteConditions,
     /// Number of the current connection, which counts the connections that broke before it.
     connection: u32,
     /// Requests in flight on a broken connection are still delivered until this time.
-    lingers_until: Moment,
+    lingers_until: SimTime,
     /// Arrival time of the last add, which keeps adds in order.
-    last_add_arrives: Moment,
+    last_add_arrives: SimTime,
     /// The times until which the route is blocked towards the bookie and towards the client.
-    blocked: [Moment; 2],
+    blocked: [SimTime; 2],
     /// The pending requests with their deadlines, oldest first.
-    open: VecDeque<(Moment, Arc<dyn Open>)>,
+    open: VecDeque<(SimTime, Arc<dyn PendingRequest>)>,
     has_alarm: bool,
 }
 
 impl Network {
-    pub(super) fn new(seed: u64, scene: Scene, weather: Weather, clients: usize, bookies: usize) -> Network {
-        let line = |number: usize| {
-            Mutex::new(Line {
-                weather: LocalWeather::new(weather, stream(seed, ("network", number))),
+    pub(super) fn new(
+        seed: u64,
+        sim: SimContext,
+        conditions: NetworkConditions,
+        clients: usize,
+        bookies: usize,
+    ) -> Network {
+        let route_state = |number: usize| {
+            Mutex::new(RouteState {
+                conditions: RouteConditions::new(conditions, stream(seed, ("network", number))),
                 connection: 0,
-                lingers_until: Moment::ZERO,
-                last_add_arrives: Moment::ZERO,
-                blocked: [Moment::ZERO; 2],
+                lingers_until: SimTime::ZERO,
+                last_add_arrives: SimTime::ZERO,
+                blocked: [SimTime::ZERO; 2],
                 open: VecDeque::new(),
                 has_alarm: false,
             })
         };
-        Network { scene, bookies, lines: Arc::new((0..clients * bookies).map(line).collect()) }
+        Network { sim, bookies, routes: Arc::new((0..clients * bookies).map(route_state).collect()) }
     }
 
-    fn line(&self, route: Route) -> &Mutex<Line> {
-        &self.lines[route.client * self.bookies + route.bookie]
+    fn state_of(&self, route: Route) -> &Mutex<RouteState> {
+        &self.routes[route.client * self.bookies + route.bookie]
     }
 
     /// Sends a request. `callback` receives the response, or `Gone` after a timeout.
     fn send<T: 'static>(
         &self,
         route: Route,
-        about: Subject,
-        taker: Taker<T>,
+        about: RequestInfo,
+        callback: Callback<T>,
         request: impl FnOnce(Reply<T>) -> Request,
     ) {
-        let awaited = Arc::new(Awaited { about, taker: Mutex::new(Some(taker)) });
+        let awaited = Arc::new(PendingReply { about, callback: Mutex::new(Some(callback)) });
         let request = Box::new(request(Reply(awaited.clone())));
-        let now = self.scene.agenda.now();
-        let mut line = self.line(route).lock();
-        while line.open.front().is_some_and(|(_, open)| open.is_answered()) {
-            line.open.pop_front();
+        let now = self.sim.events.now();
+        let mut state = self.state_of(route).lock();
+        while state.open.front().is_some_and(|(_, open)| open.is_answered()) {
+            state.open.pop_front();
         }
-        let deadline = now + line.weather.patience();
-        line.open.push_back((deadline, awaited));
-        if !std::mem::replace(&mut line.has_alarm, true) {
-            self.scene.agenda.at(deadline, Event::Deadline(route));
+        let deadline = now + state.conditions.timeout();
+        state.open.push_back((deadline, awaited));
+        if !std::mem::replace(&mut state.has_alarm, true) {
+            self.sim.events.at(deadline, Event::Deadline(route));
         }
-        let mut arrives = now + line.weather.delay(now);
+        let mut arrives = now + state.conditions.delay(now);
         if matches!(*request, Request::Add { .. }) {
-            arrives = arrives.max(line.last_add_arrives);
-            line.last_add_arrives = arrives;
+            arrives = arrives.max(state.last_add_arrives);
+            state.last_add_arrives = arrives;
         }
-        let connection = line.connection;
-        self.scene.agenda.at(arrives, Event::Request { route, connection, about, request });
-        if line.weather.breaks(now) {
-            self.break_line(&mut line, route);
+        let connection = state.connection;
+        self.sim.events.at(arrives, Event::Request { route, connection, about, request });
+        if state.conditions.breaks(now) {
+            self.break_connection(&mut state, route);
         }
     }
 
     /// Sends a response back to the client after a random delay.
     pub(super) fn answer<T: Send + 'static>(&self, route: Route, reply: Reply<T>, result: Result<T, BookieError>) {
-        let delay = self.line(route).lock().weather.delay(self.scene.agenda.now());
-        let scene = self.scene.clone();
+        let delay = self.state_of(route).lock().conditions.delay(self.sim.events.now());
+        let sim = self.sim.clone();
         let deliver = Box::new(move || {
-            scene.tell(|| {
+            sim.log(|| {
                 let outcome = result.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
                 format!("client {} receives from bookie {}: {}: {outcome}", route.client, route.bookie, reply.0.about)
             });
             reply.0.settle(result);
         });
-        self.scene.agenda.after(delay, Event::Answer { route, deliver });
+        self.sim.events.after(delay, Event::Answer { route, deliver });
     }
 
     /// Returns the time until which this direction is blocked, or `None` if it is open now.
-    pub(super) fn held_until(&self, route: Route, direction: Direction) -> Option<Moment> {
-        let until = self.line(route).lock().blocked[direction as usize];
-        (until > self.scene.agenda.now()).then_some(until)
+    pub(super) fn held_until(&self, route: Route, direction: Direction) -> Option<SimTime> {
+        let until = self.state_of(route).lock().blocked[direction as usize];
+        (until > self.sim.events.now()).then_some(until)
     }
 
     /// Returns whether a request sent over this connection still reaches the bookie.
     pub(super) fn is_delivered(&self, route: Route, connection: u32) -> bool {
-        let line = self.line(route).lock();
-        connection == line.connection || self.scene.agenda.now() <= line.lingers_until
+        let state = self.state_of(route).lock();
+        connection == state.connection || self.sim.events.now() <= state.lingers_until
     }
 
     /// Blocks one direction of a route until the given time.
-    pub(super) fn block(&self, route: Route, direction: Direction, until: Moment) {
-        let blocked = &mut self.line(route).lock().blocked[direction as usize];
+    pub(super) fn block(&self, route: Route, direction: Direction, until: SimTime) {
+        let blocked = &mut self.state_of(route).lock().blocked[direction as usize];
         *blocked = until.max(*blocked);
     }
 
     /// Breaks the connection. Its requests may still reach the bookie for a moment, but their responses are ignored.
     pub(super) fn disconnect(&self, route: Route) {
-        self.break_line(&mut self.line(route).lock(), route);
+        self.break_connection(&mut self.state_of(route).lock(), route);
     }
 
-    fn break_line(&self, line: &mut Line, route: Route) {
-        let now = self.scene.agenda.now();
-        line.lingers_until = now + line.weather.delay(now);
-        line.connection += 1;
-        let noticed = line.weather.delay(now);
-        self.scene.agenda.after(noticed, Event::Broken(route));
+    fn break_connection(&self, state: &mut RouteState, route: Route) {
+        let now = self.sim.events.now();
+        state.lingers_until = now + state.conditions.delay(now);
+        state.connection += 1;
+        let noticed = state.conditions.delay(now);
+        self.sim.events.after(noticed, Event::ConnectionBroken(route));
     }
 
     /// Fails the client's pending requests when it notices the broken connection.
     pub(super) fn notice_break(&self, route: Route) {
-        let open = std::mem::take(&mut self.line(route).lock().open);
+        let open = std::mem::take(&mut self.state_of(route).lock().open);
         self.give_up(route, open, "because the connection broke");
     }
 
-    fn give_up(&self, route: Route, open: impl IntoIterator<Item = (Moment, Arc<dyn Open>)>, why: &str) {
+    fn give_up(&self, route: Route, open: impl IntoIterator<Item = (SimTime, Arc<dyn PendingRequest>)>, why: &str) {
         for (_, open) in open {
             if !open.is_answered() {
                 let (Route { client, bookie }, about) = (route, open.about());
-                self.scene.tell(|| format!("client {client} gives up on bookie {bookie} {why}: {about}"));
+                self.sim.log(|| format!("client {client} gives up on bookie {bookie} {why}: {about}"));
                 open.give_up();
             }
         }
     }
 
     /// Fails the requests whose deadline has passed.
-    pub(super) fn give_up_late(&self, route: Route) {
-        let now = self.scene.agenda.now();
+    pub(super) fn expire_requests(&self, route: Route) {
+        let now = self.sim.events.now();
         let mut late = Vec::new();
         {
-            let mut line = self.line(route).lock();
-            while line.open.front().is_some_and(|(deadline, open)| *deadline <= now || open.is_answered()) {
-                late.extend(line.open.pop_front());
+            let mut state = self.state_of(route).lock();
+            while state.open.front().is_some_and(|(deadline, open)| *deadline <= now || open.is_answered()) {
+                late.extend(state.open.pop_front());
             }
-            let next = line.open.front().map(|(deadline, _)| *deadline);
-            line.has_alarm = next.is_some();
+            let next = state.open.front().map(|(deadline, _)| *deadline);
+            state.has_alarm = next.is_some();
             if let Some(deadline) = next {
-                self.scene.agenda.at(deadline, Event::Deadline(route));
+                self.sim.events.at(deadline, Event::Deadline(route));
             }
         }
         self.give_up(route, late, "after a timeout");
@@ -280,18 +286,18 @@ impl Network {
 
     /// Drops the pending requests of a client whose process was killed.
     pub(super) fn forget_client(&self, client: usize) {
-        let now = self.scene.agenda.now();
+        let now = self.sim.events.now();
         for bookie in 0..self.bookies {
-            let mut line = self.line(Route { client, bookie }).lock();
-            line.open.clear();
-            line.connection += 1;
-            line.lingers_until = now + line.weather.delay(now);
+            let mut state = self.state_of(Route { client, bookie }).lock();
+            state.open.clear();
+            state.connection += 1;
+            state.lingers_until = now + state.conditions.delay(now);
         }
     }
 
     /// Ends all random faults. From now on, connections break only by explicit injection.
-    pub(super) fn calm(&self) {
-        self.lines.iter().for_each(|line| line.lock().weather.calm());
+    pub(super) fn stop_random_faults(&self) {
+        self.routes.iter().for_each(|line| line.lock().conditions.stop_random_faults());
     }
 }
 
@@ -309,11 +315,11 @@ impl Access {
         request: impl FnOnce(Reply<T>) -> Request + Send,
     ) -> Result<T, BookieError> {
         let (sender, answer) = oneshot::channel();
-        let taker = Box::new(move |result| {
+        let callback = Box::new(move |result| {
             // The caller may have been dropped.
             let _ = sender.send(result);
         });
-        self.network.send(self.route, Subject { what, ledger, entry }, taker, request);
+        self.network.send(self.route, RequestInfo { what, ledger, entry }, callback, request);
         answer.await.unwrap_or(Err(BookieError::Gone { ledger }))
     }
 }
@@ -321,16 +327,17 @@ impl Access {
 #[async_trait]
 impl BookieAccess for Access {
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        let (ledger, entry, owner, seat, sink) = (op.ledger, op.entry, op.owner, op.seat, sink.clone());
-        let scene = self.network.scene.clone();
-        let taker = Box::new(move |result| {
+        let (ledger, entry, owner, slot, sink) = (op.ledger, op.entry, op.owner, op.slot, sink.clone());
+        let sim = self.network.sim.clone();
+        let callback = Box::new(move |result| {
             if matches!(result, Err(BookieError::Fenced { .. })) {
-                scene.count("writer hears that it is fenced");
+                sim.count("writer hears that it is fenced");
             }
-            sink.added(vec![AddDone { ledger, entry, owner, seat, result }]);
+            sink.added(vec![AddDone { ledger, entry, owner, slot, result }]);
         });
         let what = if op.recovery { "give back" } else { "add" };
-        self.network.send(self.route, Subject { what, ledger, entry }, taker, |reply| Request::Add { op, reply });
+        self.network
+            .send(self.route, RequestInfo { what, ledger, entry }, callback, |reply| Request::Add { op, reply });
     }
 
     async fn read(

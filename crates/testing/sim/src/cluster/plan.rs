@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::conditions::NetworkConditions;
+use super::injected_bug::InjectedBug;
 use super::machine::Crash;
-use super::planted::Planted;
-use super::weather::Weather;
 
 /// The inputs of one history. Everything else that happens follows from them.
 #[derive(Clone, Debug)]
@@ -13,11 +13,11 @@ pub struct Plan {
     pub seed: u64,
     pub clients: usize,
     pub bookies: usize,
-    pub weather: Weather,
+    pub conditions: NetworkConditions,
     pub steps: Vec<Step>,
     pub faults: Vec<PlannedFault>,
     /// A deliberate bug that the history should detect.
-    pub planted: Option<Planted>,
+    pub injected_bug: Option<InjectedBug>,
 }
 
 /// One operation of the workload and the virtual time at which it begins.

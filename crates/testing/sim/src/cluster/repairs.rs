@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use auto_recovery::worker::{Outcome, Waits};
+use auto_recovery::worker::{DeferralConfig, Outcome};
 use auto_recovery::{Bookies, Catalog, Locks, Repairer, UnderReplication, WorkerConfig};
 use bookkeeper_proto::{BookieId, LedgerId, LedgersRoot};
 use ledger::BookieAccess;
@@ -12,45 +12,52 @@ use ledger::placement::Policy;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::errands::{Errand, PAUSE};
+use super::operations::{ClientOperation, PAUSE};
 use super::store::Store;
 
 /// A client's connections to all bookies.
-pub(super) struct Ways(pub(super) Vec<(BookieId, Arc<dyn BookieAccess>)>);
+pub(super) struct BookieConnections(pub(super) Vec<(BookieId, Arc<dyn BookieAccess>)>);
 
 #[async_trait]
-impl Bookies for Ways {
+impl Bookies for BookieConnections {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
-        self.0.iter().find(|(id, _)| id == bookie).map(|(_, way)| way.clone())
+        self.0.iter().find(|(id, _)| id == bookie).map(|(_, access)| access.clone())
     }
 }
 
-impl Errand {
+impl ClientOperation {
     /// Repairs one ledger as a replication worker does. With `may_recover` it may also close the ledger, as a worker
     /// does after the writer's grace period.
-    pub(super) async fn repair(self, ledger: LedgerId, may_recover: bool, store: Arc<Store>, ways: Ways, rng: StdRng) {
+    pub(super) async fn repair(
+        self,
+        ledger: LedgerId,
+        may_recover: bool,
+        store: Arc<Store>,
+        connections: BookieConnections,
+        rng: StdRng,
+    ) {
         let (root, client) = (LedgersRoot::default(), self.client);
         let nodes = UnderReplication::new(store.clone(), &root);
         let catalog = Catalog { store, root };
         // Draw from a clone of the generator, so that this draw does not change which bookies are chosen.
         let mut locks = Locks::new(nodes, "sim".to_owned(), rng.clone().random());
-        let mut repairer = Repairer::new(catalog, Arc::new(ways), &config(), Arc::default()).choosing_by(rng);
+        let mut repairer = Repairer::new(catalog, Arc::new(connections), &config(), Arc::default()).with_rng(rng);
         for _ in 0..self.tries {
             if let Ok(true) = locks.claim(ledger).await {
                 let repaired = repairer.repair(ledger, may_recover).await;
-                self.scene.tell(|| format!("client {client} repairs ledger {ledger}: {repaired:?}"));
+                self.sim.log(|| format!("client {client} repairs ledger {ledger}: {repaired:?}"));
                 // A lock that cannot be released disappears with the session.
                 let is_released = locks.release(ledger).await.is_ok();
                 if let Ok(repaired) = repaired {
                     if repaired.fragments > 0 {
-                        self.scene.count("replicated");
+                        self.sim.count("replicated");
                     }
                     if repaired.outcome == Outcome::Complete && is_released {
                         return;
                     }
                 }
             }
-            self.scene.agenda.pause(client, PAUSE).await;
+            self.sim.events.pause(client, PAUSE).await;
         }
         self.gave_up("replicated", ledger);
     }
@@ -59,13 +66,13 @@ impl Errand {
 fn config() -> WorkerConfig {
     // A single repair of one ledger needs none of the worker's delays.
     let none = Duration::ZERO;
-    let waits = Waits { open_ledger: none, first_failure: none, longest_failure: none };
+    let waits = DeferralConfig { open_ledger: none, first_failure: none, longest_failure: none };
     WorkerConfig {
         holder: "sim".to_owned(),
         waits,
         batch: 5,
         bytes_per_second: None,
         policy: Policy::default(),
-        moves_apart: false,
+        repairs_placement: false,
     }
 }

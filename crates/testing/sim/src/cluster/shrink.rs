@@ -4,36 +4,36 @@ use super::history::play;
 use super::plan::{Plan, Work};
 
 /// Maximum number of histories run while shrinking one plan.
-const MOST_PLAYS: u32 = 1_500;
+const MAX_RUNS: u32 = 1_500;
 
 /// Returns the plan with as few steps and faults as possible. If the given plan fails, the result fails too, though
 /// possibly for another reason.
 pub(super) fn shrink(plan: Plan) -> Plan {
-    Smallest::new(plan, |plan| play(plan, false).0.is_err()).shrink(|smallest| {
-        let mut has_shrunk = smallest.calm_down();
-        has_shrunk |= smallest.leave_out(|plan| plan.faults.len(), |plan, range| drop(plan.faults.drain(range)));
-        has_shrunk |= smallest.leave_out(|plan| plan.steps.len(), |plan, range| drop(plan.steps.drain(range)));
-        has_shrunk |= smallest.add_less();
+    Shrinker::new(plan, |plan| play(plan, false).0.is_err()).shrink(|shrinker| {
+        let mut has_shrunk = shrinker.disable_random_faults();
+        has_shrunk |= shrinker.leave_out(|plan| plan.faults.len(), |plan, range| drop(plan.faults.drain(range)));
+        has_shrunk |= shrinker.leave_out(|plan| plan.steps.len(), |plan, range| drop(plan.steps.drain(range)));
+        has_shrunk |= shrinker.add_less();
         has_shrunk
     })
 }
 
-pub(super) struct Smallest<P> {
+pub(super) struct Shrinker<P> {
     plan: P,
     fails: fn(&P) -> bool,
     plays: u32,
 }
 
-impl<P: Clone> Smallest<P> {
-    pub(super) fn new(plan: P, fails: fn(&P) -> bool) -> Smallest<P> {
-        Smallest { plan, fails, plays: 0 }
+impl<P: Clone> Shrinker<P> {
+    pub(super) fn new(plan: P, fails: fn(&P) -> bool) -> Shrinker<P> {
+        Shrinker { plan, fails, plays: 0 }
     }
 
     /// Applies `change` repeatedly until it no longer shrinks the plan or the limit of runs is reached.
-    pub(super) fn shrink(mut self, change: fn(&mut Smallest<P>) -> bool) -> P {
+    pub(super) fn shrink(mut self, change: fn(&mut Shrinker<P>) -> bool) -> P {
         loop {
             let before = self.plays;
-            if !change(&mut self) || self.plays >= MOST_PLAYS || self.plays == before {
+            if !change(&mut self) || self.plays >= MAX_RUNS || self.plays == before {
                 return self.plan;
             }
         }
@@ -41,7 +41,7 @@ impl<P: Clone> Smallest<P> {
 
     /// Keeps the change if the history still fails.
     fn try_change(&mut self, change: impl FnOnce(&mut P)) -> bool {
-        if self.plays >= MOST_PLAYS {
+        if self.plays >= MAX_RUNS {
             return false;
         }
         let mut plan = self.plan.clone();
@@ -72,23 +72,24 @@ impl<P: Clone> Smallest<P> {
     }
 }
 
-impl Smallest<Plan> {
+impl Shrinker<Plan> {
     /// Tries to turn off each kind of random network fault.
-    fn calm_down(&mut self) -> bool {
-        let weather = self.plan.weather;
-        let mut has_shrunk = weather.breaks > 0.0 && self.try_change(|plan| plan.weather.breaks = 0.0);
-        has_shrunk |= weather.stragglers > 0.0 && self.try_change(|plan| plan.weather.stragglers = 0.0);
-        has_shrunk |= weather.metadata_failures > 0.0 && self.try_change(|plan| plan.weather.metadata_failures = 0.0);
+    fn disable_random_faults(&mut self) -> bool {
+        let conditions = self.plan.conditions;
+        let mut has_shrunk = conditions.breaks > 0.0 && self.try_change(|plan| plan.conditions.breaks = 0.0);
+        has_shrunk |= conditions.stragglers > 0.0 && self.try_change(|plan| plan.conditions.stragglers = 0.0);
+        has_shrunk |=
+            conditions.metadata_failures > 0.0 && self.try_change(|plan| plan.conditions.metadata_failures = 0.0);
         has_shrunk
     }
 
     /// Tries to reduce each add step to one small entry.
     fn add_less(&mut self) -> bool {
         let mut has_shrunk = false;
-        for place in 0..self.plan.steps.len() {
-            let Work::Add { ledger, entries, .. } = self.plan.steps[place].work else { continue };
+        for index in 0..self.plan.steps.len() {
+            let Work::Add { ledger, entries, .. } = self.plan.steps[index].work else { continue };
             has_shrunk |= entries > 1
-                && self.try_change(|plan| plan.steps[place].work = Work::Add { ledger, entries: 1, bytes: 10 });
+                && self.try_change(|plan| plan.steps[index].work = Work::Add { ledger, entries: 1, bytes: 10 });
         }
         has_shrunk
     }

@@ -13,34 +13,34 @@ use metadata::{
 use parking_lot::Mutex;
 use rand::Rng;
 
-use super::agenda::{Event, Moment};
+use super::conditions::RouteConditions;
+use super::context::SimContext;
+use super::event_queue::{Event, SimTime};
+use super::injected_bug::InjectedBug;
 use super::plan::Plan;
-use super::planted::Planted;
-use super::scene::Scene;
-use super::weather::LocalWeather;
-use crate::broken::Broken;
 use crate::executor;
+use crate::invariant::InvariantError;
 use crate::streams::stream;
 
 /// One client's view of the product's in-memory store, through an unreliable connection.
 pub(super) struct Store {
     client: usize,
-    scene: Scene,
-    patience: Duration,
+    sim: SimContext,
+    timeout: Duration,
     session: Arc<MemoryStore>,
-    way: Mutex<Way>,
-    planted: Option<Planted>,
+    connection: Mutex<StoreConnection>,
+    injected_bug: Option<InjectedBug>,
 }
 
-struct Way {
-    weather: LocalWeather,
-    blocked_until: Moment,
+struct StoreConnection {
+    conditions: RouteConditions,
+    blocked_until: SimTime,
 }
 
 /// What happens to a call on the network.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Passage {
-    Through,
+enum Delivery {
+    Delivered,
     NeverSent,
     /// The request reaches the server, but its response is lost.
     AnswerLost,
@@ -52,27 +52,35 @@ enum Passage {
 pub(super) const LATEST_WRITE: Duration = Duration::from_secs(1);
 
 /// What an injected bug does to a write. In both cases the caller is told that the write succeeded.
-enum Mistake {
+enum BugEffect {
     Late,
     Swallowed,
 }
 
 impl Store {
     /// Creates the view for a client. `client` is its number and the number of its process.
-    pub(super) fn new(plan: &Plan, client: (usize, u32), scene: Scene, session: MemoryStore) -> Store {
-        let weather = LocalWeather::new(plan.weather, stream(plan.seed, ("metadata", client)));
-        let (patience, way) = (weather.patience(), Mutex::new(Way { weather, blocked_until: Moment::ZERO }));
-        Store { client: client.0, scene, patience, session: Arc::new(session), way, planted: plan.planted }
+    pub(super) fn new(plan: &Plan, client: (usize, u32), sim: SimContext, session: MemoryStore) -> Store {
+        let conditions = RouteConditions::new(plan.conditions, stream(plan.seed, ("metadata", client)));
+        let (timeout, connection) =
+            (conditions.timeout(), Mutex::new(StoreConnection { conditions, blocked_until: SimTime::ZERO }));
+        Store {
+            client: client.0,
+            sim,
+            timeout,
+            session: Arc::new(session),
+            connection,
+            injected_bug: plan.injected_bug,
+        }
     }
 
-    pub(super) fn block(&self, until: Moment) {
-        let mut way = self.way.lock();
-        way.blocked_until = until.max(way.blocked_until);
+    pub(super) fn block(&self, until: SimTime) {
+        let mut connection = self.connection.lock();
+        connection.blocked_until = until.max(connection.blocked_until);
     }
 
     /// Returns whether an injected fault currently blocks the connection to the servers.
     pub(super) fn is_cut_off(&self) -> bool {
-        self.scene.agenda.now() < self.way.lock().blocked_until
+        self.sim.events.now() < self.connection.lock().blocked_until
     }
 
     /// Returns the session as the servers see it, bypassing the simulated network.
@@ -80,8 +88,8 @@ impl Store {
         &self.session
     }
 
-    pub(super) fn calm(&self) {
-        self.way.lock().weather.calm();
+    pub(super) fn stop_random_faults(&self) {
+        self.connection.lock().conditions.stop_random_faults();
     }
 
     pub(super) fn lose_session(&self) {
@@ -94,28 +102,28 @@ impl Store {
         self.session.regain_session();
     }
 
-    fn draw(&self) -> (Passage, Duration) {
-        let now = self.scene.agenda.now();
-        let mut way = self.way.lock();
-        let delay = way.weather.delay(now);
-        let fails = now < way.blocked_until || way.weather.fails(now);
-        let passage = match way.weather.rng.random_range(0..4) {
-            _ if !fails => Passage::Through,
-            0 => Passage::Late(LATEST_WRITE.mul_f64(way.weather.rng.random())),
-            1 => Passage::AnswerLost,
-            _ => Passage::NeverSent,
+    fn draw(&self) -> (Delivery, Duration) {
+        let now = self.sim.events.now();
+        let mut connection = self.connection.lock();
+        let delay = connection.conditions.delay(now);
+        let fails = now < connection.blocked_until || connection.conditions.fails(now);
+        let delivery = match connection.conditions.rng.random_range(0..4) {
+            _ if !fails => Delivery::Delivered,
+            0 => Delivery::Late(LATEST_WRITE.mul_f64(connection.conditions.rng.random())),
+            1 => Delivery::AnswerLost,
+            _ => Delivery::NeverSent,
         };
-        (passage, delay)
+        (delivery, delay)
     }
 
     async fn pause(&self, time: Duration) {
-        self.scene.agenda.pause(self.client, time).await;
+        self.sim.events.pause(self.client, time).await;
     }
 
     async fn read<T>(&self, read: impl Future<Output = Result<T, MetadataError>> + Send) -> Result<T, MetadataError> {
-        let (passage, delay) = self.draw();
-        if passage != Passage::Through {
-            self.pause(self.patience).await;
+        let (delivery, delay) = self.draw();
+        if delivery != Delivery::Delivered {
+            self.pause(self.timeout).await;
             return Err(MetadataError::Unreachable { reason: "simulated".into() });
         }
         self.pause(delay).await;
@@ -128,50 +136,50 @@ impl Store {
         &self,
         write: impl Future<Output = Result<T, MetadataError>> + Send + 'static,
     ) -> Result<T, MetadataError> {
-        let (passage, delay) = self.draw();
-        match passage {
-            Passage::Through => {
+        let (delivery, delay) = self.draw();
+        match delivery {
+            Delivery::Delivered => {
                 self.pause(delay).await;
                 let done = write.await;
                 self.pause(delay).await;
                 return done;
             }
-            Passage::NeverSent => {
-                self.pause(self.patience).await;
+            Delivery::NeverSent => {
+                self.pause(self.timeout).await;
                 return Err(MetadataError::Unreachable { reason: "simulated".into() });
             }
-            Passage::AnswerLost => {
+            Delivery::AnswerLost => {
                 self.pause(delay).await;
                 drop(write.await);
-                self.pause(self.patience).await;
+                self.pause(self.timeout).await;
             }
-            Passage::Late(later) => {
-                self.write_later(self.patience + later, write);
-                self.pause(self.patience).await;
+            Delivery::Late(later) => {
+                self.write_later(self.timeout + later, write);
+                self.pause(self.timeout).await;
             }
         }
-        self.scene.count("metadata write of unknown outcome");
+        self.sim.count("metadata write of unknown outcome");
         Err(MetadataError::OutcomeUnknown { reason: "simulated".into() })
     }
 
     fn write_later<T>(&self, delay: Duration, write: impl Future<Output = T> + Send + 'static) {
         let late = Box::new(move || drop(executor::run(write, 1, || ())));
-        self.scene.agenda.after(delay, Event::LateWrite(late));
+        self.sim.events.after(delay, Event::LateWrite(late));
     }
 
     /// Returns how the injected bug alters this write, if it is one of an open ledger's metadata, and the `Stat` to
     /// report.
-    fn mistake(&self, path: &str, value: &Bytes, expected: Expected) -> Option<(Mistake, Stat)> {
-        let planted = self.planted?;
+    fn bug_effect(&self, path: &str, value: &Bytes, expected: Expected) -> Option<(BugEffect, Stat)> {
+        let injected_bug = self.injected_bug?;
         let Expected::Version(version) = expected else { return None };
         let metadata = LedgerMetadata::decode(value).ok().filter(|metadata| metadata.state == LedgerState::Open)?;
         let before = executor::run(self.session.get(path), 1, || ())?.ok()??;
-        let mistake = match planted {
-            Planted::ConfirmsDuringChange => Mistake::Late,
-            Planted::ComesBackSilently if before.value == metadata.encode() => Mistake::Swallowed,
+        let effect = match injected_bug {
+            InjectedBug::ConfirmsDuringChange => BugEffect::Late,
+            InjectedBug::ComesBackSilently if before.value == metadata.encode() => BugEffect::Swallowed,
             _ => return None,
         };
-        Some((mistake, Stat { version: version + 1, ..before.stat }))
+        Some((effect, Stat { version: version + 1, ..before.stat }))
     }
 }
 
@@ -182,25 +190,27 @@ impl MetadataStore for Store {
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
-        let mistake = self.mistake(path, &value, expected);
-        let (session, scene, path) = (self.session.clone(), self.scene.clone(), path.to_owned());
+        let effect = self.bug_effect(path, &value, expected);
+        let (session, sim, path) = (self.session.clone(), self.sim.clone(), path.to_owned());
         let write = async move {
             let written = session.put(&path, value.clone(), expected).await?;
             if let Some(ledger) = parse_ledger_path(&path) {
-                let what = scene.promises(|promises| match LedgerMetadata::decode(&value) {
-                    Ok(metadata) => promises.metadata(ledger, &metadata),
-                    Err(error) => Err(Broken(format!("the metadata of ledger {ledger} cannot be read: {error}"))),
+                let what = sim.with_model(|model| match LedgerMetadata::decode(&value) {
+                    Ok(metadata) => model.metadata(ledger, &metadata),
+                    Err(error) => {
+                        Err(InvariantError(format!("the metadata of ledger {ledger} cannot be read: {error}")))
+                    }
                 });
-                scene.tell(|| format!("metadata of ledger {ledger}: {what}"));
-                scene.count(what);
+                sim.log(|| format!("metadata of ledger {ledger}: {what}"));
+                sim.count(what);
             }
             Ok(written)
         };
-        match mistake {
+        match effect {
             None => self.write(write).await,
-            Some((Mistake::Swallowed, stat)) => Ok(stat),
-            Some((Mistake::Late, stat)) => {
-                self.write_later(self.patience, write);
+            Some((BugEffect::Swallowed, stat)) => Ok(stat),
+            Some((BugEffect::Late, stat)) => {
+                self.write_later(self.timeout, write);
                 Ok(stat)
             }
         }
@@ -212,12 +222,12 @@ impl MetadataStore for Store {
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
-        let (session, scene, path) = (self.session.clone(), self.scene.clone(), path.to_owned());
+        let (session, sim, path) = (self.session.clone(), self.sim.clone(), path.to_owned());
         self.write(async move {
             session.delete(&path, expected).await?;
             if let Some(ledger) = parse_ledger_path(&path) {
-                scene.promises(|promises| {
-                    promises.deleted(ledger);
+                sim.with_model(|model| {
+                    model.deleted(ledger);
                     Ok(())
                 });
             }

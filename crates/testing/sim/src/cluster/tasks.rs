@@ -36,12 +36,12 @@ struct Task<T> {
 #[derive(Default)]
 struct Woken(Mutex<Vec<u64>>);
 
-struct Alarm {
+struct TaskWaker {
     task: u64,
     woken: Arc<Woken>,
 }
 
-impl Wake for Alarm {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         let mut woken = self.woken.0.lock();
         if !woken.contains(&self.task) {
@@ -61,7 +61,7 @@ impl<T> Tasks<T> {
     pub(super) fn spawn(&mut self, client: usize, future: impl Future<Output = T> + 'static) {
         let task = self.next;
         self.next += 1;
-        let waker = Waker::from(Arc::new(Alarm { task, woken: self.woken.clone() }));
+        let waker = Waker::from(Arc::new(TaskWaker { task, woken: self.woken.clone() }));
         waker.wake_by_ref();
         self.running.insert(task, Task { client, future: Box::pin(future), waker });
     }

@@ -8,9 +8,9 @@ use disk::simulated::SimDisk;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Failed, Node, NodeHistory, NodePromises};
-use crate::broken::Broken;
+use super::{Failed, Node, NodeHistory, NodeModel};
 use crate::harness::{Record, Subject};
+use crate::invariant::InvariantError;
 use crate::sorted_writes::SortedWrites;
 
 /// A node workload during which backups are taken at random times. Each backup must contain everything that was
@@ -21,27 +21,27 @@ pub struct CopiedHistory;
 pub(super) struct Copying {
     log: LogCopy,
     disk: SimDisk,
-    promises: NodePromises,
+    model: NodeModel,
 }
 
 impl Subject for CopiedHistory {
-    type Promises = NodePromises;
+    type Model = NodeModel;
 
-    fn live(
+    fn run_life(
         disk: &SimDisk,
-        promises: &mut NodePromises,
+        model: &mut NodeModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
-    ) -> Result<(), Broken> {
-        NodeHistory::live_copied(disk, promises, rng, steps, record, true)
+    ) -> Result<(), InvariantError> {
+        NodeHistory::run_life_with_copies(disk, model, rng, steps, record, true)
     }
 }
 
 impl Node<'_> {
     /// Advances the backup: may start one, copies the next segment, or after the last segment checks the copy against
     /// the model.
-    pub(super) fn copy_on(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
+    pub(super) fn advance_copy(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
         let Some(mut copying) = self.copying.take() else {
             if rng.random_bool(0.1) {
                 self.copying = Some(self.begin_copy(rng)?);
@@ -49,13 +49,13 @@ impl Node<'_> {
             return Ok(());
         };
         let copied = copying.log.step(&copying.disk);
-        match copied.map_err(|error| Broken(format!("the log cannot be copied: {error}")))? {
+        match copied.map_err(|error| InvariantError(format!("the log cannot be copied: {error}")))? {
             Some(_) => self.copying = Some(copying),
             None => {
-                let Copying { disk, mut promises, .. } = copying;
+                let Copying { disk, mut model, .. } = copying;
                 let mut record = Record::default();
-                NodeHistory::live(&disk.after_crash(rng.random()), &mut promises, rng, 0, &mut record)
-                    .map_err(|Broken(why)| Broken(format!("in a backup: {why}")))?;
+                NodeHistory::run_life(&disk.after_crash(rng.random()), &mut model, rng, 0, &mut record)
+                    .map_err(|InvariantError(why)| InvariantError(format!("in a backup: {why}")))?;
                 self.count("copied");
             }
         }
@@ -70,10 +70,11 @@ impl Node<'_> {
             bookie.commit();
             bookie.copy()
         });
-        let (store, log) = cut.map_err(|error| Broken(format!("the metadata store cannot be copied: {error}")))?;
+        let (store, log) =
+            cut.map_err(|error| InvariantError(format!("the metadata store cannot be copied: {error}")))?;
         let sorted = SortedWrites(Arc::new(disk.clone()));
         let written = store.write(&sorted, Path::new("metadata"), &mut |_| Ok(()));
-        written.map_err(|error| Broken(format!("the metadata store cannot be copied: {error}")))?;
-        Ok(Copying { log, disk, promises: self.promises.clone() })
+        written.map_err(|error| InvariantError(format!("the metadata store cannot be copied: {error}")))?;
+        Ok(Copying { log, disk, model: self.model.clone() })
     }
 }

@@ -5,8 +5,8 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::{CURSORS, Failed, Node, Request, TOPICS, name};
-use crate::broken::Broken;
-use crate::promises::AckedBits;
+use crate::invariant::InvariantError;
+use crate::model::AckedBits;
 
 impl Node<'_> {
     /// Performs one random action of a producer, a consumer, an operator or the clock.
@@ -24,7 +24,8 @@ impl Node<'_> {
                 self.tick_all(ms)?;
             }
             80..84 => {
-                let positions: Vec<Position> = self.promise(topic).present().map(|(position, _)| position).collect();
+                let positions: Vec<Position> =
+                    self.topic_model(topic).present().map(|(position, _)| position).collect();
                 if !positions.is_empty() {
                     let from = positions[rng.random_range(0..positions.len())];
                     self.read_from(topic, from, 5, rng)?;
@@ -34,7 +35,7 @@ impl Node<'_> {
             84..87 => {
                 self.close(topic, rng)?;
                 if !self.open(topic, false)? {
-                    return Err(Broken(format!("topic {topic} is lost after it was closed")).into());
+                    return Err(InvariantError(format!("topic {topic} is lost after it was closed")).into());
                 }
                 self.check(topic, rng)?;
                 self.count("reopened");
@@ -43,7 +44,7 @@ impl Node<'_> {
             _ => {}
         }
         for _ in 0..rng.random_range(0..6) {
-            self.turn(rng)?;
+            self.run_once(rng)?;
         }
         Ok(())
     }
@@ -52,11 +53,11 @@ impl Node<'_> {
         for _ in 0..rng.random_range(1..4) {
             let len = if rng.random_bool(0.25) { rng.random_range(3_000..12_000) } else { rng.random_range(12..900) };
             let messages = if rng.random_bool(0.5) { 1 } else { rng.random_range(2..6) };
-            let (token, payload) = self.promise(topic).new_add(len, messages);
+            let (token, payload) = self.topic_model(topic).new_add(len, messages);
             let payload_crc = crc32c::crc32c(&payload);
             let now = self.now();
             let mut out = Effects::new();
-            self.tell(|| format!("topic {topic}: add {token}, {messages} messages"));
+            self.log(|| format!("topic {topic}: add {token}, {messages} messages"));
             let entry = NewEntry { payload, payload_crc, messages, token };
             self.managed_ledger(topic).add(now, entry, &mut out);
             self.perform(topic, out)?;
@@ -66,7 +67,7 @@ impl Node<'_> {
 
     /// Picks a random existing cursor of the topic.
     fn some_cursor(&mut self, topic: u32, rng: &mut SmallRng) -> Option<(CursorId, String)> {
-        let cursors: Vec<String> = self.promise(topic).cursors().into_iter().collect();
+        let cursors: Vec<String> = self.topic_model(topic).cursors().into_iter().collect();
         if cursors.is_empty() {
             return None;
         }
@@ -82,8 +83,8 @@ impl Node<'_> {
             for _ in 0..rng.random_range(0..5) {
                 at = self.topics[&topic].next_unacked(id, at.next_entry());
             }
-            let Some(token) = self.promise(topic).token_at(at) else { continue };
-            let all = self.promise(topic).all_bits(token);
+            let Some(token) = self.topic_model(topic).token_at(at) else { continue };
+            let all = self.topic_model(topic).all_bits(token);
             let bits = if rng.random_bool(0.6) { all } else { rng.random_range(1..=all) };
             let remaining = if bits == all { Vec::new() } else { vec![(all & !bits).cast_signed()] };
             let cumulative = rng.random_bool(0.3);
@@ -92,8 +93,8 @@ impl Node<'_> {
                 true => Ack::Cumulative { position: at, remaining },
                 false => Ack::Individual { position: at, remaining },
             };
-            self.promise(topic).acking(&cursor, &acked);
-            self.tell(|| format!("topic {topic}: ack {cursor} {ack:?} {acked:?}"));
+            self.topic_model(topic).acking(&cursor, &acked);
+            self.log(|| format!("topic {topic}: ack {cursor} {ack:?} {acked:?}"));
             let receipt = rng.random_bool(0.6).then(|| self.token(topic, Request::Ack { cursor, ack: acked }));
             let now = self.now();
             let mut out = Effects::new();
@@ -115,8 +116,8 @@ impl Node<'_> {
             false => (InitialPosition::Latest, managed_ledger.last_confirmed()),
         };
         let end = managed_ledger.last_confirmed();
-        self.promise(topic).creating_cursor(&cursor, start);
-        self.tell(|| format!("topic {topic}: create {cursor} {initial:?} after {start}"));
+        self.topic_model(topic).creating_cursor(&cursor, start);
+        self.log(|| format!("topic {topic}: create {cursor} {initial:?} after {start}"));
         let new = NewCursor {
             name: cursor.clone(),
             initial,
@@ -133,8 +134,8 @@ impl Node<'_> {
 
     fn delete_cursor(&mut self, topic: u32, rng: &mut SmallRng) -> Result<(), Failed> {
         let Some((id, cursor)) = self.some_cursor(topic, rng) else { return Ok(()) };
-        self.promise(topic).deleting_cursor(&cursor);
-        self.tell(|| format!("topic {topic}: delete {cursor}"));
+        self.topic_model(topic).deleting_cursor(&cursor);
+        self.log(|| format!("topic {topic}: delete {cursor}"));
         let token = self.token(topic, Request::DeleteCursor { cursor });
         let mut out = Effects::new();
         self.managed_ledger(topic).delete_cursor(id, token, &mut out);
@@ -144,13 +145,13 @@ impl Node<'_> {
     fn seek(&mut self, topic: u32, rng: &mut SmallRng) -> Result<(), Failed> {
         let Some((id, cursor)) = self.some_cursor(topic, rng) else { return Ok(()) };
         let start = self.topics[&topic].start();
-        let positions: Vec<Position> = self.promise(topic).present().map(|(position, _)| position).collect();
+        let positions: Vec<Position> = self.topic_model(topic).present().map(|(position, _)| position).collect();
         let kept: Vec<Position> = positions.into_iter().filter(|position| *position > start).collect();
         let Some(to) = kept.get(rng.random_range(0..8)).copied() else { return Ok(()) };
         // Wait for the cursor's pending receipts, because they would refer to acknowledgements that the seek revokes.
         let is_of_cursor = |(of, _): &(u32, u64), request: &Request| *of == topic && request.is_about(&cursor);
-        self.turn_until(rng, |node| !node.open.iter().any(|(key, request)| is_of_cursor(key, request)))?;
-        self.tell(|| format!("topic {topic}: seek {cursor} to {to}"));
+        self.run_until(rng, |node| !node.open.iter().any(|(key, request)| is_of_cursor(key, request)))?;
+        self.log(|| format!("topic {topic}: seek {cursor} to {to}"));
         self.next_token += 1;
         let token = self.next_token;
         let now = self.now();
@@ -158,11 +159,11 @@ impl Node<'_> {
         self.managed_ledger(topic).reset_cursor(now, id, to, Some(token), &mut out);
         // The cursor ends up further on if the target's ledger is being trimmed.
         let reached = self.managed_ledger(topic).mark_delete(id).unwrap_or(to);
-        let Some(to_token) = self.promise(topic).last_token_at(reached.max(to)) else { return Ok(()) };
-        self.promise(topic).seeking(&cursor, to_token);
+        let Some(to_token) = self.topic_model(topic).last_token_at(reached.max(to)) else { return Ok(()) };
+        self.topic_model(topic).seeking(&cursor, to_token);
         self.open.insert((topic, token), Request::Seek { cursor, to: to_token });
         self.perform(topic, out)?;
-        self.turn_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
+        self.run_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
         self.count("seek");
         Ok(())
     }
@@ -173,7 +174,7 @@ impl Node<'_> {
         let mut out = Effects::new();
         self.managed_ledger(topic).close(now, token, &mut out);
         self.perform(topic, out)?;
-        self.turn_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
+        self.run_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
         self.topics.remove(&topic);
         self.count("closed");
         Ok(())
@@ -181,13 +182,13 @@ impl Node<'_> {
 
     fn delete(&mut self, topic: u32, rng: &mut SmallRng) -> Result<(), Failed> {
         self.close(topic, rng)?;
-        self.tell(|| format!("topic {topic}: delete"));
-        self.promise(topic).deleting();
+        self.log(|| format!("topic {topic}: delete"));
+        self.topic_model(topic).deleting();
         let deleted = self.machine.run(ManagedLedger::delete(&self.machine.context, &name(topic)))?;
         match deleted {
-            Ok(()) => self.promise(topic).deleted(),
+            Ok(()) => self.topic_model(topic).deleted(),
             Err(error) => {
-                self.excuse(|| format!("topic {topic} cannot be deleted: {error:?}"))?;
+                self.require_disk_fault(|| format!("topic {topic} cannot be deleted: {error:?}"))?;
                 return Err(Failed::Stopped);
             }
         }

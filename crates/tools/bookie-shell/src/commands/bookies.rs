@@ -4,11 +4,11 @@ use auto_recovery::UnderReplication;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
 use metadata::MetadataStore;
 
-use super::Call;
+use super::CommandContext;
 use crate::{Failure, bookies};
 
 /// `listbookies`: lists the writable, read-only or all bookies. Without an option it prints all three lists.
-pub(super) async fn list(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let asked = ["readwrite", "readonly", "all"].map(|kind| call.given.has(kind));
     let wanted = if asked.contains(&true) { asked } else { [true; 3] };
     let mut is_empty = true;
@@ -23,18 +23,18 @@ pub(super) async fn list(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> 
         };
         if !found.is_empty() {
             is_empty = false;
-            call.console.say(heading)?;
+            call.console.print_line(heading)?;
         }
         for bookie in &found {
-            call.console.say(bookies::shown(store, bookie).await?)?;
+            call.console.print_line(bookies::describe(store, bookie).await?)?;
         }
     }
-    if is_empty { call.console.say("No bookie exists!") } else { Ok(()) }
+    if is_empty { call.console.print_line("No bookie exists!") } else { Ok(()) }
 }
 
 /// `endpointinfo`: prints the endpoints that a bookie has published.
-pub(super) async fn endpoints(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
-    let id = call.given.needed("bookieid")?;
+pub(super) async fn endpoints(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+    let id = call.given.required("bookieid")?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
     let value = bookies::registered(store, &bookie).await?;
     let known = bookies::all(store).await?;
@@ -47,19 +47,19 @@ pub(super) async fn endpoints(call: &mut Call<'_, '_>, store: &dyn MetadataStore
         reason: error.to_string(),
     };
     let info = ServiceInfo::decode(&value.unwrap_or_default()).map_err(bad)?.unwrap_or_default();
-    call.console.say(format!("BookiedId: {bookie}"))?;
+    call.console.print_line(format!("BookiedId: {bookie}"))?;
     if !info.properties.is_empty() {
-        call.console.say("Properties")?;
+        call.console.print_line("Properties")?;
     }
     for (key, value) in &info.properties {
-        call.console.say(format!("{key} : {value}"))?;
+        call.console.print_line(format!("{key} : {value}"))?;
     }
     for endpoint in &info.endpoints {
-        call.console.say(format!("Endpoint: {}", endpoint.id))?;
-        call.console.say(format!("Protocol: {}", endpoint.protocol))?;
-        call.console.say(format!("Address: {} : {}", endpoint.host, endpoint.port))?;
-        call.console.say(format!("Auth: [{}]", endpoint.auth.join(", ")))?;
-        call.console.say(format!("Extensions: [{}]", endpoint.extensions.join(", ")))?;
+        call.console.print_line(format!("Endpoint: {}", endpoint.id))?;
+        call.console.print_line(format!("Protocol: {}", endpoint.protocol))?;
+        call.console.print_line(format!("Address: {} : {}", endpoint.host, endpoint.port))?;
+        call.console.print_line(format!("Auth: [{}]", endpoint.auth.join(", ")))?;
+        call.console.print_line(format!("Extensions: [{}]", endpoint.extensions.join(", ")))?;
     }
     if info.endpoints.is_empty() {
         return Err(Failure::Refused("Bookie did not publish any endpoint info. Maybe it is down".to_owned()));
@@ -69,7 +69,7 @@ pub(super) async fn endpoints(call: &mut Call<'_, '_>, store: &dyn MetadataStore
 
 /// `clusterinfo`: prints bookie counts and the auto-recovery state as JSON.
 pub(super) async fn cluster_info(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     store: &dyn MetadataStore,
     nodes: &UnderReplication,
 ) -> Result<(), Failure> {
@@ -79,7 +79,7 @@ pub(super) async fn cluster_info(
     let all = bookies::all(store).await?.len();
     let writable = bookies::writable(store).await?.len();
     let read_only = bookies::read_only(store).await?.len();
-    call.console.say("--------- Cluster Info ---------")?;
+    call.console.print_line("--------- Cluster Info ---------")?;
     let fields = [
         ("auditorElected", auditor.is_some().to_string()),
         ("auditorId", format!("\"{}\"", auditor.unwrap_or_default())),
@@ -92,5 +92,5 @@ pub(super) async fn cluster_info(
         ("unavailableBookiesCount", all.saturating_sub(writable + read_only).to_string()),
     ];
     let lines = fields.map(|(name, value)| format!("  \"{name}\" : {value}")).join(",\n");
-    call.console.say(format!("{{\n{lines}\n}}"))
+    call.console.print_line(format!("{{\n{lines}\n}}"))
 }

@@ -9,14 +9,14 @@ use metadata::MetadataStore;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::Call;
+use super::CommandContext;
 use crate::{Failure, bookies, client};
 
 /// The maximum number of entry bytes held in memory at once.
 const READ_BYTES: usize = 4 << 20;
 
 /// `simpletest`: writes a ledger across several bookies, reads it back and deletes it.
-pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+pub(super) async fn simple(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let ensemble = call.given.number("ensemble")?.unwrap_or(3);
     let write_quorum = call.given.number("writeQuorum")?.unwrap_or(2);
     let ack_quorum = call.given.number("ackQuorum")?.unwrap_or(2);
@@ -31,7 +31,7 @@ pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
         return Err(Failure::Refused(format!("{found} bookies are writable, but {wanted} are needed")));
     }
     let config = client::new_ledger(quorums, DigestType::Crc32c);
-    let ledgers = client::over(store, call.settings, &writable, config).await?;
+    let ledgers = client::for_bookies(store, call.settings, &writable, config).await?;
     let letters: Vec<u8> = {
         let mut random = StdRng::seed_from_u64(0);
         (0..100).map(|_| random.random_range(b'A'..=b'Z')).collect()
@@ -40,12 +40,12 @@ pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     let note = vec![("Bookie".to_owned(), Bytes::from_static(b"simpletest"))];
     let written = ledgers.write(note).await?;
     let ledger = written.ledger();
-    call.console.say(format!("Ledger ID: {ledger}"))?;
+    call.console.print_line(format!("Ledger ID: {ledger}"))?;
     let result = async {
         let console = &mut *call.console;
-        let progress = |confirmed| console.say(format!("{confirmed} entries written"));
+        let progress = |confirmed| console.print_line(format!("{confirmed} entries written"));
         let last = client::write(written, count, |_| payload.clone(), progress).await?;
-        call.console.say(format!("{count} entries written to ledger {ledger}. Last entry Id {last}"))?;
+        call.console.print_line(format!("{count} entries written to ledger {ledger}. Last entry Id {last}"))?;
         read_back(&ledgers, ledger, count, |_| payload.clone()).await
     };
     let result = result.await;
@@ -56,7 +56,7 @@ pub(super) async fn simple(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
 }
 
 /// `bookiesanity`: writes a ledger on the configured bookie only, reads it back and deletes it.
-pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+pub(super) async fn sanity(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let count: usize = call.given.number("entries")?.unwrap_or(10);
     let seconds: u64 = call.given.number("timeout")?.unwrap_or(1);
     let id = call.settings.bookie_id.as_deref().ok_or_else(|| {
@@ -71,7 +71,7 @@ pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     let quorums = Quorums::new(1, 1, 1).expect("1/1/1 is valid");
     let config = client::new_ledger(quorums, DigestType::Hmac);
     // If the bookie is not registered, its id is used as its address.
-    let ledgers = client::over(store, &settings, &[bookie], config).await?;
+    let ledgers = client::for_bookies(store, &settings, &[bookie], config).await?;
     let written = ledgers.write(Vec::new()).await?;
     let ledger = written.ledger();
     let payload_of = |i: usize| Bytes::from(format!("entry-{i}"));
@@ -83,8 +83,8 @@ pub(super) async fn sanity(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     let deleted = ledgers.delete(ledger).await;
     result?;
     deleted?;
-    call.console.say(format!("Read {count} entries from ledger {ledger}"))?;
-    call.console.say("Bookie sanity test succeeded")
+    call.console.print_line(format!("Read {count} entries from ledger {ledger}"))?;
+    call.console.print_line("Bookie sanity test succeeded")
 }
 
 /// Reads a closed ledger and checks that it holds exactly `count` entries with the expected payloads.
@@ -115,7 +115,10 @@ async fn read_back(
 }
 
 /// `bookieinfo`: prints the free and total disk space of every bookie that responds.
-pub(super) async fn disk_space(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+pub(super) async fn disk_space(
+    call: &mut CommandContext<'_, '_>,
+    store: &Arc<dyn MetadataStore>,
+) -> Result<(), Failure> {
     let mut ids = bookies::writable(&**store).await?;
     ids.extend(bookies::read_only(&**store).await?);
     let mut lines = Vec::new();
@@ -131,7 +134,7 @@ pub(super) async fn disk_space(call: &mut Call<'_, '_>, store: &Arc<dyn Metadata
                 free = free.saturating_add(of[0]);
                 total = total.saturating_add(of[1]);
                 let [free, total] = of.map(|bytes| format!("{bytes}{}", readable(bytes)));
-                let shown = bookies::shown(&**store, id).await?;
+                let shown = bookies::describe(&**store, id).await?;
                 lines.push(format!("{shown}: \tFree: {free}\tTotal: {total}"));
             }
             Err(error) => lines.push(format!("{id}: \t{error}")),
@@ -141,12 +144,12 @@ pub(super) async fn disk_space(call: &mut Call<'_, '_>, store: &Arc<dyn Metadata
         let text = "Failed to retrieve bookie information from any of the bookies";
         return Err(Failure::Refused(text.to_owned()));
     }
-    call.console.say("Free disk space info:")?;
+    call.console.print_line("Free disk space info:")?;
     for line in lines {
-        call.console.say(line)?;
+        call.console.print_line(line)?;
     }
-    call.console.say(format!("Total free disk space in the cluster:\t{free}{}", readable(free)))?;
-    call.console.say(format!("Total disk capacity in the cluster:\t{total}{}", readable(total)))
+    call.console.print_line(format!("Total free disk space in the cluster:\t{free}{}", readable(free)))?;
+    call.console.print_line(format!("Total disk capacity in the cluster:\t{total}{}", readable(total)))
 }
 
 /// Formats a size in units of 1000, rounded down to at most three decimals. Returns an empty string below 1000 bytes.

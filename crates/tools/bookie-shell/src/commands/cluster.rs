@@ -6,7 +6,7 @@ use bookkeeper_proto::{LedgerManager, LedgersRoot, UnderReplicationPaths};
 use metadata::{Expected, MetadataStore};
 use uuid::Uuid;
 
-use super::Call;
+use super::CommandContext;
 use crate::failure::metadata as failed;
 use crate::{Failure, bookies};
 
@@ -16,25 +16,33 @@ const SPECIAL: [&str; 7] = ["available", "cookies", "LAYOUT", "INSTANCEID", "und
 const ID_GENERATORS: [&str; 2] = ["idgen", "idgen-long"];
 
 /// `whatisinstanceid`: prints the cluster's instance id.
-pub(super) async fn instance_id(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
+pub(super) async fn instance_id(
+    call: &mut CommandContext<'_, '_>,
+    store: &dyn MetadataStore,
+    uri: &str,
+) -> Result<(), Failure> {
     let id = read_instance_id(store).await?.ok_or_else(no_cluster)?;
-    call.console.say(format!("Metadata Service Uri: {uri} InstanceId: {id}"))
+    call.console.print_line(format!("Metadata Service Uri: {uri} InstanceId: {id}"))
 }
 
 /// `initnewcluster`: initializes the cluster's metadata. Fails if the ledgers root already exists.
-pub(super) async fn init(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
-    call.console.say(format!("Initializing metadata for new cluster, metadata service: {uri}"))?;
+pub(super) async fn init(
+    call: &mut CommandContext<'_, '_>,
+    store: &dyn MetadataStore,
+    uri: &str,
+) -> Result<(), Failure> {
+    call.console.print_line(format!("Initializing metadata for new cluster, metadata service: {uri}"))?;
     if exists(store, LEDGERS_ROOT).await? {
         return Err(Failure::Refused(format!("Ledger root path: {LEDGERS_ROOT} already exists")));
     }
     let id = ledger::initialize(store, &Uuid::new_v4().to_string()).await?;
-    call.console.say(format!(
+    call.console.print_line(format!(
         "Successfully initiated cluster. metadata service: {uri} ledger root path: {LEDGERS_ROOT} instanceId: {id}"
     ))
 }
 
 /// `metaformat`: deletes all ledgers and cookies and creates a new instance id. Bookie registrations are kept.
-pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn format(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     if exists(store, LEDGERS_ROOT).await? {
         let question =
             "Ledger root already exists. Are you sure to format bookkeeper metadata? This may cause data loss.";
@@ -48,8 +56,8 @@ pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
     }
     delete_ledgers(store).await?;
     let root = LedgersRoot::default();
-    let marks = UnderReplicationPaths::new(&root);
-    for path in [marks.ledgers(), marks.locks(), root.cookies()] {
+    let under_replication = UnderReplicationPaths::new(&root);
+    for path in [under_replication.ledgers(), under_replication.locks(), root.cookies()] {
         store.delete_recursive(&path).await.map_err(failed("delete", &path))?;
     }
     for path in [LAYOUT_PATH, INSTANCE_ID_PATH] {
@@ -59,13 +67,17 @@ pub(super) async fn format(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
         }
     }
     ledger::initialize(store, &Uuid::new_v4().to_string()).await?;
-    call.console.say("Successfully formatted BookKeeper metadata")
+    call.console.print_line("Successfully formatted BookKeeper metadata")
 }
 
 /// `nukeexistingcluster`: deletes the ledgers root and everything under it. Fails if a bookie is running or the root
 /// has unknown children.
-pub(super) async fn nuke(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri: &str) -> Result<(), Failure> {
-    let root = call.given.needed("zkledgersrootpath")?;
+pub(super) async fn nuke(
+    call: &mut CommandContext<'_, '_>,
+    store: &dyn MetadataStore,
+    uri: &str,
+) -> Result<(), Failure> {
+    let root = call.given.required("zkledgersrootpath")?;
     let expected_id = call.given.value("instanceid");
     if call.given.has("force") == expected_id.is_some() {
         let text = "Either force option or instanceid should be specified (but no both)";
@@ -77,7 +89,7 @@ pub(super) async fn nuke(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri
         )));
     }
     if !exists(store, LEDGERS_ROOT).await? {
-        return call.console.say(format!(
+        return call.console.print_line(format!(
             "There is no existing cluster with ledgersRootPath: {LEDGERS_ROOT} in {uri}, so exiting nuke operation"
         ));
     }
@@ -106,7 +118,7 @@ pub(super) async fn nuke(call: &mut Call<'_, '_>, store: &dyn MetadataStore, uri
         }
     }
     store.delete_recursive(LEDGERS_ROOT).await.map_err(failed("delete", LEDGERS_ROOT))?;
-    call.console.say(format!("Successfully nuked existing cluster, {uri} ledger root path: {LEDGERS_ROOT}"))
+    call.console.print_line(format!("Successfully nuked existing cluster, {uri} ledger root path: {LEDGERS_ROOT}"))
 }
 
 async fn delete_ledgers(store: &dyn MetadataStore) -> Result<(), Failure> {

@@ -6,12 +6,12 @@ use bookkeeper_proto::{BookieId, Cookie, LedgersRoot};
 use bytes::Bytes;
 use metadata::{Expected, MetadataStore};
 
-use super::{Call, cluster};
+use super::{CommandContext, cluster};
 use crate::Failure;
 use crate::failure::{file, metadata as failed};
 
 /// `cookie_create`: stores a cookie from a file for a bookie that has none.
-pub(super) async fn create(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn create(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
     match store.put(&path, from_file(call)?, Expected::Absent).await {
@@ -24,7 +24,7 @@ pub(super) async fn create(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
 }
 
 /// `cookie_update`: replaces a bookie's existing cookie with one from a file.
-pub(super) async fn update(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn update(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
     let Some(node) = store.get(&path).await.map_err(failed("read", &path))? else {
@@ -35,18 +35,18 @@ pub(super) async fn update(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
 }
 
 /// `cookie_get`: prints a bookie's cookie.
-pub(super) async fn get(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn get(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
     let node = store.get(&path).await.map_err(failed("read", &path))?.ok_or_else(|| not_found(&bookie))?;
-    call.console.say(format!("Cookie for bookie '{bookie}' is:"))?;
-    call.console.say("---")?;
-    call.console.say(String::from_utf8_lossy(&node.value))?;
-    call.console.say("---")
+    call.console.print_line(format!("Cookie for bookie '{bookie}' is:"))?;
+    call.console.print_line("---")?;
+    call.console.print_line(String::from_utf8_lossy(&node.value))?;
+    call.console.print_line("---")
 }
 
 /// `cookie_delete`: deletes a bookie's cookie.
-pub(super) async fn delete(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn delete(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let path = path_of(&bookie);
     match store.delete(&path, Expected::Any).await {
@@ -57,15 +57,15 @@ pub(super) async fn delete(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -
 }
 
 /// `cookie_generate`: writes a cookie to a file, for use with `cookie_create` or in a bookie's directories.
-pub(super) async fn generate(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn generate(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
     let instance_id = match call.given.value("instance-id") {
         Some(id) => id.to_owned(),
         None => cluster::read_instance_id(store).await?.ok_or_else(cluster::no_cluster)?,
     };
-    let path = call.given.needed("output-file")?;
-    let journals = call.given.needed("journal-dirs")?;
-    let ledgers = call.given.needed("ledger-dirs")?;
+    let path = call.given.required("output-file")?;
+    let journals = call.given.required("journal-dirs")?;
+    let ledgers = call.given.required("ledger-dirs")?;
     let folders = |list: &str| list.split(',').map(str::to_owned).collect();
     let cookie = Cookie {
         bookie,
@@ -75,19 +75,19 @@ pub(super) async fn generate(call: &mut Call<'_, '_>, store: &dyn MetadataStore)
         instance_id: Some(instance_id).filter(|id| !id.is_empty()),
     };
     fs::write(path, cookie.encode()).map_err(file("write", path))?;
-    call.console.say(format!("Successfully saved the generated cookie to {path}"))
+    call.console.print_line(format!("Successfully saved the generated cookie to {path}"))
 }
 
 /// Parses the single argument as a bookie id. The id is not looked up, because stopped bookies also have cookies.
-fn bookie_id(call: &Call<'_, '_>) -> Result<BookieId, Failure> {
+fn bookie_id(call: &CommandContext<'_, '_>) -> Result<BookieId, Failure> {
     match &call.given.arguments[..] {
         [id] => BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string())),
         _ => Err(Failure::Usage("No bookie id or more bookie ids is specified".to_owned())),
     }
 }
 
-fn from_file(call: &Call<'_, '_>) -> Result<Bytes, Failure> {
-    let path = call.given.needed("cookie-file")?;
+fn from_file(call: &CommandContext<'_, '_>) -> Result<Bytes, Failure> {
+    let path = call.given.required("cookie-file")?;
     let bytes = fs::read(path).map_err(file("read", path))?;
     // Validate the cookie, because a bookie with an unreadable cookie does not start.
     match Cookie::decode(&bytes) {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use disk::{Disk, RealDisk};
 use metadata::MetadataStore;
 
-use super::Call;
+use super::CommandContext;
 use crate::Failure;
 use crate::failure::{file, metadata as metadata_failed};
 
@@ -30,7 +30,7 @@ struct Folder {
 }
 
 /// `readlog`: prints the entries of one segment, optionally filtered.
-pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn read_log(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     let ledger = call.given.value("ledgerid").map(|id| call.formats.ledger.read(id)).transpose()?;
     let entry: Option<i64> = call.given.number("entryid")?.filter(|entry| *entry >= 0);
     let start: Option<u64> = call.given.number("startpos")?;
@@ -42,7 +42,7 @@ pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
         return Err(Failure::Usage(text.to_owned()));
     }
     for segment in named_segments(call)? {
-        call.console.say(format!("Scan entry log {} ({})", segment.id, segment.path.display()))?;
+        call.console.print_line(format!("Scan entry log {} ({})", segment.id, segment.path.display()))?;
         let content = read(&segment)?;
         let is_wanted = |found: &&FoundEntry| {
             ledger.is_none_or(|ledger| found.ledger == ledger)
@@ -53,7 +53,7 @@ pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
         let mut is_empty = true;
         for found in content.entries.iter().filter(is_wanted) {
             is_empty = false;
-            let bytes = segment.entry(found).map_err(|source| damaged(&segment.path, source))?;
+            let bytes = segment.entry(found).map_err(|source| read_failure(&segment.path, source))?;
             show_entry(call, found, &bytes)?;
         }
         let is_about = |state: &&FoundState| entry.is_none() && ledger.is_none_or(|ledger| state.ledger == ledger);
@@ -64,28 +64,35 @@ pub(super) fn read_log(call: &mut Call<'_, '_>) -> Result<(), Failure> {
             }
         }
         if is_empty {
-            call.console.say(format!("Entry log {} has no such entry", segment.id))?;
+            call.console.print_line(format!("Entry log {} has no such entry", segment.id))?;
         }
-        show_damage(call, &segment, &content)?;
+        show_corruption(call, &segment, &content)?;
     }
     Ok(())
 }
 
 /// `readlogmetadata`: prints how many bytes of one segment belong to each ledger.
-pub(super) fn read_log_metadata(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn read_log_metadata(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     for segment in named_segments(call)? {
         let content = read(&segment)?;
         let sizes = sizes(&content);
         let total: u64 = sizes.values().sum();
-        call.console.say(format!("Print entryLogMetadata of entrylog {} ({})", segment.id, segment.path.display()))?;
-        call.console.say(format!("entryLogId: {}, total size: {total}", segment.id))?;
+        call.console.print_line(format!(
+            "Print entryLogMetadata of entrylog {} ({})",
+            segment.id,
+            segment.path.display()
+        ))?;
+        call.console.print_line(format!("entryLogId: {}, total size: {total}", segment.id))?;
         show_sizes(call, &sizes)?;
     }
     Ok(())
 }
 
 /// `activeledgers`: prints the ledgers of one segment that still exist in the metadata store.
-pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
+pub(super) async fn active_ledgers(
+    call: &mut CommandContext<'_, '_>,
+    store: &dyn MetadataStore,
+) -> Result<(), Failure> {
     let id: u64 = call.given.number("logId")?.ok_or_else(|| Failure::Usage("Missing entry log id".to_owned()))?;
     let folders = folders(call)?;
     for segment in found_by_id(&folders, id)? {
@@ -104,14 +111,15 @@ pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn Metadata
                 sizes.remove(&ledger);
             }
         }
-        call.console.say(format!("Print active ledgers of entrylog {id} ({})", segment.path.display()))?;
+        call.console.print_line(format!("Print active ledgers of entrylog {id} ({})", segment.path.display()))?;
         let remaining: u64 = sizes.values().sum();
         if remaining == 0 {
-            call.console.say(format!("No active ledgers on log file {id}"))?;
+            call.console.print_line(format!("No active ledgers on log file {id}"))?;
         } else {
             let usage = remaining as f64 / total as f64;
-            call.console
-                .say(format!("entryLogId: {id}, remaining size: {remaining}, total size: {total}, usage: {usage}"))?;
+            call.console.print_line(format!(
+                "entryLogId: {id}, remaining size: {remaining}, total size: {total}, usage: {usage}"
+            ))?;
         }
         show_sizes(call, &sizes)?;
     }
@@ -119,15 +127,15 @@ pub(super) async fn active_ledgers(call: &mut Call<'_, '_>, store: &dyn Metadata
 }
 
 /// `lastmark`: prints the end position of the log in each directory.
-pub(super) fn last_mark(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn last_mark(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     for folder in folders(call)?.iter().filter(|folder| folder.has_log) {
         match folder.segments.iter().rfind(|segment| !segment.is_sorted) {
             Some(last) => {
                 let name = last.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 let end = read(last)?.end;
-                call.console.say(format!("LastLogMark : Journal Id - {}({name}), Pos - {end}", last.id))?;
+                call.console.print_line(format!("LastLogMark : Journal Id - {}({name}), Pos - {end}", last.id))?;
             }
-            None => call.console.say(format!("The log in {} is empty", folder.path.display()))?,
+            None => call.console.print_line(format!("The log in {} is empty", folder.path.display()))?,
         }
     }
     Ok(())
@@ -135,7 +143,7 @@ pub(super) fn last_mark(call: &mut Call<'_, '_>) -> Result<(), Failure> {
 
 /// `listfilesondisc`: lists log segments and sorted segments. There are no index files, because each segment contains
 /// its own index.
-pub(super) fn list_files(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn list_files(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     let asked = ["journal", "entrylog", "index"].map(|kind| call.given.has(kind));
     let [journal, entry_log, index] = if asked.contains(&true) { asked } else { [true; 3] };
     let folders = folders(call)?;
@@ -150,21 +158,21 @@ pub(super) fn list_files(call: &mut Call<'_, '_>) -> Result<(), Failure> {
         (index, "Index Files", Vec::new()),
     ] {
         if is_wanted {
-            call.console.say(format!("--------- Printing the list of {heading} ---------"))?;
+            call.console.print_line(format!("--------- Printing the list of {heading} ---------"))?;
             for path in paths {
-                call.console.say(path)?;
+                call.console.print_line(path)?;
             }
-            call.console.say("")?;
+            call.console.print_line("")?;
         }
     }
     Ok(())
 }
 
 /// `ledger`: prints the segment and offset of each entry of one ledger.
-pub(super) fn ledger_index(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn ledger_index(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     let id = call.given.arguments.first().map(String::as_str).unwrap_or_default();
     let ledger = call.formats.ledger.read(id)?;
-    let mut places: BTreeMap<i64, (u64, u64)> = BTreeMap::new();
+    let mut locations: BTreeMap<i64, (u64, u64)> = BTreeMap::new();
     let mut state = None;
     let folders = folders(call)?;
     // A ledger is stored in one log, but its sorted segments may be in another directory. Sort by age so that the
@@ -174,37 +182,37 @@ pub(super) fn ledger_index(call: &mut Call<'_, '_>) -> Result<(), Failure> {
     for segment in segments {
         let content = read(segment)?;
         for found in content.entries.iter().filter(|found| found.ledger == ledger) {
-            places.insert(found.entry.0, (segment.id, found.offset));
+            locations.insert(found.entry.0, (segment.id, found.offset));
         }
         state = content.states.iter().find(|state| state.ledger == ledger).copied().or(state);
     }
-    if places.is_empty() && state.is_none() {
+    if locations.is_empty() && state.is_none() {
         return Err(Failure::Refused(format!("no ledger {id} on this bookie's disks")));
     }
     let shown = call.formats.ledger.show(ledger);
-    call.console.say(format!("===== LEDGER: {shown} ====="))?;
+    call.console.print_line(format!("===== LEDGER: {shown} ====="))?;
     if call.given.has("meta") {
-        call.console.say(format!("entries      : {}", places.len()))?;
-        call.console.say(format!("isFenced     : {}", state.is_some_and(|state| state.is_fenced)))?;
-        call.console.say(format!("isDeleted    : {}", state.is_some_and(|state| state.is_deleted)))?;
+        call.console.print_line(format!("entries      : {}", locations.len()))?;
+        call.console.print_line(format!("isFenced     : {}", state.is_some_and(|state| state.is_fenced)))?;
+        call.console.print_line(format!("isDeleted    : {}", state.is_some_and(|state| state.is_deleted)))?;
         return Ok(());
     }
-    for (entry, (log, offset)) in places {
-        call.console.say(format!("entry {entry}\t:\t(log: {log}, pos: {offset})"))?;
+    for (entry, (log, offset)) in locations {
+        call.console.print_line(format!("entry {entry}\t:\t(log: {log}, pos: {offset})"))?;
     }
     Ok(())
 }
 
 /// `localconsistencycheck`: verifies the checksum of every record in every segment.
-pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
-    call.console.say("=== Performing local consistency check ===")?;
+pub(super) fn check(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
+    call.console.print_line("=== Performing local consistency check ===")?;
     let mut errors = Vec::new();
     for segment in folders(call)?.iter().flat_map(|folder| &folder.segments) {
         let path = segment.path.display();
         match segment.read() {
             Ok(content) => errors.extend(
                 content
-                    .damaged
+                    .corrupt
                     .iter()
                     .map(|(offset, len)| format!("{path}: {len} bytes at offset {offset} are corrupt")),
             ),
@@ -212,11 +220,11 @@ pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
         }
     }
     if errors.is_empty() {
-        return call.console.say("=== Check passed ===");
+        return call.console.print_line("=== Check passed ===");
     }
-    call.console.say("=== Check returned errors: ===")?;
+    call.console.print_line("=== Check returned errors: ===")?;
     for error in &errors {
-        call.console.say(error)?;
+        call.console.print_line(error)?;
     }
     Err(Failure::Refused(format!(
         "found {} corrupt regions: their data survives only in replicas on other bookies",
@@ -225,7 +233,7 @@ pub(super) fn check(call: &mut Call<'_, '_>) -> Result<(), Failure> {
 }
 
 /// Opens all configured directories that contain Hulse bookie files. Every journal directory must contain them.
-fn folders(call: &Call<'_, '_>) -> Result<Vec<Folder>, Failure> {
+fn folders(call: &CommandContext<'_, '_>) -> Result<Vec<Folder>, Failure> {
     let journals = &call.settings.journal_directories;
     let mut found: Vec<Folder> = Vec::new();
     for path in journals.iter().chain(&call.settings.ledger_directories) {
@@ -268,7 +276,7 @@ fn open(path: &Path, home: &Path) -> Result<Folder, Failure> {
 }
 
 /// Returns the segments that the argument names by id or file name. Each directory may have a segment with that id.
-fn named_segments(call: &Call<'_, '_>) -> Result<Vec<SegmentFile>, Failure> {
+fn named_segments(call: &CommandContext<'_, '_>) -> Result<Vec<SegmentFile>, Failure> {
     let name = call.given.arguments.first().map(String::as_str).unwrap_or_default();
     let stem = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
     let number = stem.strip_suffix(".seg").or_else(|| stem.strip_suffix(".sorted")).unwrap_or(&stem);
@@ -294,10 +302,10 @@ fn found_by_id(folders: &[Folder], id: u64) -> Result<Vec<&SegmentFile>, Failure
 }
 
 fn read(segment: &SegmentFile) -> Result<SegmentContent, Failure> {
-    segment.read().map_err(|source| damaged(&segment.path, source))
+    segment.read().map_err(|source| read_failure(&segment.path, source))
 }
 
-fn damaged(path: &Path, source: std::io::Error) -> Failure {
+fn read_failure(path: &Path, source: std::io::Error) -> Failure {
     Failure::File { doing: "read", path: path.to_owned(), source }
 }
 
@@ -309,28 +317,29 @@ fn sizes(content: &SegmentContent) -> BTreeMap<LedgerId, u64> {
     sizes
 }
 
-fn show_sizes(call: &mut Call<'_, '_>, sizes: &BTreeMap<LedgerId, u64>) -> Result<(), Failure> {
+fn show_sizes(call: &mut CommandContext<'_, '_>, sizes: &BTreeMap<LedgerId, u64>) -> Result<(), Failure> {
     for (ledger, size) in sizes {
         let id = call.formats.ledger.show(*ledger);
-        call.console.say(format!("--------- Lid={id}, TotalSizeOfEntriesOfLedger={size}  ---------"))?;
+        call.console.print_line(format!("--------- Lid={id}, TotalSizeOfEntriesOfLedger={size}  ---------"))?;
     }
     Ok(())
 }
 
-fn show_entry(call: &mut Call<'_, '_>, found: &FoundEntry, bytes: &Bytes) -> Result<(), Failure> {
+fn show_entry(call: &mut CommandContext<'_, '_>, found: &FoundEntry, bytes: &Bytes) -> Result<(), Failure> {
     let id = call.formats.ledger.show(found.ledger);
     let FoundEntry { entry, offset, len, .. } = found;
-    call.console.say(format!("--------- Lid={id}, Eid={entry}, ByteOffset={offset}, EntrySize={len} ---------"))?;
-    call.console.say("Type:           DATA")?;
+    call.console
+        .print_line(format!("--------- Lid={id}, Eid={entry}, ByteOffset={offset}, EntrySize={len} ---------"))?;
+    call.console.print_line("Type:           DATA")?;
     if let Ok(view) = EntryView::parse(bytes.clone(), DigestType::Dummy) {
-        call.console.say(format!("LastConfirmed:  {}", view.header.last_add_confirmed))?;
+        call.console.print_line(format!("LastConfirmed:  {}", view.header.last_add_confirmed))?;
     }
     if call.given.has("msg") {
-        call.console.say("Data:")?;
-        call.console.say("")?;
-        call.console.say(call.formats.entry.show(&payload(bytes)))?;
+        call.console.print_line("Data:")?;
+        call.console.print_line("")?;
+        call.console.print_line(call.formats.entry.show(&payload(bytes)))?;
     }
-    call.console.say("")
+    call.console.print_line("")
 }
 
 /// Returns the payload that follows the entry's digest. A bookie does not know the digest type, so each type is tried.
@@ -343,27 +352,32 @@ fn payload(bytes: &Bytes) -> Bytes {
     matching.unwrap_or_else(|| bytes.slice(bookkeeper_proto::ENTRY_HEADER_LEN.min(bytes.len())..))
 }
 
-fn show_state(call: &mut Call<'_, '_>, state: &FoundState) -> Result<(), Failure> {
+fn show_state(call: &mut CommandContext<'_, '_>, state: &FoundState) -> Result<(), Failure> {
     let id = call.formats.ledger.show(state.ledger);
-    call.console.say(format!("--------- Lid={id} ---------"))?;
-    call.console.say("Type:           META")?;
+    call.console.print_line(format!("--------- Lid={id} ---------"))?;
+    call.console.print_line("Type:           META")?;
     for (is_so, line) in
         [(state.is_fenced, "Fenced"), (state.is_deleted, "Deleted"), (state.has_explicit_lac, "Explicit LAC")]
     {
         if is_so {
-            call.console.say(line)?;
+            call.console.print_line(line)?;
         }
     }
-    call.console.say("")
+    call.console.print_line("")
 }
 
-fn show_damage(call: &mut Call<'_, '_>, segment: &SegmentFile, content: &SegmentContent) -> Result<(), Failure> {
-    for (offset, len) in &content.damaged {
-        call.console.say(format!("N/A. Corrupted: {len} bytes at offset {offset} of {}", segment.path.display()))?;
+fn show_corruption(
+    call: &mut CommandContext<'_, '_>,
+    segment: &SegmentFile,
+    content: &SegmentContent,
+) -> Result<(), Failure> {
+    for (offset, len) in &content.corrupt {
+        call.console
+            .print_line(format!("N/A. Corrupted: {len} bytes at offset {offset} of {}", segment.path.display()))?;
     }
     match content.torn {
         Some((offset, len)) => {
-            call.console.say(format!("Incomplete commit (torn write) of {len} bytes at offset {offset}"))
+            call.console.print_line(format!("Incomplete commit (torn write) of {len} bytes at offset {offset}"))
         }
         None => Ok(()),
     }

@@ -6,7 +6,7 @@ use bookkeeper_proto::{BookieError, BookieId, EntryHeader, EntryId, LedgerId};
 use ledger::BookieAccess;
 use metadata::MetadataStore;
 
-use super::{Call, ledgers};
+use super::{CommandContext, ledgers};
 use crate::formats::EntryFormat;
 use crate::{Failure, client};
 
@@ -14,8 +14,8 @@ use crate::{Failure, client};
 const READ_BYTES: usize = 4 << 20;
 
 /// `readledger`: prints the entries up to the LAC using quorum reads, or the entries that one bookie holds.
-pub(super) async fn read(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
+pub(super) async fn read(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
     let first = EntryId(call.given.number("firstentryid")?.unwrap_or(0).max(0));
     // As in BookKeeper's shell, -1 means "to the end".
     let last = call.given.number("lastentryid")?.filter(|last| *last >= 0).map(EntryId);
@@ -35,24 +35,24 @@ pub(super) async fn read(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>
 
 /// Recovers and closes the ledger if it is open, and returns its last entry.
 async fn recover(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     store: &Arc<dyn MetadataStore>,
     ledger: LedgerId,
 ) -> Result<EntryId, Failure> {
     let node = ledgers::read(&**store, ledger).await?.ok_or(Failure::NoLedger { ledger })?;
-    let client = client::of(store, call.settings, &node.metadata).await?;
+    let client = client::for_ledger(store, call.settings, &node.metadata).await?;
     Ok(client.open_recover(ledger).await?.last_confirmed)
 }
 
 async fn through_quorums(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     store: &Arc<dyn MetadataStore>,
     ledger: LedgerId,
     first: EntryId,
     last: Option<EntryId>,
 ) -> Result<(), Failure> {
     let node = ledgers::read(&**store, ledger).await?.ok_or(Failure::NoLedger { ledger })?;
-    let client = client::of(store, call.settings, &node.metadata).await?;
+    let client = client::for_ledger(store, call.settings, &node.metadata).await?;
     let confirmed = client.open_read_only(ledger).await?.last_confirmed;
     let last = last.map_or(confirmed, |last| last.min(confirmed));
     let mut next = first;
@@ -60,9 +60,10 @@ async fn through_quorums(
         for entry in client.read(ledger, next, last, READ_BYTES).await? {
             let payload = entry.payload();
             let (id, size) = (call.formats.ledger.show(ledger), payload.len());
-            call.console.say(format!("--------- Lid={id}, Eid={}, EntrySize={size} ---------", entry.header.entry))?;
+            call.console
+                .print_line(format!("--------- Lid={id}, Eid={}, EntrySize={size} ---------", entry.header.entry))?;
             if call.given.has("msg") {
-                call.console.say(call.formats.entry.show(&payload))?;
+                call.console.print_line(call.formats.entry.show(&payload))?;
             }
             next = entry.header.entry.next();
         }
@@ -71,7 +72,7 @@ async fn through_quorums(
 }
 
 async fn from_bookie(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     store: &dyn MetadataStore,
     bookie: &BookieId,
     ledger: LedgerId,
@@ -93,13 +94,13 @@ async fn from_bookie(
         match access.read(ledger, EntryId(entry), EntryId(entry), READ_BYTES).await {
             Ok(entries) => {
                 let id = call.formats.ledger.show(ledger);
-                call.console.say(format!("--------- Lid={id}, Eid={entry} ---------"))?;
+                call.console.print_line(format!("--------- Lid={id}, Eid={entry} ---------"))?;
                 for bytes in entries.iter().filter(|_| call.given.has("msg")) {
-                    call.console.say(format!("Data:\n{}", EntryFormat::Hex.show(bytes)))?;
+                    call.console.print_line(format!("Data:\n{}", EntryFormat::Hex.show(bytes)))?;
                 }
             }
             Err(error) => {
-                call.console.say(format!("Failed to read entry {entry} -- {error}"))?;
+                call.console.print_line(format!("Failed to read entry {entry} -- {error}"))?;
                 match error {
                     // With striping, the entry may be stored only on other bookies.
                     BookieError::NoEntry { .. } => {}

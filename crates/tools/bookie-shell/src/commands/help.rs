@@ -1,48 +1,48 @@
 //! The `help` command.
 
-use super::Call;
+use super::CommandContext;
 use crate::Failure;
 use crate::command_line::find;
-use crate::table::{Act, COMMANDS, Command, Opt, Takes};
+use crate::table::{Action, COMMANDS, Command, Opt, Takes};
 
 /// `help`: lists all commands, or the options of one command.
-pub(super) fn help(call: &mut Call<'_, '_>) -> Result<(), Failure> {
+pub(super) fn help(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     match call.given.arguments.first() {
         Some(name) => one(call, find(name)?),
         None => all(call),
     }
 }
 
-fn all(call: &mut Call<'_, '_>) -> Result<(), Failure> {
-    call.console.say(
+fn all(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
+    call.console.print_line(
         "Usage: hulse shell [-conf FILE] [--set KEY=VALUE] [-ledgeridformat long|hex|uuid] [-entryformat string|hex] COMMAND",
     )?;
-    call.console.say("where COMMAND is one of:")?;
+    call.console.print_line("where COMMAND is one of:")?;
     let mut commands: Vec<&Command> = COMMANDS.iter().collect();
     commands.sort_by_key(|command| command.name.to_ascii_lowercase());
     for command in commands {
-        call.console.say(format!("       {:<28} {}{}", command.name, command.about, note(command)))?;
+        call.console.print_line(format!("       {:<28} {}{}", command.name, command.about, note(command)))?;
     }
-    call.console.say("Options may be written with one dash or two, by their short or their long name.")
+    call.console.print_line("Options may be written with one dash or two, by their short or their long name.")
 }
 
-fn one(call: &mut Call<'_, '_>, command: &Command) -> Result<(), Failure> {
-    if let Act::Refused(why) = command.act {
-        return call.console.say(format!("{}: {}. Not supported: {why}.", command.name, command.about));
+fn one(call: &mut CommandContext<'_, '_>, command: &Command) -> Result<(), Failure> {
+    if let Action::Unsupported(why) = command.act {
+        return call.console.print_line(format!("{}: {}. Not supported: {why}.", command.name, command.about));
     }
-    call.console.say(format!("{}: {}", command.name, command.about))?;
+    call.console.print_line(format!("{}: {}", command.name, command.about))?;
     let options = if command.options.is_empty() { "" } else { " [options]" };
     let arguments = if command.arguments.is_empty() { String::new() } else { format!(" {}", command.arguments) };
-    call.console.say(format!("Usage: hulse shell {}{options}{arguments}", command.name))?;
+    call.console.print_line(format!("Usage: hulse shell {}{options}{arguments}", command.name))?;
     for option in command.options {
-        call.console.say(format!("  {:<32} {}", names(option), option.about))?;
+        call.console.print_line(format!("  {:<32} {}", names(option), option.about))?;
     }
     Ok(())
 }
 
 fn note(command: &Command) -> &'static str {
     match command.act {
-        Act::Refused(_) => " (not supported)",
+        Action::Unsupported(_) => " (not supported)",
         _ => "",
     }
 }

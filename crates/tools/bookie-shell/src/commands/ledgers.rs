@@ -11,21 +11,21 @@ use metadata::{Expected, MetadataStore};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::Call;
+use super::CommandContext;
 use crate::Failure;
 use crate::failure::{file, metadata as metadata_failed};
 use crate::formats::LedgerFormat;
 
 /// `listledgers`: lists all ledgers, or those with entries on one bookie.
-pub(super) async fn list(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
     let bookie = call.given.value("bookieid").map(BookieId::from);
     let with_metadata = call.given.has("meta");
     if let Some(name) = call.given.value("ledgerIdFormatter") {
         call.formats.ledger = LedgerFormat::parse(name)?;
     }
-    for ledger in reading(store).list().await? {
+    for ledger in metadata_client(store).list().await? {
         if !with_metadata && bookie.is_none() {
-            say_id(call, ledger)?;
+            print_id(call, ledger)?;
             continue;
         }
         // The ledger may have been deleted since it was listed.
@@ -33,17 +33,17 @@ pub(super) async fn list(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>
         if bookie.as_ref().is_some_and(|bookie| !has_entries_on(&node.metadata, bookie)) {
             continue;
         }
-        say_id(call, ledger)?;
+        print_id(call, ledger)?;
         if with_metadata {
-            call.console.say(shown(&node))?;
+            call.console.print_line(format_metadata(&node))?;
         }
     }
     Ok(())
 }
 
 /// `ledgermetadata`: prints a ledger's metadata, dumps it to a file or restores it from one.
-pub(super) async fn metadata(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
+pub(super) async fn metadata(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
     match (call.given.value("dumptofile"), call.given.value("restorefromfile")) {
         (Some(_), Some(_)) => {
             Err(Failure::Usage("only one of -dumptofile and -restorefromfile can be given".to_owned()))
@@ -55,14 +55,14 @@ pub(super) async fn metadata(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataSt
         (None, Some(path)) => restore(call, &**store, ledger, path).await,
         (None, None) => {
             let node = read(&**store, ledger).await?.ok_or(Failure::NoLedger { ledger })?;
-            say_id(call, ledger)?;
-            call.console.say(shown(&node))
+            print_id(call, ledger)?;
+            call.console.print_line(format_metadata(&node))
         }
     }
 }
 
 async fn restore(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     store: &dyn MetadataStore,
     ledger: LedgerId,
     file_path: &str,
@@ -78,7 +78,7 @@ async fn restore(
         Err(error) if error.is_bad_version() && call.given.has("update") => {
             store.put(&path, Bytes::from(bytes), Expected::Any).await.map_err(metadata_failed("replace", &path))?;
             let id = call.formats.ledger.show(ledger);
-            call.console.say(format!("successfully updated ledger metadata {id}"))
+            call.console.print_line(format!("successfully updated ledger metadata {id}"))
         }
         Err(error) if error.is_bad_version() => Err(Failure::Refused(format!(
             "ledger {ledger} has metadata already: `-update` replaces it, but the ledger must not be in use"
@@ -88,8 +88,8 @@ async fn restore(
 }
 
 /// `deleteledger`: deletes a ledger after asking for confirmation.
-pub(super) async fn delete(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.needed("ledgerid")?)?;
+pub(super) async fn delete(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
+    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
     let question = format!("Are your sure to delete Ledger : {}?", call.formats.ledger.show(ledger));
     if !call.given.has("force") && !call.console.confirm(&question)? {
         return Ok(());
@@ -98,11 +98,11 @@ pub(super) async fn delete(call: &mut Call<'_, '_>, store: &Arc<dyn MetadataStor
     if !store.exists(&path).await.map_err(metadata_failed("read", &path))? {
         return Err(Failure::NoLedger { ledger });
     }
-    Ok(reading(store).delete(ledger).await?)
+    Ok(metadata_client(store).delete(ledger).await?)
 }
 
 /// Creates a ledger client without bookies, for operations that need only metadata.
-fn reading(store: &Arc<dyn MetadataStore>) -> Ledgers {
+fn metadata_client(store: &Arc<dyn MetadataStore>) -> Ledgers {
     Ledgers::new(store.clone(), Vec::new(), LedgersConfig::default(), StdRng::seed_from_u64(0))
 }
 
@@ -134,13 +134,13 @@ fn has_entries_on(metadata: &LedgerMetadata, bookie: &BookieId) -> bool {
     })
 }
 
-fn say_id(call: &mut Call<'_, '_>, ledger: LedgerId) -> Result<(), Failure> {
+fn print_id(call: &mut CommandContext<'_, '_>, ledger: LedgerId) -> Result<(), Failure> {
     let id = call.formats.ledger.show(ledger);
-    call.console.say(format!("ledgerID: {id}"))
+    call.console.print_line(format!("ledgerID: {id}"))
 }
 
-fn shown(node: &Node) -> String {
-    node.metadata.whole_line(&format_version(&node.bytes))
+fn format_metadata(node: &Node) -> String {
+    node.metadata.line_with_password(&format_version(&node.bytes))
 }
 
 /// Returns the format version from the first line of stored metadata that has already been decoded successfully.

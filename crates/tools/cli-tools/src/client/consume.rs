@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 use super::show::Style;
 use crate::access::Cluster;
 use crate::failure::Failure;
-use crate::pace::Pace;
-use crate::runtime::{self, Stop};
-use crate::terminal::say;
+use crate::rate_schedule::RateSchedule;
+use crate::runtime::{self, StopSignal};
+use crate::terminal::print_line;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -111,12 +111,12 @@ pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failur
     }
     let consumed = Cell::new(0);
     let done = runtime::block_on(consume(cluster, arguments, &consumed));
-    say(&format!("{} messages successfully consumed", consumed.get()));
+    print_line(&format!("{} messages successfully consumed", consumed.get()));
     done
 }
 
 async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let client = cluster.client();
     let topics = match arguments.regex {
         true => matching(&client, &arguments.topic).await?,
@@ -134,7 +134,7 @@ async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>)
         ..defaults
     };
     let consumer = client.subscribe(&topics, &arguments.subscription_name, options).await?;
-    let pace = Pace::new(Instant::now(), arguments.rate);
+    let pace = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || consumed.get() < arguments.num_messages {
             if let Some(pace) = pace {

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 
 use crate::access::Access;
 use crate::failure::Failure;
-use crate::terminal::complain;
+use crate::terminal::print_error;
 
 /// The options shared by all subcommands of `hulse client`.
 #[derive(Debug, Args)]
@@ -38,16 +38,16 @@ pub enum Command {
 
 /// Runs `hulse client`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(arguments: Arguments) -> ExitCode {
-    match serve(&arguments) {
+    match execute(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            complain(&format!("hulse client: {}", failure.explain()));
+            print_error(&format!("hulse client: {}", failure.explain()));
             ExitCode::FAILURE
         }
     }
 }
 
-fn serve(Arguments { url, access, command }: &Arguments) -> Result<(), Failure> {
+fn execute(Arguments { url, access, command }: &Arguments) -> Result<(), Failure> {
     let cluster = access.cluster(url.as_deref(), &["PULSAR_CLIENT_CONF"])?;
     match command {
         Command::Produce(arguments) => produce::run(&cluster, arguments),

@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::access::Cluster;
 use crate::failure::Failure;
-use crate::pace::Pace;
-use crate::runtime::{self, Stop};
-use crate::terminal::say;
+use crate::rate_schedule::RateSchedule;
+use crate::runtime::{self, StopSignal};
+use crate::terminal::print_line;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -55,7 +55,7 @@ pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failur
     let messages = messages(arguments)?;
     let produced = Cell::new(0);
     let done = runtime::block_on(produce(cluster, arguments, &messages, &produced));
-    say(&format!("{} messages successfully produced", produced.get()));
+    print_line(&format!("{} messages successfully produced", produced.get()));
     done
 }
 
@@ -65,11 +65,11 @@ async fn produce(
     messages: &[OutgoingMessage],
     produced: &Cell<u64>,
 ) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let client = cluster.client();
     let batching = (!arguments.disable_batching).then(Batching::default);
     let producer = client.producer(&arguments.topic, ProducerOptions { batching, ..Default::default() }).await?;
-    let pace = Pace::new(Instant::now(), arguments.rate);
+    let pace = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         for message in (0..arguments.num_produce).flat_map(|_| messages) {
             if let Some(pace) = pace {
@@ -150,7 +150,7 @@ mod tests {
     use super::{properties, split};
 
     #[test]
-    fn texts_are_split_as_by_the_original() {
+    fn messages_are_split_like_pulsar_client() {
         let check = |text, separator, expected: &[&str]| assert_eq!(split(text, separator), expected, "{text}");
         check("a,b", ",", &["a", "b"]);
         check("a", ",", &["a"]);

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep_until};
 use super::show::Style;
 use crate::access::Cluster;
 use crate::failure::Failure;
-use crate::pace::Pace;
-use crate::runtime::{self, Stop};
-use crate::terminal::say;
+use crate::rate_schedule::RateSchedule;
+use crate::runtime::{self, StopSignal};
+use crate::terminal::print_line;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -45,7 +45,7 @@ pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failur
     let from = position(&arguments.start_message_id, arguments.start_message_id_inclusive)?;
     let read = Cell::new(0);
     let done = runtime::block_on(read_messages(cluster, arguments, from, &read));
-    say(&format!("{} messages successfully read", read.get()));
+    print_line(&format!("{} messages successfully read", read.get()));
     done
 }
 
@@ -55,12 +55,12 @@ async fn read_messages(
     from: StartPosition,
     read: &Cell<u64>,
 ) -> Result<(), Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let client = cluster.client();
     let defaults = ReaderOptions::default();
     let receiver_queue = if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue };
     let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue, ..Default::default() }).await?;
-    let pace = Pace::new(Instant::now(), arguments.rate);
+    let pace = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || read.get() < arguments.num_messages {
             if let Some(pace) = pace {

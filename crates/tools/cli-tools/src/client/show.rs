@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use client::Message;
 
-use crate::terminal::say;
+use crate::terminal::print_line;
 
 /// Options that control how messages are printed.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -23,10 +23,10 @@ impl Style {
     pub(super) fn print(self, message: &Message, count: u64) -> bool {
         match self {
             Style { hide_content: true, .. } if count.is_multiple_of(1000) => {
-                say(&format!("Received {count} messages"))
+                print_line(&format!("Received {count} messages"))
             }
             Style { hide_content: true, .. } => true,
-            Style { hex, .. } => say(&format!("----- got message -----\n{}", text(message, hex))),
+            Style { hex, .. } => print_line(&format!("----- got message -----\n{}", text(message, hex))),
         }
     }
 }

@@ -8,12 +8,12 @@ use client::{Consumer, ConsumerOptions};
 use tokio::task::JoinSet;
 
 use super::Common;
-use super::receive::{Left, receive};
+use super::receive::{MessageBudget, receive};
 use super::report::Kind;
 use super::run::{self, Thread};
 use crate::client::consume::{Position, Type};
 use crate::failure::Failure;
-use crate::pace::Pace;
+use crate::rate_schedule::RateSchedule;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -76,14 +76,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
         return Err(Failure::Usage(text.to_owned()));
     }
     let subscriptions = subscriptions(&arguments.subscriptions, arguments.num_subscriptions)?;
-    let mut seats = Vec::new();
+    let mut assignments = Vec::new();
     for topic in arguments.common.topics()? {
         for subscription in &subscriptions {
-            let seat = (topic.clone(), subscription.clone());
-            seats.extend(std::iter::repeat_n(seat, arguments.num_consumers as usize));
+            let assignment = (topic.clone(), subscription.clone());
+            assignments.extend(std::iter::repeat_n(assignment, arguments.num_consumers as usize));
         }
     }
-    let plan = Arc::new(Plan { arguments: arguments.clone(), seats, left: Left::new(arguments.num_messages) });
+    let plan =
+        Arc::new(Plan { arguments: arguments.clone(), assignments, left: MessageBudget::new(arguments.num_messages) });
     let limit = Some(Duration::from_secs(arguments.test_duration)).filter(|limit| !limit.is_zero());
     let work = move |thread| consume(plan.clone(), thread);
     run::run(Kind::Consume, &arguments.common, arguments.num_io_threads, limit, work)
@@ -92,8 +93,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
 struct Plan {
     arguments: Arguments,
     /// The topic and subscription of each consumer.
-    seats: Vec<(String, String)>,
-    left: Left,
+    assignments: Vec<(String, String)>,
+    left: MessageBudget,
 }
 
 async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
@@ -103,24 +104,24 @@ async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
         subscription_type: arguments.subscription_type.into(),
         initial_position: arguments.subscription_position.into(),
         receiver_queue: arguments.receiver_queue_size,
-        receiver_queue_of_all: arguments.receiver_queue_size_across_partitions,
+        total_receiver_queue: arguments.receiver_queue_size_across_partitions,
         ack_delay: Duration::from_millis(arguments.acks_delay_millis),
         batch_index_ack: arguments.batch_index_ack,
         ..Default::default()
     };
-    let mine = plan.seats.iter().skip(thread.index as usize).step_by(arguments.num_io_threads as usize);
+    let mine = plan.assignments.iter().skip(thread.index as usize).step_by(arguments.num_io_threads as usize);
     let mut consumers: Vec<Consumer> = Vec::new();
     for (topic, subscription) in mine {
         let topic = std::slice::from_ref(topic);
         consumers.push(client.subscribe(topic, subscription, options.clone()).await?);
     }
     let start = thread.control.begin().await;
-    let rate = arguments.rate / plan.seats.len() as f64;
+    let rate = arguments.rate / plan.assignments.len() as f64;
     let mut running = JoinSet::new();
     for consumer in consumers {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
-            let pace = Pace::new(start, rate);
+            let pace = RateSchedule::new(start, rate);
             let keep = |message: &client::Message| consumer.acknowledge(message.id()).is_ok();
             let done = receive(&thread.control, &thread.meter, &plan.left, pace, || consumer.receive(), keep).await;
             consumer.close().await;

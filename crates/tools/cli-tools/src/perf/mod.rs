@@ -18,7 +18,7 @@ use pulsar_proto::TopicName;
 
 use crate::access::{Access, Cluster};
 use crate::failure::Failure;
-use crate::terminal::complain;
+use crate::terminal::print_error;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -72,7 +72,7 @@ pub fn run(command: Command) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            complain(&format!("hulse perf: {}", failure.explain()));
+            print_error(&format!("hulse perf: {}", failure.explain()));
             ExitCode::FAILURE
         }
     }

@@ -15,9 +15,9 @@ use super::report::Kind;
 use super::run::{self, Thread};
 use super::{Common, share};
 use crate::failure::Failure;
-use crate::pace::Pace;
+use crate::rate_schedule::RateSchedule;
 use crate::runtime::wall_clock_ms;
-use crate::terminal::complain;
+use crate::terminal::print_error;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -156,7 +156,7 @@ struct Plan {
 }
 
 /// The number of messages that share one clock reading when there is no rate limit.
-const MESSAGES_A_READING: u64 = 16;
+const MESSAGES_PER_CLOCK_READ: u64 = 16;
 
 async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let Arguments { rate, num_messages, num_test_threads, .. } = plan.arguments;
@@ -177,7 +177,7 @@ async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let warm_at = start + Duration::from_secs_f64(plan.arguments.warmup_time.max(0.0));
     warm_at_us.store(micros(warm_at), Ordering::Relaxed);
     let messages = if num_messages == 0 { u64::MAX } else { share(num_messages, num_test_threads, thread.index) };
-    let pace = Pace::new(start, rate / f64::from(num_test_threads));
+    let pace = RateSchedule::new(start, rate / f64::from(num_test_threads));
     let mut random = SmallRng::seed_from_u64(u64::from(thread.index));
     let mut due = start;
     let mut index = 0;
@@ -190,7 +190,7 @@ async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
                     continue;
                 }
             }
-            None if index % MESSAGES_A_READING == 0 => due = Instant::now(),
+            None if index % MESSAGES_PER_CLOCK_READ == 0 => due = Instant::now(),
             None => {}
         }
         let message = plan.message(index, micros(due), &mut random);
@@ -225,7 +225,7 @@ fn options(
         if let Err(error) = &receipt.outcome {
             meter.count(|counts| counts.failed += messages);
             if !plan.failed.swap(true, Ordering::Relaxed) {
-                complain(&format!("hulse perf: a message has failed: {error}"));
+                print_error(&format!("hulse perf: a message has failed: {error}"));
             }
             if plan.arguments.exit_on_failure {
                 control.end();

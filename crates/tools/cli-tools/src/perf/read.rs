@@ -8,12 +8,12 @@ use client::{Reader, ReaderOptions, StartPosition};
 use tokio::task::JoinSet;
 
 use super::Common;
-use super::receive::{Left, receive};
+use super::receive::{MessageBudget, receive};
 use super::report::Kind;
 use super::run::{self, Thread};
 use crate::client::read::position;
 use crate::failure::Failure;
-use crate::pace::Pace;
+use crate::rate_schedule::RateSchedule;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
@@ -51,7 +51,7 @@ struct Plan {
     arguments: Arguments,
     topics: Vec<String>,
     from: StartPosition,
-    left: Left,
+    left: MessageBudget,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
@@ -59,7 +59,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
         arguments: arguments.clone(),
         topics: arguments.common.topics()?,
         from: position(&arguments.start_message_id, false)?,
-        left: Left::new(arguments.num_messages),
+        left: MessageBudget::new(arguments.num_messages),
     });
     let limit = Some(Duration::from_secs(arguments.test_duration)).filter(|limit| !limit.is_zero());
     let work = move |thread| read(plan.clone(), thread);
@@ -81,7 +81,7 @@ async fn read(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     for reader in readers {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
-            let pace = Pace::new(start, rate);
+            let pace = RateSchedule::new(start, rate);
             let done = receive(&thread.control, &thread.meter, &plan.left, pace, || reader.next(), |_| false).await;
             reader.close().await;
             done.inspect_err(|_| thread.control.end())

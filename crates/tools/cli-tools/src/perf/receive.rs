@@ -9,20 +9,20 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::meter::Meter;
 use super::run::Control;
 use crate::failure::Failure;
-use crate::pace::Pace;
+use crate::rate_schedule::RateSchedule;
 use crate::runtime::wall_clock_ms;
-use crate::terminal::complain;
+use crate::terminal::print_error;
 
 /// The number of messages that the whole run may still receive.
 #[derive(Debug)]
-pub(super) struct Left {
+pub(super) struct MessageBudget {
     left: Option<AtomicU64>,
 }
 
-impl Left {
+impl MessageBudget {
     /// Creates a budget of `messages`. 0 means unlimited.
     pub(super) fn new(messages: u64) -> Self {
-        Left { left: (messages > 0).then(|| AtomicU64::new(messages)) }
+        MessageBudget { left: (messages > 0).then(|| AtomicU64::new(messages)) }
     }
 
     /// Takes one message from the budget. Returns whether the message is within the budget and whether the budget is
@@ -37,15 +37,15 @@ impl Left {
 }
 
 /// How often an idle consumer checks whether the run is over.
-const LOOK: Duration = Duration::from_millis(100);
+const END_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Receives messages until the run is over. `next` waits for a message. `keep` is called for each message within the
 /// budget and returns whether it acknowledged the message.
 pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     control: &Control,
     meter: &Meter,
-    left: &Left,
-    pace: Option<Pace>,
+    left: &MessageBudget,
+    pace: Option<RateSchedule>,
     mut next: impl FnMut() -> F,
     mut keep: impl FnMut(&Message) -> bool,
 ) -> Result<(), Failure> {
@@ -56,14 +56,14 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
             let due = pace.due(index);
             // Sleep in short steps, so that the end of the run is noticed.
             if due > Instant::now() {
-                sleep_until(due.min(Instant::now() + LOOK)).await;
+                sleep_until(due.min(Instant::now() + END_CHECK_INTERVAL)).await;
                 continue;
             }
         }
-        let message = match timeout(LOOK, next()).await {
+        let message = match timeout(END_CHECK_INTERVAL, next()).await {
             Err(_) => continue,
             Ok(Err(error @ ReceiveError::Unreadable { .. })) => {
-                complain(&format!("hulse perf: {error}"));
+                print_error(&format!("hulse perf: {error}"));
                 meter.count(|counts| counts.failed += 1);
                 continue;
             }
@@ -94,12 +94,12 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
 
 #[cfg(test)]
 mod tests {
-    use super::Left;
+    use super::MessageBudget;
 
     #[test]
-    fn exactly_so_many_are_taken() {
-        let left = Left::new(2);
+    fn the_budget_admits_exactly_its_count() {
+        let left = MessageBudget::new(2);
         assert_eq!([left.take(), left.take(), left.take()], [(true, false), (true, true), (false, true)]);
-        assert_eq!(Left::new(0).take(), (true, false));
+        assert_eq!(MessageBudget::new(0).take(), (true, false));
     }
 }

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_those_of_the_original() {
+    fn lines_match_pulsar_perf() {
         let ten = Duration::from_secs(10);
         assert_eq!(
             interval(Kind::Produce, false, &counts(), 5000, ten),

@@ -14,8 +14,8 @@ use super::meter::{Counts, Meter};
 use super::report::{self, HistogramLog, Kind};
 use crate::access::Cluster;
 use crate::failure::Failure;
-use crate::runtime::{self, Stop};
-use crate::terminal::{complain, say};
+use crate::runtime::{self, StopSignal};
+use crate::terminal::{print_error, print_line};
 
 /// The context of one worker thread.
 #[derive(Clone)]
@@ -57,8 +57,8 @@ impl Control {
 }
 
 /// How long threads may wait for outstanding receipts after the run is over.
-const LAST_RECEIPTS: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs `work` on `threads` threads, and reports after every interval and at the end. `limit` is the maximum duration.
 pub(super) fn run<F>(
@@ -101,9 +101,9 @@ where
     }
     let start = Instant::now();
     begin.send_replace(Some(start));
-    let watching = Watching { kind, common, meters: &meters, over: &over, start };
+    let reporter = Reporter { kind, common, meters: &meters, over: &over, start };
     let is_done = || running.iter().all(thread::JoinHandle::is_finished);
-    let total = runtime::block_on(watching.report(limit, is_done, &mut log))?;
+    let total = runtime::block_on(reporter.report(limit, is_done, &mut log))?;
     let end = match total.complete {
         true => running.into_iter().try_for_each(|thread| {
             thread.join().unwrap_or_else(|_| Err(Failure::Run("a thread of the generator panicked".to_owned())))
@@ -111,18 +111,18 @@ where
         false => Err(Failure::Run("the run ended before the server had responded to all requests".to_owned())),
     };
     // A run that failed before any message prints only its error.
-    let is_heard = (end.is_ok() || total.counts.messages > 0)
-        && say(&report::aggregated(kind, common.json, &total.counts, total.took));
+    let was_printed = (end.is_ok() || total.counts.messages > 0)
+        && print_line(&report::aggregated(kind, common.json, &total.counts, total.took));
     // If standard output is closed, the hint about the statistics is pointless.
-    if is_heard && total.counts.messages > 0 && total.counts.latency.is_empty() {
-        complain(
+    if was_printed && total.counts.messages > 0 && total.counts.latency.is_empty() {
+        print_error(
             "hulse perf: the run ended during the warm-up, so no latency was recorded. Use --warmup-time 0 to record every message.",
         );
     }
     end
 }
 
-struct Watching<'a> {
+struct Reporter<'a> {
     kind: Kind,
     common: &'a Common,
     meters: &'a [Arc<Meter>],
@@ -137,7 +137,7 @@ struct Total {
     complete: bool,
 }
 
-impl Watching<'_> {
+impl Reporter<'_> {
     /// Reports every interval until the threads finish or the wait for them times out.
     async fn report(
         &self,
@@ -149,7 +149,7 @@ impl Watching<'_> {
         let (mut total, mut last, mut next) = (Counts::default(), self.start, self.start + interval);
         let end = limit.map(|limit| self.start + limit);
         let mut give_up = None;
-        let mut stop = Stop::listen()?;
+        let mut stop = StopSignal::listen()?;
         loop {
             let now = Instant::now();
             let done = is_done();
@@ -157,14 +157,14 @@ impl Watching<'_> {
                 self.over.store(true, Ordering::Relaxed);
             }
             let over = self.over.load(Ordering::Relaxed);
-            let gives_up = over && !done && now >= *give_up.get_or_insert(now + LAST_RECEIPTS);
+            let gives_up = over && !done && now >= *give_up.get_or_insert(now + DRAIN_TIMEOUT);
             if done || gives_up || now >= next {
                 let mut counts = Counts::default();
                 self.meters.iter().for_each(|meter| meter.collect(&mut counts));
                 total.add(&counts);
                 if !done && !gives_up {
                     let line = report::interval(self.kind, self.common.json, &counts, total.messages, now - last);
-                    if !say(&line) {
+                    if !print_line(&line) {
                         // Standard output is closed, so end the run.
                         self.over.store(true, Ordering::Relaxed);
                     }
@@ -185,7 +185,7 @@ impl Watching<'_> {
                         give_up = Some(now);
                     }
                 }
-                () = sleep_until(now + LOOK) => {}
+                () = sleep_until(now + POLL_INTERVAL) => {}
             }
         }
     }

@@ -13,10 +13,10 @@ fn check(input: &str, expected: &str) {
 }
 
 fn out_of_order(input: &str, expected: &str) {
-    let mut play = Play::new(SubscriptionType::KeyShared, limits());
-    play.keys.allow_out_of_order_delivery = true;
-    input.split_whitespace().for_each(|word| play.word(word));
-    assert_eq!(play.seen(), expected, "{input}");
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, limits());
+    fixture.keys.allow_out_of_order_delivery = true;
+    input.split_whitespace().for_each(|word| fixture.run_step(word));
+    assert_eq!(fixture.output(), expected, "{input}");
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn each_key_has_its_consumer() {
 }
 
 #[test]
-fn who_cannot_take_its_messages_does_not_hold_up_the_others() {
+fn a_consumer_without_permits_does_not_block_the_others() {
     check("+1 +2 f1*9 ek em ek en d", "1=1 1=3");
     check("+1 +2 f1*9 ek em ek en d f2*9 ek d", "1=1 1=3 2=0 2=2 2=4");
     check("+1 +2 f1*9 f2*1 ek em ek el d f2*1 d f2*1 d", "1=1 2=0 2=2 2=3");
@@ -35,7 +35,7 @@ fn who_cannot_take_its_messages_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn not_more_than_so_many_are_passed_over() {
+fn look_ahead_is_limited() {
     let limits = DispatchLimits { look_ahead_per_consumer: 1, ..limits() };
     let check = |input, expected| check_with(SubscriptionType::KeyShared, limits, input, expected);
     check("+1 +2 f1*9 ek em em d", "1=1 1=2");
@@ -46,13 +46,13 @@ fn not_more_than_so_many_are_passed_over() {
 }
 
 #[test]
-fn keys_that_nobody_declares_wait_and_hold_up_nobody() {
+fn undeclared_keys_wait_without_blocking_others() {
     let limits = DispatchLimits { look_ahead_per_consumer: 1, ..limits() };
     let sticky = |input: &str, expected: &str| {
-        let mut play = Play::new(SubscriptionType::KeyShared, limits);
-        play.keys.mode = KeySharedMode::Sticky;
-        input.split_whitespace().for_each(|word| play.word(word));
-        assert_eq!(play.seen(), expected, "{input}");
+        let mut fixture = Fixture::new(SubscriptionType::KeyShared, limits);
+        fixture.keys.mode = KeySharedMode::Sticky;
+        input.split_whitespace().for_each(|word| fixture.run_step(word));
+        assert_eq!(fixture.output(), expected, "{input}");
     };
     sticky("+1 f1*9 el el em el ek d el ek d", "1=4 1=6");
     sticky("+1 f1*9 el el em ek d +2 f2*9 el d -2 ek d", "1=3 1=5 2=0 2=1 2=4");
@@ -79,7 +79,7 @@ fn a_key_that_moves_waits_for_what_was_sent_before() {
 }
 
 #[test]
-fn what_is_sent_again_comes_before_what_follows_it() {
+fn redelivered_entries_precede_later_ones() {
     check("+1 f1*1 ek d r1:0 ek em f1*9 d", "1=0 1=0+1 1=1 1=2");
     check("+1 +2 f1*9 f2*1 em ek d r2:0 ek d f2*9 d", "1=0 2=1 2=2");
     check("+1 +2 f1*9 f2*2 ek ek d r2:1 r2:0 ek d f2*9 d", "2=0 2=1 2=0+1 2=1+1 2=2");
@@ -99,14 +99,14 @@ fn too_much_unacknowledged_holds_up_only_its_consumer() {
 
 #[test]
 fn consumers_must_agree_on_how_keys_are_spread() {
-    let mut play = Play::new(SubscriptionType::KeyShared, limits());
-    play.word("+1");
-    let refused = |play: &Play, keys: KeySharedPolicy| {
-        let error = play.subscription.check_join(SubscriptionType::KeyShared, &keys).unwrap_err();
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, limits());
+    fixture.run_step("+1");
+    let refused = |fixture: &Fixture, keys: KeySharedPolicy| {
+        let error = fixture.subscription.check_join(SubscriptionType::KeyShared, &keys).unwrap_err();
         (error.kind, error.message)
     };
     let other_mode = KeySharedPolicy { mode: KeySharedMode::Sticky, ..KeySharedPolicy::default() };
-    assert_eq!(refused(&play, other_mode), (
+    assert_eq!(refused(&fixture, other_mode), (
         BrokerErrorKind::ConsumerBusy,
         "Subscription is of different type. Active subscription key_shared mode of 'AUTO_SPLIT' is different than the \
          connecting consumer's key_shared mode 'STICKY'."
@@ -114,7 +114,7 @@ fn consumers_must_agree_on_how_keys_are_spread() {
     ));
     let other_order = KeySharedPolicy { allow_out_of_order_delivery: true, ..KeySharedPolicy::default() };
     assert_eq!(
-        refused(&play, other_order),
+        refused(&fixture, other_order),
         (
             BrokerErrorKind::ConsumerBusy,
             "Subscription is of different type. Active subscription does not allow out of order delivery while the \
@@ -123,36 +123,39 @@ fn consumers_must_agree_on_how_keys_are_spread() {
         )
     );
 
-    let mut play = Play::new(SubscriptionType::KeyShared, limits());
-    play.keys.mode = KeySharedMode::Sticky;
-    let wants = |first, last| KeySharedPolicy { ranges: vec![HashRange { first, last }], ..play.keys.clone() };
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, limits());
+    fixture.keys.mode = KeySharedMode::Sticky;
+    let wants = |first, last| KeySharedPolicy { ranges: vec![HashRange { first, last }], ..fixture.keys.clone() };
     let [overlapping, backwards, none, free] =
-        [wants(19_999, 30_000), wants(40_000, 39_999), play.keys.clone(), wants(20_000, 65_535)];
-    play.word("+1");
-    let (kind, message) = refused(&play, overlapping);
+        [wants(19_999, 30_000), wants(40_000, 39_999), fixture.keys.clone(), wants(20_000, 65_535)];
+    fixture.run_step("+1");
+    let (kind, message) = refused(&fixture, overlapping);
     assert_eq!(kind, BrokerErrorKind::ConsumerAssign);
     assert!(message.starts_with("Range conflict with consumer Consumer{subscription=s, consumerId=1, consumerName=a"));
-    assert_eq!(refused(&play, backwards), (BrokerErrorKind::ConsumerAssign, "Fixed hash range start > end".to_owned()));
     assert_eq!(
-        refused(&play, none),
+        refused(&fixture, backwards),
+        (BrokerErrorKind::ConsumerAssign, "Fixed hash range start > end".to_owned())
+    );
+    assert_eq!(
+        refused(&fixture, none),
         (BrokerErrorKind::ConsumerAssign, "Ranges for KeyShared policy must not be empty.".to_owned())
     );
-    play.subscription.check_join(SubscriptionType::KeyShared, &free).unwrap();
+    fixture.subscription.check_join(SubscriptionType::KeyShared, &free).unwrap();
 }
 
 #[test]
 fn an_exclusive_consumer_with_ranges_gets_what_is_in_them() {
-    let mut play = Play::new(SubscriptionType::Exclusive, limits());
-    play.keys.mode = KeySharedMode::Sticky;
-    "+2 f2*9 ek el em el d".split_whitespace().for_each(|word| play.word(word));
-    assert_eq!(play.seen(), "2=1 2=3");
+    let mut fixture = Fixture::new(SubscriptionType::Exclusive, limits());
+    fixture.keys.mode = KeySharedMode::Sticky;
+    "+2 f2*9 ek el em el d".split_whitespace().for_each(|word| fixture.run_step(word));
+    assert_eq!(fixture.output(), "2=1 2=3");
 }
 
 #[test]
-fn what_drains_is_shown() {
-    let mut play = Play::new(SubscriptionType::KeyShared, limits());
-    "+1 f1*9 ek ek em d +2 f2*9 ek d".split_whitespace().for_each(|word| play.word(word));
-    let shares = play.subscription.key_shares().unwrap();
+fn draining_hashes_appear_in_statistics() {
+    let mut fixture = Fixture::new(SubscriptionType::KeyShared, limits());
+    "+1 f1*9 ek ek em d +2 f2*9 ek d".split_whitespace().for_each(|word| fixture.run_step(word));
+    let shares = fixture.subscription.key_assignment().unwrap();
     let draining = shares.draining(1);
     assert_eq!(
         (draining.len(), draining[0].hash, draining[0].unack_msgs, draining[0].blocked_attempts),
@@ -160,14 +163,14 @@ fn what_drains_is_shown() {
     );
     assert_eq!((shares.draining(2).len(), shares.drained(1)), (0, 0));
     assert_eq!((&shares.ranges[&1][..], &shares.ranges[&2][..]), (&[(32_769, 65_536)][..], &[(0, 32_768)][..]));
-    ["a1:0", "a1:1", "d"].into_iter().for_each(|word| play.word(word));
-    let shares = play.subscription.key_shares().unwrap();
+    ["a1:0", "a1:1", "d"].into_iter().for_each(|word| fixture.run_step(word));
+    let shares = fixture.subscription.key_assignment().unwrap();
     assert_eq!((shares.draining(1).len(), shares.drained(1)), (0, 1));
 }
 
 /// A model of what the consumers receive, with the invariants it must satisfy.
 struct Model {
-    play: Play,
+    fixture: Fixture,
     in_order: bool,
     present: BTreeSet<u64>,
     /// Maps each unacknowledged entry to the consumer that holds it.
@@ -183,8 +186,8 @@ enum Step {
     /// Acknowledges the nth held entry.
     Ack(usize),
     AckAll(u64),
-    Again(usize),
-    AgainAll(u64),
+    Redeliver(usize),
+    RedeliverAll(u64),
     Read,
     Dispatch,
 }
@@ -197,8 +200,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => prop::collection::vec(0u8..4, 1..8).prop_map(Step::Entries),
         6 => any::<usize>().prop_map(Step::Ack),
         1 => (1u64..4).prop_map(Step::AckAll),
-        2 => any::<usize>().prop_map(Step::Again),
-        1 => (1u64..4).prop_map(Step::AgainAll),
+        2 => any::<usize>().prop_map(Step::Redeliver),
+        1 => (1u64..4).prop_map(Step::RedeliverAll),
         3 => Just(Step::Read),
         6 => Just(Step::Dispatch),
     ]
@@ -207,50 +210,50 @@ fn step() -> impl Strategy<Value = Step> {
 impl Model {
     fn new(sub_type: SubscriptionType, keys: KeySharedPolicy, limits: DispatchLimits) -> Self {
         let in_order = sub_type == SubscriptionType::KeyShared && !keys.allow_out_of_order_delivery;
-        let mut play = Play::new(sub_type, limits);
-        play.keys = keys;
-        Self { play, in_order, present: BTreeSet::new(), held: BTreeMap::new() }
+        let mut fixture = Fixture::new(sub_type, limits);
+        fixture.keys = keys;
+        Self { fixture, in_order, present: BTreeSet::new(), held: BTreeMap::new() }
     }
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Join(consumer) if self.present.insert(consumer) => self.play.word(&format!("+{consumer}")),
+            Step::Join(consumer) if self.present.insert(consumer) => self.fixture.run_step(&format!("+{consumer}")),
             Step::Leave(consumer) if self.present.remove(&consumer) => {
-                self.play.word(&format!("-{consumer}"));
+                self.fixture.run_step(&format!("-{consumer}"));
                 self.held.retain(|_, holder| *holder != consumer);
             }
             Step::Flow(consumer, permits) if self.present.contains(&consumer) => {
-                self.play.word(&format!("f{consumer}*{permits}"));
+                self.fixture.run_step(&format!("f{consumer}*{permits}"));
             }
             Step::Entries(keys) => {
                 for key in keys {
-                    self.play.word(["ek", "el", "em", "en"][usize::from(key)]);
+                    self.fixture.run_step(["ek", "el", "em", "en"][usize::from(key)]);
                 }
             }
             Step::Ack(nth) => {
                 if let Some((entry, holder)) = self.nth(nth) {
-                    self.play.word(&format!("a{holder}:{entry}"));
+                    self.fixture.run_step(&format!("a{holder}:{entry}"));
                     self.held.remove(&entry);
                 }
             }
             Step::AckAll(consumer) => {
                 let entries: Vec<i64> = self.of(consumer);
                 for entry in entries {
-                    self.play.word(&format!("a{consumer}:{entry}"));
+                    self.fixture.run_step(&format!("a{consumer}:{entry}"));
                     self.held.remove(&entry);
                 }
             }
-            Step::Again(nth) => {
+            Step::Redeliver(nth) => {
                 if let Some((entry, holder)) = self.nth(nth) {
-                    self.play.word(&format!("r{holder}:{entry}"));
+                    self.fixture.run_step(&format!("r{holder}:{entry}"));
                     self.held.remove(&entry);
                 }
             }
-            Step::AgainAll(consumer) => {
-                self.play.word(&format!("r{consumer}"));
+            Step::RedeliverAll(consumer) => {
+                self.fixture.run_step(&format!("r{consumer}"));
                 self.held.retain(|_, holder| *holder != consumer);
             }
-            Step::Read => self.play.word("w"),
+            Step::Read => self.fixture.run_step("w"),
             Step::Dispatch => self.dispatch(),
             Step::Join(_) | Step::Leave(_) | Step::Flow(..) => {}
         }
@@ -268,17 +271,17 @@ impl Model {
     /// Checks that each message goes to one consumer, and that no message precedes an earlier one of its key unless the
     /// same consumer holds that one.
     fn dispatch(&mut self) {
-        self.play.word("d");
-        for (consumer, item) in self.play.taken() {
+        self.fixture.run_step("d");
+        for (consumer, item) in self.fixture.taken() {
             let Outgoing::Message(message) = item else { panic!("{item:?} to a shared consumer") };
             let entry = message.position.entry.0;
             assert!(self.present.contains(&consumer), "{entry} went to a consumer that has left");
-            assert!(!self.play.acked.contains(&entry), "{entry} came again although it was acknowledged");
+            assert!(!self.fixture.acked.contains(&entry), "{entry} came again although it was acknowledged");
             assert_eq!(self.held.insert(entry, consumer), None, "{entry} went to two consumers");
             if self.in_order {
-                let key = self.play.entries[entry as usize];
-                for earlier in (0..entry).filter(|earlier| self.play.entries[*earlier as usize] == key) {
-                    let done = self.play.acked.contains(&earlier) || self.held.get(&earlier) == Some(&consumer);
+                let key = self.fixture.entries[entry as usize];
+                for earlier in (0..entry).filter(|earlier| self.fixture.entries[*earlier as usize] == key) {
+                    let done = self.fixture.acked.contains(&earlier) || self.held.get(&earlier) == Some(&consumer);
                     assert!(done, "{entry} came to {consumer} before {earlier} of the same key");
                 }
             }
@@ -286,26 +289,26 @@ impl Model {
         if self.in_order {
             let mut holders: BTreeMap<u32, u64> = BTreeMap::new();
             for (entry, holder) in &self.held {
-                let first = *holders.entry(self.play.entries[*entry as usize]).or_insert(*holder);
+                let first = *holders.entry(self.fixture.entries[*entry as usize]).or_insert(*holder);
                 assert_eq!(first, *holder, "two consumers have messages of one key");
             }
         }
-        assert_eq!(self.play.subscription.unacked(), self.held.len() as u64);
+        assert_eq!(self.fixture.subscription.unacked(), self.held.len() as u64);
     }
 
     /// Checks that well-behaved consumers eventually receive and acknowledge every entry.
     fn finish(mut self) {
         (1..4).for_each(|consumer| self.step(Step::Join(consumer)));
-        for _ in 0..self.play.entries.len() * 2 + 10 {
+        for _ in 0..self.fixture.entries.len() * 2 + 10 {
             (1..4).for_each(|consumer| self.step(Step::Flow(consumer, 1)));
             self.dispatch();
             self.step(Step::Ack(0));
             (1..4).for_each(|consumer| self.step(Step::AckAll(consumer)));
         }
         let left: Vec<usize> =
-            (0..self.play.entries.len()).filter(|entry| !self.play.acked.contains(&(*entry as i64))).collect();
+            (0..self.fixture.entries.len()).filter(|entry| !self.fixture.acked.contains(&(*entry as i64))).collect();
         assert!(left.is_empty(), "never came: {left:?}");
-        assert_eq!(self.play.subscription.in_replay(), 0);
+        assert_eq!(self.fixture.subscription.in_replay(), 0);
     }
 }
 
@@ -315,7 +318,7 @@ fn keys(mode: KeySharedMode, allow_out_of_order_delivery: bool) -> KeySharedPoli
 
 proptest! {
     #[test]
-    fn nobody_starves_and_keys_stay_in_order(
+    fn no_consumer_starves_and_keys_stay_in_order(
         steps in prop::collection::vec(step(), 0..120),
         how in 0usize..6,
         tight in any::<bool>(),

@@ -18,25 +18,25 @@ use std::sync::{Arc, LazyLock};
 
 use bookkeeper_proto::LedgerId;
 use broker_types::{BrokerError, BrokerErrorKind, is_coordinator_log, is_system};
-use compaction::{BYTES_PER_KEY, Rules};
-use ledger::Chain;
+use compaction::{BYTES_PER_KEY, CompactionRules};
+use ledger::ErrorChain;
 use managed_ledger::{Ack, CursorError, CursorId, InitialPosition, ManagedLedger, Now, Position};
-use small_collections::Unused;
+use small_collections::StaticDefault;
 
 use super::SystemCursor;
+use crate::background_tasks::compacted::{CompactedLedger, MAX_BATCH_BYTES};
+use crate::background_tasks::compacting::{CancelOnDrop, CompactionJob, EntryRange};
+use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::backoff::Backoff;
-use crate::chores::compacted::{Compacted, MAX_BATCH_BYTES};
-use crate::chores::compacting::{CompactionJob, Stretch, Waiter};
-use crate::chores::{Chore, ChoreDone};
 use crate::mailbox::{CompactionStatus, Reply};
 use crate::stats::{CompactedLedgerStats, CompactionStats};
-use crate::topic::backlog_quota::bytes_behind;
-use crate::topic::owners::Owner;
-use crate::topic::subscriptions::Waiting;
-use crate::topic::{Topic, Turn};
+use crate::topic::backlog_quota::bytes_after;
+use crate::topic::owners::TokenOwner;
+use crate::topic::subscriptions::PendingOperation;
+use crate::topic::{ShardContext, Topic};
 
-use self::reading::Asking;
-pub(crate) use self::reading::ReadsCompacted;
+pub(crate) use self::reading::CompactedReader;
+use self::reading::LastMessageQuery;
 pub(in crate::topic) use self::reading::Source;
 
 /// The name of the compaction cursor, as in Pulsar.
@@ -53,11 +53,11 @@ pub(in crate::topic) struct Compaction {
     cursor: SystemCursor,
     step: Step,
     /// A compaction has been requested and has not finished.
-    is_wanted: bool,
+    is_requested: bool,
     latest: Latest,
     obsolete: Vec<Obsolete>,
     /// Last-message-id requests that wait for the compacted ledger to be opened.
-    asking: Vec<Asking>,
+    waiting_queries: Vec<LastMessageQuery>,
     outcome: CompactionStatus,
     stats: CompactionStats,
     started_ms: u64,
@@ -68,19 +68,19 @@ pub(in crate::topic) struct Compaction {
 enum Step {
     Idle,
     /// An id for the new ledger is being allocated.
-    Drawing,
+    AllocatingId,
     /// The id is being recorded in the cursor.
-    Announcing(LedgerId),
-    Writing(LedgerId, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] Waiter),
+    RecordingId(LedgerId),
+    Writing(LedgerId, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] CancelOnDrop),
     /// The cursor is being updated to reference the new ledger.
-    Storing(Compacted),
+    Storing(CompactedLedger),
 }
 
 /// The state of the compacted ledger that the cursor references.
 enum Latest {
     None,
     Opening(LedgerId),
-    Open(Arc<Compacted>),
+    Open(Arc<CompactedLedger>),
     /// Opening the ledger failed and will be retried.
     Unreadable {
         ledger: LedgerId,
@@ -92,19 +92,19 @@ enum Latest {
 struct Obsolete {
     ledger: LedgerId,
     /// Shared with the subscriptions that may still be reading the ledger.
-    held: Option<Arc<Compacted>>,
-    is_going: bool,
+    held: Option<Arc<CompactedLedger>>,
+    is_deleting: bool,
 }
 
 impl Default for Compaction {
     fn default() -> Self {
         Self {
-            cursor: SystemCursor::new(CURSOR, Owner::Compaction),
+            cursor: SystemCursor::new(CURSOR, TokenOwner::Compaction),
             step: Step::Idle,
-            is_wanted: false,
+            is_requested: false,
             latest: Latest::None,
             obsolete: Vec::new(),
-            asking: Vec::new(),
+            waiting_queries: Vec::new(),
             outcome: CompactionStatus::NotRun,
             stats: CompactionStats::default(),
             started_ms: 0,
@@ -114,8 +114,8 @@ impl Default for Compaction {
     }
 }
 
-impl Unused for Compaction {
-    fn unused() -> &'static Self {
+impl StaticDefault for Compaction {
+    fn static_default() -> &'static Self {
         static UNUSED: LazyLock<Compaction> = LazyLock::new(Compaction::default);
         &UNUSED
     }
@@ -180,25 +180,25 @@ impl Compaction {
     }
 
     fn ended(&mut self, outcome: CompactionStatus, now: Now) {
-        self.is_wanted = false;
+        self.is_requested = false;
         self.outcome = outcome;
         self.stats.last_compaction_duration_time_in_mills = now.unix_ms.saturating_sub(self.started_ms);
     }
 
     /// Starts deleting the obsolete ledgers that are no longer read.
-    fn delete_obsolete(&mut self, chores: &mut Vec<Chore>) {
+    fn delete_obsolete(&mut self, tasks: &mut Vec<BackgroundTask>) {
         let being_written = match &self.step {
-            Step::Announcing(ledger) | Step::Writing(ledger, _) => Some(*ledger),
+            Step::RecordingId(ledger) | Step::Writing(ledger, _) => Some(*ledger),
             Step::Storing(compacted) => Some(compacted.ledger),
-            Step::Idle | Step::Drawing => None,
+            Step::Idle | Step::AllocatingId => None,
         };
         let is_free = |one: &&mut Obsolete| {
             let is_held = one.held.as_ref().is_some_and(|held| Arc::strong_count(held) > 1);
-            !one.is_going && !is_held && being_written != Some(one.ledger)
+            !one.is_deleting && !is_held && being_written != Some(one.ledger)
         };
         for one in self.obsolete.iter_mut().filter(is_free) {
-            one.is_going = true;
-            chores.push(Chore::Delete { ledger: one.ledger });
+            one.is_deleting = true;
+            tasks.push(BackgroundTask::Delete { ledger: one.ledger });
         }
     }
 }
@@ -209,7 +209,7 @@ impl Topic {
     }
 
     /// Loads the compaction state from the cursor when the topic is opened.
-    pub(in crate::topic) fn open_compaction(&mut self, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn open_compaction(&mut self, ctx: &mut ShardContext<'_>) {
         if let Some(cursor) = self.compaction_cursor()
             && let Some(stats) = self.ledger.cursor_stats(cursor, 0)
         {
@@ -218,23 +218,23 @@ impl Topic {
                 let ledger = LedgerId(ledger);
                 if name == LEDGER {
                     compaction.latest = Latest::Opening(ledger);
-                    turn.chores.push(Chore::Open { ledger, mark_delete: stats.mark_delete });
+                    ctx.background_tasks.push(BackgroundTask::Open { ledger, mark_delete: stats.mark_delete });
                 } else if name.starts_with(OBSOLETE) {
-                    compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
+                    compaction.obsolete.push(Obsolete { ledger, held: None, is_deleting: false });
                 }
             }
-            compaction.delete_obsolete(turn.chores);
+            compaction.delete_obsolete(ctx.background_tasks);
         }
-        self.settle_compaction(turn);
+        self.advance_compaction(ctx);
     }
 
     /// Cancels a running compaction. The topic's next owner deletes the unfinished ledger.
     pub(in crate::topic) fn stop_compaction(&mut self) {
         let Some(compaction) = self.followers.compaction.if_used() else { return };
         compaction.step = Step::Idle;
-        compaction.is_wanted = false;
+        compaction.is_requested = false;
         // Waiting callers see the dropped reply.
-        compaction.asking.clear();
+        compaction.waiting_queries.clear();
     }
 
     /// Whether the topic has never been compacted and no policy or request asks for compaction.
@@ -249,59 +249,59 @@ impl Topic {
         threshold.filter(|_| self.ledger.managed().is_some() && !is_coordinator_log(&self.name))
     }
 
-    pub(in crate::topic) fn compact(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn compact(&mut self, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         if is_coordinator_log(&self.name) {
             let message = format!("topic {} holds no messages, and cannot be compacted", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
         }
-        if self.followers.compaction.is_wanted {
+        if self.followers.compaction.is_requested {
             let error = BrokerError::new(BrokerErrorKind::AlreadyExists, "Compaction already in progress");
             return drop(reply.send(Err(error)));
         }
-        self.begin_compaction(turn);
+        self.begin_compaction(ctx);
         drop(reply.send(Ok(())));
     }
 
-    fn begin_compaction(&mut self, turn: &mut Turn<'_>) {
+    fn begin_compaction(&mut self, ctx: &mut ShardContext<'_>) {
         let compaction = &mut *self.followers.compaction;
-        compaction.is_wanted = true;
-        compaction.started_ms = turn.now.unix_ms;
-        self.settle_compaction(turn);
+        compaction.is_requested = true;
+        compaction.started_ms = ctx.now.unix_ms;
+        self.advance_compaction(ctx);
     }
 
     pub(in crate::topic) fn compaction_status(&self) -> CompactionStatus {
-        let Compaction { is_wanted, outcome, .. } = &*self.followers.compaction;
-        if *is_wanted { CompactionStatus::Running } else { outcome.clone() }
+        let Compaction { is_requested, outcome, .. } = &*self.followers.compaction;
+        if *is_requested { CompactionStatus::Running } else { outcome.clone() }
     }
 
     /// Starts the next step of a requested compaction, unless one is running. The cursor is created before there is
     /// anything to compact, so that no entry is trimmed before it is compacted.
-    pub(in crate::topic) fn settle_compaction(&mut self, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn advance_compaction(&mut self, ctx: &mut ShardContext<'_>) {
         if self.is_left_uncompacted() {
             return;
         }
         let is_automatic = self.compaction_threshold().is_some();
         let cursor = self.compaction_cursor();
-        let is_staying = self.is_staying();
+        let is_serving = self.is_serving();
         let compaction = &mut *self.followers.compaction;
-        if !is_staying || compaction.cursor.is_busy() || !matches!(compaction.step, Step::Idle) {
+        if !is_serving || compaction.cursor.is_busy() || !matches!(compaction.step, Step::Idle) {
             return;
         }
         match (cursor, &compaction.latest) {
-            (None, _) if compaction.is_wanted || is_automatic && compaction.backoff.is_due(turn.now.monotonic_ms) => {
-                compaction.cursor.create(InitialPosition::Earliest, &mut self.ledger, &mut self.tokens, turn);
+            (None, _) if compaction.is_requested || is_automatic && compaction.backoff.is_due(ctx.now.monotonic_ms) => {
+                compaction.cursor.create(InitialPosition::Earliest, &mut self.ledger, &mut self.tokens, ctx);
             }
-            (Some(_), Latest::Unreadable { error, .. }) if compaction.is_wanted => {
+            (Some(_), Latest::Unreadable { error, .. }) if compaction.is_requested => {
                 let error = error.clone();
-                compaction.failed(error, turn.now);
+                compaction.failed(error, ctx.now);
             }
-            (Some(_), Latest::None | Latest::Open(_)) if compaction.is_wanted => {
-                if self.ledger.managed().is_some_and(|log| stretches(log, compaction.end()).is_empty()) {
+            (Some(_), Latest::None | Latest::Open(_)) if compaction.is_requested => {
+                if self.ledger.managed().is_some_and(|log| ranges_after(log, compaction.end()).is_empty()) {
                     // There are no new entries since the last compaction.
-                    return compaction.succeeded(turn.now);
+                    return compaction.succeeded(ctx.now);
                 }
-                compaction.step = Step::Drawing;
-                turn.chores.push(Chore::DrawId);
+                compaction.step = Step::AllocatingId;
+                ctx.background_tasks.push(BackgroundTask::AllocateLedgerId);
             }
             // Either the compacted ledger is still being opened, or no compaction is requested.
             (None | Some(_), _) => {}
@@ -313,93 +313,93 @@ impl Topic {
         &mut self,
         token: u64,
         result: Result<(), CursorError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        let is_staying = self.is_staying();
+        let is_serving = self.is_serving();
         let compaction = &mut *self.followers.compaction;
-        if !compaction.cursor.is_done(token) || !is_staying {
+        if !compaction.cursor.is_done(token) || !is_serving {
             return;
         }
         match (std::mem::replace(&mut compaction.step, Step::Idle), result) {
-            (Step::Announcing(ledger), Ok(())) => self.write_compacted(ledger, turn),
-            (Step::Storing(compacted), Ok(())) => self.compacted(compacted, turn),
+            (Step::RecordingId(ledger), Ok(())) => self.write_compacted(ledger, ctx),
+            (Step::Storing(compacted), Ok(())) => self.compacted(compacted, ctx),
             (step, Ok(())) => {
                 compaction.step = step;
-                self.settle_compaction(turn);
+                self.advance_compaction(ctx);
             }
             (Step::Storing(_), Err(_)) | (_, Err(CursorError::Exists { .. })) => {
                 // It is unknown which ledger the cursor references, or an attempt with an unknown outcome left a cursor
                 // behind. Reopening the topic finds out.
                 let (closed, _) = tokio::sync::oneshot::channel();
-                self.close(closed, turn);
+                self.close(closed, ctx);
             }
             (_, Err(error)) => {
-                compaction.backoff.failed(turn.now.monotonic_ms);
-                self.compaction_failed(&error, turn);
+                compaction.backoff.failed(ctx.now.monotonic_ms);
+                self.compaction_failed(&error, ctx);
             }
         }
     }
 
-    fn compaction_failed(&mut self, error: &dyn std::error::Error, turn: &mut Turn<'_>) {
-        let error = Chain(error).to_string();
+    fn compaction_failed(&mut self, error: &dyn std::error::Error, ctx: &mut ShardContext<'_>) {
+        let error = ErrorChain(error).to_string();
         tracing::warn!(topic = %self.name, error, "cannot compact the topic; it is left unchanged");
-        self.followers.compaction.failed(error, turn.now);
-        self.followers.compaction.delete_obsolete(turn.chores);
+        self.followers.compaction.failed(error, ctx.now);
+        self.followers.compaction.delete_obsolete(ctx.background_tasks);
     }
 
     /// Starts writing the new ledger, whose id is now recorded.
-    fn write_compacted(&mut self, ledger: LedgerId, turn: &mut Turn<'_>) {
-        let config = &turn.env.config;
+    fn write_compacted(&mut self, ledger: LedgerId, ctx: &mut ShardContext<'_>) {
+        let config = &ctx.env.config;
         let compaction = &mut *self.followers.compaction;
         let previous = match &compaction.latest {
             Latest::Open(compacted) => Some(compacted.clone()),
             Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => None,
         };
         let begin = compaction.end();
-        let stretches: Vec<Stretch> = self.ledger.managed().map(|log| stretches(log, begin)).unwrap_or_default();
-        let waiter = Waiter::new();
-        turn.chores.push(Chore::Compact(Box::new(CompactionJob {
+        let ranges: Vec<EntryRange> = self.ledger.managed().map(|log| ranges_after(log, begin)).unwrap_or_default();
+        let cancel_on_drop = CancelOnDrop::new();
+        ctx.background_tasks.push(BackgroundTask::Compact(Box::new(CompactionJob {
             topic: self.name.clone(),
             partition: self.partition,
             ledger,
             previous,
-            stretches,
+            ranges,
             end: self.ledger.last_confirmed().max(begin),
-            rules: Rules {
+            rules: CompactionRules {
                 retain_keyless: config.compaction.retain_keyless,
                 keys_per_pass: (config.compaction.memory_bytes / BYTES_PER_KEY).max(1),
                 max_batch_bytes: MAX_BATCH_BYTES,
             },
             skips_lost_entries: self.ledger.managed().is_some_and(|log| log.config().skips_lost_entries),
-            wanted: waiter.wanted(),
+            cancellation: cancel_on_drop.token(),
             transactions: None,
         })));
-        compaction.step = Step::Writing(ledger, waiter);
+        compaction.step = Step::Writing(ledger, cancel_on_drop);
     }
 
     /// Finishes a compaction once the cursor durably references the new ledger.
-    fn compacted(&mut self, compacted: Compacted, turn: &mut Turn<'_>) {
+    fn compacted(&mut self, compacted: CompactedLedger, ctx: &mut ShardContext<'_>) {
         let compaction = &mut *self.followers.compaction;
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
         compaction.latest = Latest::Open(Arc::new(compacted));
-        compaction.succeeded(turn.now);
-        compaction.delete_obsolete(turn.chores);
+        compaction.succeeded(ctx.now);
+        compaction.delete_obsolete(ctx.background_tasks);
         tracing::info!(topic = %self.name, %ledger, entries, "topic compacted");
         self.dirty = true;
-        self.let_compacted_go(turn);
+        self.allow_trimming(ctx);
     }
 
     /// Moves the cursor to the end of the open, durably referenced compacted ledger, which allows those entries to be
     /// trimmed.
-    fn let_compacted_go(&mut self, turn: &mut Turn<'_>) {
+    fn allow_trimming(&mut self, ctx: &mut ShardContext<'_>) {
         if let Some(cursor) = self.compaction_cursor() {
             let ack = Ack::Cumulative { position: self.followers.compaction.end(), remaining: Vec::new() };
-            self.ledger.ack(turn.now, cursor, &ack, None, turn.effects);
+            self.ledger.ack(ctx.now, cursor, &ack, None, ctx.effects);
         }
     }
 
     /// Moves the compaction cursor forward because the topic is about to be truncated.
-    pub(in crate::topic) fn skip_uncompacted(&mut self, reply: Reply<()>, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn skip_uncompacted(&mut self, reply: Reply<()>, ctx: &mut ShardContext<'_>) {
         // The last ledger is kept, so its messages must still be compacted.
         let ledgers = self.ledger.stats().ledgers;
         let (Some(cursor), [.., closed, _]) = (self.compaction_cursor(), &ledgers[..]) else {
@@ -407,57 +407,61 @@ impl Topic {
         };
         let position = Position::new(closed.ledger.0, closed.entries as i64 - 1).min(self.ledger.last_confirmed());
         let ack = Ack::Cumulative { position, remaining: Vec::new() };
-        let token = self.token(Waiting::Moved { reply });
-        self.ledger.ack(turn.now, cursor, &ack, Some(token), turn.effects);
+        let token = self.token(PendingOperation::Moved { reply });
+        self.ledger.ack(ctx.now, cursor, &ack, Some(token), ctx.effects);
     }
 
-    pub(crate) fn chore_done(&mut self, done: ChoreDone, turn: &mut Turn<'_>) {
-        if let ChoreDone::Delays(done) = done {
-            return self.delay_done(*done, turn);
+    pub(crate) fn on_background_task(&mut self, done: BackgroundTaskResult, ctx: &mut ShardContext<'_>) {
+        if let BackgroundTaskResult::Delays(done) = done {
+            return self.delay_done(*done, ctx);
         }
-        if !self.is_staying() {
+        if !self.is_serving() {
             // The cursor already lists any ledger that was written as obsolete.
             return;
         }
         let compaction = &mut *self.followers.compaction;
         match (done, &compaction.step) {
-            (ChoreDone::Delays(_), _) => unreachable!("delay results are handled above"),
-            (ChoreDone::IdDrawn(Ok(ledger)), Step::Drawing) => {
-                compaction.step = Step::Announcing(ledger);
-                compaction.obsolete.push(Obsolete { ledger, held: None, is_going: false });
-                self.write_compaction_cursor(self.followers.compaction.latest_ledger(), turn);
+            (BackgroundTaskResult::Delays(_), _) => unreachable!("delay results are handled above"),
+            (BackgroundTaskResult::LedgerIdAllocated(Ok(ledger)), Step::AllocatingId) => {
+                compaction.step = Step::RecordingId(ledger);
+                compaction.obsolete.push(Obsolete { ledger, held: None, is_deleting: false });
+                self.write_compaction_cursor(self.followers.compaction.latest_ledger(), ctx);
             }
-            (ChoreDone::Compacted(Ok((new, removed))), Step::Writing(ledger, _)) if new.ledger == *ledger => {
+            (BackgroundTaskResult::Compacted(Ok((new, removed))), Step::Writing(ledger, _))
+                if new.ledger == *ledger =>
+            {
                 compaction.obsolete.retain(|one| one.ledger != new.ledger);
                 if let Latest::Open(old) = &compaction.latest {
                     let held = Some(old.clone());
-                    compaction.obsolete.push(Obsolete { ledger: old.ledger, held, is_going: false });
+                    compaction.obsolete.push(Obsolete { ledger: old.ledger, held, is_deleting: false });
                 }
                 compaction.stats.last_compaction_removed_event_count = removed;
                 let ledger = new.ledger;
                 compaction.step = Step::Storing(new);
-                self.write_compaction_cursor(Some(ledger), turn);
+                self.write_compaction_cursor(Some(ledger), ctx);
             }
-            (ChoreDone::IdDrawn(Err(error)), Step::Drawing) => self.compaction_failed(&error, turn),
-            (ChoreDone::Compacted(Err(error)), Step::Writing(..)) => self.compaction_failed(&error, turn),
+            (BackgroundTaskResult::LedgerIdAllocated(Err(error)), Step::AllocatingId) => {
+                self.compaction_failed(&error, ctx)
+            }
+            (BackgroundTaskResult::Compacted(Err(error)), Step::Writing(..)) => self.compaction_failed(&error, ctx),
             // The result of a cancelled compaction. Its ledger is already listed as obsolete.
-            (ChoreDone::IdDrawn(_) | ChoreDone::Compacted(_), _) => {}
-            (ChoreDone::Opened { ledger, result: Ok(compacted) }, _) => {
+            (BackgroundTaskResult::LedgerIdAllocated(_) | BackgroundTaskResult::Compacted(_), _) => {}
+            (BackgroundTaskResult::Opened { ledger, result: Ok(compacted) }, _) => {
                 debug_assert_eq!(ledger, compacted.ledger);
                 compaction.latest = Latest::Open(Arc::new(compacted));
                 // The previous owner may not have got as far as moving the cursor.
-                self.let_compacted_go(turn);
-                self.compaction_opened(turn);
+                self.allow_trimming(ctx);
+                self.compaction_opened(ctx);
             }
-            (ChoreDone::Opened { ledger, result: Err(error) }, _) => {
-                let error = Chain(&error).to_string();
+            (BackgroundTaskResult::Opened { ledger, result: Err(error) }, _) => {
+                let error = ErrorChain(&error).to_string();
                 tracing::error!(topic = %self.name, %ledger, error, "the compacted topic cannot be read, trying again");
-                compaction.backoff.failed(turn.now.monotonic_ms);
+                compaction.backoff.failed(ctx.now.monotonic_ms);
                 compaction.latest = Latest::Unreadable { ledger, error };
-                self.compaction_opened(turn);
+                self.compaction_opened(ctx);
             }
-            (ChoreDone::Read { reader, from, result }, _) => self.compacted_read(reader, from, result, turn),
-            (ChoreDone::Deleted { ledger, result: Ok(()) }, _) => {
+            (BackgroundTaskResult::Read { reader, from, result }, _) => self.compacted_read(reader, from, result, ctx),
+            (BackgroundTaskResult::Deleted { ledger, result: Ok(()) }, _) => {
                 compaction.obsolete.retain(|one| one.ledger != ledger);
                 // Skip this while another write of the cursor, which also lists the ledger, is in flight.
                 if !compaction.cursor.is_busy() {
@@ -465,41 +469,45 @@ impl Topic {
                     if let Some(cursor) = self.compaction_cursor()
                         && let Some(log) = self.ledger.managed_mut()
                     {
-                        log.set_cursor_properties(turn.now, cursor, properties, None, turn.effects);
+                        log.set_cursor_properties(ctx.now, cursor, properties, None, ctx.effects);
                     }
                 }
             }
-            (ChoreDone::Deleted { ledger, result: Err(error) }, _) => {
-                tracing::warn!(topic = %self.name, %ledger, error = %Chain(&error), "cannot delete a compacted ledger, trying again");
-                compaction.obsolete.iter_mut().filter(|one| one.ledger == ledger).for_each(|one| one.is_going = false);
+            (BackgroundTaskResult::Deleted { ledger, result: Err(error) }, _) => {
+                tracing::warn!(topic = %self.name, %ledger, error = %ErrorChain(&error), "cannot delete a compacted ledger, trying again");
+                compaction
+                    .obsolete
+                    .iter_mut()
+                    .filter(|one| one.ledger == ledger)
+                    .for_each(|one| one.is_deleting = false);
             }
         }
     }
 
-    fn compaction_opened(&mut self, turn: &mut Turn<'_>) {
+    fn compaction_opened(&mut self, ctx: &mut ShardContext<'_>) {
         self.dirty = true;
-        for Asking { subscription, reply } in std::mem::take(&mut self.followers.compaction.asking) {
-            self.last_message_id(Some(subscription), reply, turn);
+        for LastMessageQuery { subscription, reply } in std::mem::take(&mut self.followers.compaction.waiting_queries) {
+            self.last_message_id(Some(subscription), reply, ctx);
         }
-        self.settle_compaction(turn);
+        self.advance_compaction(ctx);
     }
 
-    fn write_compaction_cursor(&mut self, ledger: Option<LedgerId>, turn: &mut Turn<'_>) {
+    fn write_compaction_cursor(&mut self, ledger: Option<LedgerId>, ctx: &mut ShardContext<'_>) {
         let compaction = &mut *self.followers.compaction;
         let properties = compaction.properties(ledger);
         if let Some(log) = self.ledger.managed_mut()
             && let Some(cursor) = log.cursor_named(CURSOR)
         {
-            compaction.cursor.write(cursor, properties, log, &mut self.tokens, turn);
+            compaction.cursor.write(cursor, properties, log, &mut self.tokens, ctx);
         }
     }
 
     /// To be called once a second.
-    pub(in crate::topic) fn tick_compaction(&mut self, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn tick_compaction(&mut self, ctx: &mut ShardContext<'_>) {
         if self.is_left_uncompacted() {
             return;
         }
-        let now_ms = turn.now.monotonic_ms;
+        let now_ms = ctx.now.monotonic_ms;
         let cursor = self.compaction_cursor();
         let compaction = &mut *self.followers.compaction;
         if let Latest::Unreadable { ledger, .. } = compaction.latest
@@ -507,30 +515,31 @@ impl Topic {
             && let Some(mark_delete) = cursor.and_then(|cursor| self.ledger.mark_delete(cursor))
         {
             compaction.latest = Latest::Opening(ledger);
-            turn.chores.push(Chore::Open { ledger, mark_delete });
+            ctx.background_tasks.push(BackgroundTask::Open { ledger, mark_delete });
         }
-        compaction.delete_obsolete(turn.chores);
-        let interval_ms = turn.env.config.compaction.check_interval.as_millis() as u64;
+        compaction.delete_obsolete(ctx.background_tasks);
+        let interval_ms = ctx.env.config.compaction.check_interval.as_millis() as u64;
         if now_ms.saturating_sub(compaction.checked_ms) < interval_ms {
             return;
         }
         compaction.checked_ms = now_ms;
         let Some(threshold) = self.compaction_threshold() else { return };
-        let Some(cursor) = cursor else { return self.settle_compaction(turn) };
+        let Some(cursor) = cursor else { return self.advance_compaction(ctx) };
         let mark_delete = self.ledger.mark_delete(cursor).unwrap_or(Position::EARLIEST);
-        if !self.followers.compaction.is_wanted && bytes_behind(&self.ledger.stats().ledgers, mark_delete) > threshold {
-            self.begin_compaction(turn);
+        if !self.followers.compaction.is_requested && bytes_after(&self.ledger.stats().ledgers, mark_delete) > threshold
+        {
+            self.begin_compaction(ctx);
         }
     }
 }
 
 /// The ranges of all confirmed entries after a position.
-fn stretches(log: &ManagedLedger, behind: Position) -> Vec<Stretch> {
+fn ranges_after(log: &ManagedLedger, after: Position) -> Vec<EntryRange> {
     let parts = log.stats().ledgers;
-    let stretch = |part: &managed_ledger::LedgerStats| {
-        let first = if part.ledger == behind.ledger { behind.entry.next() } else { bookkeeper_proto::EntryId(0) };
+    let range = |part: &managed_ledger::LedgerStats| {
+        let first = if part.ledger == after.ledger { after.entry.next() } else { bookkeeper_proto::EntryId(0) };
         let last = bookkeeper_proto::EntryId(part.entries as i64 - 1);
-        (part.ledger >= behind.ledger && first <= last).then_some(Stretch { ledger: part.ledger, first, last })
+        (part.ledger >= after.ledger && first <= last).then_some(EntryRange { ledger: part.ledger, first, last })
     };
-    parts.iter().filter_map(stretch).collect()
+    parts.iter().filter_map(range).collect()
 }

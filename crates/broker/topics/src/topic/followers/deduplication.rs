@@ -18,13 +18,13 @@ use managed_ledger::{Entry, Position};
 use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::message_metadata::MetadataPeek;
 
-use self::sequences::{Numbered, Sequences};
-use super::{Along, SystemCursor};
+use self::sequences::{SequenceIds, Sequences};
+use super::{LogReader, SystemCursor};
 use crate::backoff::Backoff;
-use crate::topic::Turn;
-use crate::topic::owners::Owner;
+use crate::topic::ShardContext;
+use crate::topic::owners::TokenOwner;
 use crate::topic::rates::Window;
-use crate::topic::subscriptions::Joining;
+use crate::topic::subscriptions::PendingJoin;
 
 /// The name of the deduplication cursor, as in Pulsar.
 pub(in crate::topic) const CURSOR: &str = "pulsar.dedup";
@@ -45,14 +45,14 @@ pub(in crate::topic) struct Deduplication {
     forgetting_window: Window,
     backoff: Backoff,
     /// Producers that wait until their last stored sequence id is known.
-    waiting: Vec<Joining>,
+    waiting: Vec<PendingJoin>,
 }
 
 enum Step {
     /// The cursor is being created. Producers that are already connected keep publishing.
     Creating,
     /// The entries after the snapshot are being replayed. No producer is connected.
-    Reading(Along),
+    Reading(LogReader),
     On,
     /// Creating or reading failed and will be retried. Until then, new producers get this error.
     Failed(BrokerError),
@@ -62,14 +62,14 @@ enum Step {
 
 impl Deduplication {
     /// Creates an empty state that will cover only the entries after `end`.
-    fn new(step: Step, end: Position, turn: &Turn<'_>) -> Self {
-        let now_ms = turn.now.monotonic_ms;
+    fn new(step: Step, end: Position, ctx: &ShardContext<'_>) -> Self {
+        let now_ms = ctx.now.monotonic_ms;
         Self {
             step,
             sequences: Sequences::default(),
             end,
             entries: 0,
-            cursor: SystemCursor::new(CURSOR, Owner::Deduplication),
+            cursor: SystemCursor::new(CURSOR, TokenOwner::Deduplication),
             snapshot: end,
             snapshot_taken_ms: now_ms,
             snapshot_window: Window::new(now_ms),
@@ -98,7 +98,7 @@ impl Deduplication {
         self.sequences.left(producer, now_ms);
     }
 
-    pub(in crate::topic) fn lets_producers_in(&self) -> bool {
+    pub(in crate::topic) fn admits_producers(&self) -> bool {
         matches!(self.step, Step::On | Step::Removing)
     }
 
@@ -106,9 +106,9 @@ impl Deduplication {
         !self.waiting.is_empty()
     }
 
-    fn learn(&mut self, entries: &[Entry], now_ms: u64) {
+    fn replay_entries(&mut self, entries: &[Entry], now_ms: u64) {
         for entry in entries {
-            look_at(entry.payload(), |message| self.sequences.replay(message, now_ms));
+            with_sequence_ids(entry.payload(), |message| self.sequences.replay(message, now_ms));
             self.end = entry.position;
             self.entries += 1;
         }
@@ -117,10 +117,10 @@ impl Deduplication {
 
 /// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable
 /// ids or was published over REST.
-fn look_at<T>(payload: Bytes, what: impl FnOnce(&Numbered<'_>) -> T) -> Option<T> {
+fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
-    Numbered::of(&metadata)
+    SequenceIds::of(&metadata)
         .filter(|message| !message.producer.starts_with(broker_types::REST_PRODUCER))
         .as_ref()
         .map(what)

@@ -9,41 +9,41 @@
 //! [`OPEN_FROM`] property says where reading must begin. Only the last message id and statistics depend on that
 //! property; what consumers receive never does.
 
-mod stretch;
+mod scan;
 
 use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::{AddError, CursorId, Entry, NewEntry, Position, ReadError};
 use pulsar_proto::transaction::{Outcome, Role, TxnId, marker, role_of};
 use tokio::sync::oneshot;
 use transactions::Buffer;
-use transactions::buffer::Ending;
+use transactions::buffer::EndAction;
 
-use self::stretch::Stretch;
+use self::scan::BufferScan;
 use crate::consuming::LastMessageId;
 use crate::mailbox::Reply;
 use crate::producing::Publish;
 use crate::stats::{BufferStats, TransactionCounts};
-use crate::topic::owners::Owner;
-use crate::topic::{Topic, TopicLog, Turn};
+use crate::topic::owners::TokenOwner;
+use crate::topic::{ShardContext, Topic, TopicLog};
 
 /// The managed ledger property with a position (`ledger:entry`) before which no transaction is open. This is a Hulse
 /// extension.
 pub(in crate::topic) const OPEN_FROM: &str = "hulse.open-transactions-from";
 
 /// How often [`OPEN_FROM`] is advanced or removed.
-const NOTE_MS: u64 = 10_000;
+const OPEN_FROM_INTERVAL_MS: u64 = 10_000;
 
 /// The transaction state of a topic in which a transaction has been encountered.
 pub(in crate::topic) struct Transactions {
     /// The scan that follows the end of the log. It decides what may be written.
-    recent: Stretch,
+    recent: BufferScan,
     /// A scan that starts before `recent`.
-    earlier: Option<Box<Stretch>>,
+    earlier: Option<Box<BufferScan>>,
     /// The value of [`OPEN_FROM`], and the monotonic time at which it was last checked.
-    noted: Option<(Position, u64)>,
+    open_from: Option<(Position, u64)>,
     /// A transactional message has been published since that check.
     is_in_use: bool,
     committed: u64,
@@ -54,14 +54,14 @@ pub(in crate::topic) struct Transactions {
 }
 
 /// A request that is answered when a scan has reached the end of the log.
-pub(in crate::topic) enum Asking {
+pub(in crate::topic) enum DeferredQuery {
     LastMessage { subscription: Option<Arc<str>>, reply: Reply<LastMessageId> },
     Stats { about: Option<TxnId>, reply: Reply<BufferStats> },
 }
 
 /// Whether a transactional message may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::topic) enum Fate {
+pub(in crate::topic) enum Visibility {
     Committed,
     /// The message is skipped as if it did not exist.
     Aborted,
@@ -72,22 +72,26 @@ pub(in crate::topic) enum Fate {
 }
 
 /// Returns the visibility of an entry whose metadata names a transaction.
-pub(in crate::topic) fn fate(transactions: &mut Option<Box<Transactions>>, log: &TopicLog, entry: &Entry) -> Fate {
-    let Some(Role::Message(id)) = role_of(&entry.data) else { return Fate::Committed };
-    known(transactions, log).stretch_with(entry.position).fate(id, entry.position)
+pub(in crate::topic) fn visibility(
+    transactions: &mut Option<Box<Transactions>>,
+    log: &TopicLog,
+    entry: &Entry,
+) -> Visibility {
+    let Some(Role::Message(id)) = role_of(&entry.data) else { return Visibility::Committed };
+    ensure_tracking(transactions, log).scan_covering(entry.position).visibility(id, entry.position)
 }
 
 /// Returns the topic's transaction state, and starts tracking at the end of the log if there is none.
-fn known<'a>(transactions: &'a mut Option<Box<Transactions>>, log: &TopicLog) -> &'a mut Transactions {
+fn ensure_tracking<'a>(transactions: &'a mut Option<Box<Transactions>>, log: &TopicLog) -> &'a mut Transactions {
     transactions.get_or_insert_with(|| Transactions::from(log.last_confirmed().next_entry()))
 }
 
 impl Transactions {
     fn from(position: Position) -> Box<Self> {
         Box::new(Self {
-            recent: Stretch::new(position, Buffer::default()),
+            recent: BufferScan::new(position, Buffer::default()),
             earlier: None,
-            noted: None,
+            open_from: None,
             is_in_use: false,
             committed: 0,
             markers: Vec::new(),
@@ -96,19 +100,19 @@ impl Transactions {
     }
 
     /// Returns a scan that starts at or before `position`, starting or restarting one if necessary.
-    fn stretch_with(&mut self, position: Position) -> &mut Stretch {
+    fn scan_covering(&mut self, position: Position) -> &mut BufferScan {
         if position >= self.recent.from {
             return &mut self.recent;
         }
-        let new = || Box::new(Stretch::new(position, self.recent.buffer.to_read_again()));
+        let new = || Box::new(BufferScan::new(position, self.recent.buffer.to_read_again()));
         let earlier = self.earlier.get_or_insert_with(new);
         if position < earlier.from {
-            earlier.begin_anew(position);
+            earlier.restart(position);
         }
         earlier
     }
 
-    fn stretches(&mut self) -> impl Iterator<Item = &mut Stretch> {
+    fn scans(&mut self) -> impl Iterator<Item = &mut BufferScan> {
         std::iter::once(&mut self.recent).chain(self.earlier.as_deref_mut())
     }
 
@@ -119,44 +123,44 @@ impl Transactions {
 }
 
 /// Converts a position to the type that the `transactions` crate uses.
-pub fn place(position: Position) -> transactions::Position {
+pub fn to_txn_position(position: Position) -> transactions::Position {
     transactions::Position::new(position.ledger.0, position.entry.0)
 }
 
 /// The inverse of [`to_txn_position`].
-pub fn position_of(place: transactions::Position) -> Position {
-    Position::new(place.ledger, place.entry)
+pub fn from_txn_position(position: transactions::Position) -> Position {
+    Position::new(position.ledger, position.entry)
 }
 
 impl Topic {
     /// Starts recovering the open transactions when the topic is opened.
-    pub(in crate::topic) fn open_transactions(&mut self, turn: &mut Turn<'_>) {
-        self.followers.recovered_ms = (turn.now.unix_ms, turn.now.unix_ms);
+    pub(in crate::topic) fn open_transactions(&mut self, ctx: &mut ShardContext<'_>) {
+        self.followers.recovered_ms = (ctx.now.unix_ms, ctx.now.unix_ms);
         let Some((ledger, entry)) = self.ledger.property(OPEN_FROM).and_then(|text| text.split_once(':')) else {
             return;
         };
         let (Ok(ledger), Ok(entry)) = (ledger.parse(), entry.parse()) else { return };
         self.followers.recovered_ms.1 = 0;
         let from = Position::new(ledger, entry).min(self.ledger.last_confirmed().next_entry());
-        self.followers.transactions.insert(Transactions::from(from)).noted = Some((from, turn.now.monotonic_ms));
+        self.followers.transactions.insert(Transactions::from(from)).open_from = Some((from, ctx.now.monotonic_ms));
         self.dirty = true;
     }
 
     /// Ensures that a scan starts at or before `from`.
-    pub(in crate::topic) fn know_transactions_from(&mut self, from: Position) {
-        known(&mut self.followers.transactions, &self.ledger).stretch_with(from);
+    pub(in crate::topic) fn scan_transactions_from(&mut self, from: Position) {
+        ensure_tracking(&mut self.followers.transactions, &self.ledger).scan_covering(from);
     }
 
     /// Advances the scans, if the topic has transactions.
-    pub(in crate::topic) fn read_transactions(&mut self, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn read_transactions(&mut self, ctx: &mut ShardContext<'_>) {
         let Some(known) = &mut self.followers.transactions else { return };
-        let mut has_news = false;
-        for stretch in known.stretches() {
-            has_news |= stretch.read_on(&mut self.ledger, || self.tokens.next(Owner::Transactions), turn);
+        let mut has_progress = false;
+        for scan in known.scans() {
+            has_progress |= scan.advance(&mut self.ledger, || self.tokens.next(TokenOwner::Transactions), ctx);
         }
-        if has_news {
+        if has_progress {
             for subscription in self.consuming.subscriptions.values_mut() {
-                self.dirty |= subscription.let_go_on();
+                self.dirty |= subscription.resume_after_transaction();
             }
         }
         if !known.recent.is_at_end() {
@@ -165,34 +169,34 @@ impl Topic {
         if let Some(earlier) = known.earlier.take_if(|earlier| earlier.is_at_end()) {
             let former = std::mem::replace(&mut known.recent, *earlier);
             known.recent.buffer.take_over(former.buffer);
-            known.recent.asking.extend(former.asking);
+            known.recent.waiting_queries.extend(former.waiting_queries);
             former.reader.into_iter().for_each(|reader| self.ledger.forget_reader(reader));
         }
         known.recent.buffer.caught_up();
         if self.followers.recovered_ms.1 == 0 {
-            self.followers.recovered_ms.1 = turn.now.unix_ms;
+            self.followers.recovered_ms.1 = ctx.now.unix_ms;
         }
         known.recent.buffer.trimmed(self.ledger.start().ledger.0);
-        let asking = std::mem::take(&mut known.recent.asking);
+        let queries = std::mem::take(&mut known.recent.waiting_queries);
         // Do this first: answering a query may restart a scan, and in mid-scan all transactions look open.
-        self.abort_forsaken(turn);
-        for asking in asking {
-            match asking {
-                Asking::LastMessage { subscription, reply } => self.last_message_id(subscription, reply, turn),
-                Asking::Stats { about, reply } => self.buffer_stats(about, None, reply, turn),
+        self.abort_orphaned(ctx);
+        for query in queries {
+            match query {
+                DeferredQuery::LastMessage { subscription, reply } => self.last_message_id(subscription, reply, ctx),
+                DeferredQuery::Stats { about, reply } => self.buffer_stats(about, None, reply, ctx),
             }
         }
     }
 
     /// Advances the scans. Returns whether all have reached the end of the log, which is true if there are none.
-    fn knows_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
-        self.knows_recent_transactions(turn)
+    fn catch_up_all_scans(&mut self, ctx: &mut ShardContext<'_>) -> bool {
+        self.catch_up_recent_scan(ctx)
             && self.followers.transactions.as_ref().is_none_or(|known| known.earlier.is_none())
     }
 
     /// Like [`Self::catch_up_all_scans`], but does not wait for the earlier scan.
-    pub(in crate::topic) fn knows_recent_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
-        self.read_transactions(turn);
+    pub(in crate::topic) fn catch_up_recent_scan(&mut self, ctx: &mut ShardContext<'_>) -> bool {
+        self.read_transactions(ctx);
         self.followers.transactions.as_ref().is_none_or(|known| known.recent.is_at_end())
     }
 
@@ -202,56 +206,56 @@ impl Topic {
         reader: u64,
         from: Position,
         result: Result<Vec<Entry>, ReadError>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(known) = &mut self.followers.transactions else { return };
-        let Some(stretch) = known.stretches().find(|stretch| stretch.reader == Some(reader)) else { return };
-        stretch.was_read(&self.name, &self.ledger, from, result, turn.now.monotonic_ms);
-        self.read_transactions(turn);
+        let Some(stretch) = known.scans().find(|stretch| stretch.reader == Some(reader)) else { return };
+        stretch.on_read(&self.name, &self.ledger, from, result, ctx.now.monotonic_ms);
+        self.read_transactions(ctx);
     }
 
     /// To be called once a second.
-    pub(in crate::topic) fn tick_transactions(&mut self, turn: &mut Turn<'_>) {
-        let now_ms = turn.now.monotonic_ms;
+    pub(in crate::topic) fn tick_transactions(&mut self, ctx: &mut ShardContext<'_>) {
+        let now_ms = ctx.now.monotonic_ms;
         let Some(known) = &mut self.followers.transactions else { return };
-        known.stretches().for_each(|stretch| stretch.tick(now_ms));
-        if self.knows_recent_transactions(turn)
+        known.scans().for_each(|stretch| stretch.tick(now_ms));
+        if self.catch_up_recent_scan(ctx)
             && let Some(known) = &mut self.followers.transactions
-            && known.noted.is_some_and(|(_, at_ms)| now_ms >= at_ms + NOTE_MS)
+            && known.open_from.is_some_and(|(_, at_ms)| now_ms >= at_ms + OPEN_FROM_INTERVAL_MS)
         {
             let next = std::mem::take(&mut known.is_in_use).then_some(known.recent.next);
-            let from = known.recent.buffer.first_open().map(position_of).or(next);
-            self.note_open_from(from, turn);
+            let from = known.recent.buffer.first_open().map(from_txn_position).or(next);
+            self.store_open_from(from, ctx);
         }
     }
 
-    fn note_open_from(&mut self, from: Option<Position>, turn: &mut Turn<'_>) {
+    fn store_open_from(&mut self, from: Option<Position>, ctx: &mut ShardContext<'_>) {
         let Some(known) = &mut self.followers.transactions else { return };
-        let before = std::mem::replace(&mut known.noted, from.map(|from| (from, turn.now.monotonic_ms)));
+        let before = std::mem::replace(&mut known.open_from, from.map(|from| (from, ctx.now.monotonic_ms)));
         if before.map(|(before, _)| before) != from {
             let change = (OPEN_FROM.to_owned(), from.map(|from| from.to_string()));
             // The result is ignored.
-            self.change_properties(vec![change], oneshot::channel().0, turn);
+            self.change_properties(vec![change], oneshot::channel().0, ctx);
         }
     }
 
     /// Ends the transactions older than `oldest`, which lists the oldest live transaction of each coordinator.
-    pub(crate) fn end_transactions_before(&mut self, oldest: &Arc<[TxnId]>, turn: &mut Turn<'_>) {
-        if !self.is_staying() {
+    pub(crate) fn end_transactions_before(&mut self, oldest: &Arc<[TxnId]>, ctx: &mut ShardContext<'_>) {
+        if !self.is_serving() {
             return;
         }
         self.followers.oldest_transactions = Some(oldest.clone());
         for oldest in oldest.iter() {
-            self.release_acks_before(*oldest, turn.now);
+            self.release_acks_before(*oldest, ctx.now);
             if let Some(known) = &mut self.followers.transactions {
-                known.recent.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+                known.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
             }
         }
-        self.read_transactions(turn);
+        self.read_transactions(ctx);
     }
 
     fn first_open(&self) -> Option<Position> {
-        self.followers.transactions.as_ref()?.recent.buffer.first_open().map(position_of)
+        self.followers.transactions.as_ref()?.recent.buffer.first_open().map(from_txn_position)
     }
 
     /// The last position before the first known open transaction, where reading of committed messages must stop.
@@ -272,15 +276,13 @@ impl Topic {
         // In mid-scan, finished transactions look open. Also, the cursor may have been moved past an open one.
         let is_sure = self.followers.transactions.as_ref().is_some_and(|known| known.recent.is_at_end());
         let first = self.first_open().filter(|first| is_sure && !self.ledger.is_acked(cursor, *first));
-        let hidden = first.zip(self.ledger.managed()).map_or(0, |(first, log)| log.entries_behind(first) + 1);
+        let hidden = first.zip(self.ledger.managed()).map_or(0, |(first, log)| log.entries_after(first) + 1);
         all.saturating_sub(hidden)
     }
 
-    pub(in crate::topic) fn may_have_open_transactions(&mut self, turn: &mut Turn<'_>) -> bool {
-        let is_in_use = self.followers.transactions.as_ref().is_some_and(|known| known.noted.is_some());
-        !self.knows_transactions(turn)
-            || self.first_open().is_some()
-            || is_in_use && !self.publishing.pending.is_empty()
+    pub(in crate::topic) fn may_have_open_transactions(&mut self, ctx: &mut ShardContext<'_>) -> bool {
+        let is_in_use = self.followers.transactions.as_ref().is_some_and(|known| known.open_from.is_some());
+        !self.catch_up_all_scans(ctx) || self.first_open().is_some() || is_in_use && !self.publishing.pending.is_empty()
     }
 
     pub(in crate::topic) fn transaction_counts(&self) -> Option<TransactionCounts> {
@@ -296,13 +298,13 @@ impl Topic {
         about: Option<TxnId>,
         from: Option<Position>,
         reply: Reply<BufferStats>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         if let Some(from) = from {
-            self.know_transactions_from(from);
+            self.scan_transactions_from(from);
         }
-        if !self.knows_transactions(turn) {
-            return self.wait_for_transactions(Asking::Stats { about, reply }, Position::EARLIEST, turn);
+        if !self.catch_up_all_scans(ctx) {
+            return self.wait_for_transactions(DeferredQuery::Stats { about, reply }, Position::EARLIEST, ctx);
         }
         let none = Buffer::default();
         let buffer = self.followers.transactions.as_ref().map_or(&none, |known| &known.recent.buffer);
@@ -310,42 +312,53 @@ impl Topic {
             last_readable: self.last_readable(),
             recovered_ms: self.followers.recovered_ms,
             counts: self.transaction_counts().unwrap_or_default(),
-            over_below: buffer.over_below().clone(),
-            first_message: buffer.open().find(|(id, _)| Some(*id) == about).map(|(_, first)| position_of(first)),
+            over_below: buffer.low_water_marks().clone(),
+            first_message: buffer.open().find(|(id, _)| Some(*id) == about).map(|(_, first)| from_txn_position(first)),
             is_aborted: about.is_some_and(|id| buffer.is_aborted(id)),
         })));
     }
 
     /// Defers a query until the scan that starts nearest to `from` has reached the end of the log.
-    pub(in crate::topic) fn wait_for_transactions(&mut self, asking: Asking, from: Position, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn wait_for_transactions(
+        &mut self,
+        query: DeferredQuery,
+        from: Position,
+        ctx: &mut ShardContext<'_>,
+    ) {
         if let Some(known) = &mut self.followers.transactions {
             let earlier = known.earlier.as_deref_mut().filter(|_| from < known.recent.from);
-            earlier.unwrap_or(&mut known.recent).asking.push(asking);
+            earlier.unwrap_or(&mut known.recent).waiting_queries.push(query);
         }
-        self.read_transactions(turn);
+        self.read_transactions(ctx);
     }
 
     /// Whether a transactional message may be stored. If not, for example because its transaction has ended, the
     /// producer gets an error in order.
-    pub(in crate::topic) fn admits(&mut self, id: TxnId, key: u64, publish: &Publish, turn: &mut Turn<'_>) -> bool {
+    pub(in crate::topic) fn admits(
+        &mut self,
+        id: TxnId,
+        key: u64,
+        publish: &Publish,
+        ctx: &mut ShardContext<'_>,
+    ) -> bool {
         let why = if self.ledger.managed().is_none() {
             format!("topic {} is non-persistent: it takes part in no transactions", self.name)
         } else {
             let end = self.ledger.last_confirmed().next_entry();
-            let known = known(&mut self.followers.transactions, &self.ledger);
+            let known = ensure_tracking(&mut self.followers.transactions, &self.ledger);
             known.is_in_use = true;
             let mut oldest = self.followers.oldest_transactions.iter().flat_map(|all| all.iter());
             if let Some(oldest) = oldest.find(|oldest| oldest.coordinator == id.coordinator) {
-                known.recent.buffer.over_everywhere_below(oldest.coordinator, oldest.sequence);
+                known.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
             }
             let admitted = known.recent.buffer.admit(id);
-            if known.noted.is_none() {
-                self.note_open_from(self.first_open().or(Some(end)), turn);
+            if known.open_from.is_none() {
+                self.store_open_from(self.first_open().or(Some(end)), ctx);
             }
             let Err(ended) = admitted else { return true };
             ended.to_string()
         };
-        self.refuse_publish(key, publish, &why, turn);
+        self.refuse_publish(key, publish, &why, ctx);
         false
     }
 
@@ -357,18 +370,18 @@ impl Topic {
         outcome: Outcome,
         oldest: Option<u64>,
         reply: Reply<()>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
-        let known = known(&mut self.followers.transactions, &self.ledger);
+        let known = ensure_tracking(&mut self.followers.transactions, &self.ledger);
         match known.recent.buffer.end(id, outcome, oldest) {
-            Ending::Write => {
+            EndAction::Write => {
                 known.ending.push((id, reply));
-                self.write_marker(id, outcome, turn);
+                self.write_marker(id, outcome, ctx);
             }
-            Ending::Wait if known.markers.iter().any(|(_, other, _)| *other == id) => known.ending.push((id, reply)),
+            EndAction::Wait if known.markers.iter().any(|(_, other, _)| *other == id) => known.ending.push((id, reply)),
             // The marker is durable but may not have been scanned yet.
-            Ending::Wait | Ending::Done => drop(reply.send(Ok(()))),
-            Ending::Contradicts => {
+            EndAction::Wait | EndAction::Done => drop(reply.send(Ok(()))),
+            EndAction::Contradicts => {
                 let message =
                     format!("transaction {id} has already ended with the opposite outcome in topic {}", self.name);
                 tracing::error!(topic = %self.name, %id, ?outcome, "rejected a request to end a transaction that has already ended with the opposite outcome");
@@ -377,14 +390,14 @@ impl Topic {
         }
     }
 
-    fn write_marker(&mut self, id: TxnId, outcome: Outcome, turn: &mut Turn<'_>) {
-        let token = self.tokens.next(Owner::Transactions);
+    fn write_marker(&mut self, id: TxnId, outcome: Outcome, ctx: &mut ShardContext<'_>) {
+        let token = self.tokens.next(TokenOwner::Transactions);
         if let Some(known) = &mut self.followers.transactions {
             known.markers.push((token, id, outcome));
         }
-        let payload = marker(id, outcome, turn.now.unix_ms).into_bytes();
+        let payload = marker(id, outcome, ctx.now.unix_ms).into_bytes();
         let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token };
-        self.ledger.add(turn.now, entry, turn.effects);
+        self.ledger.add(ctx.now, entry, ctx.effects);
     }
 
     /// Handles the result of writing a marker. After an error the outcome is unknown.
@@ -403,7 +416,7 @@ impl Topic {
             };
             Err(BrokerError::new(
                 kind,
-                format!("cannot end transaction {id} in topic {}: {}", self.name, Chain(&error)),
+                format!("cannot end transaction {id} in topic {}: {}", self.name, ErrorChain(&error)),
             ))
         });
         for (_, reply) in known.ending.extract_if(.., |(other, _)| *other == id) {
@@ -412,16 +425,16 @@ impl Topic {
     }
 
     /// Aborts the open transactions that their coordinator no longer has, because nothing else will end them.
-    fn abort_forsaken(&mut self, turn: &mut Turn<'_>) {
-        while self.is_staying()
+    fn abort_orphaned(&mut self, ctx: &mut ShardContext<'_>) {
+        while self.is_serving()
             && self.ledger.managed().is_some_and(|log| log.is_writable())
             && let Some(known) = &mut self.followers.transactions
             && !known.recent.has_gaps
-            && let Some(id) = known.recent.buffer.forsaken()
-            && known.recent.buffer.end(id, Outcome::Aborted, None) == Ending::Write
+            && let Some(id) = known.recent.buffer.next_orphan()
+            && known.recent.buffer.end(id, Outcome::Aborted, None) == EndAction::Write
         {
             tracing::warn!(topic = %self.name, %id, "aborting a transaction that its coordinator does not have any more");
-            self.write_marker(id, Outcome::Aborted, turn);
+            self.write_marker(id, Outcome::Aborted, ctx);
         }
     }
 }

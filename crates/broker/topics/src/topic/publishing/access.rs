@@ -10,9 +10,9 @@ use small_collections::OnDemand;
 
 use crate::mailbox::Reply;
 use crate::producing::{AccessMode, NewProducer, ProducerOutcome};
-use crate::topic::owners::Owner;
-use crate::topic::subscriptions::{Waiting, refused};
-use crate::topic::{State, Topic, Turn};
+use crate::topic::owners::TokenOwner;
+use crate::topic::subscriptions::{PendingOperation, refused};
+use crate::topic::{ShardContext, State, Topic};
 
 /// The managed ledger property that stores the topic epoch, as in Pulsar.
 pub(in crate::topic) const EPOCH_PROPERTY: &str = "pulsar.topic.epoch";
@@ -26,26 +26,26 @@ pub(in crate::topic) struct Access {
     pub epoch: Option<u64>,
     holder: Holder,
     /// The producers waiting for exclusive access, in arrival order.
-    waiting: OnDemand<VecDeque<Applicant>>,
+    waiting: OnDemand<VecDeque<ProducerCandidate>>,
 }
 
 #[derive(Default)]
 enum Holder {
     /// No producer has exclusive access.
     #[default]
-    Nobody,
+    Vacant,
     /// The producer's epoch is being stored under `token`. Without a token, the write has not started.
-    Coming { applicant: Applicant, epoch: u64, token: Option<u64> },
+    StoringEpoch { applicant: ProducerCandidate, epoch: u64, token: Option<u64> },
     /// The key and name of the connected exclusive producer.
-    Here { producer: u64, name: String },
+    Connected { producer: u64, name: String },
 }
 
-struct Applicant {
+struct ProducerCandidate {
     request: Box<NewProducer>,
     reply: Reply<ProducerOutcome>,
 }
 
-impl Applicant {
+impl ProducerCandidate {
     fn refuse(self, kind: BrokerErrorKind, message: impl Into<String>) {
         // Sending fails only if the caller has stopped waiting.
         drop(self.reply.send(refused(kind, message)));
@@ -71,7 +71,7 @@ impl Access {
 
     /// Whether this producer has exclusive access.
     pub(in crate::topic) fn is_held_by(&self, key: u64) -> bool {
-        matches!(&self.holder, Holder::Here { producer, .. } if *producer == key)
+        matches!(&self.holder, Holder::Connected { producer, .. } if *producer == key)
     }
 
     /// Whether no producer has or waits for exclusive access.
@@ -80,19 +80,19 @@ impl Access {
     }
 
     fn is_taken(&self) -> bool {
-        !matches!(self.holder, Holder::Nobody)
+        !matches!(self.holder, Holder::Vacant)
     }
 
     /// Whether a producer's epoch is being stored.
     pub(in crate::topic) fn is_changing(&self) -> bool {
-        matches!(self.holder, Holder::Coming { .. })
+        matches!(self.holder, Holder::StoringEpoch { .. })
     }
 
     fn taken_message(&self) -> String {
         let name = match &self.holder {
-            Holder::Nobody => "null",
-            Holder::Coming { applicant, .. } => applicant.name(),
-            Holder::Here { name, .. } => name,
+            Holder::Vacant => "null",
+            Holder::StoringEpoch { applicant, .. } => applicant.name(),
+            Holder::Connected { name, .. } => name,
         };
         format!("Topic has an existing exclusive producer: {name}")
     }
@@ -116,13 +116,13 @@ impl Topic {
         &mut self,
         mut request: Box<NewProducer>,
         reply: Reply<ProducerOutcome>,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) {
         if request.name.as_deref().is_none_or(str::is_empty) {
-            request.name = Some(turn.env.producer_names.next());
+            request.name = Some(ctx.env.producer_names.next());
         }
         let queued = request.queued.take();
-        let applicant = Applicant { request, reply };
+        let applicant = ProducerCandidate { request, reply };
         if let Some(waiting) = self.publishing.access.waiting.if_used() {
             waiting.retain(|waiting| !waiting.reply.is_closed());
         }
@@ -132,12 +132,12 @@ impl Topic {
             AccessMode::Shared if is_taken => {
                 applicant.refuse(BrokerErrorKind::ProducerBusy, self.publishing.access.taken_message());
             }
-            AccessMode::Shared => self.add_applicant(applicant, turn),
+            AccessMode::Shared => self.add_candidate(applicant, ctx),
             AccessMode::Exclusive if is_taken => applicant.refuse(fenced, self.publishing.access.taken_message()),
             AccessMode::Exclusive if !self.publishing.producers.is_empty() => {
                 applicant.refuse(fenced, "Topic has existing shared producers");
             }
-            AccessMode::Exclusive => self.claim(applicant, turn),
+            AccessMode::Exclusive => self.claim(applicant, ctx),
             AccessMode::WaitForExclusive if is_taken || !self.publishing.producers.is_empty() => {
                 if let Some(queued) = queued {
                     // A producer that has stopped waiting is skipped when it reaches the front of the queue.
@@ -145,97 +145,104 @@ impl Topic {
                 }
                 self.publishing.access.waiting.push_back(applicant);
             }
-            AccessMode::WaitForExclusive => self.claim(applicant, turn),
+            AccessMode::WaitForExclusive => self.claim(applicant, ctx),
             AccessMode::ExclusiveWithFencing => {
                 // Check first: a producer that was itself fenced must not fence others when it reconnects.
                 if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
                     return applicant.refuse(error.kind, error.message);
                 }
                 let mut out = self.publishing.access.waiting.take_all();
-                if let Holder::Coming { applicant, .. } = std::mem::take(&mut self.publishing.access.holder) {
+                if let Holder::StoringEpoch { applicant, .. } = std::mem::take(&mut self.publishing.access.holder) {
                     out.push_front(applicant);
                 }
                 out.into_iter().for_each(|waiting| waiting.refuse(fenced, "Fenced out"));
-                self.disconnect_producers(turn);
-                self.claim(applicant, turn);
+                self.disconnect_producers(ctx);
+                self.claim(applicant, ctx);
             }
         }
     }
 
     /// Gives a topic without producers to the candidate, as soon as its epoch is durable.
-    fn claim(&mut self, applicant: Applicant, turn: &mut Turn<'_>) {
+    fn claim(&mut self, applicant: ProducerCandidate, ctx: &mut ShardContext<'_>) {
         if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
             return applicant.refuse(error.kind, error.message);
         }
         let next = self.publishing.access.epoch.map_or(0, |epoch| epoch + 1);
         let epoch = applicant.request.topic_epoch.unwrap_or(next);
-        self.publishing.access.holder = Holder::Coming { applicant, epoch, token: None };
-        self.store_epoch(turn);
+        self.publishing.access.holder = Holder::StoringEpoch { applicant, epoch, token: None };
+        self.store_epoch(ctx);
     }
 
     /// Writes the new holder's epoch, unless that write is in flight. Called again later if the write cannot start now.
-    pub(in crate::topic) fn store_epoch(&mut self, turn: &mut Turn<'_>) {
-        let Holder::Coming { epoch, token: token @ None, .. } = &mut self.publishing.access.holder else { return };
+    pub(in crate::topic) fn store_epoch(&mut self, ctx: &mut ShardContext<'_>) {
+        let Holder::StoringEpoch { epoch, token: token @ None, .. } = &mut self.publishing.access.holder else {
+            return;
+        };
         let change = [(EPOCH_PROPERTY.to_owned(), Some(epoch.to_string()))];
-        let next = self.tokens.next(Owner::Requests);
-        if self.ledger.change_properties(&change, next, turn.effects) {
+        let next = self.tokens.next(TokenOwner::Requests);
+        if self.ledger.change_properties(&change, next, ctx.effects) {
             *token = Some(next);
-            self.waiting.insert(next, Waiting::Epoch);
+            self.waiting.insert(next, PendingOperation::Epoch);
         }
     }
 
-    pub(in crate::topic) fn epoch_stored(&mut self, stored: u64, result: Result<(), BrokerError>, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn epoch_stored(
+        &mut self,
+        stored: u64,
+        result: Result<(), BrokerError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
         match std::mem::take(&mut self.publishing.access.holder) {
-            Holder::Coming { applicant, epoch, token } if token == Some(stored) => match result {
+            Holder::StoringEpoch { applicant, epoch, token } if token == Some(stored) => match result {
                 Ok(()) => {
                     self.publishing.access.epoch = Some(epoch);
-                    self.add_applicant(applicant, turn);
+                    self.add_candidate(applicant, ctx);
                 }
                 Err(error) => applicant.refuse(error.kind, error.message),
             },
             // The result is for a candidate that has been rejected meanwhile.
             holder => self.publishing.access.holder = holder,
         }
-        self.promote(turn);
+        self.promote(ctx);
     }
 
-    fn add_applicant(&mut self, applicant: Applicant, turn: &mut Turn<'_>) {
-        let Applicant { request, reply } = applicant;
+    fn add_candidate(&mut self, applicant: ProducerCandidate, ctx: &mut ShardContext<'_>) {
+        let ProducerCandidate { request, reply } = applicant;
         let is_exclusive = request.access_mode != AccessMode::Shared;
-        let result = self.create_producer(request, turn);
+        let result = self.create_producer(request, ctx);
         if let (true, Ok(ProducerOutcome::Created(handle, created))) = (is_exclusive, &result) {
-            self.publishing.access.holder = Holder::Here { producer: handle.producer, name: created.name.clone() };
+            self.publishing.access.holder = Holder::Connected { producer: handle.producer, name: created.name.clone() };
         }
         // If the caller is gone, the dropped handle closes the producer.
         drop(reply.send(result));
     }
 
     /// Releases the exclusive access of a producer that has left, and promotes the next waiting one.
-    pub(in crate::topic) fn producer_left(&mut self, key: u64, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn producer_left(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         if self.publishing.access.is_held_by(key) {
-            self.publishing.access.holder = Holder::Nobody;
+            self.publishing.access.holder = Holder::Vacant;
         }
-        self.promote(turn);
+        self.promote(ctx);
     }
 
     /// Admits the next waiting producer if the topic has no producers.
-    pub(in crate::topic) fn promote(&mut self, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn promote(&mut self, ctx: &mut ShardContext<'_>) {
         while !self.publishing.access.is_taken()
             && self.publishing.producers.is_empty()
             && matches!(self.state, State::Open)
-            && self.followers.deduplication.as_ref().is_none_or(|one| one.lets_producers_in())
+            && self.followers.deduplication.as_ref().is_none_or(|one| one.admits_producers())
             && let Some(next) = self.publishing.access.waiting.if_used().and_then(VecDeque::pop_front)
         {
             if !next.reply.is_closed() {
-                self.claim(next, turn);
+                self.claim(next, ctx);
             }
         }
     }
 
     /// Rejects all producers that are waiting for exclusive access.
-    pub(in crate::topic) fn refuse_applicants(&mut self, error: &BrokerError) {
+    pub(in crate::topic) fn refuse_waiting_producers(&mut self, error: &BrokerError) {
         if self.publishing.access.is_changing()
-            && let Holder::Coming { applicant, .. } = std::mem::take(&mut self.publishing.access.holder)
+            && let Holder::StoringEpoch { applicant, .. } = std::mem::take(&mut self.publishing.access.holder)
         {
             applicant.refuse(error.kind, error.message.clone());
         }

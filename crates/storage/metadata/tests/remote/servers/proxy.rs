@@ -10,8 +10,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Weather {
-    Fine,
+pub(crate) enum NetworkCondition {
+    Healthy,
     /// Requests are delivered, but responses are dropped.
     NoAnswers,
     /// Requests are dropped.
@@ -29,7 +29,7 @@ pub(crate) struct Proxy {
 }
 
 struct Shared {
-    weather: watch::Sender<Weather>,
+    condition: watch::Sender<NetworkCondition>,
     /// Counts the cuts, so that a short one is not overlooked.
     cuts: watch::Sender<u64>,
     /// The bytes dropped since the condition last changed.
@@ -42,7 +42,7 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let shared = Arc::new(Shared {
-            weather: watch::Sender::new(Weather::Fine),
+            condition: watch::Sender::new(NetworkCondition::Healthy),
             cuts: watch::Sender::new(0),
             swallowed: Mutex::default(),
             swallowed_more: Notify::new(),
@@ -51,16 +51,16 @@ impl Proxy {
         Proxy { port, shared, task }
     }
 
-    pub(crate) fn set(&self, weather: Weather) {
+    pub(crate) fn set(&self, condition: NetworkCondition) {
         self.shared.swallowed.lock().clear();
-        self.shared.weather.send_replace(weather);
-        if weather == Weather::Cut {
+        self.shared.condition.send_replace(condition);
+        if condition == NetworkCondition::Cut {
             self.shared.cuts.send_modify(|cuts| *cuts += 1);
         }
     }
 
     /// Waits until the proxy has dropped data that contains `text`.
-    pub(crate) async fn swallows(&self, text: &str) {
+    pub(crate) async fn wait_until_dropped(&self, text: &str) {
         loop {
             let more = self.shared.swallowed_more.notified();
             if self.shared.swallowed.lock().windows(text.len()).any(|window| window == text.as_bytes()) {
@@ -74,7 +74,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.task.abort();
-        self.set(Weather::Cut);
+        self.set(NetworkCondition::Cut);
     }
 }
 
@@ -88,7 +88,7 @@ async fn serve(listener: TcpListener, target: u16, shared: Arc<Shared>) {
     loop {
         let (client, _) = listener.accept().await.unwrap();
         let cuts = shared.cuts.subscribe();
-        if *shared.weather.borrow() == Weather::Cut {
+        if *shared.condition.borrow() == NetworkCondition::Cut {
             continue;
         }
         // If the server refuses because it is being killed, the client's connection is closed too.
@@ -118,15 +118,15 @@ async fn forward(
 async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: &Shared, direction: Direction) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(size @ 1..) = from.read(&mut buffer).await {
-        let mut weather = shared.weather.subscribe();
+        let mut condition = shared.condition.subscribe();
         if direction == Direction::Requests
-            && weather.wait_for(|weather| *weather != Weather::LateRequests).await.is_err()
+            && condition.wait_for(|weather| *weather != NetworkCondition::LateRequests).await.is_err()
         {
             return;
         }
         let swallow = matches!(
-            (*shared.weather.borrow(), direction),
-            (Weather::NoAnswers, Direction::Answers) | (Weather::NoRequests, Direction::Requests)
+            (*shared.condition.borrow(), direction),
+            (NetworkCondition::NoAnswers, Direction::Answers) | (NetworkCondition::NoRequests, Direction::Requests)
         );
         if swallow {
             shared.swallowed.lock().extend_from_slice(&buffer[..size]);

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use bookkeeper_proto::{AddDone, AddOp, AddSink, Digester, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey, Seat};
+use bookkeeper_proto::{
+    AddDone, AddOp, AddSink, Digester, EnsembleSlotId, EntryBuf, EntryHeader, EntryId, LedgerId, MasterKey,
+};
 use bytes::Bytes;
 use ledger::BookieAccess;
 use ledger::remote::{RemoteBookie, RemoteConfig};
@@ -120,7 +122,7 @@ impl Load {
     }
 
     /// Writes `entries` entries and waits for all responses.
-    pub(super) async fn until(&self, entries: u64) -> Result<(), Failed> {
+    pub(super) async fn write_entries(&self, entries: u64) -> Result<(), Failed> {
         self.inner.stop_after.store(entries.max(1), Ordering::Relaxed);
         self.start();
         while self.inner.answered.load(Ordering::Relaxed) < entries.max(1) {
@@ -131,7 +133,7 @@ impl Load {
     }
 
     /// Lets the load run for `duration`, returning early if an add fails.
-    pub(super) async fn for_a_while(&self, duration: Duration) -> Result<(), Failed> {
+    pub(super) async fn run_for(&self, duration: Duration) -> Result<(), Failed> {
         let failed = async {
             while locked(&self.inner.state).failed.is_none() {
                 self.inner.wake.notified().await;
@@ -207,7 +209,8 @@ impl Inner {
         // Bookies do not verify digests, so none is computed.
         let bytes = EntryBuf::new(&header, &Digester::Dummy, b"", self.payload.clone(), self.payload_crc);
         let owner = self.micros(due);
-        self.bookie.add(AddOp { ledger, entry, key: self.key, recovery: false, bytes, owner, seat: Seat(0) }, &sink);
+        self.bookie
+            .add(AddOp { ledger, entry, key: self.key, recovery: false, bytes, owner, slot: EnsembleSlotId(0) }, &sink);
     }
 
     /// Sends all adds that are due, up to the limit of writers. The latency of a delayed add is measured from when it

@@ -16,14 +16,14 @@ const OVERHEAD_BYTES: u64 = 64;
 
 /// The combined latency of one write and its fsync.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sync {
+pub(super) struct SyncLatency {
     pub(super) bytes: u64,
     pub(super) p50: Duration,
     pub(super) p99: Duration,
 }
 
 /// Runs fio with as many bytes per fsync as all writers have in flight. Returns `None` if fio is not installed.
-pub(super) fn run(folder: &str, case: Case, seconds: u64) -> Result<Option<Sync>, Failed> {
+pub(super) fn run(folder: &str, case: Case, seconds: u64) -> Result<Option<SyncLatency>, Failed> {
     if Command::new("fio").arg("--version").output().is_err() {
         eprintln!("fio is not installed: skipping the disk comparison");
         return Ok(None);
@@ -46,7 +46,7 @@ fn write_file(path: &Path) -> Result<(), Failed> {
     file.sync_all().map_err(failed)
 }
 
-fn measure(path: &Path, bytes: u64, seconds: u64) -> Result<Sync, Failed> {
+fn measure(path: &Path, bytes: u64, seconds: u64) -> Result<SyncLatency, Failed> {
     let arguments = [
         "--name=sync".to_owned(),
         format!("--filename={}", path.display()),
@@ -67,7 +67,7 @@ fn measure(path: &Path, bytes: u64, seconds: u64) -> Result<Sync, Failed> {
 
 /// Parses fio's report and adds the write and fsync percentiles. The sum is an upper bound, because slow writes and
 /// slow fsyncs need not coincide.
-fn parse(json: &[u8], bytes: u64) -> Option<Sync> {
+fn parse(json: &[u8], bytes: u64) -> Option<SyncLatency> {
     let report: serde_json::Value = serde_json::from_slice(json).ok()?;
     let job = report.get("jobs")?.get(0)?;
     let at = |percentile: &str| {
@@ -75,7 +75,7 @@ fn parse(json: &[u8], bytes: u64) -> Option<Sync> {
         let sync = job.get("sync")?.get("lat_ns")?.get("percentile")?.get(percentile)?.as_u64()?;
         Some(Duration::from_nanos(write + sync))
     };
-    Some(Sync { bytes, p50: at("50.000000")?, p99: at("99.000000")? })
+    Some(SyncLatency { bytes, p50: at("50.000000")?, p99: at("99.000000")? })
 }
 
 #[cfg(test)]

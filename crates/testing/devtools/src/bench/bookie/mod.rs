@@ -126,7 +126,7 @@ struct Figures {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
-    if let Some(done) = super::again_optimised("release") {
+    if let Some(done) = super::rerun_optimized("release") {
         return done;
     }
     let cases: Vec<Case> = args
@@ -144,7 +144,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
                 syncs.extend(fio::run(folder, case, args.seconds)?);
             }
             for (target, runs) in args.targets.iter().zip(&mut runs) {
-                let figures = one(args, case, target)
+                let figures = run_case(args, case, target)
                     .map_err(|Failed(why)| Failed(format!("{case:?} against {}: {why}", target.label)))?;
                 eprintln!(
                     "{} x {} B round {round} {}: {}",
@@ -162,7 +162,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     Ok(())
 }
 
-fn one(args: &Args, case: Case, target: &Target) -> Result<Figures, Failed> {
+fn run_case(args: &Args, case: Case, target: &Target) -> Result<Figures, Failed> {
     super::block_on(async {
         let config = args.protocol.config(args.connections);
         let load =
@@ -171,16 +171,16 @@ fn one(args: &Args, case: Case, target: &Target) -> Result<Figures, Failed> {
             0 => None,
             count => {
                 let filled = load(case.size, 64, u64::from(count), None);
-                filled.until(args.read_from * 1_000_000 / u64::from(case.size)).await?;
+                filled.write_entries(args.read_from * 1_000_000 / u64::from(case.size)).await?;
                 Some(Readers::start(&target.address, &config, filled.written(), args.read_rate * 1_000_000)?)
             }
         };
         let load = load(case.size, case.writers, u64::from(args.ledgers), args.rate);
         load.start();
-        load.for_a_while(Duration::from_secs(args.warmup)).await?;
+        load.run_for(Duration::from_secs(args.warmup)).await?;
         let before = Snapshot::take(args, target, readers.as_ref())?;
         load.measure(true);
-        load.for_a_while(Duration::from_secs(args.seconds.max(1))).await?;
+        load.run_for(Duration::from_secs(args.seconds.max(1))).await?;
         load.measure(false);
         let after = Snapshot::take(args, target, readers.as_ref())?;
         load.stop().await?;

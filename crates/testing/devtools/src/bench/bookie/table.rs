@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fio::Sync;
+use super::fio::SyncLatency;
 use super::{Case, Figures};
 use crate::bench::figures::median;
 
@@ -10,7 +10,7 @@ use crate::bench::figures::median;
 pub(super) struct Row {
     pub(super) case: Case,
     pub(super) runs: Vec<Vec<Figures>>,
-    pub(super) syncs: Vec<Sync>,
+    pub(super) syncs: Vec<SyncLatency>,
 }
 
 /// A column of the table. Its value is NaN if it was not measured.
@@ -93,7 +93,7 @@ pub(super) fn table(labels: &[&str], rows: &[Row]) -> String {
         }
     }
     for row in rows.iter().filter(|row| !row.syncs.is_empty()) {
-        let of = |value: fn(&Sync) -> f64| median(row.syncs.iter().map(value).collect());
+        let of = |value: fn(&SyncLatency) -> f64| median(row.syncs.iter().map(value).collect());
         let (p50, p99) = (of(|sync| us(sync.p50)), of(|sync| us(sync.p99)));
         let (writers, size, bytes) = (row.case.writers, row.case.size, row.syncs[0].bytes);
         text += &format!(
@@ -144,7 +144,7 @@ mod tests {
                 catch_up: None,
             }
         };
-        let syncs = vec![Sync { bytes: 4096, p50: Duration::from_micros(100), p99: Duration::from_micros(200) }];
+        let syncs = vec![SyncLatency { bytes: 4096, p50: Duration::from_micros(100), p99: Duration::from_micros(200) }];
         let runs = vec![vec![run(200, 200)], vec![run(500, 400)]];
         let text = table(&["a", "b"], &[Row { case: Case { size: 1000, writers: 8 }, runs, syncs }]);
         let lines: Vec<&str> = text.lines().collect();

@@ -21,8 +21,8 @@ impl FromStr for Target {
             let (host, port) = address.rsplit_once(':')?;
             port.parse::<u16>().ok()?;
             let pids: Option<Vec<u32>> = pids.split(',').map(|pid| pid.parse().ok().filter(|pid| *pid > 0)).collect();
-            let is_sound = !label.is_empty() && !host.is_empty() && !host.contains('/');
-            is_sound.then_some(Target { label: label.to_owned(), address: address.to_owned(), pids: pids? })
+            let is_valid = !label.is_empty() && !host.is_empty() && !host.contains('/');
+            is_valid.then_some(Target { label: label.to_owned(), address: address.to_owned(), pids: pids? })
         };
         parse().ok_or_else(|| format!("cannot parse target `{text}`: expected LABEL=HOST:PORT@PID[,PID]"))
     }

@@ -7,9 +7,9 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use topics::SubscriptionType;
 
+use super::super::conditions::NetworkConditions;
 use super::super::machine::Crash;
 use super::super::plan::{Cut, Fault, Plan as ClusterPlan, PlannedFault};
-use super::super::weather::Weather;
 use super::plan::{Acks, Plan, Step, SubscriptionPlan, TopicPlan, Work};
 use crate::streams::stream;
 
@@ -21,19 +21,20 @@ impl Plan {
     pub fn draw(seed: u64) -> Plan {
         let mut shape = stream(seed, "shape of brokers");
         let (brokers, bookies) = (shape.random_range(2..=3), shape.random_range(3..=4));
-        let weather = Weather {
+        let conditions = NetworkConditions {
             delay_us: *[200, 1_000, 5_000].choose(&mut shape).expect("a choice"),
             stragglers: *[0.0, 0.05].choose(&mut shape).expect("a choice"),
             breaks: *[0.0, 0.0, 0.01].choose(&mut shape).expect("a choice"),
             metadata_failures: *[0.0, 0.0, 0.1].choose(&mut shape).expect("a choice"),
-            patience: Duration::from_millis(*[200, 1_000].choose(&mut shape).expect("a choice")),
+            timeout: Duration::from_millis(*[200, 1_000].choose(&mut shape).expect("a choice")),
         };
         let moments: Vec<Duration> = (0..shape.random_range(1..=4)).map(|_| ms(2_000..SPAN_MS, &mut shape)).collect();
         let topics: Vec<TopicPlan> = (0..shape.random_range(1..=2)).map(|_| draw_topic(&mut shape)).collect();
         let steps = draw_steps(&mut stream(seed, "work of brokers"), &moments, &topics);
         let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
-        let around = ClusterPlan { seed, clients: brokers, bookies, weather, steps: Vec::new(), faults, planted: None };
-        Plan { around, shards: shape.random_range(1..=2), topics, steps, planted: None }
+        let cluster =
+            ClusterPlan { seed, clients: brokers, bookies, conditions, steps: Vec::new(), faults, injected_bug: None };
+        Plan { cluster, shards: shape.random_range(1..=2), topics, steps, injected_bug: None }
     }
 }
 
@@ -95,7 +96,7 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], topics: &[TopicPlan]) ->
             steps.push(Step { at: near(moments, rng), work: Work::Close { topic } });
         }
         if rng.random_bool(0.2) {
-            steps.push(Step { at: near(moments, rng), work: Work::TakeAway { topic } });
+            steps.push(Step { at: near(moments, rng), work: Work::RevokeOwnership { topic } });
         }
     }
     for _ in 0..rng.random_range(0..=3) {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use managed_ledger::Position;
 use rand::rngs::SmallRng;
 
-use super::super::agenda::Moment;
+use super::super::event_queue::SimTime;
+use super::model::Message;
 use super::plan::{Acks, Plan, SubscriptionPlan, TopicPlan};
-use super::promises::Message;
 use crate::streams::stream;
 
 pub(super) struct Link {
@@ -17,20 +17,20 @@ pub(super) struct Link {
     pub(super) number: u32,
     pub(super) state: State,
     /// The broker of the current connection, if there is one.
-    pub(super) asks: usize,
+    pub(super) broker: usize,
     /// The broker to which the last lookup redirected this link.
-    pub(super) told: Option<usize>,
+    pub(super) redirect: Option<usize>,
     pub(super) has_been_open: bool,
     pub(super) rng: SmallRng,
     /// Arrival time of the last delivery to the broker and to the client, which keeps each direction in order.
-    pub(super) last_arrival: [Moment; 2],
+    pub(super) last_arrival: [SimTime; 2],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
     /// The link has no connection and will try again.
-    Away,
-    Asking,
+    Disconnected,
+    Opening,
     Open,
 }
 
@@ -68,7 +68,7 @@ impl Plan {
     pub(super) fn draw_links(&self) -> Vec<Link> {
         let mut links = Vec::new();
         for (topic, plan) in self.topics.iter().enumerate() {
-            let mut add = |role| links.push(Link::new(self.around.seed, links.len(), topic, role));
+            let mut add = |role| links.push(Link::new(self.cluster.seed, links.len(), topic, role));
             (0..plan.producers).for_each(|_| add(Role::Producer { next: 0, waiting: VecDeque::new() }));
             for (subscription, plan) in plan.subscriptions.iter().enumerate() {
                 for consumer in 0..plan.consumers {
@@ -93,12 +93,12 @@ impl Link {
             topic,
             role,
             number: 0,
-            state: State::Away,
-            asks: 0,
-            told: None,
+            state: State::Disconnected,
+            broker: 0,
+            redirect: None,
             has_been_open: false,
             rng: stream(seed, ("link", number)),
-            last_arrival: [Moment::ZERO; 2],
+            last_arrival: [SimTime::ZERO; 2],
         }
     }
 

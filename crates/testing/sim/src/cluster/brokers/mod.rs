@@ -1,7 +1,7 @@
 //! Simulates brokers on a BookKeeper cluster, with producers and consumers of their topics.
 //!
 //! A seed generates a [`Plan`], and [`play`] runs it. The brokers are product code: the shards ([`topics::run_shard`])
-//! on virtual time, and the [`tenancy::OwnershipShell`]. Only the listeners are simulated: the connections, and the few
+//! on virtual time, and the [`tenancy::OwnershipDriver`]. Only the listeners are simulated: the connections, and the few
 //! lines between a lookup and a shard.
 //!
 //! Read [`Plan`] first, then `model.rs` (the invariants) and `history.rs` (the event loop).
@@ -9,16 +9,16 @@
 mod draw;
 mod explore;
 mod history;
+mod injected_bug;
 mod links;
+mod model;
 mod plan;
-mod planted;
 mod process;
-mod promises;
 mod traffic;
 
 pub use explore::explore;
 pub use history::play;
+pub use injected_bug::InjectedBug;
 pub use plan::{Acks, Plan, Step, SubscriptionPlan, TopicPlan, Work};
-pub use planted::Planted;
 
 pub(super) use traffic::Traffic;

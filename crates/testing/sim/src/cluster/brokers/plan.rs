@@ -5,19 +5,19 @@ use std::time::Duration;
 use topics::SubscriptionType;
 
 use super::super::plan::Plan as ClusterPlan;
-use super::planted::Planted;
+use super::injected_bug::InjectedBug;
 
 /// The inputs of one history. Everything else that happens follows from them.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The bookies, network conditions and faults. The clients of this plan are the brokers, and it has no steps.
-    pub around: ClusterPlan,
+    pub cluster: ClusterPlan,
     /// Number of shards per broker.
     pub shards: usize,
     pub topics: Vec<TopicPlan>,
     pub steps: Vec<Step>,
     /// A deliberate bug that the history should detect.
-    pub planted: Option<Planted>,
+    pub injected_bug: Option<InjectedBug>,
 }
 
 /// One topic of a plan. Each topic has its own namespace with one bundle.
@@ -71,7 +71,7 @@ pub enum Work {
     },
     /// The ownership node of the topic's bundle is deleted while its owner cannot reach the metadata store, so the next
     /// owner has to fence it.
-    TakeAway {
+    RevokeOwnership {
         topic: usize,
     },
     /// The owner closes the topic, and reopens it on the next request.
@@ -86,15 +86,15 @@ pub enum Work {
 
 impl Plan {
     /// Returns the same plan with this injected bug.
-    pub fn with(mut self, planted: Option<Planted>) -> Plan {
-        self.planted = planted;
-        self.around.planted = planted.and_then(Planted::around_ledgers);
+    pub fn with(mut self, injected_bug: Option<InjectedBug>) -> Plan {
+        self.injected_bug = injected_bug;
+        self.cluster.injected_bug = injected_bug.and_then(InjectedBug::ledger_bug);
         self
     }
 
     /// Returns the time at which the last step has begun and the last fault has ended.
     pub(super) fn end(&self) -> Duration {
         let steps = self.steps.iter().map(|step| step.at).max();
-        steps.unwrap_or_default().max(self.around.end())
+        steps.unwrap_or_default().max(self.cluster.end())
     }
 }

@@ -15,57 +15,60 @@ use policies::{Defaults, Policies, RetentionPolicies};
 use pulsar_proto::TopicName;
 use rand::Rng;
 use rand::seq::IndexedRandom;
-use tenancy::{NamespaceEphemeralData, OwnershipShell};
+use tenancy::{NamespaceEphemeralData, OwnershipDriver};
 use tokio::sync::{mpsc, oneshot};
-use topics::{Command, Env, Ground, Mailbox, OutboundBudget, ProducerNames, PublishLatencies, Retired, run_shard};
+use topics::{
+    Command, Env, InactiveTopicDeletion, Mailbox, OutboundBudget, ProducerNames, PublishLatencies, ShardRuntime,
+    run_shard,
+};
 
-use super::super::agenda::{Agenda, Event, Moment};
 use super::super::client::Client;
+use super::super::context::SimContext;
+use super::super::event_queue::{Event, EventQueue, SimTime};
+use super::super::injected_bug::InjectedBug as LedgerBug;
 use super::super::network::Network;
-use super::super::planted::Planted as LedgerBug;
-use super::super::scene::Scene;
 use super::super::tasks::Tasks;
-use super::history::Ended;
+use super::history::TaskOutput;
+use super::injected_bug::BuggyStore;
+use super::model::Incarnation;
 use super::plan::{Plan, TopicPlan};
-use super::planted::Misled;
-use super::promises::Life;
 use crate::streams::stream;
 
 /// The brokers' metadata session timeout.
-pub(super) const SESSION: Duration = Duration::from_secs(6);
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) struct Process {
-    pub(super) life: Life,
+    pub(super) incarnation: Incarnation,
     /// The broker's connections to the bookies and the metadata store.
     pub(super) client: Client,
-    pub(super) ownership: Arc<OwnershipShell>,
+    pub(super) ownership: Arc<OwnershipDriver>,
     pub(super) shards: Arc<[Arc<Mailbox>]>,
     pub(super) outbound: Arc<OutboundBudget>,
-    pub(super) tasks: Tasks<Ended>,
+    pub(super) tasks: Tasks<TaskOutput>,
     /// Tasks that other tasks have spawned and that have not been scheduled yet.
-    born: Births,
+    spawned: SpawnQueue,
     /// The settings that apply to the broker's topics unless a policy overrides them.
     pub defaults: Defaults,
 }
 
-type Births = Rc<RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>>;
+type SpawnQueue = Rc<RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>>;
 
 /// The simulated runtime of a broker's shards: virtual clock, timers and task spawning.
-struct Place {
+struct SimRuntime {
     broker: usize,
-    agenda: Agenda,
-    started: Moment,
-    born: Births,
+    events: EventQueue,
+    started: SimTime,
+    spawned: SpawnQueue,
 }
 
 /// The wall clock of all brokers at the start of a history, in Unix milliseconds.
 const BEGAN_MS: u64 = 1_700_000_000_000;
 
-impl Ground for Place {
+impl ShardRuntime for SimRuntime {
     type Sleep = Pin<Box<dyn Future<Output = ()>>>;
 
     fn now(&self) -> Now {
-        let now = self.agenda.now();
+        let now = self.events.now();
         let unix_ms = BEGAN_MS + now.as_millis() as u64;
         let since = now - self.started;
         Now { unix_ms, monotonic_ms: since.as_millis() as u64, monotonic_us: since.as_micros() as u64 }
@@ -73,60 +76,66 @@ impl Ground for Place {
 
     fn sleep(&self, time: Duration) -> Self::Sleep {
         let (wake, alarm) = oneshot::channel();
-        self.agenda.after(time, Event::Alarm { client: self.broker, wake });
+        self.events.after(time, Event::Alarm { client: self.broker, wake });
         Box::pin(async move {
             // The sender is dropped only when the history is over, and the task is not polled after that.
             let _ = alarm.await;
         })
     }
 
-    fn sleep_again(&self, mut sleep: Pin<&mut Self::Sleep>, time: Duration) {
+    fn reset_sleep(&self, mut sleep: Pin<&mut Self::Sleep>, time: Duration) {
         sleep.set(self.sleep(time));
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.born.borrow_mut().push(Box::pin(task));
+        self.spawned.borrow_mut().push(Box::pin(task));
     }
 }
 
 impl Process {
-    pub(super) fn start(plan: &Plan, life: Life, scene: &Scene, network: &Network, session: MemoryStore) -> Process {
-        session.set_session_timeout(SESSION);
-        let mut client = Client::start(&plan.around, life, scene, network, session);
-        let mut rng = stream(plan.around.seed, ("settings of brokers", life));
+    pub(super) fn start(
+        plan: &Plan,
+        incarnation: Incarnation,
+        sim: &SimContext,
+        network: &Network,
+        session: MemoryStore,
+    ) -> Process {
+        session.set_session_timeout(SESSION_TIMEOUT);
+        let mut client = Client::start(&plan.cluster, incarnation, sim, network, session);
+        let mut rng = stream(plan.cluster.seed, ("settings of brokers", incarnation));
         let config = config(&mut rng);
-        let quorums = if plan.around.bookies > 3 { (3, 3, 2) } else { (2, 2, 2) };
+        let quorums = if plan.cluster.bookies > 3 { (3, 3, 2) } else { (2, 2, 2) };
         let quorums = Quorums::new(quorums.0, quorums.1, quorums.2).expect("valid sizes");
-        let misleads = |planted: &LedgerBug| planted.misleads_recoveries();
-        let store: Arc<dyn MetadataStore> = match plan.planted {
-            Some(planted) => Arc::new(Misled::new(client.store.clone(), planted)),
+        let misleads = |injected_bug: &LedgerBug| injected_bug.affects_recovery();
+        let store: Arc<dyn MetadataStore> = match plan.injected_bug {
+            Some(planted) => Arc::new(BuggyStore::new(client.store.clone(), planted)),
             None => client.store.clone(),
         };
         let context = Context {
             metadata: store.clone(),
-            ledgers: client.ledgers_with(quorums, plan.around.planted.filter(misleads)),
+            ledgers: client.ledgers_with(quorums, plan.cluster.injected_bug.filter(misleads)),
             digest: DigestType::Crc32c,
             config: Arc::new(ledger_config(&mut rng)),
             cache: Arc::new(CacheBudget::new(*[0, 2_000, 1 << 20].choose(&mut rng).expect("a choice"))),
         };
         let shards: Arc<[Arc<Mailbox>]> = (0..plan.shards).map(|_| Arc::default()).collect();
         let outbound = Arc::new(OutboundBudget::new(1 << 20, shards.clone()));
-        let us = NamespaceEphemeralData { native_url: url(life.0), ..NamespaceEphemeralData::default() };
+        let us = NamespaceEphemeralData { native_url: url(incarnation.0), ..NamespaceEphemeralData::default() };
         let ownership =
-            Arc::new(OwnershipShell::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
+            Arc::new(OwnershipDriver::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
         let mut process = Process {
-            life,
+            incarnation,
             client,
             ownership,
             shards,
             outbound,
             defaults: config.policies(),
             tasks: Tasks::default(),
-            born: Births::default(),
+            spawned: SpawnQueue::default(),
         };
-        let names = Arc::new(ProducerNames::new("sim", life.0 as u64));
+        let names = Arc::new(ProducerNames::new("sim", incarnation.0 as u64));
         // No topic is deleted for inactivity, so the receiver is not needed.
-        let (retired, _) = mpsc::channel::<Retired>(1);
+        let (retired, _) = mpsc::channel::<InactiveTopicDeletion>(1);
         for (index, mailbox) in process.shards.iter().enumerate() {
             let env = Env {
                 config: config.clone(),
@@ -138,18 +147,19 @@ impl Process {
                 retired: retired.clone(),
                 publishes: PublishLatencies::default(),
             };
-            let agenda = scene.agenda.clone();
-            let place = Place { broker: life.0, started: agenda.now(), agenda, born: process.born.clone() };
-            let shard = run_shard(index, process.shards.len(), env, context.clone(), place);
-            process.tasks.spawn(life.0, async move {
+            let events = sim.events.clone();
+            let runtime =
+                SimRuntime { broker: incarnation.0, started: events.now(), events, spawned: process.spawned.clone() };
+            let shard = run_shard(index, process.shards.len(), env, context.clone(), runtime);
+            process.tasks.spawn(incarnation.0, async move {
                 shard.await;
-                Ended::Shard
+                TaskOutput::Shard
             });
         }
-        let (agenda, broker) = (scene.agenda.clone(), life.0);
+        let (events, broker) = (sim.events.clone(), incarnation.0);
         let sleep = move |time| {
-            let agenda = agenda.clone();
-            async move { agenda.pause(broker, time).await }
+            let events = events.clone();
+            async move { events.pause(broker, time).await }
         };
         process.spawn(process.ownership.clone().follow_session(sleep));
         process.spawn(process.ownership.clone().follow_nodes());
@@ -157,17 +167,17 @@ impl Process {
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.born.borrow_mut().push(Box::pin(task));
+        self.spawned.borrow_mut().push(Box::pin(task));
     }
 
     /// Schedules the tasks that other tasks have spawned, and returns whether there were any.
-    pub(super) fn deliver(&mut self) -> bool {
-        let born = std::mem::take(&mut *self.born.borrow_mut());
-        let are_some = !born.is_empty();
-        for task in born {
-            self.tasks.spawn(self.life.0, async move {
+    pub(super) fn schedule_spawned(&mut self) -> bool {
+        let spawned = std::mem::take(&mut *self.spawned.borrow_mut());
+        let are_some = !spawned.is_empty();
+        for task in spawned {
+            self.tasks.spawn(self.incarnation.0, async move {
                 task.await;
-                Ended::Nothing
+                TaskOutput::Nothing
             });
         }
         are_some

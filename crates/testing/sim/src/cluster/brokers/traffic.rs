@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 use managed_ledger::Position;
 use topics::Outgoing;
 
-use super::promises::Message;
+use super::model::Message;
 
 /// Identifies one connection of a link by the link's index and the number of its earlier connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -17,17 +17,17 @@ pub(in super::super) struct Connection {
 /// An event of a history with brokers.
 pub(in super::super) enum Traffic {
     /// A command arrives at a broker.
-    ToBroker { broker: usize, from: Connection, word: Word },
+    ToBroker { broker: usize, from: Connection, command: ClientCommand },
     /// A reply arrives at a producer or consumer.
-    ToLink { to: Connection, news: News },
+    ToLink { to: Connection, reply: BrokerReply },
     /// A deferred action of a producer or consumer is due.
-    Own { of: Connection, chore: Chore },
+    Deferred { of: Connection, action: DeferredAction },
     /// Every broker that can reach the metadata store sends it a heartbeat.
     Heartbeats,
 }
 
 /// A command from a client to a broker.
-pub(in super::super) enum Word {
+pub(in super::super) enum ClientCommand {
     /// Creates the link's producer or consumer.
     Open,
     Publish(Message),
@@ -43,7 +43,7 @@ pub(in super::super) enum Word {
 }
 
 /// A message from a broker to a client.
-pub(in super::super) enum News {
+pub(in super::super) enum BrokerReply {
     Opened,
     /// The producer or consumer was not created. `try_next` is the broker to try, if one is known.
     Refused {
@@ -54,10 +54,10 @@ pub(in super::super) enum News {
     Gone,
 }
 
-pub(in super::super) enum Chore {
+pub(in super::super) enum DeferredAction {
     Connect,
     /// The timeout for opening the producer or consumer has passed.
-    GiveUp,
+    OpenTimeout,
     /// The application has processed a message, or retries an acknowledgement that failed.
     Acknowledge {
         position: Position,
@@ -70,7 +70,7 @@ impl Traffic {
     pub(in super::super) fn broker(&self) -> Option<usize> {
         match self {
             Traffic::ToBroker { broker, .. } => Some(*broker),
-            Traffic::ToLink { .. } | Traffic::Own { .. } | Traffic::Heartbeats => None,
+            Traffic::ToLink { .. } | Traffic::Deferred { .. } | Traffic::Heartbeats => None,
         }
     }
 }
@@ -79,9 +79,9 @@ impl Hash for Traffic {
     fn hash<H: Hasher>(&self, state: &mut H) {
         std::mem::discriminant(self).hash(state);
         match self {
-            Traffic::ToBroker { broker, from, word } => (broker, from, std::mem::discriminant(word)).hash(state),
-            Traffic::ToLink { to, news } => (to, std::mem::discriminant(news)).hash(state),
-            Traffic::Own { of, chore } => (of, std::mem::discriminant(chore)).hash(state),
+            Traffic::ToBroker { broker, from, command } => (broker, from, std::mem::discriminant(command)).hash(state),
+            Traffic::ToLink { to, reply } => (to, std::mem::discriminant(reply)).hash(state),
+            Traffic::Deferred { of, action } => (of, std::mem::discriminant(action)).hash(state),
             Traffic::Heartbeats => {}
         }
     }

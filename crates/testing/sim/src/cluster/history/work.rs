@@ -6,15 +6,15 @@ use bookkeeper_proto::LedgerId;
 use ledger::{Quorums, WriterEvent};
 use rand::Rng;
 
-use super::super::errands::Errand;
+use super::super::operations::ClientOperation;
 use super::super::plan::Work;
-use super::super::writing::{Wish, Writing};
-use super::{Ended, History};
+use super::super::writer_driver::{WriterAction, WriterDriver};
+use super::{History, TaskOutput};
 
 impl History<'_> {
     /// Starts a step of the plan.
     pub(super) fn begin(&mut self, work: Work) {
-        self.scene.tell(|| format!("{work:?}"));
+        self.sim.log(|| format!("{work:?}"));
         match work {
             Work::Create { client, ledger: number, quorums: (ensemble, write, ack) } => {
                 let [ensemble, write, ack] = [ensemble, write, ack].map(|bookies| bookies as u32);
@@ -23,16 +23,22 @@ impl History<'_> {
                     return;
                 }
                 let ledgers = self.clients[client].ledgers_with(quorums, None);
-                let errand = Errand { ledgers: ledgers.clone(), tries: 20, ..self.errand(client, false) };
+                let operation =
+                    ClientOperation { ledgers: ledgers.clone(), tries: 20, ..self.operation(client, false) };
                 self.tasks.spawn(client, async move {
-                    let created = errand.create().await;
-                    created.map_or(Ended::Nothing, |new| Ended::Created { number, client, ledgers, new: Box::new(new) })
+                    let created = operation.create().await;
+                    created.map_or(TaskOutput::Nothing, |new| TaskOutput::Created {
+                        number,
+                        client,
+                        ledgers,
+                        new: Box::new(new),
+                    })
                 });
             }
             Work::Add { ledger, entries, bytes } => {
-                (0..entries).for_each(|_| self.write(ledger, |writing| writing.add(bytes)));
+                (0..entries).for_each(|_| self.write(ledger, |writer| writer.add(bytes)));
             }
-            Work::Close { ledger } => self.write(ledger, |writing| writing.hear(WriterEvent::Close)),
+            Work::Close { ledger } => self.write(ledger, |writer| writer.on_event(WriterEvent::Close)),
             Work::Recover { client, ledger } => {
                 if let Some(ledger) = self.reachable(client, ledger) {
                     self.recover(client, ledger, false);
@@ -40,8 +46,8 @@ impl History<'_> {
             }
             Work::Read { client, ledger } => {
                 if let Some(ledger) = self.reachable(client, ledger) {
-                    let errand = self.errand(client, false);
-                    self.spawn(client, errand.read(ledger));
+                    let operation = self.operation(client, false);
+                    self.spawn(client, operation.read(ledger));
                 }
             }
             Work::Repair { client, ledger, may_recover } => {
@@ -51,28 +57,28 @@ impl History<'_> {
             }
             Work::Delete { client, ledger } => {
                 if let Some(ledger) = self.reachable(client, ledger) {
-                    let errand = self.errand(client, false);
-                    self.spawn(client, errand.delete(ledger));
+                    let operation = self.operation(client, false);
+                    self.spawn(client, operation.delete(ledger));
                 }
             }
         }
     }
 
-    pub(super) fn write(&mut self, number: usize, act: impl FnOnce(&mut Writing) -> Vec<Wish>) {
-        let Some(writing) = self.writings.get_mut(&number) else { return };
-        let wishes = act(writing);
-        let (client, ledger, ledgers) = (writing.client, writing.ledger(), writing.ledgers.clone());
-        for wish in wishes {
-            match wish {
-                Wish::Check(entry) => self.check_holders(ledger, entry),
-                Wish::Seal { last_entry, length } => {
-                    let errand = Errand { ledgers: ledgers.clone(), ..self.errand(client, false) };
-                    self.spawn(client, errand.close(ledger, last_entry, length));
+    pub(super) fn write(&mut self, number: usize, act: impl FnOnce(&mut WriterDriver) -> Vec<WriterAction>) {
+        let Some(writer) = self.writers.get_mut(&number) else { return };
+        let actions = act(writer);
+        let (client, ledger, ledgers) = (writer.client, writer.ledger(), writer.ledgers.clone());
+        for action in actions {
+            match action {
+                WriterAction::Check(entry) => self.check_holders(ledger, entry),
+                WriterAction::Seal { last_entry, length } => {
+                    let operation = ClientOperation { ledgers: ledgers.clone(), ..self.operation(client, false) };
+                    self.spawn(client, operation.close(ledger, last_entry, length));
                 }
-                Wish::Replace(vacancies) => {
+                WriterAction::Replace(vacancies) => {
                     let ledgers = ledgers.clone();
                     self.tasks.spawn(client, async move {
-                        Ended::Succession { number, succession: ledgers.replace_bookies(&vacancies).await }
+                        TaskOutput::EnsembleChanged { number, succession: ledgers.replace_bookies(&vacancies).await }
                     });
                 }
             }
@@ -80,36 +86,39 @@ impl History<'_> {
     }
 
     pub(super) fn retry_later(&mut self, number: usize) {
-        let Some(writing) = self.writings.get(&number).filter(|writing| writing.has_vacancies()) else { return };
-        let (client, agenda) = (writing.client, self.scene.agenda.clone());
+        let Some(writer) = self.writers.get(&number).filter(|writing| writing.has_failed_slots()) else { return };
+        let (client, events) = (writer.client, self.sim.events.clone());
         let pause = Duration::from_millis(self.scheduling.random_range(5..500));
         self.tasks.spawn(client, async move {
-            agenda.pause(client, pause).await;
-            Ended::Retry { number }
+            events.pause(client, pause).await;
+            TaskOutput::Retry { number }
         });
     }
 
     pub(super) fn recover(&mut self, client: usize, ledger: LedgerId, must_succeed: bool) {
-        let errand = Errand { ledgers: self.clients[client].recovering.clone(), ..self.errand(client, must_succeed) };
-        self.spawn(client, errand.recover(ledger));
+        let operation = ClientOperation {
+            ledgers: self.clients[client].recovering.clone(),
+            ..self.operation(client, must_succeed)
+        };
+        self.spawn(client, operation.recover(ledger));
     }
 
     pub(super) fn repair(&mut self, client: usize, ledger: LedgerId, may_recover: bool, must_succeed: bool) {
-        let errand = self.errand(client, must_succeed);
+        let operation = self.operation(client, must_succeed);
         let store = self.clients[client].store.clone();
-        let (ways, rng) = self.clients[client].ways();
-        self.spawn(client, errand.repair(ledger, may_recover, store, ways, rng));
+        let (connections, rng) = self.clients[client].bookie_connections();
+        self.spawn(client, operation.repair(ledger, may_recover, store, connections, rng));
     }
 
-    pub(super) fn errand(&self, client: usize, must_succeed: bool) -> Errand {
-        let (scene, ledgers) = (self.scene.clone(), self.clients[client].ledgers.clone());
-        Errand { scene, client, ledgers, tries: if must_succeed { 100 } else { 3 }, must_succeed }
+    pub(super) fn operation(&self, client: usize, must_succeed: bool) -> ClientOperation {
+        let (sim, ledgers) = (self.sim.clone(), self.clients[client].ledgers.clone());
+        ClientOperation { sim, client, ledgers, tries: if must_succeed { 100 } else { 3 }, must_succeed }
     }
 
-    pub(super) fn spawn(&mut self, client: usize, errand: impl Future<Output = ()> + 'static) {
+    pub(super) fn spawn(&mut self, client: usize, operation: impl Future<Output = ()> + 'static) {
         self.tasks.spawn(client, async move {
-            errand.await;
-            Ended::Nothing
+            operation.await;
+            TaskOutput::Nothing
         });
     }
 

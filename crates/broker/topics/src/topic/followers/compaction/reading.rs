@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use bookkeeper_proto::EntryId;
-use ledger::Chain;
+use ledger::ErrorChain;
 use managed_ledger::Position;
 
 use super::{Compaction, Latest};
-use crate::chores::Chore;
-use crate::chores::compacted::{Compacted, CompactedError, Portion, ReadCompacted};
+use crate::background_tasks::BackgroundTask;
+use crate::background_tasks::compacted::{CompactedEntries, CompactedError, CompactedLedger, ReadCompacted};
 use crate::consuming::{InitialPosition, LastMessageId, NewConsumer};
 use crate::mailbox::Reply;
-use crate::subscription::{ReadKind, Subscription, Wish};
+use crate::subscription::{ReadKind, ReadRequest, Subscription};
 use crate::topic::dispatch::deliver_entry;
 use crate::topic::log::TopicLog;
-use crate::topic::{Topic, Turn};
+use crate::topic::{ShardContext, Topic};
 
 /// The progress of a subscription that reads compacted.
 #[derive(Debug)]
-pub(crate) struct ReadsCompacted {
+pub(crate) struct CompactedReader {
     /// The start position while no entry that is still in the log is acknowledged. The cursor cannot represent trimmed
     /// positions.
     begin: Position,
@@ -26,9 +26,9 @@ pub(crate) struct ReadsCompacted {
     /// the tombstones of deleted keys.
     in_log_from: Option<Position>,
     /// The compacted ledger being read. It is read to its end even if a newer one appears.
-    compacted: Option<Arc<Compacted>>,
+    compacted: Option<Arc<CompactedLedger>>,
     /// The last read: its first entry id in the compacted ledger, and the topic positions of its entries.
-    portion: Option<(EntryId, Vec<Position>)>,
+    last_read: Option<(EntryId, Vec<Position>)>,
 }
 
 /// Where the next entries come from.
@@ -39,12 +39,12 @@ pub(in crate::topic) enum Source {
 }
 
 /// A last-message-id request that waits for the compacted ledger to be opened.
-pub(in crate::topic) struct Asking {
+pub(in crate::topic) struct LastMessageQuery {
     pub subscription: Arc<str>,
     pub reply: Reply<LastMessageId>,
 }
 
-impl ReadsCompacted {
+impl CompactedReader {
     /// `mark_delete` is the subscription's mark-delete position, and `sought` the target of its last seek.
     pub(in crate::topic) fn new(request: &NewConsumer, mark_delete: Position, sought: Option<Position>) -> Self {
         let start = sought.or(request.start_at.filter(|_| !request.durable));
@@ -56,12 +56,12 @@ impl ReadsCompacted {
         // A reader that starts at a message id is reconnecting. Keys it has read may have been deleted since, so it
         // needs the log.
         let in_log_from = start.filter(|start| !request.durable && *start > Position::EARLIEST);
-        Self { begin, in_log_from, compacted: None, portion: None }
+        Self { begin, in_log_from, compacted: None, last_read: None }
     }
 
     /// The id in the compacted ledger of the first entry at or after `from`, if the last read reveals it.
-    fn place(&self, from: Position) -> Option<EntryId> {
-        let (first, positions) = self.portion.as_ref()?;
+    fn entry_id_of(&self, from: Position) -> Option<EntryId> {
+        let (first, positions) = self.last_read.as_ref()?;
         let passed = positions.partition_point(|position| *position < from);
         (passed > 0).then(|| EntryId(first.0 + passed as i64))
     }
@@ -73,14 +73,14 @@ impl Compaction {
     pub(in crate::topic) fn source(
         &self,
         subscription: &mut Subscription,
-        wish: &Wish,
+        request: &ReadRequest,
         log: &TopicLog,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Source {
         let mark_delete = log.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST);
         let reader = subscription.reader;
         let Some(reads) = &mut subscription.compacted else { return Source::Log };
-        let from = match wish.from {
+        let from = match request.from {
             Position::EARLIEST if mark_delete.entry.is_none() => reads.begin,
             Position::EARLIEST => mark_delete.next_entry(),
             from => from,
@@ -94,7 +94,7 @@ impl Compaction {
         let compacted = match (reads.compacted.take(), &self.latest) {
             (Some(compacted), _) => compacted,
             (None, Latest::Open(compacted)) if from <= compacted.end => {
-                reads.portion = None;
+                reads.last_read = None;
                 compacted.clone()
             }
             (None, Latest::None | Latest::Open(_)) => {
@@ -103,13 +103,13 @@ impl Compaction {
             }
             (None, Latest::Opening(_) | Latest::Unreadable { .. }) => return Source::Later,
         };
-        turn.chores.push(Chore::Read(ReadCompacted {
+        ctx.background_tasks.push(BackgroundTask::Read(ReadCompacted {
             compacted: compacted.clone(),
             reader,
             from,
-            at: reads.place(from),
-            max_entries: wish.entries,
-            max_bytes: turn.env.config.dispatcher_max_read_bytes,
+            at: reads.entry_id_of(from),
+            max_entries: request.entries,
+            max_bytes: ctx.env.config.dispatcher_max_read_bytes,
         }));
         reads.compacted = Some(compacted);
         subscription.reading = Some((from, ReadKind::Next));
@@ -123,8 +123,8 @@ impl Topic {
         &mut self,
         reader: u64,
         from: Position,
-        result: Result<Portion, CompactedError>,
-        turn: &mut Turn<'_>,
+        result: Result<CompactedEntries, CompactedError>,
+        ctx: &mut ShardContext<'_>,
     ) {
         let Some(subscription) = self.consuming.reader(reader) else { return };
         // Any other result belongs to a read from before a rewind.
@@ -133,35 +133,35 @@ impl Topic {
         }
         subscription.reading = None;
         self.dirty = true;
-        let portion = match result {
+        let batch = match result {
             Ok(portion) => portion,
             Err(error) => {
-                tracing::warn!(topic = %self.name, subscription = %subscription.name, error = %Chain(&error),
+                tracing::warn!(topic = %self.name, subscription = %subscription.name, error = %ErrorChain(&error),
                     "cannot read the compacted topic, trying again");
-                return subscription.read_failed(ReadKind::Next, turn.now.monotonic_ms);
+                return subscription.read_failed(ReadKind::Next, ctx.now.monotonic_ms);
             }
         };
         subscription.read_succeeded(ReadKind::Next);
         let Some(reads) = &mut subscription.compacted else { return };
         let end = reads.compacted.as_ref().map_or(from, |compacted| compacted.end.next_entry());
-        reads.portion = Some((portion.first, portion.entries.iter().map(|entry| entry.position).collect()));
+        reads.last_read = Some((batch.first, batch.entries.iter().map(|entry| entry.position).collect()));
         let cursor = subscription.cursor;
         // No consumer will ever acknowledge the entries that compaction removed, so acknowledge the gaps here.
-        let mut behind = Position { entry: EntryId(from.entry.0.max(0) - 1), ..from };
-        if portion.entries.is_empty() {
-            (reads.compacted, reads.portion, reads.in_log_from) = (None, None, Some(end));
-            self.ledger.ack_between(turn.now, cursor, behind, end, turn.effects);
-            return subscription.pass_over(ReadKind::Next, from, end);
+        let mut previous = Position { entry: EntryId(from.entry.0.max(0) - 1), ..from };
+        if batch.entries.is_empty() {
+            (reads.compacted, reads.last_read, reads.in_log_from) = (None, None, Some(end));
+            self.ledger.ack_between(ctx.now, cursor, previous, end, ctx.effects);
+            return subscription.skip_range(ReadKind::Next, from, end);
         }
         subscription.begin_batch();
-        for entry in portion.entries {
+        for entry in batch.entries {
             let position = entry.position;
-            self.ledger.ack_between(turn.now, cursor, behind, position, turn.effects);
-            behind = position;
+            self.ledger.ack_between(ctx.now, cursor, previous, position, ctx.effects);
+            previous = position;
             // The cursor does not know whether a trimmed entry was acknowledged.
             if self.ledger.contains(position) && self.ledger.is_acked(cursor, position) {
                 subscription.skip(ReadKind::Next, position);
-            } else if !deliver_entry(subscription, &mut self.ledger, ReadKind::Next, entry, turn) {
+            } else if !deliver_entry(subscription, &mut self.ledger, ReadKind::Next, entry, ctx) {
                 return;
             }
         }
@@ -180,7 +180,7 @@ impl Topic {
         let compacted = match (&reads.compacted, &self.followers.compaction.latest) {
             (Some(compacted), _) | (None, Latest::Open(compacted)) => compacted,
             (None, Latest::Opening(_)) => {
-                self.followers.compaction.asking.push(Asking { subscription: name.clone(), reply });
+                self.followers.compaction.waiting_queries.push(LastMessageQuery { subscription: name.clone(), reply });
                 return None;
             }
             (None, Latest::None | Latest::Unreadable { .. }) => return Some(reply),

@@ -3,21 +3,21 @@
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::Position;
 
-use super::sequences::{MAX_NAME_BYTES, Numbered, Verdict};
-use super::{Step, look_at, remainder};
+use super::sequences::{MAX_NAME_BYTES, SequenceIds, Verdict};
+use super::{Step, remainder, with_sequence_ids};
 use crate::outbound::Outgoing;
 use crate::producing::{NewProducer, Publish};
-use crate::topic::subscriptions::Joining;
-use crate::topic::{Topic, Turn};
+use crate::topic::subscriptions::PendingJoin;
+use crate::topic::{ShardContext, Topic};
 
 impl Topic {
     /// Returns the part of a publish that must be stored. If there is none, the publish is answered in order.
-    pub(in crate::topic) fn new_part(
+    pub(in crate::topic) fn deduplicate(
         &mut self,
         key: u64,
         publish: Publish,
         token: u64,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Option<Publish> {
         let Some(producer) = self.publishing.producers.get(&key) else { return Some(publish) };
         let Some(deduplication) =
@@ -25,18 +25,18 @@ impl Topic {
         else {
             return Some(publish);
         };
-        let now_ms = turn.now.monotonic_ms;
+        let now_ms = ctx.now.monotonic_ms;
         // Use the producer's registered name, because a message's metadata may claim another one.
-        let judge = |message: &Numbered<'_>| {
-            let message = Numbered { producer: &producer.name, ..*message };
+        let judge = |message: &SequenceIds<'_>| {
+            let message = SequenceIds { producer: &producer.name, ..*message };
             deduplication.sequences.judge(&message, token, now_ms)
         };
-        let judged = look_at(publish.payload.clone(), judge);
+        let judged = with_sequence_ids(publish.payload.clone(), judge);
         let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);
         let answer = match judged {
             None | Some(Verdict::New) => return Some(publish),
-            Some(Verdict::NewBehind(stored)) => {
-                let rest = remainder::behind(stored, &publish, turn.env.config.max_message_bytes);
+            Some(Verdict::NewAfter(stored)) => {
+                let rest = remainder::messages_after(stored, &publish, ctx.env.config.max_message_bytes);
                 // If the batch cannot be split, duplicating some messages is better than losing the others.
                 return Some(rest.unwrap_or(publish));
             }
@@ -53,25 +53,25 @@ impl Topic {
                 message: "the message was sent before, and it is not known yet whether it is stored".into(),
             },
         };
-        self.answer_in_turn(key, answer, turn);
+        self.answer_in_order(key, answer, ctx);
         None
     }
 
     /// Records that the publish with this token is durable.
-    pub(in crate::topic) fn sequence_stored(&mut self, token: u64, position: Position, turn: &mut Turn<'_>) {
+    pub(in crate::topic) fn sequence_stored(&mut self, token: u64, position: Position, ctx: &mut ShardContext<'_>) {
         let Some(deduplication) = &mut self.followers.deduplication else { return };
         deduplication.end = position;
         deduplication.entries += 1;
-        let is_due = deduplication.entries >= turn.env.config.deduplication.snapshot_entries;
+        let is_due = deduplication.entries >= ctx.env.config.deduplication.snapshot_entries;
         if let Some(name) = deduplication.sequences.stored(token)
             && !deduplication.waiting.is_empty()
         {
             // Resume only this producer: thousands may be waiting, each for its own messages.
             let waiting = deduplication.waiting.extract_if(.., |joining| joining.is_producer(&name)).collect();
-            self.resume_producers(waiting, turn);
+            self.resume_producers(waiting, ctx);
         }
         if is_due {
-            self.take_snapshot(turn);
+            self.take_snapshot(ctx);
         }
     }
 
@@ -89,7 +89,7 @@ impl Topic {
     pub(in crate::topic) fn has_to_wait(
         &self,
         request: &NewProducer,
-        turn: &mut Turn<'_>,
+        ctx: &mut ShardContext<'_>,
     ) -> Result<bool, BrokerError> {
         let Some(deduplication) = &self.followers.deduplication else { return Ok(false) };
         let name_bytes = request.name.as_deref().map_or(0, str::len);
@@ -107,30 +107,30 @@ impl Topic {
                 let name = request.name.as_deref().unwrap_or_default();
                 let is_connected = self.publishing.by_name.get(name).is_some_and(|key| {
                     let slot = self.publishing.producers[key].slot;
-                    !turn.out.outbox(slot).is_closed()
+                    !ctx.out.outbox(slot).is_closed()
                 });
                 Ok(!is_connected && deduplication.sequences.is_in_flight(name))
             }
         }
     }
 
-    pub(in crate::topic) fn wait_for_sequences(&mut self, joining: Joining) {
+    pub(in crate::topic) fn wait_for_sequences(&mut self, joining: PendingJoin) {
         if let Some(deduplication) = &mut self.followers.deduplication {
             deduplication.waiting.push(joining);
         }
     }
 
     /// Retries the waiting producers; some may have to wait again.
-    pub(super) fn let_producers_in(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn admit_waiting_producers(&mut self, ctx: &mut ShardContext<'_>) {
         let waiting =
             self.followers.deduplication.as_mut().map(|one| std::mem::take(&mut one.waiting)).unwrap_or_default();
-        self.resume_producers(waiting, turn);
+        self.resume_producers(waiting, ctx);
     }
 
-    pub(super) fn resume_producers(&mut self, waiting: Vec<Joining>, turn: &mut Turn<'_>) {
-        for joining in waiting.into_iter().filter(|joining| !joining.is_given_up()) {
-            joining.resume(self, turn);
+    pub(super) fn resume_producers(&mut self, waiting: Vec<PendingJoin>, ctx: &mut ShardContext<'_>) {
+        for joining in waiting.into_iter().filter(|joining| !joining.is_abandoned()) {
+            joining.resume(self, ctx);
         }
-        self.promote(turn);
+        self.promote(ctx);
     }
 }

@@ -16,7 +16,7 @@ use crate::producing::Publish;
 ///
 /// Returns `None` if the batch cannot be split: it is encrypted, its messages' sequence ids are unknown, it is corrupt,
 /// or it exceeds `max_bytes`.
-pub(super) fn behind(stored: i64, publish: &Publish, max_bytes: usize) -> Option<Publish> {
+pub(super) fn messages_after(stored: i64, publish: &Publish, max_bytes: usize) -> Option<Publish> {
     let block = PayloadBlock::parse(publish.payload.clone()).ok()?;
     let metadata = MessageMetadata::decode(block.metadata().ok()?).ok()?;
     let messages = u32::try_from(metadata.num_messages_in_batch?).ok()?;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_others_are_a_batch_like_any() {
+    fn remainder_is_a_regular_batch() {
         for codec in [
             CompressionType::None,
             CompressionType::Lz4,
@@ -125,7 +125,7 @@ mod tests {
                     ..MessageMetadata::default()
                 };
                 let sent = batch(10, names_ids, metadata);
-                let rest = behind(11, &sent, MAX_BYTES).unwrap();
+                let rest = messages_after(11, &sent, MAX_BYTES).unwrap();
                 assert_eq!((rest.sequence_id, rest.highest_sequence_id, rest.messages), (5, highest, 3));
                 let block = PayloadBlock::parse(rest.payload.clone()).unwrap();
                 assert_eq!(block.verify(), Ok(crc32c::crc32c(&rest.payload)));
@@ -145,9 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_apart_stays_whole() {
+    fn batch_that_cannot_be_split_is_kept_whole() {
         let plain = MessageMetadata::default;
-        let check = |sent: Publish| assert!(behind(7, &sent, MAX_BYTES).is_none());
+        let check = |sent: Publish| assert!(messages_after(7, &sent, MAX_BYTES).is_none());
         check(batch(10, true, MessageMetadata { encryption_keys: vec![EncryptionKeys::default()], ..plain() }));
         // The ids have gaps, and the messages do not carry their own.
         check(batch(10, false, MessageMetadata { highest_sequence_id: Some(20), ..plain() }));
@@ -156,7 +156,7 @@ mod tests {
         check(short);
         let zeros = MessageMetadata { compression: Some(CompressionType::Lz4 as i32), ..plain() };
         let large = batch(10_000, true, zeros);
-        assert!(behind(7, &large, 1000).is_none());
+        assert!(messages_after(7, &large, 1000).is_none());
         let alone = PayloadBlock::build(&MessageMetadata { sequence_id: 8, ..plain() }, b"no batch").into_bytes();
         check(Publish { payload: alone, ..batch(1, true, plain()) });
     }

@@ -21,7 +21,7 @@ const SNAPSHOT_OVERHEAD_BYTES: usize = 24;
 
 /// The producer and sequence ids of an entry. They are read the same way on publish and on replay after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Numbered<'a> {
+pub(super) struct SequenceIds<'a> {
     pub producer: &'a str,
     /// The sequence ids of the entry's first and last message.
     pub first: i64,
@@ -30,7 +30,7 @@ pub(super) struct Numbered<'a> {
     pub is_continued: bool,
 }
 
-impl<'a> Numbered<'a> {
+impl<'a> SequenceIds<'a> {
     /// Returns `None` for markers, which are internal to brokers.
     pub(super) fn of(metadata: &MetadataPeek<'a>) -> Option<Self> {
         if metadata.marker_type.is_some() {
@@ -54,7 +54,7 @@ pub(super) enum Verdict {
     /// Store the entry and report its outcome.
     New,
     /// Like `New`, but the messages up to and including this sequence id are already stored.
-    NewBehind(i64),
+    NewAfter(i64),
     /// All of the entry's messages are already stored.
     Duplicate,
     /// An earlier copy is in flight, and its outcome is not known yet.
@@ -67,12 +67,12 @@ pub(super) enum Verdict {
 #[derive(Debug, Default)]
 pub(super) struct Sequences {
     /// Keyed by producer name, which untrusted clients choose, hence the default DoS-resistant hasher.
-    producers: HashMap<Arc<str>, Known>,
+    producers: HashMap<Arc<str>, ProducerSequence>,
     in_flight: VecDeque<InFlight>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct ProducerSequence {
     name: Arc<str>,
     /// The highest sequence id that is stored.
     stored: Option<i64>,
@@ -95,18 +95,18 @@ impl Sequences {
     pub(super) fn restore(snapshot: impl IntoIterator<Item = (String, i64)>, now_ms: u64) -> Self {
         let known = |(name, id): (String, i64)| {
             let name: Arc<str> = name.into();
-            (name.clone(), Known::new(name, Some(id), now_ms))
+            (name.clone(), ProducerSequence::new(name, Some(id), now_ms))
         };
         Self { producers: snapshot.into_iter().map(known).collect(), in_flight: VecDeque::new() }
     }
 
     /// Applies an entry that was stored after the snapshot. Call this in log order, before any [`Self::judge`].
-    pub(super) fn replay(&mut self, message: &Numbered<'_>, now_ms: u64) {
+    pub(super) fn replay(&mut self, message: &SequenceIds<'_>, now_ms: u64) {
         // No producer can connect with such a name.
         if message.producer.len() > MAX_NAME_BYTES {
             return;
         }
-        let known = self.known(message.producer);
+        let known = self.producer_state(message.producer);
         known.used_ms = now_ms;
         if !message.is_continued {
             // Do not take the maximum: a producer that was forgotten may have restarted its sequence.
@@ -116,8 +116,8 @@ impl Sequences {
 
     /// Decides whether a message is a duplicate. A new message is tracked under `token`, which must exceed all earlier
     /// tokens.
-    pub(super) fn judge(&mut self, message: &Numbered<'_>, token: u64, now_ms: u64) -> Verdict {
-        let known = self.known(message.producer);
+    pub(super) fn judge(&mut self, message: &SequenceIds<'_>, token: u64, now_ms: u64) -> Verdict {
+        let known = self.producer_state(message.producer);
         known.used_ms = now_ms;
         if known.stored.is_some_and(|stored| message.last <= stored) {
             return Verdict::Duplicate;
@@ -129,12 +129,12 @@ impl Sequences {
         if !message.is_continued {
             self.sent(message.producer, message.last, token);
         }
-        stored.map_or(Verdict::New, Verdict::NewBehind)
+        stored.map_or(Verdict::New, Verdict::NewAfter)
     }
 
     /// Records a message as in flight, whether or not it went through [`Self::judge`].
     pub(super) fn sent(&mut self, producer: &str, last: i64, token: u64) {
-        let known = self.known(producer);
+        let known = self.producer_state(producer);
         known.sent = if known.in_flight > 0 { known.sent.max(last) } else { last };
         known.in_flight += 1;
         let producer = known.name.clone();
@@ -151,10 +151,10 @@ impl Sequences {
         self.ended(token, |_, _| {});
     }
 
-    fn ended(&mut self, token: u64, note: impl FnOnce(&mut Known, i64)) -> Option<Arc<str>> {
+    fn ended(&mut self, token: u64, note: impl FnOnce(&mut ProducerSequence, i64)) -> Option<Arc<str>> {
         // Earlier chunks and markers also report an outcome, but are not tracked.
         let message = self.in_flight.pop_front_if(|message| message.token == token)?;
-        let known = self.known(&message.producer);
+        let known = self.producer_state(&message.producer);
         note(known, message.last);
         known.in_flight -= 1;
         (known.in_flight == 0).then_some(message.producer)
@@ -164,7 +164,7 @@ impl Sequences {
     pub(super) fn last(&self, producer: &str) -> i64 {
         match self.producers.get(producer) {
             Some(known) if known.in_flight > 0 => known.sent,
-            Some(Known { stored: Some(stored), .. }) => *stored,
+            Some(ProducerSequence { stored: Some(stored), .. }) => *stored,
             _ => -1,
         }
     }
@@ -210,25 +210,25 @@ impl Sequences {
         }
         // Producers with messages in flight may be omitted: those messages come after the snapshot and are replayed.
         let mut left = MAX_SNAPSHOT_BYTES;
-        let fits = |(name, _): &(&Arc<str>, &Known)| {
-            let has_room = left >= size(name);
+        let fits = |(name, _): &(&Arc<str>, &ProducerSequence)| {
+            let is_within_limit = left >= size(name);
             left = left.saturating_sub(size(name));
-            has_room
+            is_within_limit
         };
-        let stored = |(name, known): (&Arc<str>, &Known)| Some((name.to_string(), known.stored?));
+        let stored = |(name, known): (&Arc<str>, &ProducerSequence)| Some((name.to_string(), known.stored?));
         self.producers.iter().filter(fits).filter_map(stored).collect()
     }
 
-    fn known(&mut self, producer: &str) -> &mut Known {
+    fn producer_state(&mut self, producer: &str) -> &mut ProducerSequence {
         if !self.producers.contains_key(producer) {
             let name: Arc<str> = producer.into();
-            self.producers.insert(name.clone(), Known::new(name, None, 0));
+            self.producers.insert(name.clone(), ProducerSequence::new(name, None, 0));
         }
         self.producers.get_mut(producer).expect("the producer was inserted above if it was missing")
     }
 }
 
-impl Known {
+impl ProducerSequence {
     fn new(name: Arc<str>, stored: Option<i64>, used_ms: u64) -> Self {
         Self { name, stored, sent: 0, in_flight: 0, used_ms }
     }

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 use pulsar_proto::message_metadata::MetadataPeek;
 
-use super::sequences::{Numbered, Sequences, Verdict};
+use super::sequences::{SequenceIds, Sequences, Verdict};
 
-fn single(producer: &str, first: i64) -> Numbered<'_> {
-    Numbered { producer, first, last: first, is_continued: false }
+fn single(producer: &str, first: i64) -> SequenceIds<'_> {
+    SequenceIds { producer, first, last: first, is_continued: false }
 }
 
 /// Runs a history. `a5`: producer a sends message 5; `a5-9`: a batch; `a5~`: a chunk of 5 that is not the last. `+`:
@@ -34,13 +34,13 @@ fn check(history: &str, expected: &str) {
                 let first = first.parse().unwrap();
                 let last = last.parse().unwrap_or(first);
                 let token = tokens.next().unwrap();
-                let verdict = sequences.judge(&Numbered { producer, first, last, is_continued }, token, 0);
-                if matches!(verdict, Verdict::New | Verdict::NewBehind(_)) {
+                let verdict = sequences.judge(&SequenceIds { producer, first, last, is_continued }, token, 0);
+                if matches!(verdict, Verdict::New | Verdict::NewAfter(_)) {
                     taken.push_back(token);
                 }
                 verdicts.push(match verdict {
                     Verdict::New => "new".to_owned(),
-                    Verdict::NewBehind(stored) => format!("new>{stored}"),
+                    Verdict::NewAfter(stored) => format!("new>{stored}"),
                     Verdict::Duplicate => "dup".to_owned(),
                     Verdict::Undecided => "?".to_owned(),
                 });
@@ -51,7 +51,7 @@ fn check(history: &str, expected: &str) {
 }
 
 #[test]
-fn what_is_stored_is_a_duplicate_and_what_is_on_its_way_is_undecided() {
+fn stored_messages_are_duplicates_and_in_flight_ones_are_undecided() {
     check("a0 a1 + + a0 a1 a2", "new new dup dup new");
     check("a0 a1 a0 a1 + a0 a1 + a1", "new new ? ? dup ? dup");
     check("a7 + b7 b3 + b3", "new new ? dup");
@@ -84,9 +84,9 @@ fn a_restart_knows_what_is_stored_and_nothing_else() {
 }
 
 #[test]
-fn an_entry_says_what_is_in_it() {
+fn sequence_ids_are_read_from_the_metadata() {
     let check = |metadata: MetadataPeek<'_>, expected: Option<(i64, i64, bool)>| {
-        let got = Numbered::of(&MetadataPeek { producer_name: "p", sequence_id: 5, ..metadata });
+        let got = SequenceIds::of(&MetadataPeek { producer_name: "p", sequence_id: 5, ..metadata });
         assert_eq!(got.map(|one| (one.first, one.last, one.is_continued)), expected, "{metadata:?}");
     };
     let plain = MetadataPeek::default();
@@ -103,7 +103,7 @@ fn an_entry_says_what_is_in_it() {
 }
 
 #[test]
-fn a_producer_goes_on_behind_its_last_message() {
+fn a_producer_continues_after_its_last_message() {
     let mut sequences = Sequences::default();
     assert_eq!(sequences.last("a"), -1);
     sequences.judge(&single("a", 4), 1, 0);
@@ -118,7 +118,7 @@ fn a_producer_goes_on_behind_its_last_message() {
 }
 
 #[test]
-fn unused_producers_are_forgotten_and_may_begin_anew() {
+fn unused_producers_are_forgotten_and_may_restart_their_sequence() {
     let mut sequences = Sequences::default();
     for (token, producer, at_ms) in [(1, "old", 0), (2, "here", 0), (3, "left", 0), (4, "new", 50)] {
         sequences.judge(&single(producer, 9), token, at_ms);
@@ -135,7 +135,7 @@ fn unused_producers_are_forgotten_and_may_begin_anew() {
 }
 
 #[test]
-fn a_snapshot_holds_those_used_last() {
+fn a_snapshot_keeps_the_most_recently_used_producers() {
     let mut sequences = Sequences::default();
     for (token, producer) in ["a", "b", "c", "d"].into_iter().enumerate() {
         sequences.judge(&single(producer, 1), token as u64, token as u64);
@@ -170,7 +170,7 @@ fn a_snapshot_fits_into_a_node_whatever_producers_are_called() {
 
 /// One send of a client: a message, a batch, or a chunk.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Part {
+struct SentEntry {
     client: usize,
     first: i64,
     last: i64,
@@ -180,10 +180,10 @@ struct Part {
 
 const NAMES: [&str; 2] = ["a", "b"];
 
-impl Part {
-    fn numbered(&self) -> Numbered<'static> {
+impl SentEntry {
+    fn numbered(&self) -> SequenceIds<'static> {
         let is_continued = self.chunk < self.chunks - 1;
-        Numbered { producer: NAMES[self.client], first: self.first, last: self.last, is_continued }
+        SequenceIds { producer: NAMES[self.client], first: self.first, last: self.last, is_continued }
     }
 }
 
@@ -191,29 +191,29 @@ impl Part {
 #[derive(Default)]
 struct Sender {
     next_id: i64,
-    unanswered: VecDeque<Part>,
+    unanswered: VecDeque<SentEntry>,
     /// How many of `unanswered` were sent over the current connection.
     sent: usize,
     connection: u32,
 }
 
 #[derive(Default)]
-struct World {
-    log: Vec<Part>,
+struct Fixture {
+    log: Vec<SentEntry>,
     /// The writes in flight: token, sender's connection, entry, and the first sequence id that is written.
-    in_flight: VecDeque<(u64, u32, Part, i64)>,
+    in_flight: VecDeque<(u64, u32, SentEntry, i64)>,
     last_token: u64,
     sequences: Sequences,
     snapshot: (Vec<(String, i64)>, usize),
     senders: [Sender; 2],
 }
 
-impl World {
+impl Fixture {
     fn create(&mut self, client: usize, messages: i64, chunks: i32) {
         let sender = &mut self.senders[client];
         let (first, last) = (sender.next_id, sender.next_id + messages - 1);
         sender.next_id = last + 1;
-        sender.unanswered.extend((0..chunks).map(|chunk| Part { client, first, last, chunk, chunks }));
+        sender.unanswered.extend((0..chunks).map(|chunk| SentEntry { client, first, last, chunk, chunks }));
     }
 
     fn reconnect(&mut self, client: usize) {
@@ -225,7 +225,7 @@ impl World {
     /// another batch size.
     fn restart(&mut self, client: usize, size: i64) {
         self.reconnect(client);
-        let mut parts: VecDeque<Part> = VecDeque::new();
+        let mut parts: VecDeque<SentEntry> = VecDeque::new();
         for part in std::mem::take(&mut self.senders[client].unanswered) {
             if part.chunks > 1 {
                 parts.push_back(part);
@@ -234,7 +234,7 @@ impl World {
             for id in part.first..=part.last {
                 match parts.back_mut() {
                     Some(batch) if batch.chunks == 1 && batch.last - batch.first + 1 < size => batch.last = id,
-                    _ => parts.push_back(Part { first: id, last: id, ..part }),
+                    _ => parts.push_back(SentEntry { first: id, last: id, ..part }),
                 }
             }
         }
@@ -248,7 +248,7 @@ impl World {
         self.last_token += 1;
         match self.sequences.judge(&part.numbered(), self.last_token, 0) {
             Verdict::New => self.in_flight.push_back((self.last_token, sender.connection, part, part.first)),
-            Verdict::NewBehind(stored) => {
+            Verdict::NewAfter(stored) => {
                 self.in_flight.push_back((self.last_token, sender.connection, part, stored + 1));
             }
             // Responses follow the order of the sends, so all earlier ones are answered first.
@@ -265,12 +265,12 @@ impl World {
 
     fn store(&mut self) {
         let Some((token, connection, part, first)) = self.in_flight.pop_front() else { return };
-        self.log.push(Part { first, ..part });
+        self.log.push(SentEntry { first, ..part });
         self.sequences.stored(token);
         self.answer(connection, part);
     }
 
-    fn answer(&mut self, connection: u32, part: Part) {
+    fn answer(&mut self, connection: u32, part: SentEntry) {
         let sender = &mut self.senders[part.client];
         if sender.connection == connection {
             assert_eq!(sender.unanswered.pop_front(), Some(part));
@@ -289,7 +289,7 @@ impl World {
     /// Crashes the broker. The first `written` entries in flight reach the disk without a receipt.
     fn crash(&mut self, written: usize) {
         let in_flight = std::mem::take(&mut self.in_flight);
-        self.log.extend(in_flight.into_iter().take(written).map(|(_, _, part, first)| Part { first, ..part }));
+        self.log.extend(in_flight.into_iter().take(written).map(|(_, _, part, first)| SentEntry { first, ..part }));
         let (snapshot, covered) = &self.snapshot;
         self.sequences = Sequences::restore(snapshot.clone(), 0);
         self.log[*covered..].iter().for_each(|part| self.sequences.replay(&part.numbered(), 0));
@@ -327,25 +327,25 @@ impl World {
 proptest! {
     #[test]
     fn every_message_is_stored_exactly_once(steps in prop::collection::vec((0..15u8, 0..2usize, 1..5usize), 1..200)) {
-        let mut world = World::default();
+        let mut fixture = Fixture::default();
         for (step, client, size) in steps {
             match step {
-                0 | 1 => world.create(client, 1, 1),
-                2 => world.create(client, size as i64, 1),
-                3 => world.create(client, 1, size as i32),
-                4..=7 => world.send(client),
-                8..=9 => world.store(),
-                10 => world.reconnect(client),
-                11 => world.snapshot = (world.sequences.snapshot(10), world.log.len()),
-                12 => world.fail(),
-                13 => world.restart(client, size as i64),
-                _ => world.crash(size),
+                0 | 1 => fixture.create(client, 1, 1),
+                2 => fixture.create(client, size as i64, 1),
+                3 => fixture.create(client, 1, size as i32),
+                4..=7 => fixture.send(client),
+                8..=9 => fixture.store(),
+                10 => fixture.reconnect(client),
+                11 => fixture.snapshot = (fixture.sequences.snapshot(10), fixture.log.len()),
+                12 => fixture.fail(),
+                13 => fixture.restart(client, size as i64),
+                _ => fixture.crash(size),
             }
         }
-        world.finish();
+        fixture.finish();
         for client in 0..2 {
-            let sent: Vec<i64> = (0..world.senders[client].next_id).collect();
-            prop_assert_eq!(world.consumed(client), sent);
+            let sent: Vec<i64> = (0..fixture.senders[client].next_id).collect();
+            prop_assert_eq!(fixture.consumed(client), sent);
         }
     }
 }

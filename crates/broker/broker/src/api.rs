@@ -1,0 +1,43 @@
+//! The broker's typed API: everything that listeners (Pulsar's binary protocol, admin REST, …) may call, and the types
+//! of the results. It contains no command frames and no HTTP.
+
+pub use crate::admin::TopicsMode;
+pub use crate::peer_brokers::{ForwardedRequest, PeerBrokers, peer_url};
+pub use crate::permission_checks::{AuthorizationError, Resource};
+pub use crate::placement::Isolation;
+pub use crate::serving::{Broker, Lookup};
+pub use crate::splitting::SplitPoint;
+pub use crate::stats_collection::{TopicBatch, TopicGroup};
+pub use crate::stored_message::StoredMessage;
+pub use crate::subscriptions::ResetTo;
+pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher};
+pub use crate::transactions::{ActiveTransaction, CoordinatorError, CoordinatorStats, coordinators_topic};
+pub use broker_types::{
+    BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, Schema, SchemaCompatibility, SchemaLocation, SchemaType,
+    SchemaVersion, WebAddress, is_coordinator, is_system, iso as iso_time, since_start,
+};
+pub use client::{ClientOptions, Credentials};
+pub use ledger::ErrorChain;
+pub use managed_ledger::{Position, Scanned};
+pub use packages::{PACKAGE_KINDS, PackageMetadata, PackageName, Packages};
+pub use policies::avro::AvroJson;
+pub use policies::{
+    AUTH_POLICIES, AutoSubscriptionCreationOverride, AutoTopicCreationOverride, BacklogPolicy, BacklogQuota,
+    BacklogQuotas, BookieAffinity, BundlesData, ClusterData, DispatchRate, Effective, Grants, InactiveTopicDeleteMode,
+    InactiveTopicPolicies, IsolationPolicies, LeaderBroker, PartitionedTopicMetadata, PersistencePolicies, Policies,
+    PublishRate, ResourceGroup, ResourceQuota, RetentionPolicies, Scope, SubscribeRate, TenantInfo, TopicPolicies,
+};
+pub use pulsar_proto::{Domain, NamespaceName, TopicName};
+pub use tenancy::{BookieInfo, BookieRacks};
+pub use topics::{
+    AccessMode, Ack, AckId, AckIds, AckRequest, CompactionStatus, ConsumerHandle, ConsumerSnapshot, DroppedPublish,
+    Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, NewProducer,
+    OutboundBudget, Outbox, Outgoing, OutgoingMessage, Peer, ProducerCreated, ProducerHandle, PropertyChanges, Publish,
+    ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType, TransactionalAck, unpinned,
+};
+pub use transactions::coordinator::{
+    Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,
+    Request as CoordinatorRequest,
+};
+pub use transactions::pending_acks::{Acks, EntryPart};
+pub use transactions::{Outcome, Position as AckedEntry, TxnId};

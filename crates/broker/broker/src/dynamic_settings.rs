@@ -1,0 +1,175 @@
+//! Dynamic configuration: settings that operators change while the brokers of a cluster are running.
+//!
+//! The overrides are stored as text, by key, in one metadata node that Pulsar's brokers read as well. Every broker
+//! watches that node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
+use topics::Command;
+
+use crate::serving::{Broker, limits};
+
+/// Overridden setting values, by key.
+pub type SettingOverrides = BTreeMap<String, String>;
+
+type Configure = Box<dyn Fn(&SettingOverrides) -> Result<BrokerConfig, String> + Send + Sync>;
+
+/// The keys that can be changed at run time, and how to apply them.
+pub struct DynamicSettings {
+    pub keys: &'static [&'static str],
+    /// Builds the complete configuration from overrides of these keys, or explains why they are invalid.
+    pub configure: Configure,
+}
+
+/// The settings that are currently in effect.
+pub(crate) struct CurrentSettings {
+    pub config: Arc<BrokerConfig>,
+    changes: SettingOverrides,
+    limits: SharedLimits,
+}
+
+impl CurrentSettings {
+    pub(crate) fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
+        Self { config: Arc::new(config.clone()), changes: SettingOverrides::new(), limits }
+    }
+
+    /// Applies a new configuration. A rate limiter whose rates did not change is kept, including its accumulated debt.
+    fn change(&mut self, config: Arc<BrokerConfig>, changes: SettingOverrides, shards: usize) {
+        let new = SharedLimits::new(config.rates.publish, config.rates.dispatch, shards);
+        if config.rates.publish != self.config.rates.publish {
+            self.limits.publish = new.publish;
+        }
+        if config.rates.dispatch != self.config.rates.dispatch {
+            self.limits.dispatch = new.dispatch;
+        }
+        (self.config, self.changes) = (config, changes);
+    }
+}
+
+impl DynamicSettings {
+    /// Builds the configuration from the stored overrides. Skips keys that only other brokers know, and invalid values.
+    fn apply(&self, stored: &SettingOverrides) -> Result<(Arc<BrokerConfig>, SettingOverrides), String> {
+        let mut changes = stored.clone();
+        changes.retain(|key, value| {
+            let alone = SettingOverrides::from([(key.clone(), value.clone())]);
+            let refusal = self.keys.contains(&key.as_str()).then(|| (self.configure)(&alone).err());
+            if let Some(Some(why)) = &refusal {
+                tracing::warn!(key, why, "ignoring an invalid value of a dynamic setting");
+            }
+            refusal == Some(None)
+        });
+        let config = (self.configure)(&changes)?;
+        Ok((Arc::new(config), changes))
+    }
+}
+
+const READ_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_secs(3);
+
+impl Broker {
+    /// Returns the current settings. Those that cannot change at run time are also in [`Self::config`].
+    pub fn settings(&self) -> Arc<BrokerConfig> {
+        self.inner().settings.read().config.clone()
+    }
+
+    /// Applies the stored overrides and keeps applying later changes. Call this once, before the listeners start.
+    pub async fn follow_settings(&self, changing: DynamicSettings) -> Result<(), BrokerError> {
+        let mut watch = self.inner().tenancy.watch_changed_settings();
+        // If this is called twice, the first value is kept.
+        let _ = self.inner().dynamic_settings.set(changing);
+        self.reload_settings().await?;
+        let broker = self.clone();
+        self.spawn_on(0, move || async move {
+            while watch.next().await.is_some() {
+                // The settings include the superuser roles, so a change must not be dropped because the store did not
+                // answer.
+                while let Err(error) = broker.reload_settings().await {
+                    tracing::warn!(%error, "cannot read the dynamic settings; the current values stay in effect");
+                    if error.kind == BrokerErrorKind::InvalidArgument {
+                        break;
+                    }
+                    tokio::time::sleep(READ_AGAIN_AFTER).await;
+                }
+            }
+        });
+        Ok(())
+    }
+
+    async fn reload_settings(&self) -> Result<(), BrokerError> {
+        // Without this lock an older read could overwrite a newer one, and a change could return before it is in
+        // effect.
+        let _reload_guard = self.inner().settings_reload_lock.lock().await;
+        let stored = self.changed_settings().await?;
+        let Some(changing) = self.inner().dynamic_settings.get() else { return Ok(()) };
+        let (config, changes) =
+            changing.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+        {
+            let mut in_force = self.inner().settings.write();
+            if in_force.changes == changes {
+                return Ok(());
+            }
+            tracing::info!(?changes, "settings changed");
+            in_force.change(config.clone(), changes, self.all_shards().len());
+            // This is posted under the lock so that all shards end up with the same limits.
+            let shared = &in_force.limits;
+            self.all_shards().iter().for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
+        }
+        self.inner().tenancy.set_limits(limits(&config));
+        self.inner().permission_changes.send_replace(());
+        // The settings apply wherever no policy overrides them, so the effective policies may have changed.
+        self.push_namespace_policies(&self.inner().followed.names()).await
+    }
+
+    /// Returns the keys that this broker can change at run time.
+    pub fn dynamic_keys(&self) -> &'static [&'static str] {
+        self.inner().dynamic_settings.get().map_or(&[], |changing| changing.keys)
+    }
+
+    /// Returns all overrides stored for this cluster, whichever broker wrote them.
+    pub async fn changed_settings(&self) -> Result<SettingOverrides, BrokerError> {
+        self.inner().tenancy.changed_settings().await
+    }
+
+    /// Returns the overrides that are in effect on this broker.
+    pub fn changes_in_force(&self) -> SettingOverrides {
+        self.inner().settings.read().changes.clone()
+    }
+
+    /// Overrides a setting on all brokers. A `value` of `None` restores each broker's own configured value.
+    ///
+    /// # Errors
+    /// `PreconditionFailed` if the key cannot be changed at run time; `InvalidArgument` if the value is invalid.
+    pub async fn change_setting(&self, key: &str, value: Option<&str>) -> Result<(), BrokerError> {
+        let Some(changing) = self.inner().dynamic_settings.get().filter(|changing| changing.keys.contains(&key)) else {
+            let message = format!("setting `{key}` cannot be changed while a broker runs");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        };
+        if let Some(value) = value {
+            let alone = SettingOverrides::from([(key.to_owned(), value.to_owned())]);
+            (changing.configure)(&alone).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+        }
+        self.inner().tenancy.change_setting(key, value).await?;
+        // Reload now, so that the caller sees its own change.
+        self.reload_settings().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rate_limit::Rate;
+
+    use super::*;
+
+    #[test]
+    fn a_limit_outlasts_changes_of_other_settings() {
+        let mut config = BrokerConfig::default();
+        let mut current = CurrentSettings::at_start(&config, SharedLimits::default());
+        config.rates.publish.messages = Rate::per_second(5);
+        current.change(Arc::new(config.clone()), SettingOverrides::new(), 1);
+        let before = current.limits.publish.clone().unwrap();
+        config.rates.dispatch.messages = Rate::per_second(7);
+        current.change(Arc::new(config), SettingOverrides::new(), 1);
+        assert!(Arc::ptr_eq(&before, &current.limits.publish.unwrap()) && current.limits.dispatch.is_some());
+    }
+}

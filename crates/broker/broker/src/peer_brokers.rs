@@ -1,0 +1,92 @@
+//! Forwards requests to other brokers. An operation on a partitioned topic or a whole namespace may involve topics that
+//! other brokers own.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use broker_types::{BrokerError, BrokerErrorKind};
+use client::ClientOptions;
+use pulsar_proto::{NamespaceName, TopicName};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use topics::SubscriptionStart;
+use topics::stats::StatsDetail;
+
+use crate::serving::Broker;
+
+/// An operation that another broker is asked to perform on a topic that it owns.
+#[derive(Clone, Debug)]
+pub enum ForwardedRequest {
+    Stats(StatsDetail),
+    InternalStats,
+    Delete { force: bool },
+    Unload,
+    Terminate,
+    Trim,
+    Truncate,
+    Compact,
+    Subscriptions,
+    CreateSubscription { name: String, start: SubscriptionStart },
+    DeleteSubscription { name: String, force: bool },
+    SubscriptionProperties { name: String },
+    SetSubscriptionProperties { name: String, properties: BTreeMap<String, String> },
+    SkipAll { name: String },
+    ResetToTime { name: String, time_ms: u64 },
+    Expire { name: String, older_than_seconds: u64 },
+}
+
+/// Client for the other brokers of the cluster. In each method `url` is the admin REST URL of the broker to ask.
+#[async_trait]
+pub trait PeerBrokers: Send + Sync {
+    /// Returns the options, including credentials, with which this broker connects to other brokers as a client.
+    fn client_options(&self) -> ClientOptions {
+        ClientOptions::default()
+    }
+
+    /// Sends a request and returns the JSON response of the admin REST API, or `null` if it has no body.
+    async fn send(&self, url: &str, topic: &TopicName, request: &ForwardedRequest) -> Result<Value, BrokerError>;
+
+    /// Asks the broker to acquire the topic's bundle, unless the bundle already has an owner.
+    async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError>;
+
+    /// Asks the broker to unload a bundle. `range` has the form `0xlow_0xhigh`.
+    async fn unload_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError>;
+
+    /// Asks the broker to release a bundle of a namespace that is being deleted.
+    async fn delete_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError>;
+}
+
+impl Broker {
+    /// Returns the local result `here`. If that says that another broker owns the topic, forwards the request and
+    /// returns that broker's result.
+    pub(super) async fn or_forward<T: DeserializeOwned>(
+        &self,
+        topic: &TopicName,
+        here: Result<T, BrokerError>,
+        request: impl FnOnce() -> ForwardedRequest,
+    ) -> Result<T, BrokerError> {
+        let (Err(BrokerError { redirect_to: Some(there), .. }), Some(peers)) = (&here, self.inner().peers.get()) else {
+            return here;
+        };
+        let url = peer_url(&**peers, &there.url, there.url_tls.as_deref())?;
+        let answer = peers.send(url, topic, &request()).await?;
+        serde_json::from_value(answer).map_err(|error| {
+            let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
+            BrokerError::new(BrokerErrorKind::Unknown, message)
+        })
+    }
+}
+
+/// Chooses the URL at which to contact another broker. A broker that is configured to use TLS never falls back to
+/// plaintext.
+pub fn peer_url<'a>(peers: &dyn PeerBrokers, clear: &'a str, secured: Option<&'a str>) -> Result<&'a str, BrokerError> {
+    match (peers.client_options().tls, secured) {
+        (None, _) => Ok(clear),
+        (Some(_), Some(secured)) => Ok(secured),
+        (Some(_), None) => {
+            let message =
+                format!("the broker at {clear} has no address for TLS, and brokerClientTlsEnabled asks for one");
+            Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Authorization: loads the tenant and namespace data that a decision needs, and notifies listeners when permissions
+//! may have changed.
+
+use authorization::{Caller, Denied, Permission, ResourceContext};
+use broker_types::{BrokerError, is_system, since_start};
+use pulsar_proto::{NamespaceName, TopicName};
+use tokio::sync::watch;
+
+use crate::serving::Broker;
+
+/// The namespace in which the brokers of a cluster keep shared state, such as ownership.
+const SYSTEM_NAMESPACE: &str = "pulsar/system";
+
+/// The resource on which a permission is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource<'a> {
+    Cluster,
+    Tenant(&'a str),
+    Namespace(&'a NamespaceName),
+    Topic(&'a TopicName),
+    Subscription(&'a TopicName, &'a str),
+}
+
+impl Resource<'_> {
+    /// Returns the resource's name. For a subscription this is the name of its topic; for the cluster it is empty.
+    pub fn name(&self) -> &str {
+        match self {
+            Resource::Cluster => "",
+            Resource::Tenant(name) => name,
+            Resource::Namespace(name) => name.as_str(),
+            Resource::Topic(name) | Resource::Subscription(name, _) => name.as_str(),
+        }
+    }
+}
+
+/// The reason why a request was not authorized.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum AuthorizationError {
+    #[error(transparent)]
+    Denied(#[from] Denied),
+    /// The decision could not be made. The request may be retried.
+    #[error(transparent)]
+    Undecided(#[from] BrokerError),
+}
+
+impl Broker {
+    /// Returns whether authorization is enabled.
+    pub fn is_authorization_enabled(&self) -> bool {
+        self.config().authorization.is_some()
+    }
+
+    /// Succeeds if the caller has the permission on the resource.
+    ///
+    /// The check is free while authorization is disabled, and does not read the metadata store for cached tenants and
+    /// namespaces. For anything long-lived, call it once at the start and again whenever
+    /// [`Self::watch_permission_changes`] fires.
+    pub async fn authorize(
+        &self,
+        caller: &Caller,
+        right: Permission,
+        object: Resource<'_>,
+    ) -> Result<(), AuthorizationError> {
+        if !self.is_authorization_enabled() {
+            return Ok(());
+        }
+        let settings = self.settings();
+        let Some(authorization) = &settings.authorization else { return Err(Denied::NoRole.into()) };
+        // A superuser does not need to wait for the metadata store.
+        if authorization.decide(caller, right, ResourceContext::default()).is_ok() {
+            return Ok(());
+        }
+        let (topic, subscription) = match object {
+            Resource::Topic(topic) => (Some(topic), None),
+            Resource::Subscription(topic, subscription) => (Some(topic), Some(subscription)),
+            Resource::Cluster | Resource::Tenant(_) | Resource::Namespace(_) => (None, None),
+        };
+        let of_topic = topic.map(TopicName::namespace);
+        let namespace = if let Resource::Namespace(name) = object { Some(name) } else { of_topic.as_ref() };
+        let tenant =
+            if let Resource::Tenant(name) = object { Some(name) } else { namespace.map(NamespaceName::tenant) };
+        let tenancy = &self.inner().tenancy;
+        let tenant = match tenant {
+            Some(name) => tenancy.cached_tenant(name).await?,
+            None => None,
+        };
+        let namespace = match namespace {
+            Some(name) => tenancy.namespace(name).await?,
+            None => None,
+        };
+        let facts = ResourceContext {
+            tenant: tenant.as_deref(),
+            grants: namespace.as_deref().and_then(|namespace| namespace.grants()),
+            topic,
+            is_system_topic: topic
+                .is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
+            subscription,
+        };
+        Ok(authorization.decide(caller, right, facts)?)
+    }
+
+    /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the
+    /// log too.
+    pub fn log_denial(&self, caller: &Caller, right: Permission, object: Resource<'_>, denied: &Denied) {
+        if self.inner().denial_log_limit.lock().allow(since_start(), &()) {
+            let (from, object) = (caller.address().map(tracing::field::display), format!("{:.500}", object.name()));
+            tracing::info!(%right, role = caller.role(), from, object, %denied, "authorization failed: permission denied");
+        }
+    }
+
+    /// Returns a receiver that is notified whenever a permission may have been granted or revoked.
+    pub fn watch_permission_changes(&self) -> watch::Receiver<()> {
+        self.inner().permission_changes.subscribe()
+    }
+
+    /// Removes the permissions granted on a deleted topic and its partitions, because a later topic of that name may
+    /// belong to another user.
+    pub(crate) async fn drop_grants(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        let is_of_topic = |name: &str| {
+            name.starts_with(topic.as_str())
+                && TopicName::parse(name).is_ok_and(|name| name.partitioned_topic() == *topic)
+        };
+        let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
+        let grants = namespace.as_deref().and_then(|namespace| namespace.grants());
+        if !grants.is_some_and(|grants| grants.destination_auth.keys().any(|name| is_of_topic(name))) {
+            return Ok(());
+        }
+        self.update_namespace(&topic.namespace(), |policies| {
+            let stored = policies.rest.get_mut(policies::AUTH_POLICIES);
+            if let Some(by_topic) = stored.and_then(|grants| grants.get_mut("destination_auth")?.as_object_mut()) {
+                by_topic.retain(|name, _| !is_of_topic(name));
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Watches policies for permission changes. This has its own task because pushing policies to topics can be slow,
+    /// and a client that lost its permission must not stay connected for that long.
+    pub(crate) async fn follow_permission_changes(self) {
+        let tenancy = &self.inner().tenancy;
+        let mut changes = tenancy.watch_policies();
+        while let Some(event) = changes.next().await {
+            tenancy.on_event(&event);
+            self.inner().permission_changes.send_replace(());
+        }
+    }
+}

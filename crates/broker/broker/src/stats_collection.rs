@@ -1,0 +1,112 @@
+//! Collects statistics of all open topics in batches, so that the shards and the caller can do other work in between.
+
+use std::collections::BTreeMap;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use tokio::sync::oneshot;
+use topics::Command;
+use topics::stats::{MetricsDetail, PublishLatencyStats, ShardInspector, TopicLoad, TopicMetrics};
+
+use crate::serving::Broker;
+
+/// Number of topics per batch. A topic with a few clients costs its shard a few microseconds.
+const TOPICS_PER_BATCH: usize = 128;
+
+/// A batch of open topics of one shard. Topics that close before the batch is read are skipped.
+pub struct TopicBatch {
+    shard: usize,
+    keys: Vec<u64>,
+}
+
+/// The namespace, bundle and domain by which topics are grouped.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TopicGroup {
+    pub namespace: String,
+    /// The bundle's range, as `0xlow_0xhigh`.
+    pub bundle: String,
+    pub domain: &'static str,
+}
+
+impl TopicBatch {
+    /// Returns the number of topics in the batch.
+    pub fn count(&self) -> usize {
+        self.keys.len()
+    }
+}
+
+impl Broker {
+    /// Lists every open topic once, in batches and in no particular order.
+    pub async fn open_topics(&self) -> Vec<TopicBatch> {
+        let mut batches = Vec::new();
+        for (shard, mailbox) in self.all_shards().iter().enumerate() {
+            let (reply, keys) = oneshot::channel();
+            mailbox.post(Command::OpenTopics { reply });
+            // A shard that has stopped has no topics.
+            let keys = keys.await.unwrap_or_default();
+            batches.extend(keys.chunks(TOPICS_PER_BATCH).map(|keys| TopicBatch { shard, keys: keys.to_vec() }));
+        }
+        batches
+    }
+
+    /// Like [`Self::open_topics`], grouped by namespace, bundle and domain.
+    pub async fn open_topics_in_groups(&self) -> Result<BTreeMap<TopicGroup, Vec<TopicBatch>>, BrokerError> {
+        let mut groups: BTreeMap<TopicGroup, Vec<TopicBatch>> = BTreeMap::new();
+        for batch in self.open_topics().await {
+            let shard = batch.shard;
+            for (key, topic) in self.inspect_batch(batch, |survey, key| Some((key, survey.name(key)?))).await {
+                let bundle = match self.bundle_of(&topic).await {
+                    // The topic's namespace was deleted in the meantime.
+                    Err(error) if error.kind == BrokerErrorKind::TopicNotFound => continue,
+                    bundle => bundle?,
+                };
+                let group =
+                    TopicGroup { namespace: topic.namespace_str().to_owned(), bundle, domain: topic.domain().as_str() };
+                let batches = groups.entry(group).or_default();
+                match batches.last_mut().filter(|last| last.shard == shard && last.count() < TOPICS_PER_BATCH) {
+                    Some(last) => last.keys.push(key),
+                    None => batches.push(TopicBatch { shard, keys: vec![key] }),
+                }
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Returns the metrics of each topic in a batch.
+    pub async fn metrics_of(&self, batch: TopicBatch, detail: MetricsDetail) -> Vec<TopicMetrics> {
+        self.inspect_batch(batch, move |survey, key| survey.metrics(key, detail)).await
+    }
+
+    /// Returns the load of each topic in a batch.
+    pub async fn loads_of(&self, batch: TopicBatch) -> Vec<TopicLoad> {
+        self.inspect_batch(batch, |survey, key| survey.load(key)).await
+    }
+
+    /// Returns the publish statistics, summed over all topics.
+    pub async fn publishes(&self) -> PublishLatencyStats {
+        let mut all = PublishLatencyStats::default();
+        for shard in
+            self.ask_shards(|reply| Command::Inspect(Box::new(|survey| _ = reply.send(survey.publishes())))).await
+        {
+            all.since_start.merge(&shard.since_start);
+            all.recent.merge(&shard.recent);
+        }
+        all
+    }
+
+    async fn inspect_batch<T: Send + 'static>(
+        &self,
+        batch: TopicBatch,
+        inspect: impl Fn(&ShardInspector<'_>, u64) -> Option<T> + Send + 'static,
+    ) -> Vec<T> {
+        // Yield explicitly: a shard on the same core may answer before the reply is awaited, and this task would then
+        // never yield.
+        tokio::task::yield_now().await;
+        let (reply, answer) = oneshot::channel();
+        self.all_shards()[batch.shard].post(Command::Inspect(Box::new(move |survey| {
+            let mut found = Vec::with_capacity(batch.count());
+            found.extend(batch.keys.iter().filter_map(|key| inspect(survey, *key)));
+            drop(reply.send(found));
+        })));
+        answer.await.unwrap_or_default()
+    }
+}

@@ -1,0 +1,235 @@
+//! The driver of a transaction coordinator: it provides the state machine with the clock, its log and access to the
+//! topics.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use broker_types::BrokerError;
+use pulsar_proto::TopicName;
+use pulsar_proto::transaction::TxnId;
+use tokio::sync::{mpsc, oneshot};
+use topics::{TopicRequest, from_txn_position, to_txn_position};
+use transactions::Coordinator;
+use transactions::coordinator::{CoordinatorRefusal, Effect, Event, Participant, Request, RequestId, Status, Step};
+use transactions::formats::transaction_log;
+
+use super::record_log::RecordLog;
+use super::recovering::recover;
+use super::{ActiveTransaction, CoordinatorStats, log_of};
+use crate::serving::{Broker, Creation};
+
+/// Number of transaction ids that are reserved at once. The log's metadata node stores the end of the reserved range,
+/// beyond which no id has been issued. That value survives when all records are deleted.
+const ID_RESERVATION_SIZE: u64 = 1 << 20;
+
+/// How long the final record of a transaction is held back to share a commit with the next record. No request waits for
+/// it, but the next transaction would otherwise have to wait for its fsync.
+const LAST_RECORD_MS: u64 = 5;
+
+/// A result that the driver's own tasks send back to it.
+enum TaskResult {
+    Notified(TxnId, Participant, bool),
+    /// Ids below this value may be issued. `None` means that the reservation could not be written.
+    Reserved(Option<u64>),
+}
+
+/// A command for a running coordinator.
+pub(super) enum CoordinatorCommand {
+    Request { what: Request, reply: oneshot::Sender<Result<TxnId, CoordinatorRefusal>> },
+    Stats(oneshot::Sender<CoordinatorStats>),
+    Active(oneshot::Sender<Vec<ActiveTransaction>>),
+}
+
+pub(super) struct CoordinatorDriver {
+    broker: Broker,
+    id: u64,
+    state_machine: Coordinator,
+    log: RecordLog,
+    /// Effects that remain to be performed, initially those of the recovery.
+    effects: Vec<Effect>,
+    waiting: HashMap<RequestId, oneshot::Sender<Result<TxnId, CoordinatorRefusal>>>,
+    requests: u64,
+    topic: TopicName,
+    /// Ids below this value may be issued.
+    reserved: u64,
+    is_reserving: bool,
+    recovered_ms: (u64, u64),
+}
+
+impl CoordinatorDriver {
+    /// Recovers the coordinator from its log.
+    pub(super) async fn start(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
+        let (topic, began_ms) = (log_of(id), unix_ms());
+        let (log, mut state_machine, forgotten) = recover(broker, id, max_active).await?;
+        let reserved = state_machine.newest().map_or(0, |newest| newest + 1) + ID_RESERVATION_SIZE;
+        reserve(broker, &topic, reserved).await?;
+        broker.inner().coordinators.issued_ids.lock().record(id, state_machine.newest());
+        let mut effects = Vec::new();
+        state_machine.recovered(unix_ms(), &mut effects);
+        if !forgotten.is_empty() {
+            log.forget(forgotten);
+        }
+        tracing::info!(coordinator = id, open = state_machine.active().count(), "transaction coordinator started");
+        let (broker, waiting) = (broker.clone(), HashMap::new());
+        Ok(Self {
+            broker,
+            id,
+            state_machine,
+            log,
+            effects,
+            waiting,
+            requests: 0,
+            topic,
+            reserved,
+            is_reserving: false,
+            recovered_ms: (began_ms, unix_ms()),
+        })
+    }
+
+    /// Runs until the log is closed or fails. The next request then starts the coordinator again.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<CoordinatorCommand>) {
+        let (results_tx, mut results_rx) = mpsc::unbounded_channel();
+        self.perform(&results_tx);
+        // One timer serves all iterations and is only ever moved earlier, so a series of transactions sets it
+        // occasionally rather than once each.
+        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut alarm_ms = None;
+        while self.state_machine.newest().is_none_or(|newest| newest < self.reserved) {
+            self.reserve_more(&results_tx);
+            let next_ms = self.state_machine.next_time_ms().into_iter().chain(self.log.flush_ms()).min();
+            if let Some(due_ms) = next_ms.filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms)) {
+                alarm_ms = Some(due_ms);
+                // The wall clock may jump.
+                let wait_ms = due_ms.saturating_sub(unix_ms()).min(60_000);
+                alarm.set(tokio::time::sleep(Duration::from_millis(wait_ms)));
+            }
+            // The order of the branches does not matter, and all are cancel-safe.
+            let event = tokio::select! {
+                written = self.log.next() => match written {
+                    Ok(position) => Event::Written(to_txn_position(position)),
+                    Err(error) => {
+                        tracing::info!(coordinator = self.id, %error, "transaction coordinator stopped: it restarts with the next request");
+                        break;
+                    }
+                },
+                Some(result) = results_rx.recv() => match result {
+                    TaskResult::Notified(id, participant, succeeded) => Event::Notified { id, participant, succeeded },
+                    TaskResult::Reserved(reserved) => {
+                        self.is_reserving = false;
+                        self.reserved = reserved.unwrap_or(self.reserved);
+                        continue;
+                    }
+                },
+                Some(asked) = commands.recv() => match self.event_of(asked) {
+                    Some(event) => event,
+                    None => continue,
+                },
+                () = alarm.as_mut(), if alarm_ms.is_some() => {
+                    // Compare with the requested time rather than the clock, which may have been set back since.
+                    let rung_ms = alarm_ms.take();
+                    if self.log.flush_ms().is_some_and(|due_ms| Some(due_ms) <= rung_ms) {
+                        self.log.flush();
+                    }
+                    Event::TimePasses
+                }
+            };
+            self.state_machine.on_event(unix_ms(), event, &mut self.effects);
+            self.perform(&results_tx);
+        }
+        self.state_machine.on_event(unix_ms(), Event::LogLost, &mut self.effects);
+        self.perform(&results_tx);
+    }
+
+    /// Converts a command into an event. A read-only query is answered here and gives `None`.
+    fn event_of(&mut self, asked: CoordinatorCommand) -> Option<Event> {
+        let active =
+            self.state_machine.active().filter(|one| !matches!(one.status, Status::Committed | Status::Aborted));
+        match asked {
+            CoordinatorCommand::Request { what, reply } => {
+                self.requests += 1;
+                let request = RequestId(self.requests);
+                self.waiting.insert(request, reply);
+                return Some(Event::Requested { request, what });
+            }
+            CoordinatorCommand::Stats(reply) => {
+                let _ = reply.send(CoordinatorStats {
+                    newest: self.state_machine.newest(),
+                    oldest: self.state_machine.oldest(),
+                    active: active.count() as u64,
+                    counters: self.state_machine.counters,
+                    recovered_ms: self.recovered_ms,
+                });
+            }
+            CoordinatorCommand::Active(reply) => {
+                let now_ms = unix_ms();
+                let all = active.map(|one| ActiveTransaction {
+                    id: one.id,
+                    status: one.status,
+                    owner: one.owner.map(Into::into),
+                    opened_ms: one.opened_ms,
+                    age_ms: now_ms.saturating_sub(one.opened_ms),
+                    ttl_ms: one.ttl_ms,
+                    participants: one.participants.iter().cloned().collect(),
+                });
+                drop(reply.send(all.collect()));
+            }
+        }
+        None
+    }
+
+    /// Reserves more ids in the background, long before the current reservation is used up.
+    fn reserve_more(&mut self, results_tx: &mpsc::UnboundedSender<TaskResult>) {
+        let is_enough =
+            self.state_machine.newest().is_none_or(|newest| newest + ID_RESERVATION_SIZE / 2 < self.reserved);
+        if is_enough || std::mem::replace(&mut self.is_reserving, true) {
+            return;
+        }
+        let (broker, topic, results_tx) = (self.broker.clone(), self.topic.clone(), results_tx.clone());
+        let reserved = self.reserved + ID_RESERVATION_SIZE;
+        // The task ends when the topic answers or closes.
+        drop(tokio::task::spawn_local(async move {
+            let result = reserve(&broker, &topic, reserved).await;
+            let _ = results_tx.send(TaskResult::Reserved(result.is_ok().then_some(reserved)));
+        }));
+    }
+
+    fn perform(&mut self, results_tx: &mpsc::UnboundedSender<TaskResult>) {
+        for effect in self.effects.drain(..) {
+            match effect {
+                Effect::Write(record) if is_last(&record.what) => {
+                    self.log.write_later(transaction_log::write(&record), record.written_ms + LAST_RECORD_MS);
+                }
+                Effect::Write(record) => self.log.write(transaction_log::write(&record)),
+                Effect::Forget(records) => self.log.forget(records.into_iter().map(from_txn_position)),
+                Effect::Answer { request, result } => {
+                    self.broker.inner().coordinators.issued_ids.lock().record(self.id, self.state_machine.newest());
+                    // The requester may have gone away.
+                    self.waiting.remove(&request).map(|reply| reply.send(result));
+                }
+                Effect::Notify { id, participant, outcome, oldest } => {
+                    let (broker, results_tx) = (self.broker.clone(), results_tx.clone());
+                    // The task ends when the topic answers or closes.
+                    drop(tokio::task::spawn_local(async move {
+                        let knows = broker.notify_participant(&participant, id, outcome, oldest).await;
+                        // If this coordinator has stopped, its next run notifies the participant again.
+                        let _ = results_tx.send(TaskResult::Notified(id, participant, knows));
+                    }));
+                }
+            }
+        }
+    }
+}
+
+fn is_last(step: &Step) -> bool {
+    matches!(step, Step::Move { to: Status::Committed | Status::Aborted, .. })
+}
+
+async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {
+    let changes = vec![(transaction_log::NEWEST_PROPERTY.to_owned(), Some(reserved.to_string()))];
+    broker.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
+}
+
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machine")]
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

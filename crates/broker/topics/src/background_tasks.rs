@@ -1,0 +1,64 @@
+//! Long-running work that a topic hands to its shard. The shard runs it in the background and passes the result back to
+//! the topic.
+//!
+//! [`compacting`] writes a topic's compacted ledger and [`compacted`] reads it. [`delayed`] does the I/O for delayed
+//! delivery.
+
+pub(crate) mod compacted;
+pub(crate) mod compacting;
+pub(crate) mod delayed;
+
+use bookkeeper_proto::LedgerId;
+use ledger::{LedgerError, Ledgers};
+use managed_ledger::Position;
+
+use self::compacted::{CompactedEntries, CompactedError, CompactedLedger, ReadCompacted};
+use self::compacting::{CompactingError, CompactionJob};
+use self::delayed::{DelayTask, DelayTaskResult};
+
+/// Work that a topic asks its shard to run in the background.
+pub(crate) enum BackgroundTask {
+    Delays(Box<DelayTask>),
+    /// Allocates a ledger id, so that the id can be recorded before the ledger is created.
+    AllocateLedgerId,
+    /// Compacts the topic. This is slow and runs on a thread of its own.
+    Compact(Box<CompactionJob>),
+    Open {
+        ledger: LedgerId,
+        /// The mark-delete position of the compaction cursor.
+        mark_delete: Position,
+    },
+    Read(ReadCompacted),
+    Delete {
+        ledger: LedgerId,
+    },
+}
+
+/// The result of a [`BackgroundTask`].
+pub(crate) enum BackgroundTaskResult {
+    Delays(Box<DelayTaskResult>),
+    LedgerIdAllocated(Result<LedgerId, LedgerError>),
+    Compacted(Result<(CompactedLedger, u64), CompactingError>),
+    Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
+    Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },
+    Deleted { ledger: LedgerId, result: Result<(), LedgerError> },
+}
+
+impl BackgroundTask {
+    pub(crate) async fn run(self, ledgers: &Ledgers) -> BackgroundTaskResult {
+        match self {
+            BackgroundTask::Delays(task) => BackgroundTaskResult::Delays(Box::new(task.run(ledgers).await)),
+            BackgroundTask::AllocateLedgerId => BackgroundTaskResult::LedgerIdAllocated(ledgers.allocate_id().await),
+            BackgroundTask::Compact(job) => BackgroundTaskResult::Compacted(job.run(ledgers).await),
+            BackgroundTask::Open { ledger, mark_delete } => {
+                BackgroundTaskResult::Opened { ledger, result: compacted::open(ledgers, ledger, mark_delete).await }
+            }
+            BackgroundTask::Read(read) => {
+                BackgroundTaskResult::Read { reader: read.reader, from: read.from, result: read.run(ledgers).await }
+            }
+            BackgroundTask::Delete { ledger } => {
+                BackgroundTaskResult::Deleted { ledger, result: ledgers.delete(ledger).await }
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Writes a compacted ledger by running all compaction passes over the previous compacted ledger and the topic entries
+//! after it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bookkeeper_proto::{DigestType, EntryId, LedgerId};
+use bytes::Bytes;
+use compaction::{CompactionError, CompactionRules, FirstPass, NextPass, SecondPass, Summary};
+use ledger::{LedgerError, Ledgers, NotOpen, OpenLedger, WriteError};
+use managed_ledger::{Entry, Position, ReadError};
+use pulsar_proto::transaction::{Role, role_of};
+use pulsar_proto::{MessageId, TopicName};
+use transactions::Buffer;
+
+use super::compacted::{self, CompactedError, CompactedLedger};
+use crate::topic::{from_txn_position, to_txn_position};
+
+/// Limit on the bytes of one read, and on the bytes written but not yet acknowledged. A single larger entry is always
+/// allowed.
+const IO_WINDOW_BYTES: usize = 1 << 20;
+
+/// The input of one compaction run.
+#[derive(Debug)]
+pub(crate) struct CompactionJob {
+    pub topic: TopicName,
+    pub partition: i32,
+    /// The already allocated id of the ledger to write.
+    pub ledger: LedgerId,
+    pub previous: Option<Arc<CompactedLedger>>,
+    /// The topic's entries after the previous compaction, one range per ledger.
+    pub ranges: Vec<EntryRange>,
+    /// The position of the last entry to compact.
+    pub end: Position,
+    pub rules: CompactionRules,
+    /// Whether lost entries are skipped instead of failing the job.
+    pub skips_lost_entries: bool,
+    pub cancellation: CancellationToken,
+    /// The outcomes of the transactions in `ranges`; `None` until a transactional entry is found.
+    pub transactions: Option<Buffer>,
+}
+
+/// An inclusive range of consecutive entries in one ledger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EntryRange {
+    pub ledger: LedgerId,
+    pub first: EntryId,
+    pub last: EntryId,
+}
+
+/// Tells a compaction job whether to continue. The flag becomes false when its [`CancelOnDrop`] is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct CancellationToken(Arc<AtomicBool>);
+
+/// Cancels a compaction job when dropped.
+#[derive(Debug)]
+pub(crate) struct CancelOnDrop(CancellationToken);
+
+impl CancelOnDrop {
+    pub(crate) fn new() -> Self {
+        Self(CancellationToken(Arc::new(AtomicBool::new(true))))
+    }
+
+    pub(crate) fn token(&self) -> CancellationToken {
+        self.0.clone()
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.0.store(false, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CompactingError {
+    #[error("cannot read the topic")]
+    Read(#[source] ReadError),
+    #[error("cannot read the previous compacted ledger")]
+    Previous(#[source] CompactedError),
+    #[error(transparent)]
+    Rules(#[from] CompactionError),
+    #[error("cannot create a ledger for the compacted topic")]
+    Create(#[source] LedgerError),
+    #[error("cannot write the compacted topic")]
+    Write(#[source] WriteError),
+    /// The ledger rejected an entry after an earlier write failed. The [`WriteError`] from closing it has the cause.
+    #[error("an earlier entry of the compacted ledger was not written")]
+    NotOpen(#[from] NotOpen),
+    /// The compaction task did not finish, which indicates a bug.
+    #[error("compaction task failed unexpectedly: {0}")]
+    Broken(String),
+    #[error("the topic was closed")]
+    Cancelled,
+}
+
+impl CompactionJob {
+    /// Returns the new, closed ledger and the number of messages removed. On error the new ledger is deleted.
+    pub(super) async fn run(mut self, ledgers: &Ledgers) -> Result<(CompactedLedger, u64), CompactingError> {
+        let mut first = FirstPass::new(self.rules);
+        let second = 'passes: loop {
+            let mut source = InputReader::new(&self, ledgers);
+            while let Some(entries) = source.next().await? {
+                if self.transactions.is_none() && entries.iter().any(|entry| entry.facts.is_transactional) {
+                    self.read_transactions(ledgers).await?;
+                    first = FirstPass::new(self.rules);
+                    continue 'passes;
+                }
+                for entry in &entries {
+                    first.process(self.id_of(entry.position), &entry.payload())?;
+                }
+            }
+            match first.finish()? {
+                NextPass::Again(next) => first = next,
+                NextPass::Second(second) => break second,
+            }
+        };
+        let created = ledgers.write_with(self.ledger, DigestType::Crc32, self.custom_metadata()).await;
+        let mut written = created.map_err(CompactingError::Create)?;
+        let copied = self.copy(second, &mut written, ledgers).await;
+        let closed = written.close().await.map_err(CompactingError::Write);
+        let result = match (copied, closed) {
+            // The error from closing explains why entries were rejected.
+            (Err(CompactingError::NotOpen(_)), Err(error)) => Err(error),
+            (Err(error), _) | (_, Err(error)) => Err(error),
+            (Ok(summary), Ok(_)) => {
+                let opened = compacted::open(ledgers, self.ledger, self.end).await;
+                opened.map(|compacted| (compacted, summary.removed_messages)).map_err(CompactingError::Previous)
+            }
+        };
+        if result.is_err()
+            && let Err(error) = ledgers.delete(self.ledger).await
+        {
+            // The topic has recorded the ledger's id and deletes it later.
+            tracing::debug!(topic = %self.topic, ledger = %self.ledger, %error, "cannot delete the ledger of a failed compaction");
+        }
+        result
+    }
+
+    /// Finds the aborted transactions, and shortens the job to end before the first open transaction.
+    async fn read_transactions(&mut self, ledgers: &Ledgers) -> Result<(), CompactingError> {
+        let mut buffer = Buffer::default();
+        // The previous compacted ledger has only committed messages and no markers, so it is skipped.
+        let mut source = InputReader { compacted: EntryId(i64::MAX), ..InputReader::new(self, ledgers) };
+        while let Some(entries) = source.next().await? {
+            for entry in entries.iter().filter(|entry| entry.facts.is_transactional) {
+                if let Some(role) = role_of(&entry.data) {
+                    buffer.stored(role, to_txn_position(entry.position));
+                }
+            }
+        }
+        if let Some(open) = buffer.first_open().map(from_txn_position) {
+            self.end = Position { entry: open.entry.previous(), ..open };
+            self.ranges.retain(|stretch| Position { ledger: stretch.ledger, entry: stretch.first } < open);
+            if let Some(stretch) = self.ranges.last_mut().filter(|stretch| stretch.ledger == open.ledger) {
+                stretch.last = self.end.entry;
+            }
+        }
+        self.transactions = Some(buffer);
+        Ok(())
+    }
+
+    async fn copy(
+        &self,
+        mut second: SecondPass,
+        written: &mut OpenLedger<'_>,
+        ledgers: &Ledgers,
+    ) -> Result<Summary, CompactingError> {
+        let mut source = InputReader::new(self, ledgers);
+        let mut unanswered = 0;
+        while let Some(entries) = source.next().await? {
+            for entry in &entries {
+                let Some(left) = second.process(self.id_of(entry.position), &entry.payload())? else { continue };
+                unanswered += left.len();
+                written.add(left)?;
+                while unanswered > IO_WINDOW_BYTES && written.pending() > 0 {
+                    written.progress().await;
+                }
+                if written.pending() == 0 {
+                    unanswered = 0;
+                }
+            }
+        }
+        Ok(second.finish()?)
+    }
+
+    fn id_of(&self, position: Position) -> MessageId {
+        MessageId::new(position.ledger.0, position.entry.0, self.partition)
+    }
+
+    fn custom_metadata(&self) -> Vec<(String, Bytes)> {
+        let fields = [
+            ("application", Bytes::from_static(b"pulsar")),
+            ("component", Bytes::from_static(b"compacted-ledger")),
+            ("pulsar/compactedTopic", Bytes::copy_from_slice(self.topic.as_str().as_bytes())),
+            ("pulsar/compactedTo", self.id_of(self.end).to_bytes(0).into()),
+        ];
+        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+/// Reads the input entries of a job in order. Each pass creates its own.
+struct InputReader<'a> {
+    job: &'a CompactionJob,
+    ledgers: &'a Ledgers,
+    /// The next entry to read from the previous compacted ledger.
+    compacted: EntryId,
+    /// The index into `job.ranges`; `next` is the next entry to read in that range.
+    range_index: usize,
+    next: Option<EntryId>,
+}
+
+impl<'a> InputReader<'a> {
+    fn new(job: &'a CompactionJob, ledgers: &'a Ledgers) -> Self {
+        Self { job, ledgers, compacted: EntryId(0), range_index: 0, next: None }
+    }
+
+    /// Returns the next entries, or `None` at the end. The vector may be empty where entries are lost or aborted.
+    async fn next(&mut self) -> Result<Option<Vec<Entry>>, CompactingError> {
+        if !self.job.cancellation.0.load(Ordering::Relaxed) {
+            return Err(CompactingError::Cancelled);
+        }
+        if let Some(previous) = self.job.previous.as_ref().filter(|previous| self.compacted <= previous.last) {
+            let read = compacted::read(self.ledgers, previous.ledger, self.compacted, previous.last, IO_WINDOW_BYTES);
+            let entries = read.await.map_err(CompactingError::Previous)?;
+            self.compacted.0 += entries.len() as i64;
+            return Ok(Some(entries));
+        }
+        let Some(&EntryRange { ledger, first, last }) = self.job.ranges.get(self.range_index) else { return Ok(None) };
+        let at = self.next.unwrap_or(first);
+        let mut entries = match self.ledgers.read(ledger, at, last, IO_WINDOW_BYTES).await {
+            Ok(views) => views
+                .into_iter()
+                .map(|view| Entry::new(Position { ledger, entry: view.header.entry }, view.payload()))
+                .collect(),
+            Err(source) => {
+                let error = ReadError::Ledger { ledger, source };
+                match error.lost().filter(|_| self.job.skips_lost_entries) {
+                    None => return Err(CompactingError::Read(error)),
+                    Some(managed_ledger::Lost::Entry) => Vec::new(),
+                    Some(managed_ledger::Lost::Ledger) => {
+                        (self.range_index, self.next) = (self.range_index + 1, None);
+                        return Ok(Some(Vec::new()));
+                    }
+                }
+            }
+        };
+        let next = EntryId(at.0 + entries.len().max(1) as i64);
+        (self.range_index, self.next) =
+            if next > last { (self.range_index + 1, None) } else { (self.range_index, Some(next)) };
+        if let Some(buffer) = &self.job.transactions {
+            entries.retain(|entry| !matches!(role_of(&entry.data), Some(Role::Message(id)) if buffer.is_aborted(id)));
+        }
+        Ok(Some(entries))
+    }
+}

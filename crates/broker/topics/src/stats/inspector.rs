@@ -1,0 +1,54 @@
+//! Read-only access to a shard's open topics. It neither opens a topic nor counts as using one.
+
+use managed_ledger::Now;
+use pulsar_proto::TopicName;
+use rustc_hash::FxHashMap;
+
+use super::{MetricsDetail, PublishCounts, TopicMetrics, TopicStats};
+use crate::topic::{Env, Topic};
+
+/// A view of a shard's open topics. The shard is blocked while it exists. Topics are addressed by key, and the methods
+/// return `None` for a closed topic.
+pub struct ShardInspector<'a> {
+    pub(crate) topics: &'a FxHashMap<u64, Box<Topic>>,
+    pub(crate) env: &'a Env,
+    pub(crate) now: Now,
+}
+
+/// One topic's part of the broker-wide topic statistics.
+pub struct TopicLoad {
+    pub topic: TopicName,
+    pub stats: TopicStats,
+    pub pending_adds: u64,
+    /// The number of unacknowledged entries of each subscription, in the order of the subscriptions in `stats`.
+    pub unacked_entries: Vec<u64>,
+}
+
+/// Publish latency histograms.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PublishLatencyStats {
+    pub since_start: PublishCounts,
+    /// The histogram of the last complete statistics window.
+    pub recent: PublishCounts,
+}
+
+impl ShardInspector<'_> {
+    pub fn name(&self, key: u64) -> Option<TopicName> {
+        Some(self.topics.get(&key)?.name.clone())
+    }
+
+    /// Returns the topic's values for `/metrics`.
+    pub fn metrics(&self, key: u64, detail: MetricsDetail) -> Option<TopicMetrics> {
+        Some(self.topics.get(&key)?.metrics(detail, self.now))
+    }
+
+    /// Returns the topic's part of the broker-wide topic statistics.
+    pub fn load(&self, key: u64) -> Option<TopicLoad> {
+        Some(self.topics.get(&key)?.load(self.env, self.now))
+    }
+
+    /// Returns the publish latencies of all topics of the shard.
+    pub fn publishes(&self) -> PublishLatencyStats {
+        PublishLatencyStats { since_start: self.env.publishes.read(), recent: self.env.publishes.recent() }
+    }
+}

@@ -1,0 +1,156 @@
+//! A scan of the log: a transaction buffer, the range of the log it has seen, and the read that extends that range.
+
+use ledger::ErrorChain;
+use managed_ledger::{Entry, Lost, Position, Read, ReadError, ReadLimit};
+use pulsar_proto::TopicName;
+use pulsar_proto::transaction::{Outcome, Role, TxnId, role_of};
+use transactions::Buffer;
+
+use super::{DeferredQuery, Visibility, to_txn_position};
+use crate::backoff::Backoff;
+use crate::topic::{ShardContext, TopicLog};
+
+/// The number of entries per read.
+const READ_ENTRIES: usize = 1000;
+
+pub(super) struct BufferScan {
+    pub buffer: Buffer,
+    /// The first position that `buffer` has seen.
+    pub from: Position,
+    /// The next position to read.
+    pub next: Position,
+    /// Entries in the range are lost, so a transaction that looks open may have ended.
+    pub has_gaps: bool,
+    /// The reader id in the managed ledger.
+    pub reader: Option<u64>,
+    /// The start of the read in flight.
+    reading: Option<Position>,
+    /// A reader is waiting for entries at or after `next`.
+    is_wanted: bool,
+    /// A marker has been read since the waiting readers were last resumed.
+    has_new_marker: bool,
+    failed: Option<Backoff>,
+    /// The queries that wait until the scan reaches the end of the log.
+    pub waiting_queries: Vec<DeferredQuery>,
+    /// The last non-transactional message or commit marker read. Nothing after it is visible.
+    pub last_seen: Option<Position>,
+}
+
+impl BufferScan {
+    pub(super) fn new(from: Position, buffer: Buffer) -> BufferScan {
+        BufferScan {
+            buffer,
+            from,
+            next: from,
+            has_gaps: false,
+            reader: None,
+            reading: None,
+            is_wanted: false,
+            has_new_marker: false,
+            failed: None,
+            waiting_queries: Vec::new(),
+            last_seen: None,
+        }
+    }
+
+    /// Discards what was read and restarts at `from`. Waiting queries keep waiting.
+    pub(super) fn restart(&mut self, from: Position) {
+        (self.buffer, self.from, self.next) = (self.buffer.to_read_again(), from, from);
+        (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
+    }
+
+    /// The visibility of a message at or after the start of the scan.
+    pub(super) fn visibility(&mut self, id: TxnId, position: Position) -> Visibility {
+        if position >= self.next {
+            self.is_wanted = true;
+            Visibility::Unknown
+        } else if self.buffer.is_aborted(id) {
+            Visibility::Aborted
+        } else if self.buffer.is_open(id) {
+            Visibility::Open
+        } else {
+            Visibility::Committed
+        }
+    }
+
+    /// Whether the scan was at the end of the log after the last [`Self::advance`].
+    pub(super) fn is_at_end(&self) -> bool {
+        self.reading.is_none() && self.failed.is_none()
+    }
+
+    /// Reads as far as possible without waiting. Returns whether paused readers may now proceed.
+    pub(super) fn advance(
+        &mut self,
+        log: &mut TopicLog,
+        new_reader: impl FnOnce() -> u64,
+        ctx: &mut ShardContext<'_>,
+    ) -> bool {
+        if !self.is_at_end() {
+            return false;
+        }
+        let reader = *self.reader.get_or_insert_with(new_reader);
+        let limit = ReadLimit { max_entries: READ_ENTRIES, max_bytes: ctx.env.config.dispatcher_max_read_bytes };
+        while self.reading.is_none() {
+            match log.read(reader, self.next, limit, ctx.effects) {
+                Read::Ready(entries) => self.apply_entries(&entries),
+                Read::Pending => self.reading = Some(log.at_or_after(self.next)),
+                Read::AtEnd => break,
+            }
+        }
+        // Report progress in mid-scan too: a consumer working through a backlog needs only the next marker.
+        std::mem::take(&mut self.has_new_marker) | (self.is_at_end() && std::mem::take(&mut self.is_wanted))
+    }
+
+    /// Handles the result of an asynchronous read.
+    pub(super) fn on_read(
+        &mut self,
+        topic: &TopicName,
+        log: &TopicLog,
+        from: Position,
+        result: Result<Vec<Entry>, ReadError>,
+        now_ms: u64,
+    ) {
+        // Any other result belongs to a read from before a restart.
+        if self.reading.take_if(|expected| *expected == from).is_none() {
+            return;
+        }
+        match result {
+            Ok(entries) => self.apply_entries(&entries),
+            // The entry was trimmed during the read, together with every message whose transaction it could have ended.
+            Err(_) if !log.contains(from) => {}
+            Err(error) => {
+                let why = ErrorChain(&error);
+                let Some(lost) = error.lost() else {
+                    tracing::warn!(%topic, position = %from, error = %why, "cannot find out which transactions are committed, trying again");
+                    return self.failed.get_or_insert_default().failed(now_ms);
+                };
+                // The messages of a transaction without another end marker stay hidden.
+                tracing::error!(%topic, position = %from, error = %why, "an entry is lost that may have ended a transaction: messages of a transaction without any other end are held back");
+                self.has_gaps = true;
+                self.next = match lost {
+                    Lost::Entry => from.next_entry(),
+                    Lost::Ledger => Position::new(from.ledger.0 + 1, -1),
+                };
+            }
+        }
+    }
+
+    /// Allows a failed read to be retried once its backoff has elapsed.
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        self.failed.take_if(|backoff| backoff.is_due(now_ms));
+    }
+
+    fn apply_entries(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            let role = entry.facts.is_transactional.then(|| role_of(&entry.data)).flatten();
+            if let Some(role) = role {
+                self.buffer.stored(role, to_txn_position(entry.position));
+                self.has_new_marker |= matches!(role, Role::Marker(..));
+            }
+            if let None | Some(Role::Marker(_, Outcome::Committed)) = role {
+                self.last_seen = Some(entry.position);
+            }
+            self.next = entry.position.next_entry();
+        }
+    }
+}

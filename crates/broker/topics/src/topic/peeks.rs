@@ -1,0 +1,333 @@
+//! Read-only queries on stored entries: the last message id, a single entry, the position for a publish time, and the
+//! contents of a backlog.
+//!
+//! They do not affect consumers and move no cursor.
+
+use std::sync::Arc;
+
+use broker_types::{BrokerError, BrokerErrorKind};
+use ledger::ErrorChain;
+use managed_ledger::{CursorId, Entry, Position, Read, ReadError, ReadLimit, Scanned};
+
+use super::followers::transactions::{DeferredQuery, Visibility, visibility};
+use super::owners::TokenOwner;
+use super::quota_checks::FirstMessagePeek;
+use super::subscriptions::PendingOperation;
+use super::{ShardContext, Topic, client_position};
+use crate::consuming::LastMessageId;
+use crate::mailbox::{EntryChoice, Reply, Unacked};
+
+/// The purpose of a read that is not for dispatch.
+pub(super) enum Peek {
+    /// Reads the last entry to count its messages. `subscription` is set if a consumer is asking.
+    LastMessage {
+        subscription: Option<Arc<str>>,
+        reply: Reply<LastMessageId>,
+    },
+    Entry {
+        reply: Reply<Option<Entry>>,
+    },
+    /// Reads the first entry of the backlog to find its age.
+    First(FirstMessagePeek),
+    /// Reads a range of entries and returns those that the cursor has not acknowledged.
+    Unacked {
+        cursor: CursorId,
+        reply: Reply<Vec<Unacked>>,
+    },
+}
+
+/// The size limit of one read of a backlog.
+const BACKLOG_READ_LIMIT: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
+
+impl Topic {
+    /// Replies with the id of the last message that consumers can receive. Broker markers do not count.
+    pub(super) fn last_message_id(
+        &mut self,
+        subscription: Option<Arc<str>>,
+        reply: Reply<LastMessageId>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        if !self.catch_up_recent_scan(ctx) {
+            return self.wait_for_transactions(
+                DeferredQuery::LastMessage { subscription, reply },
+                Position::LATEST,
+                ctx,
+            );
+        }
+        self.last_message_through(self.last_possible_message(), subscription, reply, ctx);
+    }
+
+    /// Searches backwards from `last` for a message that consumers can receive. It loops instead of recursing because
+    /// any number of entries may be aborted.
+    fn last_message_through(
+        &mut self,
+        mut last: Position,
+        subscription: Option<Arc<str>>,
+        mut reply: Reply<LastMessageId>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let reader = self.tokens.next(TokenOwner::Peeks);
+        loop {
+            if let Some(name) = &subscription {
+                let Some(unanswered) = self.last_compacted(name, last, reply) else { return };
+                reply = unanswered;
+            }
+            let limit = ReadLimit { max_entries: 1, max_bytes: 1 };
+            let entry = match self.ledger.contains(last).then(|| self.ledger.read(reader, last, limit, ctx.effects)) {
+                Some(Read::Ready(entries)) => entries.into_iter().next(),
+                Some(Read::Pending) => {
+                    return drop(self.peeks.insert(reader, Peek::LastMessage { subscription, reply }));
+                }
+                Some(Read::AtEnd) | None => None,
+            };
+            self.ledger.forget_reader(reader);
+            if entry.as_ref().is_none_or(|entry| self.visibility_of_last(entry) != Visibility::Aborted) {
+                return self.finish_peek(Peek::LastMessage { subscription, reply }, entry.into_iter().collect(), ctx);
+            }
+            last = self.ledger.preceding(last);
+        }
+    }
+
+    fn visibility_of_last(&mut self, entry: &Entry) -> Visibility {
+        match entry.facts {
+            facts if facts.is_marker => Visibility::Aborted,
+            facts if facts.is_transactional => {
+                let is_known = self.followers.transactions.as_ref().is_some_and(|known| known.reaches(entry.position));
+                if !is_known {
+                    // Each step back rescans everything after it, so step back a whole ledger.
+                    self.scan_transactions_from(Position::new(entry.position.ledger.0, 0));
+                }
+                visibility(&mut self.followers.transactions, &self.ledger, entry)
+            }
+            _ => Visibility::Committed,
+        }
+    }
+
+    /// Reads one entry; `None` if it is not there.
+    pub(super) fn entry(&mut self, which: EntryChoice, reply: Reply<Option<Entry>>, ctx: &mut ShardContext<'_>) {
+        let position = match which {
+            EntryChoice::At(position) => Some(position),
+            EntryChoice::Nth(n) => self.ledger.nth(n),
+            EntryChoice::NthFromEnd(n) => {
+                let from_start = (self.ledger.stats().entries + 1).checked_sub(n);
+                from_start.and_then(|n| self.ledger.nth(n))
+            }
+        };
+        self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
+    }
+
+    /// The `n`th entry that the subscription has not acknowledged, counted from 1.
+    pub(super) fn peek(&mut self, name: &Arc<str>, n: u64, reply: Reply<Option<Entry>>, ctx: &mut ShardContext<'_>) {
+        let cursor = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor);
+        let position = cursor.and_then(|cursor| self.ledger.nth_unacked(cursor, n));
+        self.start_peek(position.unwrap_or(Position::LATEST), Peek::Entry { reply }, ctx);
+    }
+
+    /// Replies with the next unacknowledged entries at or after `from`; empty at the end of the topic.
+    pub(super) fn unacked(
+        &mut self,
+        name: &str,
+        from: Position,
+        reply: Reply<Vec<Unacked>>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(cursor) = self.consuming.subscriptions.get(name).map(|subscription| subscription.cursor) else {
+            return;
+        };
+        self.start_peek(self.ledger.next_unacked(cursor, from), Peek::Unacked { cursor, reply }, ctx);
+    }
+
+    pub(super) fn start_peek(&mut self, position: Position, peek: Peek, ctx: &mut ShardContext<'_>) {
+        if !self.ledger.contains(position) {
+            return self.finish_peek(peek, Vec::new(), ctx);
+        }
+        let reader = self.tokens.next(TokenOwner::Peeks);
+        let limit = if let Peek::Unacked { .. } = peek {
+            BACKLOG_READ_LIMIT
+        } else {
+            ReadLimit { max_entries: 1, max_bytes: 1 }
+        };
+        match self.ledger.read(reader, position, limit, ctx.effects) {
+            Read::Ready(entries) => {
+                self.ledger.forget_reader(reader);
+                self.finish_peek(peek, entries, ctx);
+            }
+            Read::Pending => drop(self.peeks.insert(reader, peek)),
+            Read::AtEnd => {
+                self.ledger.forget_reader(reader);
+                self.finish_peek(peek, Vec::new(), ctx);
+            }
+        }
+    }
+
+    /// Handles the result of a peek's asynchronous read.
+    pub(super) fn on_peek_read(
+        &mut self,
+        reader: u64,
+        from: Position,
+        result: Result<Vec<Entry>, ReadError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(peek) = self.peeks.remove(&reader) else { return };
+        self.ledger.forget_reader(reader);
+        match result {
+            Ok(entries) => self.finish_peek(peek, entries, ctx),
+            Err(error) => {
+                let is_passed_over = self.ledger.skips_lost(&error);
+                let error = read_error(&error);
+                match peek {
+                    // The entry is lost and no consumer will receive it.
+                    Peek::LastMessage { .. } if is_passed_over => {
+                        self.start_peek(self.ledger.preceding(from), peek, ctx)
+                    }
+                    Peek::First(peek) => {
+                        tracing::warn!(topic = %self.name, %error, "cannot read the first message of the backlog to determine its age");
+                        self.first_message_read(peek, None, ctx);
+                    }
+                    Peek::LastMessage { reply, .. } => drop(reply.send(Err(error))),
+                    Peek::Entry { reply } => drop(reply.send(Err(error))),
+                    Peek::Unacked { reply, .. } => drop(reply.send(Err(error))),
+                }
+            }
+        }
+    }
+
+    fn finish_peek(&mut self, peek: Peek, entries: Vec<Entry>, ctx: &mut ShardContext<'_>) {
+        let mut entries = entries.into_iter();
+        match peek {
+            Peek::Entry { reply } => drop(reply.send(Ok(entries.next()))),
+            Peek::First(peek) => self.first_message_read(peek, entries.next().as_ref(), ctx),
+            Peek::Unacked { cursor, reply } if self.ledger.mark_delete(cursor).is_none() => {
+                let message = format!("a subscription of topic {} was deleted while it was read", self.name);
+                drop(reply.send(Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message))));
+            }
+            Peek::Unacked { cursor, reply } => {
+                let behind = entries.as_slice().last().map(|last| last.position.next_entry());
+                let unacked = entries.filter(|entry| !self.ledger.is_acked(cursor, entry.position));
+                let with_bits = |entry: Entry| Unacked {
+                    remaining: self.ledger.ack_set(cursor, entry.position).map(<[i64]>::to_vec),
+                    entry,
+                };
+                match (unacked.map(with_bits).collect::<Vec<_>>(), behind) {
+                    // All were acknowledged during the read. An empty reply would signal the end, so read on.
+                    (none, Some(behind)) if none.is_empty() => {
+                        self.start_peek(self.ledger.next_unacked(cursor, behind), Peek::Unacked { cursor, reply }, ctx);
+                    }
+                    (unacked, _) => drop(reply.send(Ok(unacked))),
+                }
+            }
+            Peek::LastMessage { subscription, reply } => {
+                let entry = entries.next();
+                if let Some(entry) = &entry {
+                    match self.visibility_of_last(entry) {
+                        Visibility::Committed => {}
+                        Visibility::Aborted => {
+                            let before = self.ledger.preceding(entry.position);
+                            return self.last_message_through(before, subscription, reply, ctx);
+                        }
+                        // Restart the search once the log has been scanned, before the first transaction that is open
+                        // then.
+                        Visibility::Open | Visibility::Unknown => {
+                            let query = DeferredQuery::LastMessage { subscription, reply };
+                            return self.wait_for_transactions(query, entry.position, ctx);
+                        }
+                    }
+                }
+                let facts = entry.as_ref().map(|entry| entry.facts);
+                let batch_index = facts.filter(|facts| facts.is_batch).map(|facts| facts.messages);
+                let cursor =
+                    subscription.and_then(|name| self.consuming.subscriptions.get(&name)).map(|found| found.cursor);
+                let answer = LastMessageId {
+                    position: entry.map_or(Position::EARLIEST, |entry| client_position(entry.position)),
+                    batch_index: batch_index.and_then(|count| i32::try_from(count).ok()).map_or(-1, |count| count - 1),
+                    partition: self.partition,
+                    mark_delete: cursor
+                        .and_then(|cursor| self.ledger.mark_delete(cursor))
+                        .unwrap_or(Position::EARLIEST),
+                };
+                drop(reply.send(Ok(answer)));
+            }
+        }
+    }
+
+    /// Replies with the position of the first entry published at or after `at_ms`, or with the next position to be
+    /// written if there is none.
+    pub(super) fn find_published(&mut self, at_ms: u64, reply: Reply<Position>, ctx: &mut ShardContext<'_>) {
+        let token = self.token(PendingOperation::Find(TimeSearch::Position { reply }));
+        self.ledger.find_published(at_ms, Position::EARLIEST, token, ctx.effects);
+    }
+
+    /// Scans up to `max_entries` entries of the subscription's backlog, starting at `from`.
+    pub(super) fn scan(
+        &mut self,
+        name: &Arc<str>,
+        from: Position,
+        max_entries: u64,
+        reply: Reply<Scanned>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
+        let cursor = subscription.cursor;
+        let token = self.token(PendingOperation::Scan { reply });
+        self.ledger.scan(cursor, from, max_entries, token, ctx.effects);
+    }
+
+    pub(super) fn scanned(&mut self, token: u64, result: Result<Scanned, ReadError>) {
+        let Some(PendingOperation::Scan { reply }) = self.waiting.remove(&token) else { return };
+        drop(reply.send(result.map_err(|error| read_error(&error))));
+    }
+
+    pub(super) fn found(
+        &mut self,
+        token: u64,
+        result: Result<Option<Position>, ReadError>,
+        ctx: &mut ShardContext<'_>,
+    ) {
+        let Some(PendingOperation::Find(find)) = self.waiting.remove(&token) else { return };
+        match find {
+            TimeSearch::Position { reply } => {
+                let first = |last: Option<Position>| match last {
+                    Some(last) => self.ledger.at_or_after(last.next_entry()),
+                    None => self.ledger.at_or_after(self.ledger.start()),
+                };
+                drop(reply.send(result.map(first).map_err(|error| read_error(&error))));
+            }
+            TimeSearch::Seek { name, reply } => match result {
+                // If no entry is earlier, seek to the start of the topic.
+                Ok(last) => self.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, ctx),
+                Err(error) => drop(reply.send(Err(read_error(&error)))),
+            },
+            TimeSearch::Join { request, reply } => self.begin_at(request, reply, result, ctx),
+            TimeSearch::Expire { name, reply } => self.expire_found(&name, result, reply, ctx),
+        }
+    }
+}
+
+/// The purpose of a search by publish time.
+pub(super) enum TimeSearch {
+    Position {
+        reply: Reply<Position>,
+    },
+    Seek {
+        name: Arc<str>,
+        reply: Reply<()>,
+    },
+    /// A consumer that asked to start at a time in the past.
+    Join {
+        request: Box<crate::consuming::NewConsumer>,
+        reply: Reply<crate::consuming::ConsumerHandle>,
+    },
+    Expire {
+        name: Arc<str>,
+        reply: Reply<()>,
+    },
+}
+
+pub(super) fn read_error(error: &ReadError) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::Metadata, ErrorChain(error).to_string())
+}
+
+/// The error for a subscription that does not exist.
+pub(super) fn no_subscription(name: &str, topic: &str) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::SubscriptionNotFound, format!("Subscription {name} not found for topic {topic}"))
+}

@@ -1,0 +1,68 @@
+//! The reasons why a broker or proxy ignores some of Pulsar's keys.
+
+/// Lower-case substrings of key names, each group with the reason for all keys that contain one of them. The first
+/// match wins.
+const REASONS: &[(&[&str], &str)] = &[
+    (&["offload", "filesystem"], "Hulse has no tiered storage: ledgers stay on their bookies"),
+    (
+        &["loadbalance", "loadmanager", "shedding", "bundlesplit", "minunload", "maxunload"],
+        "there is no load balancing in Hulse: a bundle is owned by the first broker that is asked for it",
+    ),
+    (
+        &["replicat", "clustermigration", "synceventtopic"],
+        "Hulse has no geo-replication: clusters do not exchange messages",
+    ),
+    (&["functionsworker", "functionworker"], "Hulse has no Pulsar Functions or connectors"),
+    (&["packages"], "packages are always stored in ledgers on the cluster's bookies"),
+    (
+        &["sasl", "kinit", "athenz"],
+        "SASL (Kerberos) and Athenz authentication are not supported; clients authenticate with a JWT, a password, mTLS or OpenID Connect",
+    ),
+    (
+        &["haproxy", "xforwarded"],
+        "the PROXY protocol and X-Forwarded-For are not supported: a client's address is always the peer address of its connection",
+    ),
+    (&["brokerentrymetadatainterceptors"], "the broker always adds its timestamp and an index to every entry"),
+    (
+        &[
+            "classname",
+            "interceptor",
+            "additionalservlet",
+            "entryfilter",
+            "protocolhandler",
+            "narextraction",
+            "extension",
+        ],
+        "the key configures Java classes or plugins, which Hulse cannot load",
+    ),
+    (
+        &["thread", "busywait"],
+        "Hulse has no separate thread pools: numIOThreads sets the number of threads that do all the work",
+    ),
+    (
+        &["managedledgercache", "forcaching", "publishbuffer", "readsinflight", "memorylimit"],
+        "all caches and buffers share one memory budget, which is set with --memory-limit",
+    ),
+    (
+        &["transactionbuffersnapshot", "segmentedsnapshot"],
+        "the transaction buffer is recovered from the topic's log, not from snapshots",
+    ),
+    (
+        &["batchedwrite"],
+        "each transaction log record is written as its own entry; bookies batch entries when they write",
+    ),
+    (
+        &["unackedranges"],
+        "all acknowledgements of a subscription are stored, with no limit on the number of unacknowledged ranges",
+    ),
+    (
+        &["allocator", "netty", "jvm", "onoom", "zerocopy"],
+        "the key tunes the JVM, its buffers or Netty, which Hulse does not use",
+    ),
+];
+
+/// Returns the reason why `key` has no effect, or `None` if no specific reason is known.
+pub(crate) fn reason(key: &str) -> Option<&'static str> {
+    let name = key.to_lowercase();
+    REASONS.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part))).map(|(_, why)| *why)
+}

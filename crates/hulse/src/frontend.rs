@@ -1,0 +1,392 @@
+//! The client-facing part of a broker, shared by `hulse standalone` and `hulse broker`: the ports, the broker, its
+//! listeners, and the order in which they start and stop. Each process provides the metadata store and the bookies
+//! itself.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use admin::{Admin, Sample, Settings};
+use authentication::BadSettings;
+use broker::{Broker, BrokerConfig, DynamicSettings, Listener, SettingOverrides, TransactionsConfig};
+use client::{Client, ClientOptions, UrlError};
+use hulse_config::memory::Budget;
+use hulse_config::{DYNAMIC_KEYS, ListenerAuthentication, ListenerConfig, OwnCredentialsError, ServingKeys};
+use managed_ledger::Context;
+use pulsar_listener::{ConnectionLimits, Port, PulsarListener, PulsarListenerConfig};
+use thiserror::Error;
+use tls::ServerTls;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tracing::warn;
+use websocket::WebSockets;
+
+use crate::outbound_tls::{self, OutboundTlsError};
+use crate::process::{self, AnyError};
+use crate::samples;
+use crate::tls_ports::{self, TlsPortError};
+
+/// The Pulsar version that is reported to clients.
+const PULSAR_VERSION: &str = "4.0.1";
+
+/// Ports that are bound but not served yet.
+pub(crate) struct Ports {
+    /// The address on which the binary-protocol and HTTP ports listen.
+    pub(crate) address: IpAddr,
+    /// The plaintext binary-protocol port. `None` if only the TLS port is open.
+    pulsar: Option<TcpListener>,
+    pulsar_tls: Option<(TcpListener, ServerTls)>,
+    /// The plaintext HTTP port. `None` if only the HTTPS port is open.
+    web: Option<TcpListener>,
+    web_tls: Option<(TcpListener, ServerTls)>,
+    /// The binary-protocol ports of `bindAddresses`, by listener name. Each name gets its own Pulsar listener.
+    named: BTreeMap<String, Vec<Port>>,
+    extra_web: Vec<(TcpListener, Option<ServerTls>)>,
+    web_limits: admin::Limits,
+    max_half_open: Option<usize>,
+    text_limits: pulsar_listener::TextLimits,
+    authentication: ListenerAuthentication,
+    /// The credentials and TLS settings for connections to other brokers.
+    between_brokers: ClientOptions,
+}
+
+/// The warning that is shown if a non-loopback address is served without authentication.
+const UNAUTHENTICATED_WARNING: &str = "anyone who can reach this address can read, change and delete everything: set authenticationEnabled=true (and authenticationProviders), or bindAddress=127.0.0.1";
+
+/// The reason why the ports cannot be opened.
+#[derive(Debug, Error)]
+pub(crate) enum PortError {
+    #[error("cannot listen on {address} ({key}); another program may use the port: choose one with --set {key}=PORT")]
+    Listen { key: &'static str, address: SocketAddr, source: std::io::Error },
+    #[error(
+        "cannot listen on {address} (bindAddresses): it must be an address of this machine with a port that is not in use"
+    )]
+    ListenExtra { address: SocketAddr, source: std::io::Error },
+    #[error("bindAddresses has a port for `{listener}`: add the address for its clients to advertisedListeners")]
+    NotAdvertised { listener: String },
+    #[error(transparent)]
+    Tls(#[from] TlsPortError),
+    #[error("cannot set up client authentication")]
+    Authentication(#[from] BadSettings),
+    #[error("cannot load the credentials with which this broker authenticates to other brokers")]
+    OwnCredentials(#[from] OwnCredentialsError),
+    #[error(transparent)]
+    OutboundTls(#[from] OutboundTlsError),
+}
+
+/// The settings of a broker that depend on the kind of process it runs in.
+pub(crate) struct Deployment {
+    pub(crate) cluster: String,
+    /// The host that is advertised to clients.
+    pub(crate) host: String,
+    /// Whether the broker is a cluster by itself. It then initializes the cluster, and clients keep using the address
+    /// they connected to.
+    pub(crate) is_standalone: bool,
+    pub(crate) web_sockets: bool,
+    pub(crate) transactions: bool,
+    pub(crate) metadata_url: String,
+    /// The URL of the configuration store, which holds tenants, namespaces and clusters.
+    pub(crate) configuration_url: String,
+    /// The bookies that the admin API lists. If empty, it lists the registered ones.
+    pub(crate) bookies: Vec<String>,
+    /// Every supported configuration key with its effective value.
+    pub(crate) runtime: Vec<(&'static str, String)>,
+}
+
+/// A running broker with its listeners.
+pub(crate) struct Frontend {
+    /// A non-loopback address that is served without authentication, if there is one.
+    unauthenticated_address: Option<IpAddr>,
+    broker: Broker,
+    listeners: Vec<PulsarListener>,
+    web: JoinHandle<()>,
+    stop_web: oneshot::Sender<()>,
+    sockets: Option<WebSockets>,
+}
+
+/// The validated TLS and authentication settings of the ports, built before any port is bound.
+struct PortSecurity {
+    pulsar_tls: Option<ServerTls>,
+    web_tls: Option<ServerTls>,
+    authentication: ListenerAuthentication,
+    between_brokers: ClientOptions,
+}
+
+impl PortSecurity {
+    fn new(keys: &ServingKeys, offer: &ListenerConfig) -> Result<PortSecurity, PortError> {
+        let further = &keys.bind_addresses.0;
+        let is_advertised = |name| keys.advertised_listeners.by_name.contains_key(name);
+        if let Some(port) = further.iter().find(|port| !port.is_web && !is_advertised(&port.listener)) {
+            return Err(PortError::NotAdvertised { listener: port.listener.clone() });
+        }
+        let secured = || further.iter().filter(|port| port.is_tls);
+        let for_pulsar = offer.tls.broker_service_port_tls.0.is_some() || secured().any(|port| !port.is_web);
+        let for_web = offer.limits.web_service_port_tls.0.is_some() || secured().any(|port| port.is_web);
+        tls_ports::check_tls_port_exists(&offer.tls, for_pulsar || for_web)?;
+        Ok(PortSecurity {
+            authentication: offer.authentication.listener_authentication()?,
+            between_brokers: outbound_tls::to_brokers(
+                &offer.broker_client_tls,
+                offer.authentication.own_credentials()?,
+            )?,
+            pulsar_tls: for_pulsar.then(|| tls_ports::server_tls(&offer.tls)).transpose()?,
+            web_tls: for_web.then(|| tls_ports::server_tls(&offer.tls.for_https())).transpose()?,
+        })
+    }
+}
+
+impl Ports {
+    /// Binds all ports. Call this before opening the storage, so that a port conflict fails before a lengthy log
+    /// recovery.
+    pub(crate) fn bind(address: IpAddr, keys: &ServingKeys, offer: &ListenerConfig) -> Result<Ports, PortError> {
+        let max_files = process::max_open_files();
+        let PortSecurity { pulsar_tls, web_tls, authentication, between_brokers } = PortSecurity::new(keys, offer)?;
+        let clear = || listen(address, keys.broker_service_port, "brokerServicePort");
+        let clear_web = || listen(address, keys.web_service_port, "webServicePort");
+        let secured = |port: Option<u16>, key, tls: &Option<ServerTls>| -> Result<_, PortError> {
+            port.zip(tls.clone()).map(|(port, tls)| Ok((listen(address, port, key)?, tls))).transpose()
+        };
+        let mut ports = Ports {
+            address,
+            authentication,
+            between_brokers,
+            pulsar: offer.has_plaintext_port.then(clear).transpose()?,
+            pulsar_tls: secured(offer.tls.broker_service_port_tls.0, "brokerServicePortTls", &pulsar_tls)?,
+            web: offer.has_plaintext_web_port.then(clear_web).transpose()?,
+            web_tls: secured(offer.limits.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
+            named: BTreeMap::new(),
+            extra_web: Vec::new(),
+            web_limits: offer.limits.http_limits(max_files),
+            max_half_open: offer.limits.half_open(max_files),
+            text_limits: offer.limits.text_limits(),
+        };
+        for port in &keys.bind_addresses.0 {
+            let listener =
+                bind(port.address).map_err(|source| PortError::ListenExtra { address: port.address, source })?;
+            if port.is_web {
+                ports.extra_web.push((listener, web_tls.clone().filter(|_| port.is_tls)));
+            } else {
+                let tls = pulsar_tls.clone().filter(|_| port.is_tls);
+                ports.named.entry(port.listener.clone()).or_default().push(Port { listener, tls });
+            }
+        }
+        Ok(ports)
+    }
+}
+
+/// Runs the configuration checks of [`Ports::bind`] and [`Frontend::open`] without binding any port.
+pub(crate) fn check(keys: &ServingKeys, offer: &ListenerConfig) -> Result<(), AnyError> {
+    PortSecurity::new(keys, offer)?;
+    hulse_config::first_listener(keys)?;
+    Ok(())
+}
+
+pub(crate) fn listen(address: IpAddr, port: u16, key: &'static str) -> Result<TcpListener, PortError> {
+    let address = SocketAddr::new(address, port);
+    bind(address).map_err(|source| PortError::Listen { key, address, source })
+}
+
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
+    // A restart must not wait for the last run's connections to leave TIME_WAIT.
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    // Thousands of clients may reconnect at once. The kernel caps the backlog at `net.core.somaxconn`.
+    socket.listen(16_384)?;
+    Ok(socket.into())
+}
+
+/// Builds the WebSocket service. It uses a client of this broker, which connects when the first session starts and
+/// looks up other brokers' topics through it.
+fn sockets(keys: &ServingKeys, own: &str, options: ClientOptions) -> Result<WebSockets, UrlError> {
+    let settings = websocket::Settings {
+        max_frame_bytes: keys.web_socket_max_frame_bytes.0 as usize,
+        idle_timeout: Duration::from_millis(keys.web_socket_idle_timeout_ms.0.into()),
+        ping_every: u64::try_from(keys.web_socket_ping_seconds)
+            .ok()
+            .filter(|every| *every > 0)
+            .map(Duration::from_secs),
+    };
+    Ok(WebSockets::new(Client::new(own.parse()?, options), settings))
+}
+
+/// Returns the URL at which this process reaches its own plaintext port.
+fn local_url(port: SocketAddr) -> String {
+    let host = match port.ip() {
+        ip if ip.is_unspecified() && ip.is_ipv4() => IpAddr::from(Ipv4Addr::LOCALHOST),
+        ip if ip.is_unspecified() => IpAddr::from(Ipv6Addr::LOCALHOST),
+        ip => ip,
+    };
+    format!("pulsar://{}", SocketAddr::new(host, port.port()))
+}
+
+impl Frontend {
+    /// Starts the broker and its listeners. `on_initialized` is called once the cluster's initial metadata exists and
+    /// before any client is served. `more_samples` provides the storage metrics for `/metrics`.
+    pub(crate) async fn open(
+        ports: Ports,
+        deployment: Deployment,
+        keys: &ServingKeys,
+        budget: &Budget,
+        storage: Context,
+        on_initialized: impl FnOnce(),
+        more_samples: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
+    ) -> Result<Frontend, AnyError> {
+        let Deployment { host, is_standalone, transactions, web_sockets, .. } = deployment;
+        let mut addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
+        let unauthenticated_address =
+            addresses.rfind(|address| ports.authentication.is_none() && !address.is_loopback());
+        let url = |scheme: &str, listener: Option<&TcpListener>| {
+            let port = listener.map(TcpListener::local_addr).transpose()?.map(|address| address.port());
+            Ok::<_, std::io::Error>(port.map(|port| format!("{scheme}://{host}:{port}")))
+        };
+        let clear = url("pulsar", ports.pulsar.as_ref())?;
+        let secured = url("pulsar+ssl", ports.pulsar_tls.as_ref().map(|(listener, _)| listener))?;
+        let clear_web = url("http", ports.web.as_ref())?;
+        let secured_web = url("https", ports.web_tls.as_ref().map(|(listener, _)| listener))?;
+        let own_web = clear_web.as_ref().or(secured_web.as_ref()).and_then(|url| url.split_once("://"));
+        let Listener { broker_service_url, broker_service_url_tls, broker_http_url, broker_https_url } =
+            hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
+        let (cluster, broker_id) =
+            (deployment.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
+        let service_url_tls = broker_service_url_tls.or(secured);
+        // Without a plaintext port, the TLS address is used for everything.
+        let service_url = broker_service_url.or(clear).or_else(|| service_url_tls.clone()).unwrap_or_default();
+        let web_service_url_tls = broker_https_url.or(secured_web);
+        let web_service_url = broker_http_url.or(clear_web).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
+        let listener_count = 1 + ports.named.len();
+        let budget = Budget { publish_buffer: budget.publish_buffer / listener_count, ..*budget };
+        let configure = move |keys: &ServingKeys| BrokerConfig {
+            cluster: cluster.clone(),
+            initializes_cluster: is_standalone,
+            transactions: transactions.then(|| TransactionsConfig {
+                max_active: hulse_config::limit(keys.max_active_transactions).map(|limit| limit as usize),
+            }),
+            broker_id: broker_id.clone(),
+            service_url: service_url.clone(),
+            service_url_tls: service_url_tls.clone(),
+            web_service_url: web_service_url.clone(),
+            web_service_url_tls: web_service_url_tls.clone(),
+            ..hulse_config::broker_config(keys, &budget)
+        };
+        let broker = Broker::start(configure(keys), storage).await?;
+        on_initialized();
+        let at_start = keys.clone();
+        let configure = move |changes: &SettingOverrides| match at_start.with_changes(changes) {
+            Ok(keys) => Ok(configure(&keys)),
+            Err(error) => Err(error.to_string()),
+        };
+        broker.follow_settings(DynamicSettings { keys: DYNAMIC_KEYS, configure: Box::new(configure) }).await?;
+        let secured = broker.config().service_url_tls.clone().filter(|_| ports.between_brokers.tls.is_some());
+        let clear = ports.pulsar.as_ref().map(TcpListener::local_addr).transpose()?.map(local_url);
+        let sockets = match secured.or(clear).filter(|_| web_sockets) {
+            Some(own) => Some(sockets(keys, &own, ports.between_brokers.clone())?),
+            None => None,
+        };
+        let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
+        let pulsar_config = PulsarListenerConfig {
+            texts: ports.text_limits,
+            authentication: pulsar_authentication,
+            server_version: format!("Pulsar Server{PULSAR_VERSION}"),
+            standalone: is_standalone,
+            limits: ConnectionLimits {
+                total: hulse_config::limit(keys.broker_max_connections).map(|count| count as usize),
+                per_ip: hulse_config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
+                half_open: ports.max_half_open.map(|all| all.div_ceil(listener_count)),
+            },
+        };
+        let clear = ports.pulsar.map(|listener| Port { listener, tls: None });
+        let secured = ports.pulsar_tls.map(|(listener, tls)| Port { listener, tls: Some(tls) });
+        let pulsar_ports = clear.into_iter().chain(secured).collect();
+        let mut listeners = vec![PulsarListener::serve(broker.clone(), pulsar_config.clone(), pulsar_ports)?];
+        for (listener, ports) in ports.named {
+            listeners.push(PulsarListener::serve(
+                broker.with_default_listener(&listener),
+                pulsar_config.clone(),
+                ports,
+            )?);
+        }
+        let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
+        let settings = Settings {
+            authentication: admin_authentication,
+            broker_client: ports.between_brokers,
+            version: PULSAR_VERSION,
+            status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
+            topic_metrics: keys.expose_topic_level_metrics,
+            consumer_metrics: keys.expose_consumer_level_metrics,
+            producer_metrics: keys.expose_producer_level_metrics,
+            bundle_metrics: keys.expose_bundles_metrics,
+            metadata_url: deployment.metadata_url,
+            configuration_url: deployment.configuration_url,
+            bookies: deployment.bookies,
+            runtime: deployment.runtime,
+            stop: Some(process::ask_to_stop),
+            is_secret: Some(hulse_config::is_secret),
+        };
+        let admin = Admin::new(broker.clone(), settings, move || {
+            let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
+            connections.into_iter().chain(more_samples()).chain(samples::process()).collect()
+        })
+        .with_websockets(sockets.clone());
+        let clear = ports.web.map(|listener| (listener, None));
+        let secured = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
+        let listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
+        let web_ports =
+            clear.into_iter().chain(secured).chain(ports.extra_web).map(listener).collect::<std::io::Result<_>>()?;
+        let (stop_web, web_stopped) = oneshot::channel::<()>();
+        let web = tokio::spawn(async move {
+            admin::serve(web_ports, ports.web_limits, admin, async {
+                // Dropping the sender also stops the HTTP listener.
+                let _ = web_stopped.await;
+            })
+            .await
+        });
+        Ok(Frontend { unauthenticated_address, broker, listeners, web, stop_web, sockets })
+    }
+
+    /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
+    /// cluster.
+    pub(crate) fn announce(&self, more: &str) {
+        let config = self.broker.config();
+        let (url, web) = (&config.service_url, &config.web_service_url);
+        let secured = config.service_url_tls.as_ref().filter(|secured| *secured != url);
+        let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
+        cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
+        cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        if let Some(address) = self.unauthenticated_address {
+            cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
+        }
+        cli_tools::print_line(&format!("  try       curl {web}/admin/v2/brokers/health"));
+        // Test containers and scripts wait for this line, which Pulsar prints.
+        let (_, port) = config.broker_id.rsplit_once(':').unwrap_or_default();
+        cli_tools::print_line(&format!(
+            "messaging service is ready, bootstrap service port = {port}, broker url= {url}, cluster={}",
+            config.cluster
+        ));
+    }
+
+    /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
+    /// then the topics are closed. The caller closes the metadata store and the bookies.
+    pub(crate) async fn stop(self) {
+        let Frontend { broker, listeners, web, stop_web, sockets, .. } = self;
+        let within: Duration = broker.settings().shutdown_timeout;
+        let clean = tokio::time::timeout(within, async {
+            if let Some(sockets) = sockets {
+                sockets.close().await;
+            }
+            broker.close_clients().await;
+            for listener in listeners {
+                listener.stop().await;
+            }
+            let _ = stop_web.send(());
+            broker.shutdown().await;
+        })
+        .await;
+        if clean.is_err() {
+            warn!(?within, "graceful shutdown timed out and was cut short; no acknowledged message is lost");
+        }
+        web.abort();
+    }
+}

@@ -1,0 +1,183 @@
+//! The client for requests to the other brokers of the cluster, through their admin REST API.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use broker::api::{ClientOptions, ForwardedRequest, NamespaceName, PeerBrokers, TopicName};
+use broker::stats::StatsDetail;
+use broker::{BrokerError, BrokerErrorKind as Kind};
+use bytes::Bytes;
+use http_client::escaped;
+use serde_json::{Value, json};
+
+/// Timeout and maximum response size of a request to another broker. The largest response is the statistics of a topic
+/// with many consumers.
+const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(30), response_bytes: 64 << 20 };
+
+/// An HTTP client for other brokers, whether they run Hulse or Pulsar.
+pub(crate) struct HttpPeerBrokers {
+    /// The TLS trust settings and the credentials that this broker uses.
+    pub(crate) options: ClientOptions,
+}
+
+#[async_trait]
+impl PeerBrokers for HttpPeerBrokers {
+    fn client_options(&self) -> ClientOptions {
+        self.options.clone()
+    }
+
+    async fn send(&self, url: &str, topic: &TopicName, forwarded: &ForwardedRequest) -> Result<Value, BrokerError> {
+        let (method, rest, body) = request(forwarded);
+        let (root, namespace) = (root(&topic.namespace()), topic.namespace_str());
+        let path = format!("{root}/{}/{namespace}/{}{rest}", topic.domain(), escaped(topic.local_name()));
+        self.call(url, method, &path, body).await
+    }
+
+    async fn take_bundle(&self, url: &str, topic: &TopicName) -> Result<(), BrokerError> {
+        let kind = if topic.cluster().is_some() { "destination" } else { "topic" };
+        let path = format!("/lookup/v2/{kind}/{}?authoritative=true", topic.rest_path());
+        self.call(url, Method::GET, &path, Value::Null).await.map(drop)
+    }
+
+    async fn unload_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
+        let path = format!("{}/namespaces/{namespace}/{range}/unload", root(namespace));
+        self.call(url, Method::PUT, &path, Value::Null).await.map(drop)
+    }
+
+    async fn delete_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
+        let path = format!("{}/namespaces/{namespace}/{range}", root(namespace));
+        self.call(url, Method::DELETE, &path, Value::Null).await.map(drop)
+    }
+}
+
+/// The root path of the admin API. V1 names, which contain a cluster, use the unversioned API.
+fn root(namespace: &NamespaceName) -> &'static str {
+    if namespace.cluster().is_some() { "/admin" } else { "/admin/v2" }
+}
+
+/// The HTTP method, the path after the topic name, and the body of a forwarded request.
+fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
+    let subscription = |name: &str| format!("/subscription/{}", escaped(&escaped(name)));
+    let (method, path) = match forwarded {
+        ForwardedRequest::Stats(StatsDetail { publishers, consumers, backlog_size, earliest_time }) => {
+            let query = format!(
+                "excludePublishers={}&excludeConsumers={}&subscriptionBacklogSize={backlog_size}\
+                 &getEarliestTimeInBacklog={earliest_time}",
+                !publishers, !consumers
+            );
+            (Method::GET, format!("/stats?{query}"))
+        }
+        ForwardedRequest::InternalStats => (Method::GET, "/internalStats".to_owned()),
+        ForwardedRequest::Delete { force } => (Method::DELETE, format!("?force={force}")),
+        ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
+        ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),
+        ForwardedRequest::Terminate => (Method::POST, "/terminate".to_owned()),
+        ForwardedRequest::Trim => (Method::POST, "/trim".to_owned()),
+        ForwardedRequest::Truncate => (Method::DELETE, "/truncate".to_owned()),
+        ForwardedRequest::Subscriptions => (Method::GET, "/subscriptions".to_owned()),
+        ForwardedRequest::CreateSubscription { name, start } => {
+            let id = json!({
+                "ledgerId": start.position.ledger.0,
+                "entryId": start.position.entry.0,
+                "properties": start.properties,
+            });
+            return (Method::PUT, subscription(name), id);
+        }
+        ForwardedRequest::DeleteSubscription { name, force } => {
+            (Method::DELETE, format!("{}?force={force}", subscription(name)))
+        }
+        ForwardedRequest::SubscriptionProperties { name } => {
+            (Method::GET, format!("{}/properties", subscription(name)))
+        }
+        ForwardedRequest::SetSubscriptionProperties { name, properties } => {
+            return (Method::PUT, format!("{}/properties", subscription(name)), json!(properties));
+        }
+        ForwardedRequest::SkipAll { name } => (Method::POST, format!("{}/skip_all", subscription(name))),
+        ForwardedRequest::ResetToTime { name, time_ms } => {
+            (Method::POST, format!("{}/resetcursor/{time_ms}", subscription(name)))
+        }
+        ForwardedRequest::Expire { name, older_than_seconds } => {
+            (Method::POST, format!("{}/expireMessages/{older_than_seconds}", subscription(name)))
+        }
+    };
+    (method, path, Value::Null)
+}
+
+impl HttpPeerBrokers {
+    pub(crate) async fn call(&self, url: &str, method: Method, path: &str, body: Value) -> Result<Value, BrokerError> {
+        let address = format!("{}{path}", url.trim_end_matches('/'));
+        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let mut request = http_client::Request { method, body, ..http_client::Request::get(&address) };
+        request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let authorization = self.options.credentials.authorization().await.map_err(|error| {
+            BrokerError::new(
+                Kind::Unknown,
+                format!("cannot obtain credentials for a request to the broker at {url}: {}", root_cause(&error)),
+            )
+        })?;
+        if let Some(shown) = authorization.and_then(|shown| HeaderValue::from_str(&shown).ok()) {
+            request.headers.insert(header::AUTHORIZATION, shown);
+        }
+        let answer = http_client::send(request, LIMITS, self.options.tls.as_ref()).await;
+        let http_client::HttpResponse { status, body, .. } = answer.map_err(|error| {
+            BrokerError::new(
+                Kind::ServiceNotReady,
+                format!("the request to the broker at {url} failed: {}", root_cause(&error)),
+            )
+        })?;
+        let value = if body.is_empty() { Some(Value::Null) } else { serde_json::from_slice(&body).ok() };
+        if status.is_success() {
+            return value.ok_or_else(|| {
+                BrokerError::new(Kind::Unknown, format!("the response of the broker at {url} is not valid JSON"))
+            });
+        }
+        let reason = value.as_ref().and_then(|value| value["reason"].as_str());
+        let reason = reason.unwrap_or(match status {
+            StatusCode::UNAUTHORIZED => {
+                "authentication with another broker failed: check brokerClientAuthenticationPlugin"
+            }
+            _ => "another broker refused the request without giving a reason",
+        });
+        Err(BrokerError::new(kind(status), reason))
+    }
+}
+
+/// Maps an HTTP error status to an error kind, distinguishing only the cases that callers act on.
+fn kind(status: StatusCode) -> Kind {
+    match status {
+        StatusCode::NOT_FOUND => Kind::TopicNotFound,
+        StatusCode::CONFLICT => Kind::AlreadyExists,
+        StatusCode::PRECONDITION_FAILED => Kind::PreconditionFailed,
+        StatusCode::METHOD_NOT_ALLOWED => Kind::NotAllowed,
+        // Ownership has changed in the meantime.
+        StatusCode::TEMPORARY_REDIRECT | StatusCode::SERVICE_UNAVAILABLE => Kind::ServiceNotReady,
+        _ => Kind::Unknown,
+    }
+}
+
+/// The message of the innermost error, which is the most specific one.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forwarded_requests_map_to_http_requests() {
+        let name = || "a b/c".to_owned();
+        for (forwarded, expected) in [
+            (ForwardedRequest::Delete { force: true }, "DELETE ?force=true"),
+            (ForwardedRequest::SkipAll { name: name() }, "POST /subscription/a%2520b%252Fc/skip_all"),
+            (
+                ForwardedRequest::Expire { name: name(), older_than_seconds: 7 },
+                "POST /subscription/a%2520b%252Fc/expireMessages/7",
+            ),
+        ] {
+            let (method, path, body) = request(&forwarded);
+            assert_eq!((format!("{method} {path}").as_str(), body), (expected, Value::Null));
+        }
+    }
+}

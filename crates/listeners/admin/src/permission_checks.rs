@@ -1,0 +1,272 @@
+//! Route declaration and authorization. A route can only be declared together with the permission that it requires, so
+//! no route lacks one.
+
+use std::sync::Arc;
+
+use authorization::{Caller, Denied, Permission, TenantOperation};
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::handler::Handler;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use axum::routing::MethodRouter;
+use broker::api::{AuthorizationError, Domain, Resource};
+use futures_util::future::BoxFuture;
+
+use crate::Admin;
+use crate::path::PathParams;
+use crate::reply::Refusal;
+
+/// One route: a method and path, the permission that it requires, and its handler.
+#[derive(Clone)]
+pub(crate) struct Declared {
+    /// The HTTP method, or `*` for all methods.
+    pub method: &'static str,
+    pub path: String,
+    pub permission: Permission,
+    /// The domain of the topic in the path.
+    domain: Option<Domain>,
+    handler: Erased,
+}
+
+/// The routes below some path. This is a flat list, because nested axum routers copy all of their routes for each level
+/// at every startup.
+#[derive(Default)]
+pub(crate) struct Routes(Vec<Declared>);
+
+/// The methods of one path, each with its permission and handler.
+#[derive(Default)]
+pub(crate) struct Endpoint(Vec<(&'static str, Permission, Erased)>);
+
+macro_rules! methods {
+    ($($method:ident $name:literal)*) => {$(
+        pub(crate) fn $method<T: 'static>(permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
+            Endpoint::default().$method(permission, handler)
+        }
+    )*
+
+        impl Endpoint {$(
+            pub(crate) fn $method<T: 'static>(mut self, permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
+                self.0.push(($name, permission, erased(handler)));
+                self
+            }
+        )*}
+
+        impl Declared {
+            fn add_to(self, methods: MethodRouter<Admin>) -> MethodRouter<Admin> {
+                let handler = guarded(self.permission, self.domain, self.handler);
+                match self.method {
+                    $($name => methods.$method(handler),)*
+                    _ => methods.merge(axum::routing::any(handler)),
+                }
+            }
+        }
+    };
+}
+
+methods! { get "GET" post "POST" put "PUT" delete "DELETE" }
+
+/// An endpoint that handles every HTTP method.
+pub(crate) fn any<T: 'static>(permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
+    Endpoint(vec![("*", permission, erased(handler))])
+}
+
+impl Routes {
+    pub(crate) fn new() -> Routes {
+        Routes::default()
+    }
+
+    pub(crate) fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
+        let declare = |(method, permission, handler)| Declared {
+            method,
+            path: path.to_owned(),
+            permission,
+            domain: None,
+            handler,
+        };
+        self.0.extend(endpoint.0.into_iter().map(declare));
+        self
+    }
+
+    pub(crate) fn merge(mut self, other: Routes) -> Routes {
+        self.0.extend(other.0);
+        self
+    }
+
+    pub(crate) fn nest(self, path: &str, mut other: Routes) -> Routes {
+        for one in &mut other.0 {
+            one.path = [path, if one.path == "/" { "" } else { &one.path }].concat();
+        }
+        self.merge(other)
+    }
+
+    /// Sets the domain of the topics in these routes' paths.
+    pub(crate) fn with_domain(mut self, domain: Domain) -> Routes {
+        self.0.iter_mut().for_each(|one| one.domain = Some(domain));
+        self
+    }
+
+    #[cfg(test)]
+    pub(crate) fn declared(self) -> Vec<Declared> {
+        self.0
+    }
+
+    pub(crate) fn into_router(self) -> Router<Admin> {
+        self.0.chunk_by(|one, next| one.path == next.path).fold(Router::new(), |router, all| {
+            let methods = all.iter().cloned().fold(MethodRouter::new(), |methods, one| one.add_to(methods));
+            router.route(&all[0].path, methods)
+        })
+    }
+}
+
+/// A type-erased handler, so that the authorization wrapper and the routing code are compiled once instead of for each
+/// of hundreds of handlers.
+type Erased = Arc<dyn Fn(Request, Admin) -> BoxFuture<'static, Response> + Send + Sync>;
+
+fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> Erased {
+    Arc::new(move |request, admin| Box::pin(handler.clone().call(request, admin)))
+}
+
+/// Wraps a handler in the permission check. Before that check, only the names in the request's path are parsed.
+fn guarded(
+    permission: Permission,
+    domain: Option<Domain>,
+    handler: Erased,
+) -> impl Fn(State<Admin>, Request) -> BoxFuture<'static, Response> + Clone + Send + Sync + 'static {
+    move |State(admin), mut request: Request| {
+        if let Some(domain) = domain {
+            request.extensions_mut().insert(domain);
+        }
+        let handler = handler.clone();
+        Box::pin(async move {
+            if !admin.broker.is_authorization_enabled() || permission == Permission::Public {
+                return handler(request, admin).await;
+            }
+            let (mut parts, body) = request.into_parts();
+            match check(&admin, permission, &mut parts).await {
+                Ok(()) => handler(Request::from_parts(parts, body), admin).await,
+                Err(refusal) => refusal.into_response(),
+            }
+        })
+    }
+}
+
+async fn check(admin: &Admin, permission: Permission, parts: &mut Parts) -> Result<(), Refusal> {
+    // A request without a `Caller` has no role and is refused.
+    let caller = parts.extensions.get::<Caller>().cloned().unwrap_or_default();
+    let path_params = PathParams::read(parts, admin).await?;
+    let (topic, namespace, tenant, subscription);
+    let object = match permission {
+        Permission::Public
+        | Permission::Open
+        | Permission::SuperUser
+        | Permission::Broker(_)
+        | Permission::Tenant(TenantOperation::ListTenants) => Resource::Cluster,
+        Permission::TenantAdmin | Permission::Tenant(_) => {
+            tenant = path_params.tenant()?;
+            Resource::Tenant(&tenant)
+        }
+        Permission::Namespace(_) | Permission::NamespacePolicy(..) => {
+            namespace = path_params.namespace()?;
+            Resource::Namespace(&namespace)
+        }
+        Permission::Topic(_) | Permission::TopicPolicy(..) => {
+            topic = path_params.topic()?;
+            subscription = path_params.subscription();
+            match &subscription {
+                Some(subscription) => Resource::Subscription(&topic, subscription),
+                None => Resource::Topic(&topic),
+            }
+        }
+    };
+    require(admin, &caller, permission, object).await
+}
+
+/// Checks that the caller has the permission on `object`. Handlers also call this when they reach objects that their
+/// path does not name, such as each subscription of a topic.
+pub(crate) async fn require(
+    admin: &Admin,
+    caller: &Caller,
+    permission: Permission,
+    object: Resource<'_>,
+) -> Result<(), Refusal> {
+    match admin.broker.authorize(caller, permission, object).await {
+        Ok(()) => Ok(()),
+        Err(AuthorizationError::Undecided(error)) => Err(error.into()),
+        Err(AuthorizationError::Denied(denied)) => {
+            admin.broker.log_denial(caller, permission, object, &denied);
+            Err(refusal(admin, caller, permission, object, &denied))
+        }
+    }
+}
+
+/// Builds the response to a denied request, with Pulsar's status codes and messages, which its clients display.
+fn refusal(admin: &Admin, caller: &Caller, permission: Permission, object: Resource<'_>, denied: &Denied) -> Refusal {
+    let status = match permission {
+        Permission::Namespace(_) | Permission::NamespacePolicy(..) | Permission::TopicPolicy(..) => {
+            StatusCode::FORBIDDEN
+        }
+        Permission::Public
+        | Permission::Open
+        | Permission::SuperUser
+        | Permission::Broker(_)
+        | Permission::TenantAdmin
+        | Permission::Tenant(_)
+        | Permission::Topic(_) => StatusCode::UNAUTHORIZED,
+    };
+    let about_tenants = matches!(
+        permission,
+        Permission::Tenant(TenantOperation::GetTenant | TenantOperation::UpdateTenant | TenantOperation::DeleteTenant)
+    );
+    match denied {
+        Denied::NoRole => return Refusal::new(status, "Need to authenticate to perform the request"),
+        // A request about a tenant itself must not reveal which tenants exist.
+        Denied::NoTenant if !about_tenants => return Refusal::not_found("Tenant does not exist"),
+        Denied::NoTenant | Denied::NoPermission { .. } | Denied::Prefix { .. } => {}
+    }
+    let name = if matches!(object, Resource::Cluster) { &admin.broker.config().broker_id } else { object.name() };
+    let who = || {
+        let (original, role) = (caller.original_principal().unwrap_or("null"), caller.role().unwrap_or("null"));
+        format!("originalPrincipal [{original}] and clientAppId [{role}]")
+    };
+    let reason = match permission {
+        Permission::Public | Permission::Open | Permission::SuperUser => {
+            "This operation requires super-user access".to_owned()
+        }
+        Permission::TenantAdmin => "Don't have permission to administrate resources on this tenant".to_owned(),
+        Permission::Broker(operation) => {
+            let operation = operation.name();
+            format!(
+                "Unauthorized to validateBrokerOperation for {} about operation [{operation}] on broker [{name}]",
+                who()
+            )
+        }
+        Permission::Tenant(operation) => {
+            let operation = operation.name();
+            format!(
+                "Unauthorized to validateTenantOperation for {} about operation [{operation}] on tenant [{name}]",
+                who()
+            )
+        }
+        Permission::Namespace(operation) => {
+            let operation = operation.name();
+            format!("Unauthorized to validateNamespaceOperation for operation [{operation}] on namespace [{name}]")
+        }
+        Permission::NamespacePolicy(policy, access) => format!(
+            "Unauthorized to validateNamespacePolicyOperation for operation [{}] on namespace [{name}] on policy [{}]",
+            access.name(),
+            policy.name()
+        ),
+        Permission::Topic(operation) => {
+            let operation = operation.name();
+            format!("Unauthorized to validateTopicOperation for operation [{operation}] on topic [{name}]")
+        }
+        Permission::TopicPolicy(policy, access) => format!(
+            "Unauthorized to validateTopicPolicyOperation for operation [{}] on topic [{name}] on policy [{}]",
+            access.name(),
+            policy.name()
+        ),
+    };
+    Refusal::new(status, reason)
+}

@@ -1,0 +1,203 @@
+//! The test fixture: the complete HTTP service in front of a broker with an in-memory metadata store and bookie.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::header;
+use axum::response::Response;
+use bookkeeper_proto::{
+    AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
+};
+use broker::{Broker, BrokerConfig};
+use bytes::Bytes;
+use ledger::{BookieAccess, Ledgers, LedgersConfig};
+use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
+use metadata::{MemoryStore, MetadataStore};
+use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tower::ServiceExt;
+
+use crate::{Admin, Limits, Listener, Settings, service};
+
+pub(super) struct Fixture {
+    pub(super) admin: Admin,
+    pub(super) store: Arc<MemoryStore>,
+}
+
+/// Runs `test` with a fresh broker.
+pub(super) fn with_fixture(config: BrokerConfig, settings: Settings, test: impl AsyncFnOnce(Fixture)) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let store = MemoryStore::new();
+        ledger::initialize(&store, "instance").await.unwrap();
+        let fixture = Fixture::open(store, Arc::default(), config, settings).await;
+        let broker = fixture.admin.broker.clone();
+        test(fixture).await;
+        broker.shutdown().await;
+    });
+}
+
+/// Runs `test` with two brokers of one cluster, which reach each other over HTTP.
+pub(super) fn with_two_brokers(test: impl AsyncFnOnce(&Fixture, &Fixture)) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let store = MemoryStore::new();
+        ledger::initialize(&store, "instance").await.unwrap();
+        let bookie: Arc<MemoryBookie> = Arc::default();
+        let mut fixtures = Vec::new();
+        for _ in 0..2 {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let config = BrokerConfig {
+                broker_id: address.to_string(),
+                service_url: format!("pulsar://{address}"),
+                web_service_url: format!("http://{address}"),
+                ..BrokerConfig::default()
+            };
+            let fixture = Fixture::open(store.connect(), bookie.clone(), config, Settings::default()).await;
+            let listeners = vec![Listener { socket: listener, tls: None }];
+            tokio::spawn(crate::serve(listeners, Limits::default(), fixture.admin.clone(), std::future::pending()));
+            fixtures.push(fixture);
+        }
+        test(&fixtures[0], &fixtures[1]).await;
+        for fixture in fixtures {
+            fixture.admin.broker.shutdown().await;
+        }
+    });
+}
+
+impl Fixture {
+    async fn open(store: MemoryStore, bookie: Arc<MemoryBookie>, config: BrokerConfig, settings: Settings) -> Fixture {
+        let memory = Arc::new(store);
+        let store: Arc<dyn MetadataStore> = memory.clone();
+        let bookies: Vec<(BookieId, Arc<dyn BookieAccess>)> = vec![("bookie:3181".into(), bookie)];
+        let ledgers = Ledgers::new(store.clone(), bookies, LedgersConfig::default(), StdRng::seed_from_u64(1));
+        let context = Context {
+            metadata: store,
+            ledgers: Arc::new(ledgers),
+            digest: DigestType::Crc32c,
+            config: Arc::new(ManagedLedgerConfig::default()),
+            cache: Arc::new(CacheBudget::new(16 << 20)),
+        };
+        let broker =
+            Broker::start(BrokerConfig { shards: config.shards.or(Some(1)), ..config }, context).await.unwrap();
+        let settings = Settings { version: "4.0.1", ..settings };
+        Fixture { admin: Admin::new(broker, settings, Vec::new), store: memory }
+    }
+
+    /// Sends `METHOD path [body]` and returns the status and the body. A request body that begins with `@type ` is sent
+    /// with that content type.
+    pub(super) async fn request(&self, line: &str) -> (u16, String) {
+        let answer = self.response(line).await;
+        let status = answer.status().as_u16();
+        let body = to_bytes(answer.into_body(), 16 << 20).await.unwrap();
+        (status, String::from_utf8(body.to_vec()).unwrap())
+    }
+
+    /// Sends a request and returns the status and the `Location` header.
+    pub(super) async fn request_location(&self, line: &str) -> (u16, Option<String>) {
+        let answer = self.response(line).await;
+        let location = answer.headers().get(header::LOCATION).map(|there| there.to_str().unwrap().to_owned());
+        (answer.status().as_u16(), location)
+    }
+
+    /// Sends a request and returns the response without reading its body.
+    pub(super) async fn response(&self, line: &str) -> Response {
+        let mut parts = line.splitn(3, ' ');
+        let (method, path) = (parts.next().unwrap(), parts.next().unwrap());
+        let mut request = Request::builder().method(method).uri(path);
+        let body = parts.next().unwrap_or_default();
+        let body = match body.strip_prefix('@') {
+            Some(typed) => {
+                let (content_type, body) = typed.split_once(' ').unwrap();
+                request = request.header(header::CONTENT_TYPE, content_type);
+                body
+            }
+            None if body.is_empty() => body,
+            None => {
+                request = request.header(header::CONTENT_TYPE, "application/json");
+                body
+            }
+        };
+        let request = request.body(Body::from(body.to_owned())).unwrap();
+        service(self.admin.clone()).oneshot(request).await.unwrap()
+    }
+
+    /// Runs a table with one request per line: `METHOD path [body] => status [body]`.
+    ///
+    /// If no expected body is given, only the status is compared. A final `*` matches any remainder. An error reason is
+    /// written without its JSON, as in `404 reason: …`.
+    pub(super) async fn check(&self, table: &str) {
+        for line in table.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (request, expected) = line.split_once(" => ").unwrap_or_else(|| panic!("no `=>` in `{line}`"));
+            let (status, body) = self.request(request).await;
+            let body = match serde_json::from_str::<serde_json::Value>(&body) {
+                Ok(json) => match json.get("reason").and_then(serde_json::Value::as_str) {
+                    Some(reason) if status >= 400 => format!("reason: {reason}"),
+                    _ => body,
+                },
+                Err(_) => body,
+            };
+            let got = format!("{status} {body}");
+            let fine = match (expected.strip_suffix('*'), expected.contains(' ')) {
+                (Some(start), _) => got.starts_with(start),
+                (None, true) => got == expected,
+                (None, false) => status.to_string() == expected,
+            };
+            assert!(fine, "{request}\n    expected {expected}\n    got      {got}");
+        }
+    }
+}
+
+#[derive(Default)]
+struct MemoryBookie {
+    state: Mutex<Stored>,
+}
+
+#[derive(Default)]
+struct Stored {
+    entries: BTreeMap<(LedgerId, EntryId), Bytes>,
+    fenced: HashSet<LedgerId>,
+}
+
+#[async_trait]
+impl BookieAccess for MemoryBookie {
+    fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
+        let mut stored = self.state.lock();
+        let result = if stored.fenced.contains(&op.ledger) && !op.recovery {
+            Err(BookieError::Fenced { ledger: op.ledger })
+        } else {
+            let bytes = op.bytes.to_bytes();
+            stored.entries.insert((op.ledger, op.entry), bytes.clone());
+            Ok(bytes)
+        };
+        sink.added(vec![AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }]);
+    }
+
+    async fn read(&self, ledger: LedgerId, first: EntryId, last: EntryId, _: usize) -> Result<Vec<Bytes>, BookieError> {
+        let stored = self.state.lock();
+        let found = |entry| stored.entries.get(&(ledger, EntryId(entry))).cloned();
+        let entries: Vec<Bytes> = (first.0..=last.0).map_while(found).collect();
+        if entries.is_empty() { Err(BookieError::NoEntry { ledger, entry: first }) } else { Ok(entries) }
+    }
+
+    async fn fence(&self, ledger: LedgerId, _: MasterKey) -> Result<Fenced, BookieError> {
+        let mut stored = self.state.lock();
+        stored.fenced.insert(ledger);
+        let range = (ledger, EntryId(0))..=(ledger, EntryId(i64::MAX));
+        let last_entry = stored.entries.range(range).next_back().map(|(_, bytes)| bytes.clone());
+        let lac = |bytes: &Bytes| EntryHeader::decode(bytes).unwrap().last_add_confirmed;
+        Ok(Fenced { last_add_confirmed: last_entry.as_ref().map_or(EntryId::NONE, lac), last_entry })
+    }
+
+    async fn read_lac(&self, _: LedgerId) -> Result<EntryId, BookieError> {
+        Ok(EntryId::NONE)
+    }
+
+    async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
+        self.state.lock().entries.retain(|(of, _), _| *of != ledger);
+        Ok(())
+    }
+}

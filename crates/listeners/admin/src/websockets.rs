@@ -1,0 +1,193 @@
+//! The WebSocket routes and their authorization. The `websocket` crate implements the sessions.
+//!
+//! Sessions access their topics with the broker's own credentials. So this module authorizes every topic that a session
+//! may use, before the session starts and whenever permissions change.
+
+use std::future::pending;
+use std::time::{Duration, SystemTime};
+
+use authentication::Identity;
+use authorization::{Caller, Permission, TopicOperation};
+use axum::extract::ws::WebSocketUpgrade;
+use axum::extract::{FromRequestParts, Query, State};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use broker::api::{AuthorizationError, Broker, Resource, TopicName};
+use tokio::sync::watch;
+use websocket::{AuthorizedSession, Parameters, Refused, WebSockets};
+
+use crate::Admin;
+use crate::path::PathParams;
+use crate::permission_checks::{Routes, get};
+use crate::reply::{self, Answer, Refusal};
+
+const PRODUCE: Permission = Permission::Topic(TopicOperation::Produce);
+const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
+
+/// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) fn routes() -> Routes {
+    Routes::new()
+        .route("/v2/producer/{domain}/{tenant}/{namespace}/{topic}", get(PRODUCE, produce))
+        .route("/v2/reader/{domain}/{tenant}/{namespace}/{topic}", get(CONSUME, read))
+        .route("/v2/consumer/{domain}/{tenant}/{namespace}/{topic}/{subscription}", get(CONSUME, consume))
+        // The topics are in the query string, so the handler authorizes them.
+        .route("/v3/consumer/{subscription}", get(Permission::Open, consume_several))
+}
+
+/// Routes below `/admin/v2/proxy-stats`. They report the sessions on this broker, regardless of which broker owns their
+/// topics.
+pub(crate) fn stats_routes() -> Routes {
+    Routes::new()
+        .route("/metrics", get(Permission::SuperUser, metrics))
+        .route("/stats", get(Permission::SuperUser, stats))
+        .route(
+            "/{domain}/{tenant}/{namespace}/{topic}/stats",
+            get(Permission::Topic(TopicOperation::Lookup), stats_of_topic),
+        )
+}
+
+async fn metrics(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.websockets.as_ref().map(WebSockets::metrics).unwrap_or_default())
+}
+
+async fn stats(State(admin): State<Admin>) -> Answer {
+    reply::json(admin.websockets.as_ref().map(WebSockets::stats).unwrap_or_default())
+}
+
+async fn stats_of_topic(State(admin): State<Admin>, path_params: PathParams) -> Answer {
+    let topic = path_params.topic()?;
+    let sessions = admin.websockets.and_then(|sockets| sockets.stats().remove(topic.as_str()));
+    reply::json(sessions.ok_or_else(|| Refusal::not_found("the topic has no WebSocket on this broker"))?)
+}
+
+async fn produce(request: SessionRequest) -> Result<Response, Refused> {
+    let topic = request.topic()?;
+    let needs = vec![RequiredPermission { permission: PRODUCE, topic: topic.clone(), subscription: None }];
+    request.authorize(needs).await?.produce(topic.as_str()).await
+}
+
+async fn read(request: SessionRequest) -> Result<Response, Refused> {
+    let topic = request.topic()?;
+    let needs = vec![RequiredPermission { permission: CONSUME, topic: topic.clone(), subscription: None }];
+    request.authorize(needs).await?.read(topic.as_str()).await
+}
+
+async fn consume(request: SessionRequest) -> Result<Response, Refused> {
+    let topics = vec![request.topic()?.to_string()];
+    subscribe(request, topics).await
+}
+
+async fn consume_several(request: SessionRequest) -> Result<Response, Refused> {
+    let topics = request.parameters.topics();
+    subscribe(request, topics).await
+}
+
+async fn subscribe(request: SessionRequest, topics: Vec<String>) -> Result<Response, Refused> {
+    let subscription = request.path_params.subscription().unwrap_or_default();
+    let need = |permission, topic: &str, subscription| {
+        Ok(RequiredPermission {
+            permission,
+            topic: TopicName::parse(topic).map_err(|error| Refused::parameter(&error))?,
+            subscription,
+        })
+    };
+    let dead_letters = websocket::dead_letter_topic(&topics, &subscription, &request.parameters)?;
+    let consumed = topics.iter().map(|topic| need(CONSUME, topic, Some(subscription.clone())));
+    let needs =
+        consumed.chain(dead_letters.map(|topic| need(PRODUCE, &topic, None))).collect::<Result<_, Refused>>()?;
+    request.authorize(needs).await?.consume(topics, &subscription).await
+}
+
+/// A request to open a WebSocket session, before authorization.
+struct SessionRequest {
+    admin: Admin,
+    caller: Caller,
+    /// When the caller's credentials expire.
+    expires: Option<SystemTime>,
+    path_params: PathParams,
+    parameters: Parameters,
+    upgrade: WebSocketUpgrade,
+}
+
+struct RequiredPermission {
+    permission: Permission,
+    topic: TopicName,
+    subscription: Option<String>,
+}
+
+impl FromRequestParts<Admin> for SessionRequest {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Response> {
+        let Query(query) = Query::try_from_uri(&parts.uri).map_err(IntoResponse::into_response)?;
+        Ok(Self {
+            admin: admin.clone(),
+            caller: parts.extensions.get::<Caller>().cloned().unwrap_or_default(),
+            expires: parts.extensions.get::<Identity>().and_then(|identity| identity.expires),
+            path_params: PathParams::read(parts, admin).await.map_err(|_| Refused::topic_name().into_response())?,
+            parameters: Parameters::new(query),
+            upgrade: WebSocketUpgrade::from_request_parts(parts, admin).await.map_err(IntoResponse::into_response)?,
+        })
+    }
+}
+
+impl SessionRequest {
+    fn topic(&self) -> Result<TopicName, Refused> {
+        self.path_params.topic().map_err(|_| Refused::topic_name())
+    }
+
+    async fn authorize(self, needs: Vec<RequiredPermission>) -> Result<AuthorizedSession, Refused> {
+        let Self { admin, caller, expires, parameters, upgrade, .. } = self;
+        let (sockets, broker) = (admin.websockets.clone().ok_or_else(Refused::disabled)?, admin.broker.clone());
+        // Subscribe to changes before the check, so that no change is missed.
+        let changes = broker.watch_permission_changes();
+        check(&broker, &caller, &needs).await.map_err(|why| match why {
+            AuthorizationError::Denied(_) => Refused::not_authorized(),
+            AuthorizationError::Undecided(error) => Refused::undecided(&error),
+        })?;
+        let from = caller.address();
+        let termination = Box::pin(async move {
+            // Either event ends the session.
+            tokio::select! {
+                () = wait_for_revocation(&broker, &caller, &needs, changes) => "Not authorized",
+                () = wait_until(expires) => "Credentials have expired",
+            }
+        });
+        Ok(AuthorizedSession { sockets, parameters, upgrade, termination, from })
+    }
+}
+
+async fn check(broker: &Broker, caller: &Caller, needs: &[RequiredPermission]) -> Result<(), AuthorizationError> {
+    for RequiredPermission { permission, topic, subscription } in needs {
+        let object = subscription.as_ref().map_or(Resource::Topic(topic), |name| Resource::Subscription(topic, name));
+        broker.authorize(caller, *permission, object).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_revocation(
+    broker: &Broker,
+    caller: &Caller,
+    needs: &[RequiredPermission],
+    mut changes: watch::Receiver<()>,
+) {
+    while broker.is_authorization_enabled() && changes.changed().await.is_ok() {
+        tokio::time::sleep(RECHECK_DELAY).await;
+        match check(broker, caller, needs).await {
+            Ok(()) => {}
+            Err(AuthorizationError::Undecided(_)) => changes.mark_changed(),
+            Err(AuthorizationError::Denied(_)) => return,
+        }
+    }
+    pending().await
+}
+
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
+async fn wait_until(end: Option<SystemTime>) {
+    match end {
+        Some(end) => tokio::time::sleep(end.duration_since(SystemTime::now()).unwrap_or_default()).await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,44 @@
+//! Runs work that iterates over all topics of a namespace on the blocking pool, so that it does not delay the threads
+//! that serve messages.
+
+use std::sync::Arc;
+
+use broker::api::BrokerError;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+
+/// Maximum number of jobs that run at the same time, each on its own thread.
+const MAX_CONCURRENT_JOBS: usize = 8;
+
+pub(super) struct BackgroundPool {
+    permits: Arc<Semaphore>,
+}
+
+impl BackgroundPool {
+    pub(super) fn new() -> BackgroundPool {
+        BackgroundPool { permits: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)) }
+    }
+
+    /// Runs `work` on a blocking thread while the caller's thread keeps driving its sockets and timers. Dropping the
+    /// returned future cancels the work.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, BrokerError>> + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let permit = self.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let (runtime, (mut reply, answer)) = (Handle::current(), oneshot::channel());
+        // The task is detached. It ends when the work completes or the caller stops waiting.
+        drop(tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            runtime.block_on(async {
+                // Check for cancellation first, because the runtime may be shutting down.
+                tokio::select! {
+                    biased;
+                    () = reply.closed() => {}
+                    result = work => drop(reply.send(result)),
+                }
+            });
+        }));
+        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+}

@@ -1,0 +1,139 @@
+//! Holds back the publishes of producers that are throttled by a publish rate limit, while the rest of the connection
+//! keeps working.
+//!
+//! Only a small amount is held, because it may wait for a long time. Beyond that amount the connection stops reading.
+//! Pulsar stops reading a connection as soon as one of its producers is throttled.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use broker::api::{Publish, since_start, unpinned};
+use rate_limit::{Limit, ThrottledQueues};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::Shared;
+use super::connection::Connection;
+use super::resources::{PUBLISH_OVERHEAD, ProducerSlot};
+
+/// Limits on the number and the total size of the publishes held per connection.
+const MAX_HELD: usize = 1000;
+const MAX_HELD_BYTES: usize = 256 * 1024;
+
+pub(super) struct PublishPause {
+    queues: ThrottledQueues<Publish>,
+    /// Timer for the earliest time at which a held publish may proceed, and the time that it is set to.
+    timer: Option<(Duration, Pin<Box<Sleep>>)>,
+}
+
+impl PublishPause {
+    /// `shard` is the shard whose thread serves the connection.
+    pub(super) fn new(shard: usize) -> Self {
+        Self { queues: ThrottledQueues::new(shard), timer: None }
+    }
+
+    /// Whether the limit on held publishes has been reached.
+    pub(super) fn is_full(&self, shared: &Shared) -> bool {
+        self.queues.held() > 0
+            && (self.queues.held() >= MAX_HELD
+                || self.queues.held_bytes() >= MAX_HELD_BYTES.min(shared.read_buffer_share()))
+    }
+
+    /// Whether publishes of this producer are held. Its later publishes must not overtake them.
+    pub(super) fn holds(&self, producer_id: u64) -> bool {
+        self.queues.holds(producer_id)
+    }
+
+    /// Returns the publish if the rate limits let it proceed now. Otherwise holds it and returns `None`.
+    pub(super) fn offer(&mut self, producer_id: u64, publish: Publish) -> Option<Publish> {
+        if self.queues.is_empty() {
+            return Some(publish);
+        }
+        let (messages, bytes) = (u64::from(publish.messages), publish.payload.len());
+        if self.queues.try_charge(since_start(), producer_id, messages, bytes) {
+            return Some(publish);
+        }
+        let publish = Publish { payload: unpinned(publish.payload), ..publish };
+        self.queues.hold(producer_id, publish, messages, bytes);
+        None
+    }
+
+    /// Whether any producer of the connection is currently throttled.
+    pub(super) fn is_any_throttled(&self) -> bool {
+        !self.queues.is_empty() && self.queues.throttled_until(since_start()).is_some()
+    }
+
+    /// Ready when a held publish may proceed. If a large frame is deferred, it is also ready when no producer is
+    /// throttled any more.
+    pub(super) fn poll_resume(&mut self, large_frame_waits: bool, cx: &mut Context<'_>) -> Poll<()> {
+        if self.queues.is_empty() {
+            return Poll::Pending;
+        }
+        let now = since_start();
+        let throttled_until = self.queues.throttled_until(now).filter(|_| large_frame_waits);
+        let Some(due) = self.queues.due().into_iter().chain(throttled_until).min() else { return Poll::Pending };
+        if self.timer.as_ref().is_none_or(|(set_to, _)| *set_to != due) {
+            let wait = due.saturating_sub(now);
+            match &mut self.timer {
+                Some((set_to, alarm)) => {
+                    *set_to = due;
+                    alarm.as_mut().reset(Instant::now() + wait);
+                }
+                None => self.timer = Some((due, Box::pin(sleep(wait)))),
+            }
+        }
+        let Some((_, alarm)) = &mut self.timer else { return Poll::Pending };
+        ready!(alarm.as_mut().poll(cx));
+        self.timer = None;
+        Poll::Ready(())
+    }
+}
+
+impl Connection {
+    /// Applies the rate limits that the broker has set or changed for a producer.
+    pub(super) fn set_limits(&mut self, producer_id: u64, limits: Arc<[Arc<Limit>]>) {
+        // A producer that the client has closed needs no limits.
+        if let Some(ProducerSlot::Opening { .. } | ProducerSlot::Open(_)) = self.producers.slots.get(&producer_id) {
+            self.publish_pause.queues.set_limits(producer_id, limits);
+        }
+    }
+
+    /// Forwards a publish to its topic.
+    fn forward_publish(&mut self, producer_id: u64, publish: Publish) {
+        match self.producers.slots.get_mut(&producer_id) {
+            Some(ProducerSlot::Open(open)) => {
+                open.send(publish);
+                self.producers.non_persistent += usize::from(open.created.is_non_persistent);
+                self.published();
+            }
+            // Only an open producer can send. The code that closes a producer handles its held publishes.
+            _ => self.release_memory(PUBLISH_OVERHEAD + publish.payload.len()),
+        }
+    }
+
+    /// Forwards the held publishes that the rate limits now allow.
+    pub(super) fn forward_due_publishes(&mut self) {
+        if self.publish_pause.queues.is_empty() {
+            return;
+        }
+        let now = since_start();
+        while let Some((producer_id, publish)) = self.publish_pause.queues.next(now) {
+            self.forward_publish(producer_id, publish);
+        }
+    }
+
+    /// Forwards all held publishes of a producer that is closing. They still count against the rate limits, so other
+    /// producers wait longer.
+    pub(super) fn forward_all_publishes(&mut self, producer_id: u64) {
+        for publish in self.publish_pause.queues.drain_sender(since_start(), producer_id) {
+            self.forward_publish(producer_id, publish);
+        }
+    }
+
+    /// Discards the held publishes of a producer that the broker has closed. Its client resends them.
+    pub(super) fn discard_held_publishes(&mut self, producer_id: u64) {
+        let (count, bytes) = self.publish_pause.queues.discard_sender(producer_id);
+        self.release_memory(count * PUBLISH_OVERHEAD + bytes);
+    }
+}

@@ -1,0 +1,282 @@
+//! Handlers for topic discovery: lookup, partition metadata, topic lists and topic list watchers.
+
+use std::sync::Arc;
+
+use authorization::Permission;
+use broker::api::{BrokerError, BrokerErrorKind, Lookup, Resource, TopicPattern, TopicsMode};
+use pulsar_proto::proto::{self, ServerError};
+use pulsar_proto::{NamespaceName, TopicName};
+use tokio::sync::oneshot;
+
+use super::super::close_reason::CloseReason;
+use super::super::connection::Connection;
+use super::super::permission_checks::{AccessRequest, PARTITION_METADATA, ResourceId, check};
+use super::super::replies;
+use super::super::resources::{RequestOutcome, WatcherEvent};
+use super::unix_ms;
+
+impl Connection {
+    pub(super) fn lookup(&mut self, request: proto::CommandLookupTopic, permission: Permission) {
+        let request_id = request.request_id;
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => {
+                return self.answer(replies::lookup_failed(
+                    request_id,
+                    ServerError::InvalidTopicName,
+                    invalid_topic(&error),
+                ));
+            }
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            let error = ServerError::TooManyRequests;
+            return self.answer(replies::lookup_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
+        };
+        let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
+        let caller = self.caller.clone();
+        self.start(async move {
+            let mut result = match check(&broker, &caller, permission, Resource::Topic(&topic), "Lookup").await {
+                Ok(()) => broker.lookup(&topic).await,
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            if let Some(listener) = request.advertised_listener_name.filter(|name| !name.trim().is_empty()) {
+                let missing = || format!("the broker do not have {listener} listener");
+                let through = |found: Lookup| {
+                    // If the broker has no named listeners, only the HTTP lookup returns its single address for any
+                    // listener name.
+                    let found = Some(found).filter(|found| found.listeners.is_some());
+                    let found = found.and_then(|found| found.for_listener(&listener));
+                    found.ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
+                };
+                result = result.and_then(through);
+            }
+            RequestOutcome::Answer(replies::lookup(request_id, standalone, result))
+        });
+    }
+
+    pub(super) fn partition_metadata(
+        &mut self,
+        request: proto::CommandPartitionedTopicMetadata,
+        permission: Permission,
+    ) {
+        let request_id = request.request_id;
+        let topic = match TopicName::parse(&request.topic) {
+            Ok(topic) => topic,
+            Err(error) => {
+                return self.answer(replies::partitions_failed(
+                    request_id,
+                    ServerError::InvalidTopicName,
+                    invalid_topic(&error),
+                ));
+            }
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            let error = ServerError::TooManyRequests;
+            return self.answer(replies::partitions_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
+        };
+        let (broker, auto_create) = (self.shared.broker.clone(), request.metadata_auto_creation_enabled());
+        let caller = self.caller.clone();
+        self.start(async move {
+            let asked = check(&broker, &caller, permission, Resource::Topic(&topic), PARTITION_METADATA);
+            let result = match asked.await {
+                Ok(()) => broker.partitions(&topic, auto_create).await,
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            RequestOutcome::Answer(replies::partitions(request_id, result))
+        });
+    }
+
+    pub(super) fn topics_of_namespace(
+        &mut self,
+        request: proto::CommandGetTopicsOfNamespace,
+        permission: Permission,
+    ) -> Result<(), CloseReason> {
+        use proto::command_get_topics_of_namespace::Mode;
+        let request_id = request.request_id;
+        let mode = match request.mode() {
+            Mode::Persistent => TopicsMode::Persistent,
+            Mode::NonPersistent => TopicsMode::NonPersistent,
+            Mode::All => TopicsMode::All,
+        };
+        let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
+            return Err(CloseReason::BadNamespace(request.namespace));
+        };
+        let Ok(permit) = Arc::clone(&self.shared.lookups).try_acquire_owned() else {
+            self.answer(replies::error(request_id, ServerError::TooManyRequests, TOO_MANY_LOOKUPS));
+            return Ok(());
+        };
+        self.shared.topic_list_history.record_list(
+            &self.list_requester(),
+            &namespace,
+            request.topics_hash.is_none(),
+            unix_ms(),
+        );
+        // If the pattern is too long for the broker, the list is returned unfiltered and the client applies the
+        // pattern.
+        let pattern =
+            request.topics_pattern.filter(|pattern| !pattern.is_empty() && self.may_evaluate(pattern).is_ok());
+        let pattern = match pattern.as_deref().map(TopicPattern::parse).transpose() {
+            Ok(pattern) => pattern,
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::UnknownError, error.message));
+                return Ok(());
+            }
+        };
+        let (shared, caller, is_filtered) = (self.shared.clone(), self.caller.clone(), pattern.is_some());
+        self.start(async move {
+            let broker = shared.broker.clone();
+            let asked = check(&broker, &caller, permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace");
+            let result = match asked.await {
+                Ok(()) => {
+                    shared
+                        .background_pool
+                        .run(async move { broker.matching_topics(&namespace, mode, pattern.as_ref()).await })
+                        .await
+                }
+                Err(refused) => Err(refused),
+            };
+            drop(permit);
+            let known_hash = request.topics_hash.as_deref();
+            RequestOutcome::Answer(replies::topics(request_id, known_hash, is_filtered, result))
+        });
+        Ok(())
+    }
+
+    /// Checks whether the broker may evaluate a pattern. The error says why not.
+    fn may_evaluate(&self, pattern: &str) -> Result<(), String> {
+        match self.shared.broker.config().max_topics_pattern_chars {
+            None => Err("Evaluating subscription patterns is disabled.".to_owned()),
+            Some(max) if pattern.chars().count() > max => Err(format!("Pattern longer than maximum: {max}")),
+            Some(_) => Ok(()),
+        }
+    }
+
+    pub(super) fn watch_topic_list(&mut self, request: proto::CommandWatchTopicList) -> Result<(), CloseReason> {
+        let proto::CommandWatchTopicList { request_id, watcher_id, .. } = request;
+        let Ok(namespace) = NamespaceName::parse(&request.namespace) else {
+            return Err(CloseReason::BadNamespace(request.namespace));
+        };
+        let refusal = match self.may_evaluate(&request.topics_pattern) {
+            Err(reason) => Some((ServerError::NotAllowedError, reason)),
+            Ok(()) if self.watchers.contains_key(&watcher_id) => {
+                Some((ServerError::ServiceNotReady, "Watcher id is already present on the connection".to_owned()))
+            }
+            Ok(()) if self.watchers.len() >= MAX_WATCHERS => Some((
+                ServerError::TooManyRequests,
+                format!("the connection already has the maximum of {MAX_WATCHERS} watchers"),
+            )),
+            Ok(()) => None,
+        };
+        if let Some((error, reason)) = refusal {
+            let message = format!("Unable to create topic list watcher: {reason}");
+            self.answer(replies::error(request_id, error, message));
+            return Ok(());
+        }
+        let pattern = match TopicPattern::parse(&request.topics_pattern) {
+            Ok(pattern) => pattern,
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::UnknownError, error.message));
+                return Ok(());
+            }
+        };
+        self.shared.topic_list_history.record_list(
+            &self.list_requester(),
+            &namespace,
+            request.topics_hash.is_none(),
+            unix_ms(),
+        );
+        let (wanted, given_up) = oneshot::channel();
+        let access = AccessRequest::Watch { namespace: namespace.clone() };
+        self.record_access(ResourceId::Watcher(watcher_id), request_id, &access);
+        self.watchers.insert(watcher_id, wanted);
+        let (shared, caller) = (self.shared.clone(), self.caller.clone());
+        self.start_watching(given_up, async move {
+            let broker = shared.broker.clone();
+            let result = match access.authorize(&broker, &caller).await {
+                Ok(()) => {
+                    shared.background_pool.run(async move { broker.watch_topics(&namespace, pattern).await }).await
+                }
+                Err(refused) => Err(refused),
+            };
+            WatcherEvent::Listed { watcher_id, request_id, known_hash: request.topics_hash, result }
+        });
+        Ok(())
+    }
+
+    /// Runs one step of a topic list watcher, unless the watcher is closed first.
+    fn start_watching(
+        &mut self,
+        mut given_up: oneshot::Receiver<()>,
+        step: impl Future<Output = WatcherEvent> + Send + 'static,
+    ) {
+        self.start(async move {
+            // Closing takes priority: a closed watcher sends nothing more, and dropping the step loses nothing else.
+            tokio::select! {
+                biased;
+                _ = &mut given_up => RequestOutcome::Nothing,
+                watched = step => RequestOutcome::Watched(Box::new(watched), given_up),
+            }
+        });
+    }
+
+    /// Handles the event from a watcher's step and starts the next step.
+    pub(in super::super) fn on_watcher_event(&mut self, watched: WatcherEvent, given_up: oneshot::Receiver<()>) {
+        let (watcher_id, watcher) = match watched {
+            WatcherEvent::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
+                let topics = watcher.topics().map(str::to_owned).collect();
+                self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
+                (watcher_id, watcher)
+            }
+            WatcherEvent::Listed { watcher_id, request_id, result: Err(error), .. } => {
+                self.watchers.remove(&watcher_id);
+                return self.answer(replies::refused(request_id, error));
+            }
+            WatcherEvent::Changed { watcher_id, watcher, change } => {
+                self.shared.topic_list_history.record_list(
+                    &self.list_requester(),
+                    watcher.namespace(),
+                    false,
+                    unix_ms(),
+                );
+                self.answer(replies::topics_changed(watcher_id, change, &watcher.topics().collect::<Vec<_>>()));
+                (watcher_id, watcher)
+            }
+            WatcherEvent::Stopping => return,
+        };
+        self.start_watching(given_up, async move {
+            let mut watcher = watcher;
+            match watcher.changed().await {
+                Some(change) => WatcherEvent::Changed { watcher_id, watcher, change },
+                None => WatcherEvent::Stopping,
+            }
+        });
+    }
+
+    pub(super) fn close_topic_watcher(&mut self, close: proto::CommandWatchTopicListClose) {
+        // Dropping the sender stops the watcher.
+        self.watchers.remove(&close.watcher_id);
+        self.answer(replies::success(close.request_id));
+    }
+
+    /// Parses a topic name. If the name is invalid, sends ERROR and returns `None`.
+    pub(super) fn topic(&mut self, request_id: u64, name: &str) -> Option<TopicName> {
+        match TopicName::parse(name) {
+            Ok(topic) => Some(topic),
+            Err(error) => {
+                self.answer(replies::error(request_id, ServerError::InvalidTopicName, invalid_topic(&error)));
+                None
+            }
+        }
+    }
+}
+
+/// Maximum number of topic list watchers per connection. Each one holds the names of its topics in memory.
+const MAX_WATCHERS: usize = 1000;
+
+const TOO_MANY_LOOKUPS: &str = "Failed due to too many pending lookup requests";
+
+fn invalid_topic(error: &impl std::fmt::Display) -> String {
+    format!("Invalid topic name: {error}")
+}

@@ -1,0 +1,171 @@
+//! Decides which shard thread serves a connection.
+//!
+//! New connections are assigned to the shard threads round-robin, and that thread is the connection's *home*. Each hop
+//! between a connection's thread and its topic's thread wakes one of them, which at moderate rates costs more than
+//! handling the message. So an active connection whose topics all belong to one shard moves to that shard's thread
+//! while the thread has spare capacity. It returns home when the thread is busy, so that one topic can still use
+//! several cores.
+
+use std::time::Duration;
+
+use broker::api::since_start;
+
+use super::connection::Connection;
+use super::resources::{ConsumerSlot, ProducerSlot};
+
+/// Number of loop iterations between two checks of whether a connection should move.
+const CHECK_EVERY_ITERATIONS: u32 = 128;
+
+/// A connection with more producers and consumers than this stays on its home thread.
+const MAX_PRODUCERS_AND_CONSUMERS: usize = 64;
+
+/// Minimum interval over which the load of a thread is measured.
+const WINDOW: Duration = Duration::from_millis(50);
+
+/// Load thresholds, as fractions of a thread's time. They are far enough apart for an incoming connection that doubles
+/// the load.
+const ACCEPT_BELOW_LOAD: f64 = 0.35;
+const RETURN_HOME_ABOVE_LOAD: f64 = 0.8;
+
+/// CPU load of one shard thread, averaged over at least [`WINDOW`].
+#[derive(Default)]
+pub(super) struct ShardLoad {
+    since: Duration,
+    busy_before: Duration,
+    utilization: f64,
+    /// Whether a connection has moved in whose work `utilization` does not include yet.
+    has_unmeasured_connection: bool,
+}
+
+impl ShardLoad {
+    /// Updates the load if a full window has passed. `busy` is the thread's total busy time since it started.
+    fn measure(&mut self, now: Duration, busy: Duration) {
+        let passed = now.saturating_sub(self.since);
+        if passed >= WINDOW {
+            let utilization = busy.saturating_sub(self.busy_before).div_duration_f64(passed);
+            *self = ShardLoad { since: now, busy_before: busy, utilization, has_unmeasured_connection: false };
+        }
+    }
+
+    fn try_accept_connection(&mut self) -> bool {
+        self.utilization < ACCEPT_BELOW_LOAD && !std::mem::replace(&mut self.has_unmeasured_connection, true)
+    }
+}
+
+/// The home shard and the current shard of one connection.
+pub(super) struct ShardAffinity {
+    home: usize,
+    shard: usize,
+    iterations: u32,
+    /// Limits a connection to leaving home once per keepalive interval. Each move restarts that interval.
+    has_left_home: bool,
+}
+
+impl ShardAffinity {
+    pub(super) fn new(home: usize) -> Self {
+        Self { home, shard: home, iterations: 0, has_left_home: false }
+    }
+
+    /// The shard whose thread currently serves the connection.
+    pub(super) fn shard(&self) -> usize {
+        self.shard
+    }
+
+    /// Allows the connection to leave home again. Call it once per keepalive interval.
+    pub(super) fn tick(&mut self) {
+        self.has_left_home = false;
+    }
+
+    /// Returns the shard that the connection moves to, or `None` if it stays. `topics` is the shard that owns all of
+    /// the connection's topics, if there is one, with its load.
+    fn choose(&mut self, topics: Option<(usize, &mut ShardLoad)>) -> Option<usize> {
+        let is_away = self.shard != self.home;
+        self.shard = match topics {
+            Some((shard, load)) if is_away && shard == self.shard && load.utilization <= RETURN_HOME_ABOVE_LOAD => {
+                return None;
+            }
+            _ if is_away => self.home,
+            Some((shard, load)) if shard != self.home && !self.has_left_home => {
+                load.try_accept_connection().then_some(shard)?
+            }
+            Some(_) | None => return None,
+        };
+        self.has_left_home = true;
+        Some(self.shard)
+    }
+}
+
+impl Connection {
+    /// Returns the shard to whose thread the connection should move, if any. Call it once per loop iteration.
+    pub(super) fn better_thread(&mut self) -> Option<usize> {
+        self.affinity.iterations = (self.affinity.iterations + 1) % CHECK_EVERY_ITERATIONS;
+        if self.affinity.iterations > 0 || !self.has_producers_or_consumers() {
+            return None;
+        }
+        let Some(shard) = self.shard_of_topics() else { return self.affinity.choose(None) };
+        let mut load = self.shared.loads[shard].try_lock()?;
+        load.measure(since_start(), self.shared.broker.busy_time(shard));
+        self.affinity.choose(Some((shard, &mut load)))
+    }
+
+    fn shard_of_topics(&self) -> Option<usize> {
+        if self.producers.slots.len() + self.consumers.slots.len() > MAX_PRODUCERS_AND_CONSUMERS {
+            return None;
+        }
+        let producers = self.producers.slots.values().filter_map(|slot| match slot {
+            ProducerSlot::Open(open) => Some(&open.handle.mailbox),
+            ProducerSlot::Opening { .. } | ProducerSlot::Closing(_) => None,
+        });
+        let consumers = self.consumers.slots.values().filter_map(|slot| match slot {
+            ConsumerSlot::Open(handle) => Some(&handle.mailbox),
+            ConsumerSlot::Opening(_) => None,
+        });
+        let mut shards = producers.chain(consumers).filter_map(|mailbox| self.shared.broker.shard_with(mailbox));
+        shards.next().filter(|first| shards.all(|other| other == *first))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a connection whose home is shard 0 through a series of checks. `1:30` means that its topics are on shard 1,
+    /// which is 30% busy, `*` that they are on several shards, and `t` that a keepalive interval ends. `expected` lists
+    /// the shards that it moves to.
+    #[track_caller]
+    fn check(steps: &str, expected: &[usize]) {
+        let (mut affinity, mut moves) = (ShardAffinity::new(0), Vec::new());
+        for step in steps.split(' ') {
+            match step.split_once(':') {
+                Some((shard, percent)) => {
+                    let mut load = ShardLoad::default();
+                    load.measure(Duration::from_secs(100), Duration::from_secs(percent.parse().unwrap()));
+                    moves.extend(affinity.choose(Some((shard.parse().unwrap(), &mut load))));
+                }
+                None if step == "t" => affinity.tick(),
+                None => moves.extend(affinity.choose(None)),
+            }
+        }
+        assert_eq!(moves, expected, "{steps}");
+    }
+
+    #[test]
+    fn a_connection_moves_to_its_topics_while_their_thread_has_capacity() {
+        check("* 0:10 0:100 1:40", &[]);
+        check("1:30 1:75 t 1:5", &[1]);
+        check("1:30 1:85 1:5", &[1, 0]);
+        check("1:30 1:85 t 1:5", &[1, 0, 1]);
+        check("1:30 *", &[1, 0]);
+        check("1:30 2:5 t 2:5", &[1, 0, 2]);
+    }
+
+    #[test]
+    fn a_thread_accepts_one_connection_per_window() {
+        let mut load = ShardLoad::default();
+        let taken = [2, 3, 4].map(|halves| {
+            load.measure(WINDOW * halves / 2, Duration::ZERO);
+            load.try_accept_connection()
+        });
+        assert_eq!(taken, [true, false, true]);
+    }
+}

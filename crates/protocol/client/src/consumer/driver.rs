@@ -1,0 +1,404 @@
+//! The driver of one partition's consumer. It holds the state machine's lock and the connection, reads the clock, and
+//! runs the task that resubscribes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use pulsar_proto::proto::command_ack::AckType;
+use pulsar_proto::proto::command_subscribe;
+use pulsar_proto::proto::{
+    CommandAck, CommandCloseConsumer, CommandFlow, CommandGetLastMessageId, CommandRedeliverUnacknowledgedMessages,
+    CommandSubscribe, CommandUnsubscribe,
+};
+use pulsar_proto::{Command, MessageId as Id};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use super::acks::AckCommand;
+use super::state_machine::{ConsumerStateMachine, Effect, PartitionConfig, Start};
+use super::{Acknowledged, InitialPosition, SubscriptionType};
+use crate::backoff::ReconnectSchedule;
+use crate::client::{Client, random};
+use crate::connection::{Connection, Route, ToConsumer};
+use crate::error::{AckError, OpenError, ReceiveError, RequestError};
+use crate::message::{Message, MessageId};
+use crate::time::{earliest, now, wait_until};
+
+/// The parameters of a SUBSCRIBE command other than the topic.
+#[derive(Debug, Clone)]
+pub(super) struct SubscribeParams {
+    pub(super) subscription: String,
+    pub(super) subscription_type: SubscriptionType,
+    pub(super) initial_position: InitialPosition,
+    pub(super) consumer_name: String,
+    pub(super) priority: i32,
+    pub(super) read_compacted: bool,
+}
+
+/// A consumer of one topic or partition.
+pub(super) struct PartitionConsumer {
+    topic: Arc<str>,
+    consumer_id: u64,
+    subscribing: SubscribeParams,
+    state: Mutex<State>,
+    /// Notified when a message arrives. It is shared by all partitions of the consumer.
+    arrived: Arc<Notify>,
+    /// Wakes the background task that runs timers and resubscribes.
+    wake_task: Notify,
+    /// Whether the server has reported that the topic is terminated and has no more messages.
+    ended: AtomicBool,
+}
+
+struct State {
+    machine: ConsumerStateMachine,
+    /// The connection of the current epoch.
+    connection: Option<Connection>,
+    effects: Vec<Effect>,
+    wake_at: Option<Instant>,
+    /// The latest epoch whose connection was lost.
+    lost_epoch: Option<u64>,
+}
+
+/// Routes the events of one connection to the consumer, tagged with that connection's epoch.
+struct EpochRoute {
+    part: Arc<PartitionConsumer>,
+    epoch: u64,
+}
+
+impl Route<ToConsumer> for EpochRoute {
+    fn on_event(&self, event: ToConsumer) {
+        let epoch = self.epoch;
+        self.part.update(|state| match event {
+            ToConsumer::Message(message, block) => state.machine.message(epoch, message, block, &mut state.effects),
+            ToConsumer::EndOfTopic => self.part.ended.store(true, Ordering::Relaxed),
+            ToConsumer::Gone => {
+                state.lost_epoch = Some(epoch);
+                state.machine.disconnected(epoch, &mut state.effects);
+            }
+        });
+    }
+}
+
+impl PartitionConsumer {
+    /// Subscribes and starts the background task, which ends when the consumer is closed.
+    pub(super) async fn open(
+        client: &Client,
+        rules: PartitionConfig,
+        start: Option<Start>,
+        subscribing: SubscribeParams,
+        arrived: Arc<Notify>,
+    ) -> Result<Arc<Self>, OpenError> {
+        let part = Arc::new(PartitionConsumer {
+            topic: rules.topic.clone(),
+            consumer_id: client.new_id(),
+            subscribing,
+            state: Mutex::new(State {
+                machine: ConsumerStateMachine::new(rules, start),
+                connection: None,
+                effects: Vec::new(),
+                wake_at: None,
+                lost_epoch: None,
+            }),
+            arrived,
+            wake_task: Notify::new(),
+            ended: AtomicBool::new(false),
+        });
+        let epoch = AtomicU64::new(0);
+        let attempt = || part.connect(client, epoch.fetch_add(1, Ordering::Relaxed));
+        client.retry("subscribe to", &part.topic, attempt).await?;
+        tokio::spawn(part.clone().run(client.clone(), epoch.into_inner()));
+        Ok(part)
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    pub(super) async fn last_message_id(&self) -> Result<Id, RequestError> {
+        let Some(connection) = self.state.lock().connection.clone() else {
+            return Err(RequestError::Lost { address: self.topic.to_string() });
+        };
+        let ask = |request_id| CommandGetLastMessageId { consumer_id: self.consumer_id, request_id };
+        match connection.request(ask).await? {
+            Command::GetLastMessageIdResponse(answer) => Ok(Id::from(&answer.last_message_id)),
+            _ => Err(connection.unexpected()),
+        }
+    }
+
+    pub(super) fn next(&self) -> Option<Result<Message, ReceiveError>> {
+        self.update(|state| state.machine.next(&mut state.effects))
+    }
+
+    pub(super) fn acknowledge(&self, id: MessageId) -> Result<(), AckError> {
+        self.update(|state| {
+            let open = !state.machine.is_closed();
+            state.machine.acknowledge(id, || now().instant, &mut state.effects);
+            if open { Ok(()) } else { Err(AckError::Closed) }
+        })
+    }
+
+    pub(super) fn acknowledge_cumulative(&self, id: MessageId) -> Result<(), AckError> {
+        self.update(|state| {
+            let open = !state.machine.is_closed();
+            state.machine.acknowledge_cumulative(id, || now().instant, &mut state.effects);
+            if open { Ok(()) } else { Err(AckError::Closed) }
+        })
+    }
+
+    pub(super) fn negative_acknowledge(&self, id: MessageId) -> Result<(), AckError> {
+        self.update(|state| {
+            let open = !state.machine.is_closed();
+            state.machine.negative_acknowledge(id, now().instant, &mut state.effects);
+            if open { Ok(()) } else { Err(AckError::Closed) }
+        })
+    }
+
+    pub(super) async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
+        self.confirmed(|core| core.acknowledge_now(id, || now().instant)).await
+    }
+
+    pub(super) async fn acknowledge_cumulative_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
+        self.confirmed(|core| core.acknowledge_cumulative_now(id, || now().instant)).await
+    }
+
+    async fn confirmed(
+        &self,
+        acknowledge: impl FnOnce(&mut ConsumerStateMachine) -> Option<(Acknowledged, Vec<AckCommand>)>,
+    ) -> Result<Acknowledged, AckError> {
+        let taken = self.update(|state| {
+            if state.machine.is_closed() {
+                return Err(AckError::Closed);
+            }
+            let lost = RequestError::Lost { address: self.topic.to_string() };
+            acknowledge(&mut state.machine).zip(state.connection.clone()).ok_or(lost.into())
+        });
+        let ((outcome, commands), connection) = taken?;
+        for command in commands {
+            let answer = connection
+                .request(|request_id| CommandAck { request_id: Some(request_id), ..self.ack_command(command) })
+                .await?;
+            match answer {
+                Command::AckResponse(answer) if answer.error.is_some() => {
+                    let (code, message) = (answer.error(), answer.message().to_owned());
+                    return Err(RequestError::Refused { code, message }.into());
+                }
+                Command::AckResponse(_) => {}
+                _ => return Err(connection.unexpected().into()),
+            }
+        }
+        Ok(outcome)
+    }
+
+    pub(super) fn redeliver_all(&self) {
+        self.update(|state| state.machine.redeliver_all(&mut state.effects));
+    }
+
+    pub(super) async fn unsubscribe(&self) -> Result<(), AckError> {
+        let connection = self.state.lock().connection.clone();
+        let connection = connection.ok_or(RequestError::Lost { address: self.topic.to_string() })?;
+        let consumer_id = self.consumer_id;
+        connection.request(|request_id| CommandUnsubscribe { consumer_id, request_id, force: None }).await?;
+        self.end(ReceiveError::Closed);
+        Ok(())
+    }
+
+    /// Closes the consumer and waits for the server's confirmation, so that the subscription is free on return.
+    pub(super) async fn close(&self) {
+        if let Some(connection) = self.end(ReceiveError::Closed) {
+            let consumer_id = self.consumer_id;
+            let close = |request_id| CommandCloseConsumer { consumer_id, request_id, ..Default::default() };
+            // If the connection is lost, the server has already closed the consumer.
+            let _ = connection.request(close).await;
+        }
+    }
+
+    /// Closes the consumer without waiting for the server.
+    pub(super) fn abandon(&self) {
+        if let Some(connection) = self.end(ReceiveError::Closed) {
+            connection.send(CommandCloseConsumer { consumer_id: self.consumer_id, ..Default::default() });
+        }
+    }
+
+    /// Closes the state machine and returns the connection on which the server still has the consumer registered.
+    fn end(&self, why: ReceiveError) -> Option<Connection> {
+        self.update(|state| state.machine.close(why, &mut state.effects));
+        let connection = self.state.lock().connection.take();
+        if let Some(connection) = &connection {
+            connection.remove_consumer(self.consumer_id);
+        }
+        connection
+    }
+
+    fn ack_command(&self, command: AckCommand) -> CommandAck {
+        let (ack_type, message_id) = match command {
+            AckCommand::Individual(ids) => (AckType::Individual, ids),
+            AckCommand::Cumulative(id) => (AckType::Cumulative, vec![id]),
+        };
+        CommandAck { consumer_id: self.consumer_id, ack_type: ack_type as i32, message_id, ..Default::default() }
+    }
+
+    /// Applies `change` under the lock and performs the resulting effects.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        if state.effects.is_empty() {
+            return result;
+        }
+        let mut arrived = false;
+        let State { machine, connection, effects, wake_at, .. } = &mut *state;
+        for effect in effects.drain(..) {
+            let command: Command = match effect {
+                Effect::Flow { permits } => {
+                    CommandFlow { consumer_id: self.consumer_id, message_permits: permits }.into()
+                }
+                Effect::Ack(command) => self.ack_command(command).into(),
+                Effect::Discard { id, why } => CommandAck {
+                    validation_error: Some(why as i32),
+                    ..self.ack_command(AckCommand::Individual(vec![id]))
+                }
+                .into(),
+                Effect::Redeliver(message_ids) => CommandRedeliverUnacknowledgedMessages {
+                    consumer_id: self.consumer_id,
+                    message_ids,
+                    consumer_epoch: machine.consumer_epoch(),
+                }
+                .into(),
+                Effect::Arrived => {
+                    arrived = true;
+                    continue;
+                }
+                Effect::WakeAt(at) => {
+                    *wake_at = Some(at);
+                    self.wake_task.notify_one();
+                    continue;
+                }
+                Effect::Reconnect => {
+                    self.wake_task.notify_one();
+                    continue;
+                }
+            };
+            // Send under the lock, so that commands leave in the order in which the state machine produced them.
+            if let Some(connection) = connection {
+                connection.send(command);
+            }
+        }
+        drop(state);
+        if arrived {
+            self.arrived.notify_waiters();
+        }
+        result
+    }
+
+    async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
+        let connection = client.owner(&self.topic).await?;
+        let attachment = Arc::new(EpochRoute { part: self.clone(), epoch });
+        if !connection.add_consumer(self.consumer_id, attachment) {
+            return Err(connection.lost());
+        }
+        let (start_message_id, consumer_epoch) = {
+            let state = self.state.lock();
+            (state.machine.start(), state.machine.consumer_epoch())
+        };
+        let initial = match self.subscribing.initial_position {
+            InitialPosition::Latest => command_subscribe::InitialPosition::Latest,
+            InitialPosition::Earliest => command_subscribe::InitialPosition::Earliest,
+        };
+        let ask = |request_id| CommandSubscribe {
+            topic: self.topic.to_string(),
+            subscription: self.subscribing.subscription.clone(),
+            sub_type: self.subscribing.subscription_type.on_wire() as i32,
+            consumer_id: self.consumer_id,
+            request_id,
+            consumer_name: Some(self.subscribing.consumer_name.clone()),
+            durable: Some(start_message_id.is_none()),
+            start_message_id,
+            initial_position: Some(initial as i32),
+            read_compacted: Some(self.subscribing.read_compacted),
+            priority_level: Some(self.subscribing.priority),
+            consumer_epoch,
+            ..Default::default()
+        };
+        match connection.request(ask).await {
+            Ok(Command::Success(_)) => {}
+            other => {
+                connection.remove_consumer(self.consumer_id);
+                return Err(other.err().unwrap_or_else(|| connection.unexpected()));
+            }
+        }
+        let up = self.update(|state| {
+            if state.lost_epoch == Some(epoch) || state.machine.is_closed() {
+                return false;
+            }
+            state.connection = Some(connection.clone());
+            state.machine.connected(epoch, consumer_epoch, &mut state.effects);
+            true
+        });
+        if up {
+            return Ok(());
+        }
+        // The consumer was closed locally while subscribing, or the server has already closed it. A redundant
+        // CLOSE_CONSUMER is harmless.
+        connection.send(CommandCloseConsumer { consumer_id: self.consumer_id, ..Default::default() });
+        connection.remove_consumer(self.consumer_id);
+        Err(connection.lost())
+    }
+
+    /// The background task: sends acknowledgements when they are due and resubscribes after a disconnection, until the
+    /// consumer is closed.
+    async fn run(self: Arc<Self>, client: Client, mut epoch: u64) {
+        let mut reopening = ReconnectSchedule::new(client.backoff(), now().instant);
+        loop {
+            let now_is = now().instant;
+            let (closed, up, wake_at) = {
+                let state = self.state.lock();
+                (state.machine.is_closed(), state.machine.is_connected(), state.wake_at)
+            };
+            if closed {
+                debug!(topic = %self.topic, "consumer closed");
+                return;
+            }
+            if wake_at.is_some_and(|at| at <= now_is) {
+                self.update(|state| {
+                    state.wake_at = None;
+                    state.machine.on_time(now_is, &mut state.effects);
+                });
+                continue;
+            }
+            let reopen_at = (!up).then(|| reopening.next_attempt_at(now_is, &mut random()));
+            if reopen_at.is_some_and(|at| at <= now_is) {
+                self.reopen(&client, epoch, &mut reopening).await;
+                epoch += 1;
+                continue;
+            }
+            // Both branches only wake this loop, so nothing is lost when one is dropped.
+            tokio::select! {
+                () = self.wake_task.notified() => {}
+                () = wait_until(earliest(wake_at, reopen_at)) => {}
+            }
+        }
+    }
+
+    async fn reopen(self: &Arc<Self>, client: &Client, epoch: u64, reopening: &mut ReconnectSchedule) {
+        self.state.lock().connection = None;
+        match self.connect(client, epoch).await {
+            Ok(()) => {
+                info!(topic = %self.topic, "consumer reconnected");
+                reopening.opened(now().instant);
+            }
+            Err(source) if source.is_transient() => {
+                debug!(topic = %self.topic, error = %source, "consumer cannot subscribe yet");
+                reopening.failed(now().instant, &mut random());
+            }
+            Err(source) => {
+                let (doing, topic) = ("resume consuming from", self.topic.to_string());
+                self.end(ReceiveError::Ended(Arc::new(OpenError::Request { doing, topic, source })));
+            }
+        }
+    }
+}

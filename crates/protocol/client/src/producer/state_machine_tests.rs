@@ -1,0 +1,348 @@
+//! Table-driven and property tests of the producer state machine.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use proptest::prelude::*;
+use pulsar_proto::batch::BatchReader;
+use pulsar_proto::compression::decompress;
+use pulsar_proto::frame::DEFAULT_MAX_MESSAGE_BYTES;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::{CommandSendReceipt, CompressionType, MessageIdData, ServerError};
+use pulsar_proto::{Command, FrameDecoder};
+use tokio::time::Instant;
+
+use super::{Batching, Completion, Effect, PartitionConfig, ProducerStateMachine, PushError};
+use crate::error::SendError;
+use crate::message::OutgoingMessage;
+use crate::time::Now;
+
+fn rules() -> PartitionConfig {
+    PartitionConfig {
+        producer_id: 7,
+        partition: -1,
+        batching: Some(Batching { max_messages: 3, max_bytes: 1000, max_delay: Duration::from_millis(10) }),
+        compression: CompressionType::None,
+        max_pending_messages: 8,
+        max_pending_bytes: 2000,
+        send_timeout: Some(Duration::from_secs(1)),
+    }
+}
+
+fn start() -> Instant {
+    Instant::now()
+}
+
+struct Fixture {
+    machine: ProducerStateMachine<u32>,
+    start: Instant,
+    now_ms: u64,
+    /// The observed effects, in the notation of `check`.
+    seen: Vec<String>,
+    frames: Vec<(Bytes, Bytes)>,
+}
+
+impl Fixture {
+    fn new(rules: PartitionConfig) -> Self {
+        Fixture {
+            machine: ProducerStateMachine::new(rules),
+            start: start(),
+            now_ms: 0,
+            seen: Vec::new(),
+            frames: Vec::new(),
+        }
+    }
+
+    fn now(&self) -> Now {
+        Now { instant: self.start + Duration::from_millis(self.now_ms), wall_ms: 1_700_000_000_000 + self.now_ms }
+    }
+
+    fn push(&mut self, message: OutgoingMessage) {
+        let (now, mut out) = (self.now(), Vec::new());
+        let waiter = self.machine.next_sequence_id() as u32;
+        match self.machine.push(message, Some(waiter), || now, &mut out) {
+            Ok(sequence_id) => assert_eq!(sequence_id, u64::from(waiter)),
+            Err(PushError::Full(back)) => self.seen.push(format!("full{}", back.1.unwrap())),
+            Err(PushError::Error(SendError::TooLarge { .. })) => self.seen.push("large".to_owned()),
+            Err(PushError::Error(_)) => self.seen.push("closed".to_owned()),
+        }
+        self.perform(out);
+    }
+
+    fn event(&mut self, event: &str) {
+        let mut out = Vec::new();
+        let (kind, number) = event.split_at(event.find(|c: char| c.is_ascii_digit()).unwrap_or(event.len()));
+        let number: u64 = number.parse().unwrap_or(0);
+        let code = |code| (code, "no".to_owned());
+        match kind {
+            "+" => return self.push(Bytes::from(vec![b'x'; 10]).into()),
+            "big" => return self.push(Bytes::from(vec![b'x'; number as usize]).into()),
+            "later" => {
+                let message = OutgoingMessage { deliver_at_ms: Some(5), ..Bytes::from_static(b"x").into() };
+                return self.push(message);
+            }
+            "up" => self.machine.connected(number, "p".to_owned(), -1, DEFAULT_MAX_MESSAGE_BYTES, &mut out),
+            "down" => self.machine.disconnected(number, &mut out),
+            // The tens digit is the epoch of the connection on which the receipt arrives.
+            "r" => self.machine.receipt(number / 10, &receipt(number % 10), &mut out),
+            "terminated" => {
+                let (code, message) = code(ServerError::TopicTerminatedError);
+                self.machine.refused(number / 10, number % 10, code, message, &mut out);
+            }
+            "forbidden" => {
+                let (code, message) = code(ServerError::NotAllowedError);
+                self.machine.refused(number / 10, number % 10, code, message, &mut out);
+            }
+            "storage" => {
+                let (code, message) = code(ServerError::PersistenceError);
+                self.machine.refused(number / 10, number % 10, code, message, &mut out);
+            }
+            "ms" => {
+                self.now_ms += number;
+                let now = self.now().instant;
+                self.machine.on_time(now, &mut out);
+            }
+            "flush" => self.machine.seal(&mut out),
+            "close" => self.machine.close(SendError::Closed, &mut out),
+            _ => panic!("{event}"),
+        }
+        self.perform(out);
+    }
+
+    fn perform(&mut self, out: Vec<Effect<u32>>) {
+        for effect in out {
+            let told = match effect {
+                Effect::Send { head, payload } => {
+                    let told = format!("S{}", sent(&head, &payload).0);
+                    self.frames.push((head, payload));
+                    told
+                }
+                Effect::Done(Completion { first_sequence_id, messages, outcome, attachments, .. }) => {
+                    let expected: Vec<(u32, u32)> = (0..messages).map(|i| (i, first_sequence_id as u32 + i)).collect();
+                    assert_eq!(attachments.waiters, expected);
+                    format!("{}{first_sequence_id}*{messages}", if outcome.is_ok() { "D" } else { "!" })
+                }
+                Effect::WakeAt(_) => continue,
+                Effect::Reconnect => "R".to_owned(),
+            };
+            self.seen.push(told);
+        }
+    }
+}
+
+fn receipt(sequence_id: u64) -> CommandSendReceipt {
+    let message_id = Some(MessageIdData { ledger_id: 3, entry_id: sequence_id, ..Default::default() });
+    CommandSendReceipt { producer_id: 7, sequence_id, message_id, ..Default::default() }
+}
+
+/// Decodes a SEND frame and returns its first and last sequence ids and its message bodies.
+fn sent(head: &Bytes, payload: &Bytes) -> (u64, u64, Vec<Bytes>) {
+    let mut bytes = BytesMut::from(&head[..]);
+    bytes.extend_from_slice(payload);
+    let frame = FrameDecoder::new(DEFAULT_MAX_MESSAGE_BYTES).decode(&mut bytes).unwrap().unwrap();
+    let Command::Send(send) = frame.command else { panic!("not a SEND") };
+    let block = frame.payload.unwrap();
+    block.verify().unwrap();
+    let metadata = MetadataPeek::parse(block.metadata().unwrap()).unwrap();
+    assert_eq!((metadata.producer_name, metadata.sequence_id), ("p", send.sequence_id));
+    let plain = decompress(
+        metadata.compression,
+        &block.payload().unwrap(),
+        metadata.uncompressed_size_bytes as usize,
+        DEFAULT_MAX_MESSAGE_BYTES,
+    )
+    .unwrap();
+    let bodies = match metadata.num_messages_in_batch {
+        Some(count) => BatchReader::new(plain, count as u32).map(|message| message.unwrap().body).collect(),
+        None => vec![plain],
+    };
+    assert_eq!(send.num_messages() as usize, bodies.len());
+    (send.sequence_id, metadata.highest_sequence_id.unwrap_or(send.sequence_id), bodies)
+}
+
+/// Events: `+` queues a message, and `r01` is the receipt of entry 1 on connection 0. Expected: `S` is a send, `D0*3`
+/// completes three messages starting at 0, `!` is a failure, and `R` is a reconnection.
+fn check(events: &str, expected: &str) {
+    check_with(rules(), events, expected);
+}
+
+fn check_with(rules: PartitionConfig, events: &str, expected: &str) {
+    let mut fixture = Fixture::new(rules);
+    events.split(' ').for_each(|event| fixture.event(event));
+    assert_eq!(fixture.seen.join(" "), expected, "{events}");
+}
+
+#[test]
+fn batches_end_when_they_are_full_or_late() {
+    check("up0 + +", "");
+    check("up0 + + +", "S0");
+    check("up0 + + ms9", "");
+    check("up0 + + ms10", "S0");
+    check("up0 + + ms10 + flush +", "S0 S2");
+    check("up0 big600 big600", "S0");
+    check("up0 big1500 +", "S0");
+    check_with(PartitionConfig { batching: None, ..rules() }, "up0 + +", "S0 S1");
+    // A message that cannot be batched is still sent in order.
+    check("up0 + later + ms10", "S0 S1 S2");
+}
+
+#[test]
+fn receipts_complete_in_order_and_once() {
+    check("up0 + + + + ms10 r00 r03", "S0 S3 D0*3 D3*1");
+    check("up0 + + + r00 r00", "S0 D0*3");
+    check("up0 r00", "");
+    // A receipt is missing, so the producer reconnects and resends the pending entries.
+    check("up0 + + + + + + r03 up1 r10 r13", "S0 S3 R S0 S3 D0*3 D3*3");
+}
+
+#[test]
+fn pending_entries_are_resent_and_completed_once() {
+    check("up0 + + + down0 + + + up1 r10 r13", "S0 R S0 S3 D0*3 D3*3");
+    // A receipt of the old connection comes too late, or twice.
+    check("up0 + + + down0 r00 up1 r10 r10", "S0 R S0 D0*3");
+    check("up0 + + + up1 r00 r10", "S0 S0 D0*3");
+    check("up0 down0 down0", "R");
+    check("up0 + + down0 ms10 up1 ms0", "R S0");
+}
+
+#[test]
+fn pending_limits_are_enforced() {
+    check("up0 + + + + + + + + +", "S0 S3 full8");
+    check("up0 + + + + + + + + + r00 + r03", "S0 S3 full8 D0*3 S6 D3*3");
+    check("up0 big900 big900 big900", "S0 full2");
+    // A message above the byte limit is accepted when nothing else is pending.
+    check("up0 big3000 +", "S0 full1");
+    check("up0 big6000000", "large");
+}
+
+#[test]
+fn refusals() {
+    check("up0 + + + + + + forbidden00 r03", "S0 S3 !0*3 D3*3");
+    check("up0 + + + storage00 up1 r10", "S0 R S0 D0*3");
+    check("up0 + + + + terminated00 +", "S0 !0*3 !3*1 R closed");
+}
+
+#[test]
+fn send_timeout_fails_pending_entries() {
+    check("up0 + + + ms999", "S0");
+    check("up0 + + + ms1000 r00", "S0 !0*3");
+    check("up0 + + + ms500 + + + ms500 r03", "S0 S3 !0*3 D3*3");
+    check("up0 + + + down0 ms1000 up1", "S0 R !0*3");
+    check_with(PartitionConfig { send_timeout: None, ..rules() }, "up0 + + + ms9000 r00", "S0 D0*3");
+}
+
+#[test]
+fn closing_fails_all_pending_messages() {
+    check("up0 + + + + close + close", "S0 !0*3 !3*1 R closed");
+}
+
+#[test]
+fn sequence_ids_continue_from_the_servers_last_one() {
+    let mut core: ProducerStateMachine<u32> = ProducerStateMachine::new(rules());
+    let mut out = Vec::new();
+    core.connected(0, "p".to_owned(), 41, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
+    assert_eq!(core.next_sequence_id(), 42);
+    core.disconnected(0, &mut out);
+    core.connected(1, "other".to_owned(), 99, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
+    assert_eq!((core.next_sequence_id(), core.name()), (42, "p"));
+}
+
+#[test]
+fn tags_come_back_in_order_and_counted() {
+    let mut fixture = Fixture::new(PartitionConfig { batching: Some(Batching::default()), ..rules() });
+    fixture.event("up0");
+    for tag in [5, 5, 6, 5] {
+        fixture.push(OutgoingMessage { tag: Some(tag), ..Bytes::from_static(b"x").into() });
+    }
+    fixture.event("flush");
+    let mut out = Vec::new();
+    fixture.machine.receipt(0, &receipt(0), &mut out);
+    let [Effect::Done(Completion { attachments, .. })] = &out[..] else { panic!("one outcome") };
+    assert_eq!(attachments.tags, [(5, 2), (6, 1), (5, 1)]);
+}
+
+#[test]
+fn compressed_batches() {
+    for compression in [CompressionType::Lz4, CompressionType::Zlib, CompressionType::Zstd, CompressionType::Snappy] {
+        let mut fixture = Fixture::new(PartitionConfig { compression, ..rules() });
+        for event in "up0 big300 big300 big300".split(' ') {
+            fixture.event(event);
+        }
+        let [(head, payload)] = &fixture.frames[..] else { panic!("one frame") };
+        assert!(payload.len() < 300, "{compression:?}");
+        let (first, last, bodies) = sent(head, payload);
+        assert_eq!((first, last), (0, 2));
+        assert!(bodies.iter().all(|body| body == &vec![b'x'; 300]));
+    }
+}
+
+proptest! {
+    /// For any sequence of events, each message completes exactly once and in order, and was sent with its own body.
+    #[test]
+    fn no_message_is_lost_or_completed_twice(events in proptest::collection::vec(0u8..9, 1..200)) {
+        let mut rules = rules();
+        (rules.send_timeout, rules.max_pending_messages, rules.max_pending_bytes) = (None, 1000, 1_000_000);
+        let mut fixture = Fixture::new(rules);
+        fixture.event("up0");
+        let (mut epoch, mut up, mut acked) = (0, true, 0);
+        // The first sequence ids of the entries that the server has stored but not yet confirmed.
+        let mut stored = std::collections::VecDeque::new();
+        for event in events {
+            match event {
+                0..=3 => {
+                    let id = fixture.machine.next_sequence_id();
+                    fixture.push(Bytes::from(id.to_be_bytes().to_vec()).into());
+                }
+                4 => fixture.event("ms10"),
+                5 if up => {
+                    fixture.event(&format!("down{epoch}"));
+                    (up, epoch) = (false, epoch + 1);
+                    stored.clear();
+                }
+                6 if !up => {
+                    fixture.event(&format!("up{epoch}"));
+                    up = true;
+                }
+                7 if up => {
+                    if let Some(first) = stored.pop_front() {
+                        let mut out = Vec::new();
+                        fixture.machine.receipt(epoch, &receipt(first), &mut out);
+                        fixture.perform(out);
+                    }
+                }
+                _ => {}
+            }
+            for (head, payload) in fixture.frames.drain(..) {
+                let (first, last, bodies) = sent(&head, &payload);
+                let ids: Vec<Vec<u8>> = (first..=last).map(|id| id.to_be_bytes().to_vec()).collect();
+                prop_assert_eq!(bodies, ids);
+                stored.push_back(first);
+            }
+            for told in fixture.seen.drain(..) {
+                if let Some(done) = told.strip_prefix('D') {
+                    let (first, messages) = done.split_once('*').unwrap();
+                    prop_assert_eq!(first.parse::<u64>().unwrap(), acked);
+                    acked += messages.parse::<u64>().unwrap();
+                }
+                prop_assert!(!told.starts_with('!') && !told.starts_with("full"));
+            }
+        }
+        // After reconnecting, every message completes.
+        if !up {
+            fixture.event(&format!("up{epoch}"));
+        }
+        fixture.event("flush");
+        stored.extend(fixture.frames.drain(..).map(|(head, payload)| sent(&head, &payload).0));
+        for first in stored {
+            let mut out = Vec::new();
+            fixture.machine.receipt(epoch, &receipt(first), &mut out);
+            for effect in out {
+                if let Effect::Done(Completion { messages, outcome: Ok(_), .. }) = effect {
+                    acked += u64::from(messages);
+                }
+            }
+        }
+        prop_assert_eq!(acked, fixture.machine.next_sequence_id());
+        prop_assert!(fixture.machine.is_done(acked));
+    }
+}

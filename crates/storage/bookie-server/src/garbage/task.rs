@@ -1,0 +1,113 @@
+//! The background task that runs garbage collection passes, periodically and on an operator's request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tracing::{error, warn};
+
+use super::{Collector, GarbageError};
+
+/// Garbage collection counters since the bookie started.
+#[derive(Debug, Default)]
+pub struct GarbageStats {
+    pub passes: AtomicU64,
+    pub failed_passes: AtomicU64,
+    pub deleted: AtomicU64,
+    pub is_forced: AtomicBool,
+}
+
+/// The handle of the garbage collection task. Dropping it stops the task.
+#[derive(Debug)]
+pub struct GarbageTask {
+    force: mpsc::Sender<()>,
+    stats: Arc<GarbageStats>,
+    task: JoinHandle<()>,
+}
+
+/// Intervals between passes; `None` for never.
+#[derive(Clone, Copy, Debug)]
+pub struct Intervals {
+    /// `gcWaitTime`: the interval between passes for deleted ledgers.
+    pub dead: Option<Duration>,
+    /// `gcOverreplicatedLedgerWaitTime`: the interval between passes for over-replicated ledgers.
+    pub over_replicated: Option<Duration>,
+}
+
+impl GarbageTask {
+    /// Spawns the task. The first pass runs after one interval; ledgers must be missing in several passes anyway.
+    pub fn start(collector: Collector, intervals: Intervals) -> Self {
+        let (force, forced) = mpsc::channel(1);
+        let stats = Arc::new(GarbageStats::default());
+        let task = tokio::spawn(run(collector, intervals, forced, Arc::clone(&stats)));
+        Self { force, stats, task }
+    }
+
+    /// Requests an immediate pass. A request that is still queued covers this one too.
+    pub fn force(&self) {
+        self.stats.is_forced.store(true, Ordering::Relaxed);
+        let _ = self.force.try_send(());
+    }
+
+    pub fn stats(&self) -> &GarbageStats {
+        &self.stats
+    }
+}
+
+impl Drop for GarbageTask {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::Receiver<()>, stats: Arc<GarbageStats>) {
+    let Intervals { dead, over_replicated } = intervals;
+    let mut over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
+    loop {
+        let pause = async {
+            match dead {
+                Some(interval) => tokio::time::sleep(interval).await,
+                None => std::future::pending().await,
+            }
+        };
+        // Either branch triggers one pass. Cancelling `recv` loses no request.
+        tokio::select! {
+            () = pause => {}
+            asked = forced.recv() => match asked {
+                Some(()) => {}
+                None => return,
+            },
+        }
+        let mut deleted = 0;
+        if over_replicated_at.is_some_and(|at| Instant::now() >= at) {
+            count(collector.pass_over_replicated().await, &stats, &mut deleted);
+            over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
+        }
+        count(collector.pass().await, &stats, &mut deleted);
+        stats.deleted.fetch_add(deleted, Ordering::Relaxed);
+        stats.is_forced.store(false, Ordering::Relaxed);
+    }
+}
+
+fn count(result: Result<u64, GarbageError>, stats: &GarbageStats, deleted: &mut u64) {
+    stats.passes.fetch_add(1, Ordering::Relaxed);
+    match result {
+        Ok(some) => *deleted += some,
+        Err(problem) => {
+            stats.failed_passes.fetch_add(1, Ordering::Relaxed);
+            let source = std::error::Error::source(&problem).map(ToString::to_string);
+            match problem {
+                // These need an operator: either the configured limit or the cluster's metadata is wrong.
+                GarbageError::TooMany { .. }
+                | GarbageError::OtherCluster { .. }
+                | GarbageError::Contradiction { .. } => {
+                    error!(%problem, source, "garbage collection stopped")
+                }
+                _ => warn!(%problem, source, "garbage collection pass failed; retrying in the next pass"),
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Admission control for adds while a log's disk fills up. The level is set from outside the log and checked for every
+//! add.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use crate::Priority;
+
+/// Which adds a log directory accepts. Fences, LACs and deletions are always accepted, as long as they fit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[repr(u8)]
+pub enum Admission {
+    /// No entries.
+    Nobody = 0,
+    /// Only entries of [`Priority::High`].
+    HighPriority = 1,
+    /// All entries.
+    #[default]
+    Everybody = 2,
+}
+
+impl Admission {
+    /// Whether an add of this priority is accepted.
+    pub fn admits(self, priority: Priority) -> bool {
+        match priority {
+            Priority::Normal => self == Admission::Everybody,
+            Priority::High => self >= Admission::HighPriority,
+        }
+    }
+}
+
+/// The admission level of one log, shared between the log and its storage.
+///
+/// Invariant: the reason is set before the admission level that it explains.
+pub(crate) struct AdmissionGate {
+    admission: AtomicU8,
+    reason: Mutex<Arc<str>>,
+    /// Why the log itself refuses entries, regardless of the admission level.
+    log_refuses: Mutex<Option<Arc<str>>>,
+    on_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl Default for AdmissionGate {
+    fn default() -> AdmissionGate {
+        AdmissionGate {
+            admission: AtomicU8::new(Admission::Everybody as u8),
+            reason: Mutex::new("".into()),
+            log_refuses: Mutex::default(),
+            on_log: OnceLock::new(),
+        }
+    }
+}
+
+impl AdmissionGate {
+    pub(crate) fn set(&self, admission: Admission, reason: &Arc<str>) {
+        *self.reason.lock() = reason.clone();
+        self.admission.store(admission as u8, Ordering::Release);
+    }
+
+    pub(crate) fn admission(&self) -> Admission {
+        match self.admission.load(Ordering::Acquire) {
+            0 => Admission::Nobody,
+            1 => Admission::HighPriority,
+            _ => Admission::Everybody,
+        }
+    }
+
+    /// Why an add of this priority is refused, if it is.
+    pub(crate) fn refuses(&self, priority: Priority) -> Option<Arc<str>> {
+        (!self.admission().admits(priority)).then(|| self.reason.lock().clone())
+    }
+
+    /// Records why the log itself refuses entries, or `None` if it accepts them.
+    pub(crate) fn set_log_refusal(&self, refuses: Option<Arc<str>>) {
+        *self.log_refuses.lock() = refuses;
+        if let Some(on_log) = self.on_log.get() {
+            on_log();
+        }
+    }
+
+    pub(crate) fn log_refuses(&self) -> Option<Arc<str>> {
+        self.log_refuses.lock().clone()
+    }
+
+    /// Registers `on_log`, which is called from the log thread whenever [`AdmissionGate::log_refuses`] changes. May be
+    /// called only once.
+    pub(crate) fn watch_log(&self, on_log: impl Fn() + Send + Sync + 'static) {
+        assert!(self.on_log.set(Box::new(on_log)).is_ok(), "a log belongs to one storage");
+    }
+}
+
+impl std::fmt::Debug for AdmissionGate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AdmissionGate").field("admission", &self.admission()).finish_non_exhaustive()
+    }
+}

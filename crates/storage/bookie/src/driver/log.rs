@@ -1,0 +1,236 @@
+//! Runs the state machine: normally on the log thread, or for one commit on a caller's thread that borrows the log.
+//!
+//! The log thread lends the log only while it sleeps after a commit, until it is time to write the end marker. The disk
+//! has therefore responded a moment ago, and other pending work is delayed no longer than that.
+//!
+//! Invariant: only the thread that currently owns the log takes requests from the queue, so requests are committed in
+//! the order in which they were posted.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
+
+use super::load::{FastCommitStreak, IdleDetector, LoadForecast, WriteRate};
+use super::queue::{Batch, Queue, QueueState, Refused};
+use crate::commit_stats::micros;
+use crate::histogram::Histogram;
+use crate::stats::Counters;
+use crate::{BookieReader, BookieStateMachine, NextTick, Request};
+
+/// The interval for retrying a full or failing disk, and for work that was deferred while the log was busy.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the log must be idle before the end marker is written. Under steady load no marker is needed, and commits
+/// would have to wait for it.
+const MARK_AFTER: Duration = Duration::from_millis(25);
+/// The limits of an inline commit. Beyond them, the caller is better off preparing the next commit while the log thread
+/// writes this one.
+const MAX_INLINE_REQUESTS: usize = 32;
+const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// Which thread owns the log, as recorded in the queue.
+pub(super) enum LogLoan {
+    /// The log thread owns the log.
+    None,
+    /// The log thread is asleep, and a caller may borrow the log.
+    Offered(Box<Log>),
+    /// A caller has borrowed the log.
+    Taken,
+    /// A caller has borrowed the log, and the log thread is waiting for it.
+    Recalled,
+    /// The thread that owned the log has panicked.
+    Lost,
+}
+
+/// The state machine, together with the timers and load estimates that schedule its deferred work.
+pub(super) struct Log {
+    core: BookieStateMachine,
+    reader: BookieReader,
+    next_tick: NextTick,
+    ticked: Instant,
+    committed: Instant,
+    write_rate: WriteRate,
+    idle_detector: IdleDetector,
+    fast_commits: FastCommitStreak,
+}
+
+/// The log thread.
+pub(super) fn run(core: BookieStateMachine, queue: &Queue) {
+    let reader = core.reader();
+    let _guard = PanicGuard { queue, reader: &reader };
+    let mut log = Box::new(Log::new(core));
+    loop {
+        log.run_timers();
+        let mut waiting = queue.lock();
+        Counters::set(&reader.shared.counters.queue_bytes, waiting.bytes as u64);
+        Counters::set(&reader.shared.counters.queue_requests, waiting.requests.len() as u64);
+        if !waiting.requests.is_empty() {
+            // The requests that arrived during the last commit form the next one. Commits therefore grow with the load,
+            // and no request is delayed when the load is low.
+            let batch = log.take(&mut waiting);
+            drop(waiting);
+            log.commit(batch, |core, requests| core.commit(requests));
+        } else if waiting.is_closed {
+            drop(waiting);
+            return log.core.mark_end();
+        } else if std::mem::take(&mut waiting.wants_tick) || log.next_tick == NextTick::Soon {
+            drop(waiting);
+            log.next_tick = log.core.tick();
+        } else if !log.core.wants_end_marked() {
+            waiting.is_idle = true;
+            if log.next_tick == NextTick::None {
+                queue.arrived.wait(&mut waiting);
+            } else if queue.arrived.wait_for(&mut waiting, RETRY_INTERVAL).timed_out() {
+                waiting.wants_tick = true;
+            }
+            waiting.is_idle = false;
+        } else if now() < log.committed + MARK_AFTER {
+            let Some(back) = lend(queue, &mut waiting, log) else { return };
+            log = back;
+        } else {
+            drop(waiting);
+            log.core.mark_end();
+        }
+    }
+}
+
+/// Offers the log to callers and sleeps until there is work or the end marker may be due. Returns `None` if a borrower
+/// panicked.
+fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, QueueState>, log: Box<Log>) -> Option<Box<Log>> {
+    let until = log.committed + MARK_AFTER;
+    (waiting.loan, waiting.is_idle) = (LogLoan::Offered(log), true);
+    queue.arrived.wait_until(waiting, until);
+    waiting.is_idle = false;
+    loop {
+        match std::mem::replace(&mut waiting.loan, LogLoan::None) {
+            LogLoan::Offered(log) => return Some(log),
+            LogLoan::Taken | LogLoan::Recalled => waiting.loan = LogLoan::Recalled,
+            LogLoan::Lost | LogLoan::None => return None,
+        }
+        queue.arrived.wait(waiting);
+    }
+}
+
+/// Commits the adds on this thread if the log can be borrowed for them, and posts them otherwise.
+pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>) {
+    let mut waiting = queue.lock();
+    // If this is false, the log thread has been woken for other requests, which may be of any kind.
+    let is_alone = waiting.is_idle && !waiting.has_work();
+    let refused = waiting.push(adds);
+    match std::mem::replace(&mut waiting.loan, LogLoan::Taken) {
+        LogLoan::Offered(mut log) if is_alone && log.can_commit_inline(&waiting) => {
+            // Requests posted meanwhile must not wake the log thread, which could only wait for the log.
+            waiting.is_idle = false;
+            let (batch, reader) = (log.take(&mut waiting), log.reader.clone());
+            MutexGuard::unlocked(&mut waiting, || {
+                let _guard = PanicGuard { queue, reader: &reader };
+                log.commit(batch, BookieStateMachine::commit_only);
+            });
+            let is_recalled = matches!(std::mem::replace(&mut waiting.loan, LogLoan::Offered(log)), LogLoan::Recalled);
+            waiting.is_idle = true;
+            if is_recalled || waiting.has_work() {
+                queue.wake(&mut waiting);
+            }
+        }
+        loan => {
+            waiting.loan = loan;
+            queue.wake(&mut waiting);
+        }
+    }
+    drop(waiting);
+    refused.into_iter().for_each(Refused::answer);
+}
+
+impl Log {
+    fn new(mut core: BookieStateMachine) -> Log {
+        let started = now();
+        core.clock = Some(Box::new(move || started.elapsed()));
+        Log {
+            reader: core.reader(),
+            core,
+            next_tick: NextTick::Later,
+            ticked: started,
+            committed: started,
+            write_rate: WriteRate::new(started),
+            idle_detector: IdleDetector::new(started),
+            fast_commits: FastCommitStreak::default(),
+        }
+    }
+
+    fn run_timers(&mut self) {
+        let now = now();
+        if self.next_tick == NextTick::Soon && !self.write_rate.is_quiet(now) {
+            self.next_tick = NextTick::Later;
+        }
+        match self.idle_detector.check(now) {
+            Some(LoadForecast::Idle) => self.core.release_idle_resources(),
+            Some(LoadForecast::Bytes(bytes)) => self.core.set_expected_bytes(bytes),
+            None => {}
+        }
+        if self.next_tick == NextTick::None && !self.idle_detector.is_idle {
+            self.next_tick = NextTick::Later;
+        }
+        // Clients that keep retrying must not prevent a full disk from being checked again.
+        if self.core.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
+            self.next_tick = self.core.tick();
+            self.ticked = now;
+        }
+    }
+
+    /// Whether the queued adds are expected to need only one small write and one fast fsync.
+    fn can_commit_inline(&self, waiting: &QueueState) -> bool {
+        self.reader.shared.config.allow_inline_commits
+            && (1..=MAX_INLINE_REQUESTS).contains(&waiting.requests.len())
+            && waiting.bytes <= MAX_INLINE_BYTES
+            && self.fast_commits.is_fast()
+            && self.core.fits_in_one_commit(&waiting.requests)
+    }
+
+    /// Takes at most one commit's worth of requests.
+    fn take(&self, waiting: &mut QueueState) -> Batch {
+        self.reader.shared.commits.queue_requests.record(waiting.requests.len() as u64, 1);
+        waiting.take(self.reader.shared.config.commit_bytes)
+    }
+
+    fn commit(&mut self, batch: Batch, commit: impl FnOnce(&mut BookieStateMachine, VecDeque<Request>)) {
+        let (times, began) = (&self.reader.shared.commits, now());
+        record(&batch.arrivals, began, &times.queue_us);
+        self.write_rate.note(batch.bytes as u64);
+        self.idle_detector.note(batch.bytes as u64, began);
+        commit(&mut self.core, batch.requests);
+        self.committed = now();
+        record(&batch.arrivals, self.committed, &times.answer_us);
+        self.fast_commits.note(self.committed - began);
+        self.next_tick = if self.core.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
+    }
+}
+
+/// A guard that fails all queued and future requests if the thread that owns the log panics.
+struct PanicGuard<'a> {
+    queue: &'a Queue,
+    reader: &'a BookieReader,
+}
+
+impl Drop for PanicGuard<'_> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        tracing::error!("the log thread panicked: the bookie accepts no more requests until it is restarted");
+        Counters::set(&self.reader.shared.counters.read_only, 1);
+        self.queue.abandon();
+        self.reader.shared.gate.set_log_refusal(Some("the log thread panicked".into()));
+    }
+}
+
+/// Records the time since each request arrived.
+fn record(arrivals: &[(Instant, u64)], now: Instant, histogram: &Histogram) {
+    for (came, requests) in arrivals {
+        histogram.record(micros(now.duration_since(*came)), *requests);
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
+fn now() -> Instant {
+    Instant::now()
+}

@@ -1,0 +1,125 @@
+//! Lists the entries of a ledger that this bookie holds, without reading them.
+
+use bookkeeper_proto::{BookieError, EntryId, LedgerId};
+
+use crate::BookieReader;
+use crate::format::Stamp;
+use crate::index::{SealedRun, Table};
+use crate::reader::MAX_ATTEMPTS;
+use crate::state::Index;
+
+/// A range of entries without gaps, from `first` to `last` inclusive.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct EntryRun {
+    pub first: EntryId,
+    pub last: EntryId,
+}
+
+/// The location of an index table that must be loaded from a segment file.
+type TableLocation = (Stamp, SealedRun);
+
+impl BookieReader {
+    /// Returns the ids of all stored entries as sorted runs that neither overlap nor touch. A listed entry may still
+    /// turn out to be corrupt, and an unlisted one may have been in a corrupt range of the log.
+    ///
+    /// # Errors
+    /// [`BookieError::NoLedger`], [`BookieError::UnknownLedgerState`], and [`BookieError::ReadFailed`] if an index
+    /// cannot be read from its file.
+    pub fn list_entries(&self, ledger: LedgerId) -> Result<Vec<EntryRun>, BookieError> {
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let (mut runs, to_load) = self.known_runs(ledger)?;
+            match self.load_runs(ledger, &to_load, &mut runs) {
+                // A segment may have been recycled since the lookup. It is then no longer among the ledger's segments.
+                Err(_) if attempt < MAX_ATTEMPTS && self.known_runs(ledger)?.1 != to_load => {}
+                Err(error) => return Err(error),
+                Ok(()) => return Ok(merge(runs)),
+            }
+        }
+    }
+
+    /// Whether the log knows the ledger, deleted or not.
+    pub(crate) fn knows(&self, ledger: LedgerId) -> bool {
+        self.shared.state.read().ledgers.contains_key(&ledger)
+    }
+
+    /// Whether a corrupt range of the log may have held records of the ledger.
+    pub(crate) fn is_suspected(&self, ledger: LedgerId) -> bool {
+        self.shared.state.read().corruption_affecting(ledger).next().is_some()
+    }
+
+    /// Returns the runs that are known from memory, and the tables that must be read for the others.
+    fn known_runs(&self, ledger: LedgerId) -> Result<(Vec<EntryRun>, Vec<TableLocation>), BookieError> {
+        let state = self.shared.state.read();
+        let Some(found) = state.ledgers.get(&ledger).filter(|ledger| !ledger.deleted) else {
+            return Err(state.missing_entry_error(ledger, EntryId::NONE));
+        };
+        let mut runs = Vec::new();
+        let mut to_load = Vec::new();
+        for segment in found.segments.iter().filter_map(|id| state.segments.get(id)) {
+            match &segment.index {
+                Index::Open(open) => runs.extend(open.get(&ledger).into_iter().flat_map(|run| runs_of(&run.table))),
+                Index::Sealed(sealed) => match sealed.get(ledger) {
+                    Some(run) if run.is_dense() => runs.push(EntryRun { first: run.first, last: run.last }),
+                    Some(run) => to_load.push((segment.stamp, run)),
+                    None => {}
+                },
+            }
+        }
+        Ok((runs, to_load))
+    }
+
+    fn load_runs(
+        &self,
+        ledger: LedgerId,
+        to_load: &[TableLocation],
+        runs: &mut Vec<EntryRun>,
+    ) -> Result<(), BookieError> {
+        for (stamp, run) in to_load {
+            let table =
+                self.load_table(ledger, stamp, run).map_err(|error| self.failed(ledger, stamp.generation, &error))?;
+            runs.extend(runs_of(&table));
+        }
+        Ok(())
+    }
+}
+
+fn runs_of(table: &Table) -> impl Iterator<Item = EntryRun> {
+    table.runs().map(|(first, last)| EntryRun { first, last })
+}
+
+fn merge(mut runs: Vec<EntryRun>) -> Vec<EntryRun> {
+    runs.sort_unstable();
+    let mut merged: Vec<EntryRun> = Vec::new();
+    for run in runs {
+        match merged.last_mut() {
+            Some(last) if run.first <= last.last.next() => last.last = last.last.max(run.last),
+            _ => merged.push(run),
+        }
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_are_joined_where_they_meet() {
+        let run = |(first, last)| EntryRun { first: EntryId(first), last: EntryId(last) };
+        type Runs = &'static [(i64, i64)];
+        let cases: [(Runs, Runs); 6] = [
+            (&[], &[]),
+            (&[(3, 5)], &[(3, 5)]),
+            (&[(4, 5), (0, 3)], &[(0, 5)]),
+            (&[(0, 1), (3, 4)], &[(0, 1), (3, 4)]),
+            (&[(0, 9), (2, 3), (9, 12)], &[(0, 12)]),
+            (&[(5, 5), (5, 5), (7, 7)], &[(5, 5), (7, 7)]),
+        ];
+        for (given, expected) in cases {
+            let merged = merge(given.iter().copied().map(run).collect());
+            assert_eq!(merged, expected.iter().copied().map(run).collect::<Vec<_>>(), "{given:?}");
+        }
+    }
+}

@@ -1,0 +1,610 @@
+//! The log's single writer, which turns requests into commits. It is synchronous and uses no threads or clocks, so the
+//! simulator can run it unchanged.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, LedgerId, MasterKey};
+use bytes::Bytes;
+use disk::{AlignedBuf, BLOCK, Disk, DiskFile, SyncPoint};
+
+use crate::block::BlockPool;
+use crate::commit::{self, CommitBuffer};
+use crate::commit_stats::{Clock, micros};
+use crate::compaction::Compactor;
+use crate::corruption::Trail;
+use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, RecordKind, STATE_LEN, SegmentId, Stamp, encode_ids};
+use crate::index::Location;
+use crate::reader::{BookieReader, Shared};
+use crate::state::file_name;
+use crate::stats::Counters;
+use crate::{BookieConfig, OpenError, Recovered, open};
+
+mod plan;
+mod segments;
+
+use self::plan::{Plan, Record, Step, answer};
+
+/// The fsync after which a commit's requests are acknowledged.
+pub const SYNC_COMMIT: SyncPoint = SyncPoint("log-commit");
+/// Makes the header and the length of a new or recycled segment durable before the file gets a segment's name.
+pub const SYNC_SEGMENT_HEADER: SyncPoint = SyncPoint("log-segment-header");
+/// Makes the name of a new segment durable before it receives a commit.
+pub const SYNC_SEGMENT_NAME: SyncPoint = SyncPoint("log-segment-name");
+/// Makes the rename of a freed segment durable before the file is overwritten.
+pub const SYNC_FREED_NAME: SyncPoint = SyncPoint("log-freed-name");
+
+/// The completion callback of a request. It is called once, on the thread that commits, and must not block.
+pub type RequestCallback = Box<dyn FnOnce(Result<(), BookieError>) + Send>;
+
+/// A request to the log. Requests for one ledger take effect in the order in which they are posted.
+pub enum Request {
+    Add {
+        op: AddOp,
+        priority: Priority,
+        sink: Arc<dyn AddSink>,
+    },
+    /// Fences a ledger, creating it if it is unknown. Completes when the fence is durable.
+    Fence {
+        ledger: LedgerId,
+        key: MasterKey,
+        done: RequestCallback,
+    },
+    /// Stores an explicit LAC. `blob` is in wire format: ledger id, LAC, digest.
+    WriteLac {
+        ledger: LedgerId,
+        key: MasterKey,
+        blob: Bytes,
+        done: RequestCallback,
+    },
+    /// Deletes a ledger. Deleting an unknown ledger is not an error.
+    Delete {
+        ledger: LedgerId,
+        done: RequestCallback,
+    },
+    /// Completes when all earlier requests for the ledger are durable or have failed. An unknown ledger is not an
+    /// error.
+    Force {
+        ledger: LedgerId,
+        done: RequestCallback,
+    },
+}
+
+/// Determines whether an add is accepted while a directory's disk is nearly full; see [`Admission`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Priority {
+    Normal,
+    /// Writes that protect data: recovery adds, and adds that the client flags as high priority.
+    High,
+}
+
+impl Priority {
+    /// Recovery adds have high priority, as BookKeeper's client sends them.
+    pub(crate) fn of(op: &AddOp) -> Priority {
+        if op.recovery { Priority::High } else { Priority::Normal }
+    }
+}
+
+impl Request {
+    pub(crate) fn ledger(&self) -> LedgerId {
+        match self {
+            Request::Add { op, .. } => op.ledger,
+            Request::Fence { ledger, .. }
+            | Request::WriteLac { ledger, .. }
+            | Request::Delete { ledger, .. }
+            | Request::Force { ledger, .. } => *ledger,
+        }
+    }
+
+    /// Fails the request, on the calling thread.
+    pub(crate) fn fail(self, error: BookieError) {
+        match self {
+            Request::Add { op, sink, .. } => {
+                let result = Err(error);
+                sink.added(vec![AddDone {
+                    ledger: op.ledger,
+                    entry: op.entry,
+                    owner: op.owner,
+                    slot: op.slot,
+                    result,
+                }]);
+            }
+            Request::Fence { done, .. }
+            | Request::WriteLac { done, .. }
+            | Request::Delete { done, .. }
+            | Request::Force { done, .. } => done(Err(error)),
+        }
+    }
+
+    /// Completes a request that required no work.
+    pub(crate) fn complete(self) {
+        match self {
+            Request::Delete { done, .. } | Request::Force { done, .. } => done(Ok(())),
+            Request::Add { .. } | Request::Fence { .. } | Request::WriteLac { .. } => {
+                unreachable!("these requests always change state")
+            }
+        }
+    }
+
+    /// The bytes that the request counts for in a queue.
+    pub(crate) fn queue_bytes(&self) -> usize {
+        match self {
+            Request::Add { op, .. } => 256 + op.bytes.len(),
+            Request::WriteLac { blob, .. } => 256 + blob.len(),
+            Request::Fence { .. } | Request::Delete { .. } | Request::Force { .. } => 256,
+        }
+    }
+
+    /// An upper bound on the size of the records that the request may produce, in bytes.
+    fn record_bytes(&self) -> usize {
+        let state = RECORD_HEAD_LEN + STATE_LEN + MAX_LAC_BLOB_LEN;
+        match self {
+            Request::Add { op, .. } => state + RECORD_HEAD_LEN + op.bytes.len(),
+            Request::Fence { .. } | Request::WriteLac { .. } | Request::Delete { .. } => state,
+            Request::Force { .. } => 0,
+        }
+    }
+}
+
+/// The write state of the active segment.
+pub(crate) struct Writer {
+    pub(crate) stamp: Stamp,
+    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) file_bytes: u64,
+    pub(crate) end: u64,
+    pub(crate) entries: u64,
+    pub(crate) state_bytes: u64,
+    /// Whether all blocks of the file are allocated, so that a full disk cannot make a write fail.
+    pub(crate) is_allocated: bool,
+    /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
+    pub(crate) written_to: u64,
+    pub(crate) is_prefilling: bool,
+    /// Bytes written since the last check of the free disk space.
+    pub(crate) unchecked_bytes: u64,
+    /// See [`BookieStateMachine::mark_end`].
+    pub(crate) is_end_marked: bool,
+}
+
+/// A file in the reuse pool: a freed segment, or a new file that is not a segment yet.
+pub(crate) struct FreeFile {
+    pub(crate) name: String,
+    /// Whether all blocks of the file are allocated.
+    pub(crate) is_allocated: bool,
+    /// The ledgers with records in the former segment, as long as a crash could still bring that segment back.
+    pub(crate) former_ledgers: Option<Vec<LedgerId>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Mode {
+    Writable,
+    /// There is no disk space for entries. Fences and deletions are accepted as long as they fit.
+    Full,
+    /// No segment could be opened.
+    Failed(Arc<str>),
+}
+
+/// The single writer of one log. It decides requests, writes group commits and manages segments.
+pub struct BookieStateMachine {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) log: u64,
+    pub(crate) writer: Option<Writer>,
+    pub(crate) next_sequence: u64,
+    pub(crate) previous: Option<SegmentId>,
+    pub(crate) free: VecDeque<FreeFile>,
+    /// Whether dead segments are kept for reuse. False while the log is idle.
+    pub(crate) pools_segments: bool,
+    /// How many dead segments to keep; see [`BookieStateMachine::set_expected_bytes`].
+    pool_segments: usize,
+    pub(crate) may_collect: bool,
+    /// Whether the last collection reached its work limit and left dead segments.
+    has_more_to_free: bool,
+    /// The reclaimable bytes at the time that an early minor compaction was last requested.
+    early_compaction_bytes: u64,
+    pub(crate) trail: Trail,
+    mode: Mode,
+    spare: Arc<BlockPool>,
+    /// The buffer for prefilling segments, released when the log is idle.
+    zeros: Option<AlignedBuf>,
+    /// Used only for statistics. Without a clock, no latencies are recorded.
+    pub(crate) clock: Option<Clock>,
+}
+
+/// When [`BookieStateMachine::tick`] should be called again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NextTick {
+    /// Not before the next commit.
+    None,
+    /// As soon as no requests are waiting.
+    Soon,
+    /// After a delay, to retry something.
+    Later,
+}
+
+impl BookieStateMachine {
+    /// Opens or creates the log and replays its tail.
+    ///
+    /// # Errors
+    /// See [`OpenError`]. A failed open writes nothing that would obstruct a second attempt, or an older or newer
+    /// version of Hulse.
+    pub fn open(config: BookieConfig, disk: Arc<dyn Disk>) -> Result<(BookieStateMachine, Recovered), OpenError> {
+        BookieStateMachine::open_on(config, disk.clone(), disk)
+    }
+
+    /// Like [`BookieStateMachine::open`], with the sorted tier on another disk.
+    ///
+    /// # Errors
+    /// See [`BookieStateMachine::open`].
+    pub fn open_on(
+        config: BookieConfig,
+        disk: Arc<dyn Disk>,
+        sorted_disk: Arc<dyn Disk>,
+    ) -> Result<(BookieStateMachine, Recovered), OpenError> {
+        BookieStateMachine::open_with(config, disk, sorted_disk, &|| Ok(()))
+    }
+
+    pub(crate) fn open_with(
+        config: BookieConfig,
+        disk: Arc<dyn Disk>,
+        sorted_disk: Arc<dyn Disk>,
+        before_write: open::BeforeWrite<'_>,
+    ) -> Result<(BookieStateMachine, Recovered), OpenError> {
+        config.check()?;
+        let sorted_folder = config.sorted_folder.clone();
+        let full_path = |path: &Path| match path.starts_with(&sorted_folder) {
+            true => sorted_disk.full_path(path),
+            false => disk.full_path(path),
+        };
+        open::open(config, disk.clone(), sorted_disk.clone(), before_write).map_err(|error| error.with_paths(full_path))
+    }
+
+    pub(crate) fn new(shared: Arc<Shared>, log: u64) -> BookieStateMachine {
+        BookieStateMachine {
+            pool_segments: shared.config.pool_segments,
+            shared,
+            log,
+            writer: None,
+            next_sequence: 1,
+            previous: None,
+            free: VecDeque::new(),
+            pools_segments: true,
+            may_collect: true,
+            has_more_to_free: false,
+            early_compaction_bytes: 0,
+            trail: Trail::starting_at(1),
+            mode: Mode::Writable,
+            spare: Arc::default(),
+            zeros: None,
+            clock: None,
+        }
+    }
+
+    /// Creates the compactor, which moves live entries out of mostly dead segments. There must be only one; its owner
+    /// calls [`Compactor::step`] alongside the log.
+    pub fn compactor(&self) -> Compactor {
+        Compactor::new(self.shared.clone())
+    }
+
+    /// A handle for reads from any thread.
+    pub fn reader(&self) -> BookieReader {
+        BookieReader { shared: self.shared.clone() }
+    }
+
+    /// Executes the requests in order, in as few commits as [`BookieConfig::commit_bytes`] and the segment size allow.
+    /// All requests have completed on return. Adds are reported with one call per sink and commit.
+    pub fn commit(&mut self, requests: impl IntoIterator<Item = Request>) {
+        self.commit_only(requests.into_iter().collect());
+        if self.wants_collecting() {
+            self.collect();
+        }
+    }
+
+    /// Like [`BookieStateMachine::commit`], but dead segments are not freed until the next tick.
+    pub(crate) fn commit_only(&mut self, mut requests: VecDeque<Request>) {
+        while !requests.is_empty() {
+            let plan = self.plan(&mut requests);
+            self.execute_plan(plan);
+        }
+    }
+
+    /// Whether the requests fit into one commit in the active segment, and no other work would be due afterwards.
+    pub(crate) fn fits_in_one_commit(&self, requests: &VecDeque<Request>) -> bool {
+        let bytes = requests.iter().map(Request::record_bytes).sum();
+        !self.is_read_only()
+            && !self.may_collect
+            && bytes <= self.shared.config.commit_bytes
+            && self.fits(&self.shared.state.read(), &Plan::default(), bytes)
+    }
+
+    /// Does deferred work: freeing segments, prefilling blocks, and retrying after a full or failing disk. Blocks for
+    /// about a millisecond, or longer if the disk is slow.
+    pub fn tick(&mut self) -> NextTick {
+        if self.mode != Mode::Writable {
+            self.try_resume_writes();
+        }
+        if self.wants_collecting() {
+            self.collect();
+        }
+        if self.mode != Mode::Writable {
+            return NextTick::Later;
+        }
+        self.prefill();
+        if self.wants_tick_soon() { NextTick::Soon } else { NextTick::None }
+    }
+
+    pub(crate) fn wants_tick_soon(&self) -> bool {
+        self.has_more_to_free || self.wants_prefill()
+    }
+
+    /// Writes an end marker: an empty commit after the last one, which proves that the last one was durable. Without
+    /// the marker, corruption of the last commit looks like a write torn by a crash, and acknowledged entries would be
+    /// reported as absent. The marker needs no fsync, because nothing is acknowledged for it, and the next commit
+    /// overwrites it.
+    pub fn mark_end(&mut self) {
+        let Some(writer) = self.writer.as_mut().filter(|writer| !writer.is_end_marked) else { return };
+        writer.is_end_marked = true;
+        let commit = commit::empty(writer.stamp, self.next_sequence, self.trail.clone(), &self.spare);
+        let marked_to = writer.end + commit.len() as u64;
+        if marked_to + BLOCK as u64 > writer.file_bytes {
+            return;
+        }
+        // Prefilling must not overwrite the marker.
+        writer.written_to = writer.written_to.max(marked_to);
+        if let Err(error) = writer.file.write_all_at(&commit, writer.end) {
+            tracing::debug!(%error, "cannot write the end marker of the log");
+        }
+    }
+
+    /// Whether [`BookieStateMachine::mark_end`] would write anything.
+    pub fn wants_end_marked(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| !writer.is_end_marked)
+    }
+
+    /// Whether adds are refused at the moment.
+    pub fn is_read_only(&self) -> bool {
+        self.mode != Mode::Writable
+    }
+
+    fn wants_collecting(&self) -> bool {
+        // `|` rather than `||`: the request is always consumed, so that none is left for later.
+        self.shared.compaction.take_collection_request() | self.may_collect
+    }
+
+    /// Writes the planned commit and completes its requests. Returns whether the commit is durable.
+    fn execute_plan(&mut self, mut plan: Plan) -> bool {
+        let written = if plan.records.is_empty() { Ok(None) } else { self.write(&mut plan).map(Some) };
+        match &written {
+            Ok(None) => {}
+            Ok(Some((segment, offset, commit))) => self.index(&plan, *segment, *offset, commit),
+            Err(error) => self.record_failed_commit(&plan, error),
+        }
+        let is_durable = written.is_ok();
+        let error = written.as_ref().err().cloned();
+        let commit = written.ok().flatten().map(|(_, _, commit)| commit);
+        answer(plan.steps, commit.as_ref(), error.as_ref());
+        is_durable
+    }
+
+    /// Records that the ledger states of a failed commit exist only in memory. If the commit's outcome is unknown, its
+    /// records may reappear after a crash, so its segment counts as holding them.
+    fn record_failed_commit(&mut self, plan: &Plan, error: &WriteError) {
+        let mut state = self.shared.state.write();
+        for record in &plan.records {
+            let id = match record {
+                Record::Entry(step) => match plan.steps.get(*step) {
+                    Some(Step::Added { op, .. }) => op.ledger,
+                    _ => continue,
+                },
+                Record::State(record) => record.ledger,
+                Record::Freed(_) | Record::Sorted(_) => continue,
+            };
+            if let WriteError::Unknown { segment, .. } = error {
+                state.add_holder(*segment, id);
+                if let Some(segment) = state.segments.get_mut(segment) {
+                    segment.states.insert(id);
+                }
+            }
+            if let Some(ledger) = state.ledgers.get_mut(&id).filter(|_| matches!(record, Record::State(_))) {
+                ledger.saved_in = None;
+            }
+        }
+    }
+
+    /// Writes the commit with one write and one fsync.
+    fn write(&mut self, plan: &mut Plan) -> Result<(SegmentId, u64, Bytes), WriteError> {
+        let sequence = self.next_sequence;
+        let Some(writer) = &mut self.writer else {
+            let Mode::Failed(reason) = &self.mode else {
+                return Err(WriteError::NotWritten("the disk is full".into()));
+            };
+            return Err(WriteError::NotWritten(reason.clone()));
+        };
+        let trail = self.trail.encode(sequence, plan.bytes);
+        let record_bytes = RECORD_HEAD_LEN + trail.len() + plan.bytes;
+        let mut buffer = CommitBuffer::new(writer.stamp, plan.mark(), record_bytes, &self.spare);
+        buffer.push(RecordKind::Trail, None, &trail);
+        let mut last_noted = None;
+        for record in &plan.records {
+            match record {
+                Record::Entry(step) => {
+                    let at = buffer.len();
+                    if let Some(Step::Added { op, at: found, .. }) = plan.steps.get_mut(*step) {
+                        *found = at;
+                        buffer.push_entry(op.ledger, &op.bytes, op.recovery);
+                        // Consecutive records usually belong to the same ledger.
+                        if last_noted != Some(op.ledger) {
+                            self.trail.note(op.ledger, sequence);
+                            last_noted = Some(op.ledger);
+                        }
+                    }
+                }
+                Record::State(state) => {
+                    buffer.push(RecordKind::State, Some(state.ledger), &state.encode());
+                    self.trail.note(state.ledger, sequence);
+                }
+                Record::Freed(segment) => buffer.push(RecordKind::Freed, None, &segment.0.to_le_bytes()),
+                Record::Sorted(segments) => buffer.push(RecordKind::Sorted, None, &encode_ids(segments)),
+            }
+        }
+        let commit = buffer.finish(sequence);
+        let (segment, offset) = (writer.stamp.generation, writer.end);
+        assert!(
+            offset + commit.len() as u64 + BLOCK as u64 <= writer.file_bytes,
+            "a commit must not reach into the footer"
+        );
+        let now = || self.clock.as_ref().map(|clock| clock());
+        let times = &self.shared.commits;
+        let began = now();
+        let written = writer.file.write_all_at(&commit, offset);
+        let wrote = now();
+        let synced = written.and_then(|()| writer.file.sync(SYNC_COMMIT).map_err(SyncFailed::wrap));
+        if let (Some(began), Some(wrote), Some(synced)) = (began, wrote, now()) {
+            times.write_us.record(micros(wrote - began), 1);
+            times.sync_us.record(micros(synced - wrote), 1);
+        }
+        match synced {
+            Ok(()) => {}
+            // The write was incomplete, so it cannot be mistaken for a commit, and the next commit may overwrite it.
+            Err(error) if is_full(&error) && !SyncFailed::is(&error) => {
+                self.set_mode(Mode::Full);
+                return Err(WriteError::NotWritten("the disk is full".into()));
+            }
+            Err(error) => return Err(self.fail_segment(&error)),
+        }
+        writer.end += commit.len() as u64;
+        writer.is_end_marked = false;
+        writer.entries += plan.entries;
+        writer.state_bytes += plan.state_bytes;
+        self.next_sequence += 1;
+        let counters = &self.shared.counters;
+        Counters::add(&counters.commits, 1);
+        Counters::add(&counters.syncs, 1);
+        Counters::add(&counters.written_bytes, commit.len() as u64);
+        Counters::add(&counters.entries, plan.entries);
+        times.batch_entries.record(plan.entries, 1);
+        times.batch_bytes.record(commit.len() as u64, 1);
+        Ok((segment, offset, commit))
+    }
+
+    /// Abandons the active segment. After a failed write or fsync, the bytes after the last commit are unknown, and a
+    /// retry proves nothing, because the kernel reports a lost write only once. The next commit therefore goes to
+    /// another file.
+    fn fail_segment(&mut self, error: &io::Error) -> WriteError {
+        Counters::add(&self.shared.counters.write_failures, 1);
+        let segment = self.writer.take().map_or(SegmentId(0), |writer| writer.stamp.generation);
+        self.may_collect = true;
+        let file = self.path(&file_name(segment)).display().to_string();
+        tracing::error!(%file, %error, "cannot write to the log: the outcome of the last commit is unknown");
+        WriteError::Unknown { segment, file: file.into(), detail: error.to_string().into() }
+    }
+
+    /// Makes a durable commit visible to readers.
+    fn index(&mut self, plan: &Plan, segment: SegmentId, offset: u64, commit: &Bytes) {
+        let mut state = self.shared.state.write();
+        let mut entry_bytes = 0;
+        for record in &plan.records {
+            match record {
+                Record::Entry(step) => {
+                    let Some(Step::Added { op, at, .. }) = plan.steps.get(*step) else { continue };
+                    let location = Location { offset: offset as u32 + *at as u32, len: op.bytes.len() as u32 };
+                    entry_bytes += op.bytes.len() as u64;
+                    let lac = op.bytes.header().last_add_confirmed;
+                    state.apply_entry(segment, op.ledger, op.entry, lac, location);
+                }
+                Record::State(record) => {
+                    // The state in memory may be newer than this record. The ledger counts as saved only if the two are
+                    // equal.
+                    state.add_holder(segment, record.ledger);
+                    let is_newest = state.ledgers.get(&record.ledger).and_then(|ledger| ledger.record(record.ledger));
+                    let is_newest = is_newest.as_ref() == Some(record);
+                    if let Some(ledger) = state.ledgers.get_mut(&record.ledger).filter(|_| is_newest) {
+                        ledger.saved_in = Some(segment);
+                        state.pending_tombstones.remove(&record.ledger);
+                    }
+                    if let Some(segment) = state.segments.get_mut(&segment) {
+                        segment.states.insert(record.ledger);
+                    }
+                }
+                Record::Freed(_) | Record::Sorted(_) => {}
+            }
+        }
+        if let Some(found) = state.segments.get_mut(&segment) {
+            found.end = offset + commit.len() as u64;
+            found.last_sequence = self.next_sequence - 1;
+        }
+        // Commits without entries are never read, and there may be thousands of them with a few bytes each.
+        if plan.entries > 0 {
+            state.recent.push(segment, offset, commit.clone(), self.shared.config.recent_bytes);
+        }
+        drop(state);
+        Counters::add(&self.shared.counters.entry_bytes, entry_bytes);
+        self.shared.notify_commit();
+    }
+}
+
+impl std::fmt::Debug for BookieStateMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BookieStateMachine")
+            .field("next_sequence", &self.next_sequence)
+            .field("mode", &self.mode)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Debug)]
+enum WriteError {
+    NotWritten(Arc<str>),
+    Unknown { segment: SegmentId, file: Arc<str>, detail: Arc<str> },
+}
+
+impl WriteError {
+    fn about(&self, ledger: LedgerId) -> BookieError {
+        match self {
+            WriteError::NotWritten(reason) => BookieError::ReadOnly { ledger, reason: reason.clone() },
+            WriteError::Unknown { file, detail, .. } => {
+                BookieError::WriteFailed { ledger, file: file.clone(), detail: detail.clone() }
+            }
+        }
+    }
+}
+
+/// Wraps an fsync error, after which the outcome is unknown even if the cause is a full disk.
+#[derive(Debug, thiserror::Error)]
+#[error("fsync failed")]
+struct SyncFailed(#[source] io::Error);
+
+impl SyncFailed {
+    fn wrap(error: io::Error) -> io::Error {
+        io::Error::new(error.kind(), SyncFailed(error))
+    }
+
+    fn is(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<SyncFailed>())
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use disk::simulated::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn commits_without_entries_take_no_memory() {
+        let disk = Arc::new(SimDisk::new(0));
+        let config = BookieConfig { segment_bytes: 256 << 10, ..BookieConfig::default() };
+        let (mut core, _) = BookieStateMachine::open(config, disk).unwrap();
+        for number in 0..10_i64 {
+            let blob = Bytes::from([number.to_be_bytes(); 2].concat());
+            let done: RequestCallback = Box::new(|result| result.unwrap());
+            core.commit([Request::WriteLac { ledger: LedgerId(1), key: MasterKey([0; 20]), blob, done }]);
+        }
+        let recent = format!("{:?}", core.shared.state.read().recent);
+        assert_eq!(recent, "Recent { commits: [], bytes: 0, was_asked: false, wanted_for_bytes: 0 }");
+    }
+}

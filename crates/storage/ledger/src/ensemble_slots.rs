@@ -1,0 +1,125 @@
+//! Maps the ensemble slots of a ledger that is being written to bookies.
+//!
+//! A position is an index in the ensemble. A slot identifies one bookie's tenure at a position: a replacement gets a
+//! new slot, so that late responses from its predecessor are not attributed to it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bookkeeper_proto::{BookieId, EnsembleSlotId, EntryId, LedgerId};
+
+use crate::ledgers::Layout;
+use crate::placement::Groups;
+use crate::{BookieAccess, EnsembleChange, ExplicitLac, LacBroadcast, Quorums, WriterEvent};
+
+/// The current and former bookies in the ensemble of a ledger that is being written, with access to each.
+pub struct EnsembleSlots {
+    ledger: LedgerId,
+    quorums: Quorums,
+    /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
+    /// ledger repeats while a bookie is down, does not read the metadata store.
+    groups: Option<Box<Groups>>,
+    /// The bookie of each slot.
+    taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
+    /// The current slot of each position in the ensemble.
+    ensemble: Vec<EnsembleSlotId>,
+}
+
+/// The failed positions of an ensemble, with everything that
+/// [`Ledgers::replace_bookies`](crate::Ledgers::replace_bookies) needs to replace them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FailedSlots {
+    pub(crate) ledger: LedgerId,
+    pub(crate) quorums: Quorums,
+    pub(crate) groups: Option<Box<Groups>>,
+    pub(crate) first_entry: EntryId,
+    pub(crate) positions: Vec<usize>,
+    /// The current ensemble, including the failed bookies.
+    pub(crate) ensemble: Vec<BookieId>,
+    /// Bookies that have just failed and must not be chosen in this attempt.
+    pub(crate) avoided: BTreeSet<BookieId>,
+}
+
+/// The result of an attempt to replace failed bookies.
+#[derive(Clone, Debug)]
+pub enum EnsembleChangeOutcome {
+    /// The replacements, which are recorded in the ledger's metadata. The list may be empty or cover only some
+    /// positions.
+    Found(Vec<ReplacementBookie>),
+    /// Another client is recovering the ledger, or has closed or deleted it.
+    Superseded,
+}
+
+/// A bookie that replaces a failed one at a position of the ensemble.
+#[derive(Clone, Debug)]
+pub struct ReplacementBookie {
+    pub position: usize,
+    pub bookie: BookieId,
+    pub access: Arc<dyn BookieAccess>,
+}
+
+impl EnsembleSlots {
+    /// `bookies` is the ledger's first ensemble, in order.
+    pub(crate) fn new(
+        ledger: LedgerId,
+        layout: &Layout,
+        bookies: Vec<(BookieId, Arc<dyn BookieAccess>)>,
+    ) -> EnsembleSlots {
+        let (quorums, groups) = (layout.quorums, layout.groups.clone());
+        EnsembleSlots {
+            ledger,
+            quorums,
+            groups,
+            ensemble: (0..bookies.len() as u32).map(EnsembleSlotId).collect(),
+            taken: bookies,
+        }
+    }
+
+    /// Returns access to the bookie in a slot.
+    pub fn at(&self, slot: EnsembleSlotId) -> &Arc<dyn BookieAccess> {
+        &self.taken[slot.0 as usize].1
+    }
+
+    /// Returns the id of the bookie in a slot.
+    pub fn bookie(&self, slot: EnsembleSlotId) -> &BookieId {
+        &self.taken[slot.0 as usize].0
+    }
+
+    /// The current slot of each position in the ensemble.
+    pub fn ensemble(&self) -> &[EnsembleSlotId] {
+        &self.ensemble
+    }
+
+    /// Addresses an explicit LAC to all bookies of the current ensemble.
+    pub fn lac_broadcast(&self, lac: ExplicitLac) -> LacBroadcast {
+        LacBroadcast { lac, bookies: self.ensemble.iter().map(|slot| self.at(*slot).clone()).collect() }
+    }
+
+    /// Translates the writer's request for an ensemble change from positions to bookie ids.
+    pub fn failed_slots(&self, change: &EnsembleChange) -> FailedSlots {
+        let ensemble: Vec<BookieId> = self.ensemble.iter().map(|slot| self.bookie(*slot).clone()).collect();
+        let failed = change.positions.iter().map(|position| ensemble[*position].clone());
+        FailedSlots {
+            ledger: self.ledger,
+            quorums: self.quorums,
+            groups: self.groups.clone(),
+            first_entry: change.first_entry,
+            positions: change.positions.clone(),
+            avoided: if change.is_first_try { failed.collect() } else { BTreeSet::new() },
+            ensemble,
+        }
+    }
+
+    /// Assigns slots to the replacement bookies, and returns the event to pass to the ledger's writer.
+    pub fn apply_change(&mut self, outcome: EnsembleChangeOutcome) -> WriterEvent {
+        let EnsembleChangeOutcome::Found(replacements) = outcome else { return WriterEvent::Superseded };
+        let mut taken = Vec::with_capacity(replacements.len());
+        for ReplacementBookie { position, bookie, access } in replacements {
+            let slot = EnsembleSlotId(self.taken.len() as u32);
+            self.taken.push((bookie, access));
+            self.ensemble[position] = slot;
+            taken.push((position, slot));
+        }
+        WriterEvent::EnsembleChanged { replacements: taken }
+    }
+}

@@ -1,0 +1,60 @@
+//! Opens ZooKeeper sessions: chooses plaintext or TLS, supplies the credentials, and sets the ACL of new nodes.
+
+use std::time::Duration;
+
+use tls::ClientTls;
+use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error as ZkError, SaslOptions};
+
+use super::config::Config;
+use super::tunnel::Tunnel;
+use crate::secured::Login;
+use crate::{ConnectError, ConnectOptions};
+
+pub(super) struct Connector {
+    /// The connection string: the servers, or the local addresses of the tunnels to them.
+    connect_string: String,
+    tunnels: Vec<Tunnel>,
+    config: Config,
+}
+
+impl Connector {
+    pub(super) async fn new(servers: &[String], options: &ConnectOptions) -> Result<Connector, ConnectError> {
+        let mut config = options.config_path.as_deref().map(Config::read).transpose()?.unwrap_or_default();
+        config.private_nodes |= options.private_nodes;
+        if config.private_nodes && !config.has_credentials() {
+            return Err(ConnectError::Unprotected(
+                "zkEnableSecurity restricts nodes to their creator, but no ZooKeeper credentials are configured: set a login or a client certificate in the file named by metadataStoreConfigPath",
+            ));
+        }
+        let Some(tls) = config.tls.clone().map(ClientTls::new).transpose()? else {
+            return Ok(Connector { connect_string: servers.join(","), tunnels: Vec::new(), config });
+        };
+        let mut tunnels = Vec::new();
+        for server in servers {
+            tunnels.push(Tunnel::to(server, tls.clone()).await.map_err(ConnectError::Loopback)?);
+        }
+        let entrances: Vec<String> = tunnels.iter().map(|tunnel| tunnel.local_address.to_string()).collect();
+        Ok(Connector { connect_string: entrances.join(","), tunnels, config })
+    }
+
+    /// Opens a session, trying each server once.
+    pub(super) async fn session(&self, timeout: Duration) -> Result<Client, ZkError> {
+        let mut connector = Client::connector().with_session_timeout(timeout).with_fail_eagerly();
+        if let Some(Login { user, password }) = &self.config.digest {
+            connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
+        }
+        if let Some(Login { user, password }) = self.config.sasl.clone() {
+            connector = connector.with_sasl(SaslOptions::digest_md5(user, password));
+        }
+        connector.connect(&self.connect_string).await
+    }
+
+    pub(super) fn new_node(&self, mode: CreateMode) -> CreateOptions<'static> {
+        mode.with_acls(if self.config.private_nodes { Acls::creator_all() } else { Acls::anyone_all() })
+    }
+
+    /// Returns why no session could be opened on any server.
+    pub(super) fn failure_reason(&self) -> String {
+        self.tunnels.iter().find_map(Tunnel::failure).unwrap_or_else(|| "no server can be reached".to_owned())
+    }
+}

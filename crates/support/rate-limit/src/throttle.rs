@@ -1,0 +1,64 @@
+//! The throttling state of one sender that has rate limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::limit::Limit;
+
+/// Shorter waits are skipped and accumulate as debt, because timers are not that precise and every wait costs a
+/// wake-up.
+const MIN_WAIT: Duration = Duration::from_millis(5);
+
+/// Throttles one sender so that it stays within all of its limits.
+#[derive(Clone, Debug)]
+pub struct SenderThrottle {
+    limits: Arc<[Arc<Limit>]>,
+    throttled_until: Duration,
+}
+
+impl SenderThrottle {
+    pub fn new(limits: Arc<[Arc<Limit>]>) -> Self {
+        Self { limits, throttled_until: Duration::ZERO }
+    }
+
+    /// Returns the time until which the sender must not send, or `None` if it may send now.
+    pub fn throttled_until(&self, now: Duration) -> Option<Duration> {
+        Some(self.throttled_until).filter(|until| *until > now)
+    }
+
+    /// Returns how many messages and bytes are worth preparing. With more, the sender would be throttled before it has
+    /// sent them.
+    pub fn capacity(&self, now: Duration) -> (u64, u64) {
+        let later = now + 2 * MIN_WAIT;
+        let least = |all: (u64, u64), one: (u64, u64)| (all.0.min(one.0), all.1.min(one.1));
+        self.limits.iter().map(|limit| limit.capacity(now, later)).fold((u64::MAX, u64::MAX), least)
+    }
+
+    /// Returns the end of the most recent wait, which may be in the past.
+    pub(crate) fn until(&self) -> Duration {
+        self.throttled_until
+    }
+
+    /// Returns whether the sender has no limits.
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.limits.is_empty()
+    }
+
+    /// Counts a wait in all of the sender's limits.
+    pub(crate) fn record_wait(&self) {
+        self.limits.iter().for_each(|limit| limit.record_wait());
+    }
+
+    /// Charges all limits for traffic that was sent on thread number `thread`.
+    pub fn charge(&mut self, now: Duration, thread: usize, messages: u64, bytes: u64) {
+        let charges = self.limits.iter().map(|limit| limit.charge(now, thread, messages, bytes));
+        self.throttled_until = charges.max().filter(|until| *until > now + MIN_WAIT).unwrap_or_default();
+    }
+
+    /// Replaces the limits, or takes note of their changed rates. A wait in progress is shortened as far as they allow.
+    pub fn set_limits(&mut self, limits: Arc<[Arc<Limit>]>) {
+        let paid_at = limits.iter().map(|limit| limit.paid_at()).max().unwrap_or_default();
+        self.throttled_until = self.throttled_until.min(paid_at);
+        self.limits = limits;
+    }
+}

@@ -1,0 +1,227 @@
+//! Runs the cases of the comparison benchmark on each server and reports the results.
+//!
+//! Hulse and the baseline server are restarted for every run and alternate within a case, so that machine noise affects
+//! them equally. A Java server takes too long to start and warm up for that, so each one runs all its cases afterwards,
+//! with the machine to itself.
+
+use std::time::Duration;
+
+use super::case::{Case, Disturbance, Workload};
+use super::figures::{self, Figures, Row};
+use super::load::Plan;
+use super::server::Server;
+use super::suites::Subject;
+use super::target::{Kind, Target};
+use super::{Args, backlog, flow, footprint, java_servers, now, plot};
+use crate::run::{self, Failed, block_on, failed};
+
+pub(crate) struct ServerUnderTest {
+    pub(crate) label: String,
+    pub(crate) entry: ServerSource,
+}
+
+pub(crate) enum ServerSource {
+    Hulse { binary: String },
+    Floor,
+    Java(Kind),
+    Running(Target),
+}
+
+/// The runs of one case on one server.
+struct CaseRun<'a> {
+    subject: usize,
+    case: &'a Case,
+    entry: &'a ServerSource,
+    row: Row,
+    failure: Option<String>,
+}
+
+/// The warm-up cases for a Java server: many small entries, so that the per-entry code is JIT-compiled, and then large
+/// ones.
+const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single", "rate-20000"];
+
+/// Runs all cases and prints the tables. A failed run affects only its own row.
+pub(crate) fn run(args: &Args, subjects: &[Subject], contestants: &[ServerUnderTest]) -> Result<(), Failed> {
+    let mut case_runs = plan_case_runs(subjects, contestants);
+    if case_runs.is_empty() {
+        return Err(Failed("none of these servers can run any of these cases".to_owned()));
+    }
+    run_interleaved(
+        args,
+        case_runs.iter_mut().filter(|heat| !matches!(heat.entry, ServerSource::Java(_))).collect(),
+        None,
+    );
+    for kinds in [&[Kind::Pulsar][..], &[Kind::Kafka, Kind::KafkaNoSync]] {
+        let own: Vec<_> = case_runs.iter_mut().filter(|heat| kinds.contains(&heat.entry.kind())).collect();
+        if !own.is_empty() {
+            let started = if kinds[0].is_kafka() { java_servers::kafka() } else { java_servers::pulsar() };
+            match started.and_then(|server| warm_up(args, server)) {
+                Ok(server) => run_interleaved(args, own, Some(&server)),
+                Err(Failed(why)) => own.into_iter().for_each(|heat| heat.failure = Some(why.clone())),
+            }
+        }
+    }
+    report(args, subjects, &case_runs)
+}
+
+impl ServerSource {
+    fn kind(&self) -> Kind {
+        match self {
+            ServerSource::Hulse { .. } => Kind::Hulse,
+            ServerSource::Floor => Kind::Floor,
+            ServerSource::Java(kind) => *kind,
+            ServerSource::Running(target) => target.kind,
+        }
+    }
+}
+
+fn plan_case_runs<'a>(subjects: &'a [Subject], contestants: &'a [ServerUnderTest]) -> Vec<CaseRun<'a>> {
+    let mut heats = Vec::new();
+    for (subject, Subject { servers, cases, .. }) in subjects.iter().enumerate() {
+        let is_invited =
+            |one: &&ServerUnderTest| one.entry.kind() == Kind::Running || servers.contains(&one.entry.kind());
+        for case in cases {
+            for ServerUnderTest { label, entry } in contestants.iter().filter(is_invited) {
+                let row = Row { case: case.to_string(), server: label.clone(), runs: Vec::new() };
+                match can_run(entry.kind(), case) {
+                    true => heats.push(CaseRun { subject, case, entry, row, failure: None }),
+                    false => eprintln!("skipping {case}: {label} cannot run it"),
+                }
+            }
+        }
+    }
+    heats
+}
+
+fn can_run(kind: Kind, case: &Case) -> bool {
+    match (kind, case.work, case.disturbance) {
+        (Kind::Hulse, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
+        (Kind::Floor, _, _)
+        | (_, Workload::Idle | Workload::Create { .. }, _)
+        | (_, _, Some(Disturbance::Rollover { .. })) => false,
+        (_, Workload::Tools { .. }, _) => kind.is_kafka(),
+        (Kind::Pulsar, _, _) | (Kind::Running, _, None | Some(Disturbance::CatchUp { .. })) => true,
+        (Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => case.shape.shared.is_none(),
+        (_, _, Some(_)) => false,
+    }
+}
+
+fn warm_up(args: &Args, mut server: Server) -> Result<Server, Failed> {
+    server.wait_until_healthy()?;
+    let measured = Duration::from_secs(args.java_warmup) / JAVA_WARMUP.len() as u32;
+    for case in JAVA_WARMUP {
+        let case = case.parse().map_err(Failed)?;
+        let plan = args.plan(&case, server.target());
+        measure_and_remove(&case, &Plan { warmup: Duration::ZERO, measured, ..plan })?;
+    }
+    Ok(server)
+}
+
+fn run_interleaved(args: &Args, mut heats: Vec<&mut CaseRun>, java: Option<&Server>) {
+    for heats in heats.chunk_by_mut(|one, next| one.case == next.case) {
+        for round in 1..=if heats[0].case.is_long() { 1 } else { args.rounds } {
+            for heat in heats.iter_mut().filter(|heat| heat.failure.is_none()) {
+                let (started, outcome) = (now(), run_once(args, heat, java));
+                let line = outcome.as_ref().map_or_else(|Failed(why)| format!("FAILED: {why}"), Figures::line);
+                eprintln!("{} round {round} {} ({:.0?}): {line}", heat.case, heat.row.server, now() - started);
+                match outcome {
+                    Ok(figures) => heat.row.runs.push(figures),
+                    Err(Failed(why)) => heat.failure = Some(why),
+                }
+            }
+        }
+    }
+}
+
+fn run_once(args: &Args, &CaseRun { case, entry, .. }: &CaseRun, java: Option<&Server>) -> Result<Figures, Failed> {
+    // Flush the previous run's writes, so that they do not slow down this run.
+    run::command("sync", &[], &[])?;
+    match entry {
+        ServerSource::Hulse { binary } => {
+            let mut settings = args.settings.clone();
+            if let Some(Disturbance::Rollover { entries }) = case.disturbance {
+                settings.push(format!("managedLedgerMaxEntriesPerLedger={entries}"));
+                settings.push("managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned());
+            }
+            let mut server = Server::hulse(std::process::Command::new(binary), &settings)?;
+            let (healthy_after, plan) = (server.wait_until_healthy()?, args.plan(case, server.target()));
+            match case.work {
+                Workload::Idle => footprint::idle(&plan, healthy_after),
+                Workload::Create { topics } => footprint::create(&plan, topics, &mut server),
+                Workload::Tools { megabytes } => backlog::hulse_tools(&plan, megabytes, binary),
+                Workload::Flow(_) | Workload::Drain { .. } => measure(case, &plan),
+            }
+        }
+        ServerSource::Floor => {
+            let mut server = Server::baseline()?;
+            server.wait_until_healthy()?;
+            measure(case, &args.plan(case, server.target()))
+        }
+        ServerSource::Java(kind) => {
+            let target = java.expect("the runs of a Java server are given that server").target();
+            measure_and_remove(case, &args.plan(case, Target { kind: *kind, ..target }))
+        }
+        ServerSource::Running(target) => measure_and_remove(case, &args.plan(case, target.clone())),
+    }
+}
+
+fn measure_and_remove(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
+    let figures = measure(case, plan);
+    if let Err(Failed(why)) = block_on(plan.remove()) {
+        eprintln!("cannot delete the messages of {case}, which remain on disk: {why}");
+    }
+    figures
+}
+
+fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
+    match case.work {
+        Workload::Flow(pace) => flow::run(plan, pace, case.disturbance),
+        Workload::Drain { megabytes } => backlog::drain(plan, megabytes),
+        Workload::Tools { megabytes } => backlog::kafka_tools(plan, megabytes),
+        Workload::Idle | Workload::Create { .. } => Err(Failed("only for Hulse".to_owned())),
+    }
+}
+
+fn report(args: &Args, subjects: &[Subject], heats: &[CaseRun]) -> Result<(), Failed> {
+    for heats in heats.chunk_by(|one, next| one.subject == next.subject) {
+        let (subject, rows) = (&subjects[heats[0].subject], heats.iter().map(|heat| &heat.row).collect::<Vec<_>>());
+        println!("\n## {}\n\n{}", subject.title, figures::table(&rows, subject.versus));
+    }
+    for heats in heats.chunk_by(|one, next| one.case == next.case) {
+        let lines =
+            heats.iter().filter_map(|CaseRun { row, .. }| Some((&*row.server, row.runs.last()?.timeline.as_ref()?)));
+        let (case, lines) = (&heats[0].row.case, lines.collect::<Vec<_>>());
+        if let Some(folder) = args.plots.as_ref().filter(|_| !lines.is_empty()) {
+            std::fs::create_dir_all(folder).map_err(failed)?;
+            std::fs::write(folder.join(format!("{}.svg", case.replace('+', "_"))), plot::svg(case, &lines))
+                .map_err(failed)?;
+        }
+    }
+    let failure =
+        |heat: &CaseRun| Some(format!("{} against {}: {}", heat.case, heat.row.server, heat.failure.as_ref()?));
+    let failures: Vec<String> = heats.iter().filter_map(failure).collect();
+    if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_run_only_the_cases_they_support() {
+        let check = |case: &str, expected: &str| {
+            let kinds =
+                [Kind::Hulse, Kind::Floor, Kind::Pulsar, Kind::Kafka, Kind::Running].into_iter().zip("HFPKR".chars());
+            let able = kinds.filter(|(kind, _)| can_run(*kind, &case.parse().unwrap()));
+            assert_eq!(able.map(|(_, letter)| letter).collect::<String>(), expected, "{case}");
+        };
+        check("full", "HFPKR");
+        check("full+shared-2", "HFPR");
+        check("drain-1", "HPKR");
+        check("tools-1", "HK");
+        check("rate-1+catch-up-1", "HPKR");
+        check("rate-1+unload", "HP");
+        check("rate-1+rollover-1", "H");
+        check("create-1", "H");
+    }
+}

@@ -1,0 +1,165 @@
+//! The simulated driver of the product's ledger writer: performs its effects and feeds it the responses.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bookkeeper_proto::{AddDone, AddSink, EntryId, LedgerId};
+use ledger::{
+    AddError, EnsembleChangeOutcome, EnsembleSlots, FailedSlots, LedgerWriter, Ledgers, NewAdd, NewLedger,
+    ReplacementBookie, WriterEffect, WriterEvent,
+};
+use parking_lot::Mutex;
+
+use super::context::SimContext;
+use super::injected_bug::InjectedBug;
+use crate::invariant::ensure_invariant;
+
+/// The bookies' responses to all writers. Clones share the same queue.
+#[derive(Clone, Default)]
+pub(super) struct ResponseQueue(Arc<Mutex<VecDeque<(usize, AddDone)>>>);
+
+impl ResponseQueue {
+    /// Returns the next response with the number of its ledger in the plan.
+    pub(super) fn next(&self) -> Option<(usize, AddDone)> {
+        self.0.lock().pop_front()
+    }
+}
+
+/// Puts the responses for one writer into the shared queue.
+struct Inbox {
+    responses: ResponseQueue,
+    ledger: usize,
+}
+
+impl AddSink for Inbox {
+    fn added(&self, done: Vec<AddDone>) {
+        self.responses.0.lock().extend(done.into_iter().map(|done| (self.ledger, done)));
+    }
+}
+
+/// The driver of one ledger that is being written.
+pub(super) struct WriterDriver {
+    pub(super) client: usize,
+    pub(super) ledgers: Arc<Ledgers>,
+    writer: LedgerWriter,
+    ensemble: EnsembleSlots,
+    inbox: Arc<dyn AddSink>,
+    sim: SimContext,
+    injected_bug: Option<InjectedBug>,
+}
+
+/// An action that the history has to perform for a writer.
+pub(super) enum WriterAction {
+    /// Check that enough bookies store this newly confirmed entry.
+    Check(EntryId),
+    Seal {
+        last_entry: EntryId,
+        length: u64,
+    },
+    Replace(FailedSlots),
+}
+
+impl WriterDriver {
+    /// Creates the driver. `number` is the ledger's number in the plan.
+    pub(super) fn new(
+        (client, number): (usize, usize),
+        ledgers: Arc<Ledgers>,
+        NewLedger { writer, slots }: NewLedger,
+        (sim, responses, injected_bug): (SimContext, &ResponseQueue, Option<InjectedBug>),
+    ) -> WriterDriver {
+        let inbox = Arc::new(Inbox { responses: responses.clone(), ledger: number });
+        WriterDriver { client, ledgers, writer, ensemble: slots, inbox, sim, injected_bug }
+    }
+
+    pub(super) fn ledger(&self) -> LedgerId {
+        self.writer.ledger()
+    }
+
+    /// Returns whether the writer has failed ensemble slots, for which replacement bookies must be sought again later.
+    pub(super) fn has_failed_slots(&self) -> bool {
+        self.writer.has_failed_slots() && !self.writer.is_fenced()
+    }
+
+    pub(super) fn add(&mut self, bytes: usize) -> Vec<WriterAction> {
+        if !self.writer.is_open() {
+            return Vec::new();
+        }
+        let ledger = self.writer.ledger();
+        let payload = self.sim.with_model(|model| Ok(model.new_entry(ledger, bytes)));
+        let payload_crc = crc32c::crc32c(&payload);
+        let mut out = Vec::new();
+        let added = self.writer.add(NewAdd { prefix: &[], payload, payload_crc, owner: 0 }, &mut out);
+        self.sim.log(|| format!("client {} adds to ledger {ledger}: {added:?}", self.client));
+        self.perform(out)
+    }
+
+    pub(super) fn answered(&mut self, done: AddDone) -> Vec<WriterAction> {
+        if let (Some(InjectedBug::ConfirmsTooEarly), Ok(_)) = (self.injected_bug, &done.result) {
+            let everybody = self.ensemble.ensemble().iter().map(|seat| AddDone { slot: *seat, ..done.clone() });
+            return everybody.collect::<Vec<_>>().into_iter().flat_map(|done| self.on_event(done.into())).collect();
+        }
+        self.on_event(done.into())
+    }
+
+    pub(super) fn on_ensemble_change(&mut self, succession: EnsembleChangeOutcome) -> Vec<WriterAction> {
+        self.sim.log(|| {
+            format!("client {}: replacement bookies for ledger {}: {succession:?}", self.client, self.ledger())
+        });
+        match &succession {
+            EnsembleChangeOutcome::Superseded => self.sim.count("too late to replace a bookie"),
+            EnsembleChangeOutcome::Found(successors) if successors.is_empty() => self.sim.count("nobody takes over"),
+            EnsembleChangeOutcome::Found(successors) => {
+                let before = self.ensemble.ensemble();
+                let is_back = |new: &ReplacementBookie| *self.ensemble.bookie(before[new.position]) == new.bookie;
+                self.sim.count(if successors.iter().any(is_back) { "bookie came back" } else { "bookie replaced" });
+            }
+        }
+        let event = self.ensemble.apply_change(succession);
+        self.on_event(event)
+    }
+
+    pub(super) fn on_event(&mut self, event: WriterEvent) -> Vec<WriterAction> {
+        let was_fenced = self.writer.is_fenced();
+        let mut out = Vec::new();
+        self.writer.on_event(event, &mut out);
+        let confirms = out.iter().any(|effect| matches!(effect, WriterEffect::Confirmed { .. }));
+        let ledger = self.writer.ledger();
+        self.sim.with_model(|_| {
+            ensure_invariant!(!was_fenced || !confirms, "the fenced writer of ledger {ledger} confirms an entry");
+            Ok(())
+        });
+        self.perform(out)
+    }
+
+    fn perform(&mut self, effects: Vec<WriterEffect>) -> Vec<WriterAction> {
+        let (ledger, client) = (self.writer.ledger(), self.client);
+        let mut actions = Vec::new();
+        for effect in effects {
+            match effect {
+                WriterEffect::Send(op) => self.ensemble.at(op.slot).add(op, &self.inbox),
+                WriterEffect::Confirmed { entry, .. } => {
+                    self.sim.log(|| format!("client {client}: entry {entry} of ledger {ledger} is confirmed"));
+                    self.sim.with_model(|model| model.confirmed(ledger, entry));
+                    self.sim.count("confirmed");
+                    actions.push(WriterAction::Check(entry));
+                }
+                WriterEffect::Failed { error, .. } => {
+                    self.sim.log(|| format!("client {client}: {error}"));
+                    match error {
+                        AddError::Fenced { .. } => self.sim.count("add fenced"),
+                        AddError::OutcomeUnknown { .. } => self.sim.count("add of unknown outcome"),
+                    }
+                }
+                WriterEffect::ChangeEnsemble(change) => {
+                    self.sim.log(|| {
+                        format!("client {client} looks for replacement bookies for ledger {ledger}: {change:?}")
+                    });
+                    actions.push(WriterAction::Replace(self.ensemble.failed_slots(&change)));
+                }
+                WriterEffect::SendLac(_) => unreachable!("the simulation never requests an explicit LAC"),
+                WriterEffect::Seal { last_entry, length } => actions.push(WriterAction::Seal { last_entry, length }),
+            }
+        }
+        actions
+    }
+}
