@@ -1,4 +1,4 @@
-# A single node: docker compose up. Load the image first (docker load -i hulse-….image.tar).
+# Runs a single node. Load the image with `docker load -i hulse-VERSION-ARCH.image.tar`, then run `docker compose up`.
 services:
   hulse:
     image: hulse:latest

@@ -3,15 +3,15 @@ image:
   tag: latest
   pullPolicy: IfNotPresent
 
-# Keys of Pulsar's standalone.conf. Clients outside of the cluster need advertisedAddress.
+# Keys of Pulsar's standalone.conf. Set advertisedAddress for clients outside the Kubernetes cluster.
 config: {}
 
 storage:
   size: 20Gi
-  # Empty: the cluster's default class. It must be a disk of the node or a block device, not a network file system.
+  # If empty, the default storage class is used. It must provide a local disk or a block device, not a network file system.
   className: ""
 
-# --memory-limit; the container gets a third more.
+# The server's --memory-limit, which is also the container's memory request.
 memory: 512Mi
 cpu: 500m
 

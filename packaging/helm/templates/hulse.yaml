@@ -27,7 +27,7 @@ kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
 spec:
-  # All of the service is in one process: more of it is another service.
+  # A standalone server holds all its data itself. A second replica would be an independent service, not a cluster.
   replicas: 1
   serviceName: {{ .Release.Name }}
   selector:
