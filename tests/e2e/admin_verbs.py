@@ -18,15 +18,17 @@ from hulse import BINARY, Server, free_port, until
 from test_java_broker import OPENED
 
 PAGE = pathlib.Path(__file__).parents[2] / "docs/verbs.md"
-HEAD = """# Verbs of pulsar-admin
+HEAD = """# Compatibility of pulsar-admin verbs
 
-`cargo xtask admin-verbs` generates this page. It prepares `hulse standalone` and the standalone server of Pulsar 4.0.1 alike, with
-transactions and packages and without a functions worker. Each verb runs against both servers twice: through the Java admin library that
-`pulsar-admin` calls, and through `hulse admin`. The Java command line itself is not run. What a verb sets or removes is read back.
-Stopping the server and adding coordinators run through `hulse admin` alone.
+This page compares the result of each `pulsar-admin` verb on Hulse and on Pulsar. `cargo xtask admin-verbs` generates it.
 
-Compared are success or failure, the status code, and the values, without addresses, ledger ids and times. Of statistics, every field of
-the original has to be there. The wording of refusals is not compared.
+The comparison sets up `hulse standalone` and Pulsar 4.0.1 standalone in the same way, with transactions and packages and without a functions
+worker. Each verb runs twice against each server: through the Java admin library that `pulsar-admin` calls, and through `hulse admin`. The Java
+command line itself is not run. Every value that a verb sets or removes is read back. Stopping the server and adding transaction coordinators
+run only through `hulse admin`.
+
+The comparison covers success or failure, the status code and the returned values, except addresses, ledger ids and times. For statistics, it
+checks that Hulse returns every field that Pulsar does ("same fields"). The wording of errors is not compared.
 """
 
 SETTINGS = {
@@ -40,27 +42,27 @@ common.protocol.schema.PostSchemaPayload""".split()
 # Their values are measured, or say what is particular to a server.
 MEASURED = "stats|info-internal|get-backlog-size|get-internal-config|list-bookies|transaction-metadata|slow-transactions"
 
-SYSTEM_TOPICS = "the same but for system topics: Hulse has `__change_events` only once a topic has a policy, and none for snapshots"
-OFFLOAD = "there is no tiered storage: policies of topics are kept without defaults, those of namespaces are refused"
+SYSTEM_TOPICS = "Only the system topics differ: Hulse creates `__change_events` only when a topic has a policy, and has no topic for snapshots."
+OFFLOAD = "Hulse has no tiered storage. Offload policies of topics are stored without default values, and those of namespaces are refused."
 
 # Differences that are known, and why.
 EXPLAINED = {
-    "broker-stats monitoring-metrics": "cache, connections, rates, sizes, and ranges of write times and entry sizes; nothing of the JVM or of replication, no errors, health, counts of cached entries, mark-delete rates, or times of loads and single ledgers",
-    "brokers get-runtime-config": "the [keys](keys.md) that take effect here",
+    "broker-stats monitoring-metrics": "Hulse reports the cache, connections, rates, sizes, and buckets of write latency and entry size. It omits the JVM, replication, errors, health, counts of cached entries, mark-delete rates, topic load times and latencies of single ledgers.",
+    "brokers get-runtime-config": "Hulse lists only the [configuration keys](keys.md) that it supports.",
     "brokers list-dynamic-config": (
-        "without keys that have no effect here, and these, which take a restart: `autoSkipNonRecoverableData`, `brokerClientAuthentication…`, "
+        "Hulse omits keys that it does not support, and these keys, which need a restart: `autoSkipNonRecoverableData`, `brokerClientAuthentication…`, "
         "`brokerClientTlsEnabled`, `exposeBundlesMetricsInPrometheus`, `failureDomainsEnabled`, `maxConcurrentLookupRequest`"
     ),
-    "brokers namespaces": "bundles are owned on demand; the original also holds those of its system topics and of a second heartbeat",
-    "brokers shutdown": "both stop; the original may close the connection before it answers",
+    "brokers namespaces": "Hulse owns bundles on demand. Pulsar also owns those of its system topics and of a second heartbeat namespace.",
+    "brokers shutdown": "Both servers stop. Pulsar may close the connection before it answers.",
     "namespaces get-offload-policies": OFFLOAD,
     "namespaces get-topic-positions": SYSTEM_TOPICS,
     "namespaces topics": SYSTEM_TOPICS,
     "topicPolicies set-offload-policies": OFFLOAD,
     "topics list": SYSTEM_TOPICS,
     "topics set-offload-policies": OFFLOAD,
-    "transactions buffer-snapshot-internal-stats": "404: buffers are read from the topic's log, not from snapshots",
-    "transactions transaction-buffer-stats": "without `snapshotType`: there are no snapshots",
+    "transactions buffer-snapshot-internal-stats": "Hulse answers 404, because it rebuilds transaction buffers from the topic's log instead of from snapshots.",
+    "transactions transaction-buffer-stats": "Hulse omits `snapshotType`, because it has no snapshots.",
 }
 
 # Where an explanation covers only some of what could differ.
@@ -68,9 +70,9 @@ COVERED = {verb: "/__change_events|/__transaction_buffer_snapshot" for verb, why
 COVERED["transactions transaction-buffer-stats"] = "/snapshotType"
 
 NOT_RUN = {
-    "schemas extract": "reads a Java class, then does `schemas upload`",
-    **{f"functions {verb}": "needs functions" for verb in "putstate trigger upload download reload available-functions".split()},
-    **{f"{group} {verb}": "needs functions" for group in ("functions", "sinks", "sources") for verb in ("create", "update", "localrun")},
+    "schemas extract": "The verb reads a Java class and then runs `schemas upload`.",
+    **{f"functions {verb}": "The verb needs Pulsar Functions." for verb in "putstate trigger upload download reload available-functions".split()},
+    **{f"{group} {verb}": "The verb needs Pulsar Functions." for group in ("functions", "sinks", "sources") for verb in ("create", "update", "localrun")},
 }
 
 

@@ -12,20 +12,20 @@ from hulse import until
 PAGE = pathlib.Path(__file__).parents[2] / "docs/metrics.md"
 HEAD = """# Metrics
 
-What each process serves at `/metrics`, in Prometheus' text format. A test generates this page from running processes. Names are those
-of Apache Pulsar and BookKeeper, so their dashboards work; names that begin with `hulse_` are our own.
-`cargo xtask dashboards FOLDER…` tells which queries of your Grafana dashboards about brokers return data.
+This page lists the metrics that each process serves at `/metrics` in the Prometheus text format. A test generates it from running processes.
+The names are those of Apache Pulsar and BookKeeper, so their dashboards work. Names that begin with `hulse_` exist only in Hulse.
+`cargo xtask dashboards DIRECTORY…` reports which broker queries in your Grafana dashboards return data.
 
-| key of a broker | effect |
+| Broker setting | Effect |
 |--|--|
-| `exposeTopicLevelMetricsInPrometheus=false` | one sum for each namespace, without `topic` and without subscriptions |
-| `exposeConsumerLevelMetricsInPrometheus=true` | adds the series with `consumer_name` |
-| `exposeProducerLevelMetricsInPrometheus=true` | adds the series with `producer_name` |
-| `exposeBundlesMetricsInPrometheus=true` | adds the series with `bundle` |
-| `authenticationEnabled=true` | adds the counters `pulsar_authentication_success_total` and `…_failures_total` by `provider_name` and `auth_method`; reasons are in the log |
-| `statsUpdateFrequencyInSecs` | the window of rates and of the `…_le_…` ranges |
+| `exposeTopicLevelMetricsInPrometheus=false` | Reports one sum per namespace, without the `topic` label and without subscription metrics. |
+| `exposeConsumerLevelMetricsInPrometheus=true` | Adds the series with the label `consumer_name`. |
+| `exposeProducerLevelMetricsInPrometheus=true` | Adds the series with the label `producer_name`. |
+| `exposeBundlesMetricsInPrometheus=true` | Adds the series with the label `bundle`. |
+| `authenticationEnabled=true` | Adds the counters `pulsar_authentication_success_total` and `pulsar_authentication_failures_total`, labelled by `provider_name` and `auth_method`. The reasons for failures are in the log. |
+| `statsUpdateFrequencyInSecs` | Sets the time window of rates and of the `…_le_…` buckets. |
 
-As in the original, some series that only grow are typed as gauges. `hulse broker` has no `hulse_log_…` series: its bookies have the log.
+As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` series, because the message log is on the bookies.
 """
 
 
