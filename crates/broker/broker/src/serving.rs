@@ -359,11 +359,13 @@ impl Broker {
         Broker { inner: self.inner.clone(), listener: Some(listener.into()) }
     }
 
+    #[inline]
     pub(crate) fn inner(&self) -> &Inner {
         &self.inner
     }
 
     /// Returns the configuration at startup. For values that can change at run time, use [`Self::settings`].
+    #[inline]
     pub fn config(&self) -> &BrokerConfig {
         &self.inner.config
     }

@@ -107,6 +107,10 @@ impl LedgerList {
     /// [`LedgerList::following`].
     pub(crate) fn at_or_after(&self, position: Position) -> Position {
         let position = Position { entry: EntryId(position.entry.0.max(0)), ..position };
+        // Tailing consumers ask about the last ledger, in which every position is an entry or past the end.
+        if self.parts.back().is_some_and(|(last, _)| *last == position.ledger) {
+            return position;
+        }
         for (ledger, part) in self.starting_with(position.ledger) {
             if ledger > position.ledger {
                 if part.entries > 0 {
@@ -117,9 +121,8 @@ impl LedgerList {
             }
         }
         match self.iter().next_back() {
-            Some((ledger, part)) if ledger >= position.ledger => {
-                let entry = if ledger == position.ledger { position.entry.0.max(part.entries as i64) } else { 0 };
-                Position { ledger, entry: EntryId(entry.max(part.entries as i64)) }
+            Some((ledger, part)) if ledger > position.ledger => {
+                Position { ledger, entry: EntryId(part.entries as i64) }
             }
             _ => position,
         }
