@@ -194,7 +194,7 @@ async fn a_bookie_that_fails_often_is_avoided_until_it_registers_again() {
     assert_eq!(["b1:1", "b2:1", "b3:1"].map(|bookie| bookies.is_healthy(&bookie.into())), [false, true, false]);
     cluster.remove("b1").await;
     cluster.register("b1").await;
-    until("its new beginning", || chosen(&bookies, 1) == "the bookie is chosen again").await;
+    until("the bookie to be chosen again", || chosen(&bookies, 1) == "b1 b2").await;
 }
 
 #[tokio::test(start_paused = true)]
