@@ -8,18 +8,21 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::ledger_path::ledger_path;
-use bookkeeper_proto::{BookieError, BookieId, EntryId, LedgerId, LedgerMetadata, LedgerState};
+use bookkeeper_proto::{
+    AddOp, BookieError, BookieId, EnsembleSlotId, EntryBuf, EntryId, LedgerId, LedgerMetadata, LedgerState, MasterKey,
+};
 use ledger::{
     BookieAccess, Bookies, FixedBookies, Ledgers, LedgersConfig, NotEnoughBookies, Quorums, Speculation, WriterEvent,
     initialize,
 };
+use memory_bookie::MemoryBookie;
 use metadata::{Expected, MetadataStore};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, run};
+use crate::common::{ScriptedStore, TestWriter, client, run};
 
 struct Cluster {
     store: Arc<ScriptedStore>,
@@ -30,7 +33,7 @@ struct Cluster {
 fn cluster(bookies: usize, (ensemble, write, ack): (u32, u32, u32)) -> Cluster {
     let store = ScriptedStore::new();
     run(initialize(&*store, "id")).unwrap();
-    let bookies: Vec<_> = (0..bookies).map(|_| MemoryBookie::committing_at_once()).collect();
+    let bookies: Vec<_> = (0..bookies).map(|_| Arc::new(MemoryBookie::default())).collect();
     let config = LedgersConfig { quorums: Quorums::new(ensemble, write, ack).unwrap(), ..LedgersConfig::default() };
     let ledgers = client(&store, &bookies, config, 1);
     Cluster { store, bookies, ledgers }
@@ -95,7 +98,7 @@ fn a_failed_bookie_is_replaced_and_misses_nothing() {
     cluster.add(&mut writing, b"c");
     cluster.add(&mut writing, b"d");
     assert_eq!(cluster.segments(ledger), "0:012 2:032");
-    assert!((2..4).all(|entry| cluster.bookies[3].stored(ledger, entry).is_some()));
+    assert!((2..4).all(|entry| cluster.bookies[3].stored(ledger, EntryId(entry)).is_some()));
     writing.handle_event(WriterEvent::Close);
     let (last, length) = writing.sealed.unwrap();
     run(cluster.ledgers.close(ledger, last, length)).unwrap();
@@ -112,7 +115,7 @@ fn a_ledger_keeps_the_quorums_it_was_made_with() {
     cluster.kill(1);
     cluster.add(&mut writing, b"b");
     assert_eq!(cluster.segments(ledger), "0:012 1:032");
-    assert!([0, 2, 3].iter().all(|&bookie| cluster.bookies[bookie].stored(ledger, 1).is_some()));
+    assert!([0, 2, 3].iter().all(|&bookie| cluster.bookies[bookie].stored(ledger, EntryId(1)).is_some()));
     let metadata = cluster.metadata(ledger);
     assert_eq!((metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum), (3, 3, 2));
     let refused = run(cluster.ledgers.create_on(Quorums::new(5, 3, 2).unwrap(), vec![])).err().unwrap();
@@ -175,7 +178,7 @@ fn without_a_spare_the_quorum_continues_until_the_failed_bookie_returns() {
     cluster.bookies[2].heal();
     writing.handle_event(WriterEvent::Retry);
     cluster.add(&mut writing, b"c");
-    assert!(cluster.bookies[2].stored(ledger, 2).is_some());
+    assert!(cluster.bookies[2].stored(ledger, EntryId(2)).is_some());
     assert_eq!((writing.writer.has_failed_slots(), cluster.segments(ledger).as_str()), (false, "0:012"));
 }
 
@@ -189,8 +192,9 @@ fn readers_find_entries_that_have_moved() {
     run(cluster.ledgers.close(ledger, EntryId(0), 1)).unwrap();
     assert_eq!(cluster.read_all(ledger), "a");
     // Another client moves the entry to a different bookie, and both original bookies fail.
-    let entry = cluster.bookies[0].stored(ledger, 0).unwrap();
-    cluster.bookies[2].insert_copy(ledger, 0, entry);
+    let bytes = EntryBuf::verbatim(cluster.bookies[0].stored(ledger, EntryId(0)).unwrap()).unwrap();
+    let (key, slot) = (MasterKey::from_password(b""), EnsembleSlotId(0));
+    cluster.bookies[2].store(&AddOp { ledger, entry: EntryId(0), key, recovery: true, bytes, owner: 0, slot }).unwrap();
     cluster.kill(0);
     cluster.kill(1);
     let mut metadata = cluster.metadata(ledger);
@@ -209,13 +213,14 @@ fn a_read_of_a_striped_ledger_brings_many_entries() {
         let views = run(cluster.ledgers.read(ledger, EntryId(first), EntryId(last), max_bytes)).unwrap();
         views.iter().map(|view| view.header.entry.0).collect::<Vec<i64>>()
     };
-    let bytes = cluster.bookies[0].stored(ledger, 0).unwrap().len();
+    let bytes = cluster.bookies[0].stored(ledger, EntryId(0)).unwrap().len();
     assert_eq!(read(0, 79, usize::MAX), Vec::from_iter(0..53));
     assert_eq!(read(47, 49, usize::MAX), [47, 48, 49]);
     assert_eq!((read(5, 49, 3 * bytes + 1), read(5, 49, 0)), (vec![5, 6, 7], vec![5]));
     cluster.kill(1);
     assert_eq!(read(0, 4, usize::MAX), [0, 1, 2, 3, 4], "each has another copy");
-    cluster.bookies.iter().for_each(|bookie| bookie.corrupt(ledger, 3));
+    let holders = cluster.bookies.iter().filter(|bookie| bookie.stored(ledger, EntryId(3)).is_some());
+    holders.for_each(|bookie| bookie.corrupt(ledger, EntryId(3)));
     assert_eq!(read(0, 4, usize::MAX), [0, 1, 2]);
     assert!(run(cluster.ledgers.read(ledger, EntryId(3), EntryId(4), usize::MAX)).is_err());
 }

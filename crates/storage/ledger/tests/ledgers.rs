@@ -8,9 +8,10 @@ use bookkeeper_proto::ledger_path::ledger_path;
 use bookkeeper_proto::{BookieError, DigestType, EntryId, LedgerId, LedgerMetadata, LedgerState, Remedy};
 use bytes::Bytes;
 use ledger::{LedgerError, Ledgers, LedgersConfig, Verify, WriterEvent, initialize};
+use memory_bookie::MemoryBookie;
 use metadata::{Expected, MetadataError, MetadataStore};
 
-use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, run};
+use crate::common::{ScriptedStore, TestWriter, client, run};
 
 const INSTANCE: &str = "2a43d5ae-0000-4000-8000-000000000001";
 
@@ -25,7 +26,7 @@ fn cluster() -> Cluster {
 }
 
 fn cluster_with(config: LedgersConfig) -> Cluster {
-    let (store, bookie) = (ScriptedStore::new(), MemoryBookie::committing_at_once());
+    let (store, bookie) = (ScriptedStore::new(), Arc::new(MemoryBookie::default()));
     run(initialize(&*store, INSTANCE)).unwrap();
     let ledgers = client(&store, std::slice::from_ref(&bookie), config, 1);
     Cluster { store, bookie, ledgers }
@@ -112,7 +113,7 @@ fn a_new_ledger_is_metadata_alone() {
     assert_eq!((metadata.state, &metadata.custom), (LedgerState::Open, &custom));
     assert_eq!(metadata.segments[0].bookies[0].0, "bookie-0:3181");
     assert_eq!(run(cluster.store.children("/ledgers/idgen")).unwrap(), Vec::<String>::new());
-    assert_eq!(cluster.bookie.ledgers(), 0, "no bookie is contacted");
+    assert_eq!(cluster.bookie.ledger_count(), 0, "no bookie is contacted");
 }
 
 #[test]
@@ -195,7 +196,7 @@ fn what_was_written_is_read() {
     ] {
         assert_eq!(cluster.read(ledger, first, last, max_bytes).unwrap(), expected, "{first}..={last}, {max_bytes}");
     }
-    let stored = cluster.bookie.stored(ledger, 1).unwrap();
+    let stored = cluster.bookie.stored(ledger, EntryId(1)).unwrap();
     let payload = cluster.read(ledger, 1, 1, 1000).unwrap().remove(0);
     assert_eq!(payload.as_ptr(), stored[36..].as_ptr(), "a slice, not a copy");
     assert_eq!(cluster.read(ledger, 5, 6, 1000).unwrap_err().remedy(), Remedy::RetryElsewhere);
@@ -212,7 +213,7 @@ fn recovery_finds_what_was_acknowledged() {
             assert_eq!(handle.last_confirmed, EntryId(count as i64 - 1));
             assert_eq!(handle.metadata.state, closed(count as i64 - 1, count as u64 * 5));
         }
-        assert_eq!(cluster.bookie.fences(), 1, "a closed ledger is not recovered again");
+        assert_eq!(cluster.bookie.requests().fences, 1, "a closed ledger is not recovered again");
 
         // The old writer does not know yet that it is fenced.
         writing.add(b"late");
@@ -239,10 +240,10 @@ fn a_corrupt_entry_does_not_end_the_ledger() {
         assert_eq!(cluster.metadata(ledger).state, LedgerState::InRecovery);
         cluster.bookie.heal();
     }
-    // A permanently lost entry stays part of the ledger.
-    cluster.bookie.corrupt(ledger, 2);
+    // A permanently lost entry stays part of the ledger. Its header is lost too, so the length is that up to entry 1.
+    cluster.bookie.corrupt(ledger, EntryId(2));
     let handle = run(cluster.ledgers.open_recover(ledger)).unwrap();
-    assert_eq!(handle.metadata.state, closed(2, 3));
+    assert_eq!(handle.metadata.state, closed(2, 2));
 }
 
 #[test]
@@ -258,9 +259,9 @@ fn answers_that_get_lost_change_nothing() {
     run(cluster.ledgers.close(ledger, EntryId(0), 1)).unwrap();
     cluster.store.lose_answer_once("delete", "/ledgers/00");
     let error = run(cluster.ledgers.delete(ledger)).unwrap_err();
-    assert_eq!((error.remedy(), cluster.bookie.forgotten()), (Remedy::OutcomeUnknown, vec![]));
+    assert_eq!((error.remedy(), cluster.bookie.requests().forgotten), (Remedy::OutcomeUnknown, vec![]));
     run(cluster.ledgers.delete(ledger)).unwrap();
-    assert_eq!(cluster.bookie.forgotten(), [ledger]);
+    assert_eq!(cluster.bookie.requests().forgotten, [ledger]);
 }
 
 #[test]
@@ -286,7 +287,7 @@ fn opening_read_only_does_not_fence_the_writer() {
         writing.add(payload);
         writing.deliver_all();
     }
-    assert_eq!((writing.confirmed.len(), cluster.bookie.fences()), (4, 0));
+    assert_eq!((writing.confirmed.len(), cluster.bookie.requests().fences), (4, 0));
     assert_eq!(cluster.metadata(ledger).state, LedgerState::Open);
     run(cluster.ledgers.close(ledger, EntryId(3), 4)).unwrap();
     assert_eq!(run(cluster.ledgers.open_read_only(ledger)).unwrap().last_confirmed, EntryId(3));
@@ -306,7 +307,7 @@ fn entries_are_verified() {
         for (verify, is_seen) in [(Verify::Digest, with_digest), (Verify::Identity, without)] {
             let cluster = cluster_with(LedgersConfig { verify, ..LedgersConfig::default() });
             let ledger = cluster.write(&[b"one", b"two"]).writer.ledger();
-            cluster.bookie.overwrite(ledger, 1, flip(&cluster.bookie.stored(ledger, 1).unwrap(), at));
+            cluster.bookie.overwrite(ledger, EntryId(1), flip(&cluster.bookie.stored(ledger, EntryId(1)).unwrap(), at));
             assert_eq!(cluster.read(ledger, 1, 1, 1000).is_err(), is_seen, "byte {at}, {verify:?}");
             assert_eq!(
                 cluster.read(ledger, 0, 1, 1000).unwrap()[0],
@@ -331,7 +332,7 @@ fn a_wrong_password_or_unknown_bookie_is_an_error() {
     let error = run(elsewhere.read(ledger, EntryId(0), EntryId(0), 1)).unwrap_err();
     assert!(matches!(error, LedgerError::UnknownBookie { .. }), "{error}");
     assert_eq!(cluster.metadata(ledger).state, LedgerState::Open);
-    assert_eq!(cluster.bookie.fences(), 0);
+    assert_eq!(cluster.bookie.requests().fences, 0);
 }
 
 #[test]
@@ -340,10 +341,10 @@ fn deleting_is_idempotent_and_notifies_bookies_last() {
     let ledger = cluster.write(&[b"0"]).writer.ledger();
     cluster.store.fail_once("delete", "/ledgers/00", MetadataError::SessionLost);
     assert!(run(cluster.ledgers.delete(ledger)).is_err());
-    assert_eq!(cluster.bookie.forgotten(), []);
+    assert_eq!(cluster.bookie.requests().forgotten, []);
     run(cluster.ledgers.delete(ledger)).unwrap();
     run(cluster.ledgers.delete(ledger)).unwrap();
-    assert_eq!(cluster.bookie.forgotten(), [ledger, ledger]);
+    assert_eq!(cluster.bookie.requests().forgotten, [ledger, ledger]);
     assert!(matches!(run(cluster.ledgers.open_recover(ledger)), Err(LedgerError::NotFound { .. })));
     assert!(matches!(cluster.read(ledger, 0, 0, 10), Err(LedgerError::NotFound { .. })));
     assert_eq!(run(cluster.ledgers.list()).unwrap(), []);

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bookkeeper_proto::{EntryId, LedgerState};
 use ledger::{LedgerHandle, LedgersConfig, Quorums, WriterEvent, initialize};
+use memory_bookie::MemoryBookie;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::common::{MemoryBookie, ScriptedStore, TestWriter, client, poll_once, run};
+use crate::common::{ScriptedStore, TestWriter, client, poll_once, run};
 
 /// One step of one party.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +51,11 @@ struct Coverage {
 
 fn play(quorums: Quorums, steps: &[Step], seen: &mut Coverage) -> Result<(), TestCaseError> {
     let store = ScriptedStore::pausing();
-    let bookies: Vec<Arc<MemoryBookie>> = (0..quorums.ensemble()).map(|_| MemoryBookie::pausing()).collect();
+    let bookies: Vec<Arc<MemoryBookie>> = (0..quorums.ensemble()).map(|_| Arc::default()).collect();
+    for bookie in &bookies {
+        bookie.hold_adds();
+        bookie.yield_before_requests();
+    }
     run(initialize(&*store, "id")).expect("a new store");
     let config = LedgersConfig { quorums, ..LedgersConfig::default() };
     let clients = [1, 2, 3].map(|seed| client(&store, &bookies, config.clone(), seed));
@@ -73,7 +78,7 @@ fn play(quorums: Quorums, steps: &[Step], seen: &mut Coverage) -> Result<(), Tes
     for step in steps.iter().copied().chain(rest) {
         match step {
             Step::Add => drop(writing.add(b"payload")),
-            Step::Commit(bookie) => drop(bookies[bookie].commit_one()),
+            Step::Commit(bookie) => bookies[bookie].release_adds(bookies[bookie].held_adds().min(1)),
             Step::Deliver(bookie) => drop(writing.deliver(bookie)),
             Step::Recover(i) => {
                 if let Some(result) = poll_once(&mut recoveries[i]) {
@@ -118,7 +123,7 @@ fn play(quorums: Quorums, steps: &[Step], seen: &mut Coverage) -> Result<(), Tes
     }
     seen.fenced_writers += u32::from(writing.writer.is_fenced());
     seen.confirmed_before_fence += u32::from(writing.writer.is_fenced() && confirmed > 0);
-    seen.both_recovered += u32::from(bookies[0].fences() >= 2);
+    seen.both_recovered += u32::from(bookies[0].requests().fences >= 2);
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bookkeeper_proto::LedgerId;
+use bookkeeper_proto::{EntryId, LedgerId};
 use ledger::Quorums;
 use managed_ledger::formats::{ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use managed_ledger::{
@@ -297,7 +297,7 @@ fn a_topic_whose_last_entries_are_lost_opens_and_continues_after_them() {
         ml.close(fixture.now, 9, &mut out);
         driver.take(&mut out);
         assert_eq!(settle(&mut fixture, &mut ml, &mut driver), ["closed"]);
-        (kept..4).for_each(|entry| fixture.bookie.lose(LedgerId(0), entry.into_id()));
+        (kept..4).for_each(|entry| fixture.bookie.lose(LedgerId(0), EntryId(entry)));
         let (mut ml, mut driver) = (fixture.open(), Driver::default());
         assert_eq!(ml.last_confirmed(), Position::new(0, 3));
         assert_eq!(ml.next_index(), index, "{kept} are left");
@@ -335,7 +335,7 @@ fn the_cursor_is_stored_where_pulsar_looks_for_it() {
     let stored = cursor_info(&fixture, "a%2Fb+c");
     assert_eq!((stored.mark_delete_ledger_id, stored.mark_delete_entry_id), (Some(0), Some(0)));
     let ledger = LedgerId(stored.cursors_ledger_id);
-    let entries = block_on(fixture.context.ledgers.read(ledger, 0.into_id(), 2.into_id(), 9999)).unwrap();
+    let entries = block_on(fixture.context.ledgers.read(ledger, EntryId(0), EntryId(2), 9999)).unwrap();
     let entries: Vec<_> = entries.iter().map(|view| PositionInfo::decode(view.payload()).unwrap()).collect();
     assert_eq!(entries.iter().map(|entry| (entry.ledger_id, entry.entry_id)).collect::<Vec<_>>(), [(0, 0); 3]);
     assert!(entries.iter().all(|entry| entry.delta.is_none() && entry.properties.len() == 1));
@@ -357,16 +357,6 @@ fn the_cursor_is_stored_where_pulsar_looks_for_it() {
     let ml = fixture.open();
     let id = ml.cursor_named("a/b c").unwrap();
     assert_eq!([0, 1, 2, 3].map(|entry| ml.is_acked(id, Position::new(0, entry))), [true, false, true, true]);
-}
-
-trait IntoId {
-    fn into_id(self) -> bookkeeper_proto::EntryId;
-}
-
-impl IntoId for i64 {
-    fn into_id(self) -> bookkeeper_proto::EntryId {
-        bookkeeper_proto::EntryId(self)
-    }
 }
 
 #[test]
@@ -654,9 +644,9 @@ fn an_idle_topic_sends_an_explicit_lac() {
         fixture.advance_clock(1000);
         driver.tick(&fixture, &mut ml);
         driver.settle(&mut fixture, &mut ml);
-        assert_eq!(fixture.bookie.explicit_lacs().len(), lacs_sent);
+        assert_eq!(fixture.bookie.requests().explicit_lacs.len(), lacs_sent);
     }
-    assert_eq!(fixture.bookie.explicit_lacs(), [2, 3]);
+    assert_eq!(fixture.bookie.requests().explicit_lacs, [EntryId(2), EntryId(3)]);
 }
 
 #[test]

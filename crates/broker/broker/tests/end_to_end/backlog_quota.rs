@@ -32,13 +32,13 @@ async fn producers_get_their_receipts_before_being_closed_and_reconnect_below_th
     broker.check_backlog_quotas().await;
     let first = send(&mut sender, &producer, "a").await[0];
 
-    *env.bookie.unanswered.lock() = Some(Vec::new());
+    env.bookie.hold_adds();
     producer.send(publish(1, b"b", None));
     broker.check_backlog_quotas().await;
     producer.send(publish(2, b"too late", None));
     // This request is queued behind the message, so the message has reached the topic when it returns.
     broker.topic_stats(&topic(TOPIC)).await.unwrap();
-    env.bookie.answer();
+    env.bookie.resume_adds();
     let (sequence_id, second) = sender.receipt().await;
     assert_eq!(sequence_id, 1);
     assert!(matches!(sender.next().await, Outgoing::CloseProducer { .. }));

@@ -1,7 +1,6 @@
 //! Message deduplication: a message that is already stored is not stored again.
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::api::{Broker, Outgoing, Policies, Position, ProducerHandle, SubscriptionType};
@@ -51,7 +50,7 @@ async fn with_silent_bookie(env: &TestEnv) -> (Broker, Client, ProducerHandle) {
     let (producer, _) = connect(&mut client).await.unwrap();
     send_ids(&producer, 0..1);
     assert_eq!(receipts(&mut client, 1).await, "0");
-    *env.bookie.unanswered.lock() = Some(Vec::new());
+    env.bookie.hold_adds();
     (broker, client, producer)
 }
 
@@ -164,7 +163,7 @@ async fn a_failed_message_is_accepted_when_it_is_resent() {
     let (producer, _) = connect(&mut client).await.unwrap();
     send_ids(&producer, 0..2);
     assert_eq!(receipts(&mut client, 2).await, "0 1");
-    env.bookie.failing.store(1, Ordering::SeqCst);
+    env.bookie.fail_next_adds(1);
     send_ids(&producer, 2..4);
     let mut failed = 0;
     loop {
@@ -204,7 +203,7 @@ async fn a_reconnecting_producer_learns_the_outcome_of_its_messages() {
     let (connected, ()) = tokio::join!(connect(&mut other), async {
         // This request is queued behind the producer's, so that one has reached the topic when it returns.
         broker.topic_stats(&topic(TOPIC)).await.unwrap();
-        env.bookie.answer();
+        env.bookie.resume_adds();
     });
     let connected = connected.unwrap();
     assert_eq!(connected.1, 2);
@@ -222,7 +221,7 @@ async fn duplicates_are_answered_in_order() {
     let (_, seen) = tokio::join!(
         async {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            env.bookie.answer();
+            env.bookie.resume_adds();
         },
         receipts(&mut client, 3)
     );

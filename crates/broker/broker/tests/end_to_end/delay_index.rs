@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState};
 use broker::BrokerConfig;
@@ -162,7 +161,7 @@ async fn indexed_messages_are_not_read_again_whatever_users_do_to_properties() {
         assert_eq!(fixture.client.messages(1).await, "8");
         consumer.close().await;
     }
-    assert_eq!(fixture.env.bookie.corrupt_reads.load(Ordering::SeqCst), 0);
+    assert_eq!(fixture.env.bookie.requests().corrupt_reads, 0);
     let stats = &fixture.broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"];
     assert_eq!((stats.msg_delayed, &stats.subscription_properties), (8, &properties(&["team"])));
     fixture.broker.shutdown().await;
@@ -192,12 +191,14 @@ async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
 #[tokio::test]
 async fn overlapping_or_corrupt_buckets_neither_hide_nor_repeat_messages() {
     // The corrupt entry is: none, the first segment, a later segment, the summary.
-    for corrupt_entry in [99, 0, 2, 4] {
+    for corrupt_entry in [None, Some(0), Some(2), Some(4)] {
         for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
             let mut fixture = Fixture::new().await;
             fixture.publish((0..40).map(|number| number * 7 % 41)).await;
             let buckets = [fixture.write_bucket((1..40).step_by(5)).await, fixture.write_bucket(20..40).await];
-            fixture.env.bookie.corrupt(buckets[0], EntryId(corrupt_entry));
+            if let Some(entry) = corrupt_entry {
+                fixture.env.bookie.corrupt(buckets[0], EntryId(entry));
+            }
             fixture.restart_with(&buckets).await;
             let _consumer = fixture.consume(sub_type).await;
             fixture.each_comes_once().await;

@@ -3,7 +3,6 @@
 
 mod access;
 mod backlog_quota;
-mod bookie;
 mod compaction;
 mod corruption;
 mod deduplication;
@@ -28,7 +27,6 @@ mod transactions;
 mod two_brokers;
 mod unloading;
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::BrokerErrorKind;
@@ -174,7 +172,7 @@ async fn a_failed_write_disconnects_the_producers_and_nothing_confirmed_is_lost(
     // Without a subscription nothing would hold the sealed ledger back from trimming.
     let consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     send(&mut client, &producer, "a").await;
-    env.bookie.failing.store(1, Ordering::SeqCst);
+    env.bookie.fail_next_adds(1);
     producer.send(publish(1, b"b", None));
     match client.next().await {
         Outgoing::SendError { sequence_id: 1, kind: BrokerErrorKind::Persistence, .. } => {}

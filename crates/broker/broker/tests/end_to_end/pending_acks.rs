@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bookkeeper_proto::{EntryId, LedgerId};
@@ -242,9 +241,9 @@ async fn messages_of_a_transaction_forgotten_by_its_coordinator_are_redelivered(
 async fn a_commit_that_cannot_be_written_can_be_retried() {
     let mut fixture = Fixture::new(Shared).await;
     fixture.play("1a").await;
-    fixture.env.bookie.failing.store(u32::MAX, Ordering::SeqCst);
+    fixture.env.bookie.fail_next_adds(usize::MAX);
     assert_eq!(fixture.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
-    fixture.env.bookie.failing.store(0, Ordering::SeqCst);
+    fixture.env.bookie.heal();
     eventually("the commit", async || fixture.end(1, Outcome::Committed).await.ok()).await;
     fixture.play("unload join =bc").await;
     fixture.broker.shutdown().await;

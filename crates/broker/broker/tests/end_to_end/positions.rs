@@ -125,11 +125,11 @@ async fn a_second_concurrent_seek_is_refused() {
     let consumer = client.subscribe(TOPIC, "s", EXCLUSIVE).await.unwrap();
     let name = topic(TOPIC);
     // The consumer's seek starts first and lasts until the bookie answers. The reset does not wait for it.
-    *env.bookie.unanswered.lock() = Some(Vec::new());
+    env.bookie.hold_adds();
     let (seeking, resetting) = tokio::join!(consumer.seek(to(sent[1])), async {
         let first = ResetTo { position: sent[0], batch_index: -1, excluded: false };
         let resetting = broker.reset_cursor(&name, "s", first).await;
-        env.bookie.answer();
+        env.bookie.resume_adds();
         resetting
     });
     seeking.unwrap();

@@ -1,6 +1,5 @@
 //! Retry backoff: a failed open or read is not retried immediately, and client requests do not make it happen sooner.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::BrokerErrorKind;
@@ -77,7 +76,7 @@ async fn a_corrupt_entry_is_retried_with_backoff_and_a_seek_continues_at_once() 
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The entry is read immediately and again after a second; the next attempt is two seconds after that.
-    let met = env.bookie.corrupt_reads.load(Ordering::SeqCst);
+    let met = env.bookie.requests().corrupt_reads;
     assert!((1..=3).contains(&met), "{met}");
 
     consumer.seek(SeekTo::Position { position: sent[3], ack_set: None }).await.unwrap();

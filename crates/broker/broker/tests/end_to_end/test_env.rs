@@ -12,6 +12,7 @@ use broker::api::{
 use broker::{BrokerConfig, BrokerError};
 use ledger::{Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
+use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
 use parking_lot::Mutex;
 use pulsar_proto::TxnId;
@@ -19,8 +20,6 @@ use pulsar_proto::frame::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-
-use crate::bookie::MemoryBookie;
 
 /// The storage that outlives a broker: the metadata store and a bookie.
 pub(crate) struct TestEnv {

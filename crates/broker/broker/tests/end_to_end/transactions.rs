@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may unwrap")]
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broker::api::{
@@ -159,9 +158,9 @@ async fn a_consumer_reading_old_entries_does_not_block_others() {
     request.initial_position = InitialPosition::Latest;
     let at_the_end = broker.subscribe(request).await.unwrap();
     at_the_end.flow(10);
-    env.bookie.slow.send_replace(last);
+    env.bookie.hold_reads(last.unwrap());
     let _far_back = consumer(&mut late, "late").await;
-    eventually("the marker is being read", async || (env.bookie.slow.receiver_count() > 0).then_some(())).await;
+    eventually("the marker is being read", async || (env.bookie.requests().held_reads > 0).then_some(())).await;
 
     let producer = writer.produce_to(TOPIC).await.unwrap();
     write(&mut writer, &producer, "2c 3d").await;
@@ -170,7 +169,7 @@ async fn a_consumer_reading_old_entries_does_not_block_others() {
     let message = live.message().await;
     assert_eq!((&*text(&message), message.position), ("c", at_the_end.last_message_id().await.unwrap().position));
 
-    env.bookie.slow.send_replace(None);
+    env.bookie.resume_reads();
     write(&mut writer, &producer, ".").await;
     assert_eq!(late.messages(4).await, "a b c .");
     assert_eq!(end(&broker, 3, Outcome::Committed, None).await, Err(BrokerErrorKind::NotAllowed));
@@ -491,10 +490,11 @@ async fn a_coordinator_reads_its_log_in_large_parts() {
         }
     }
     broker.shutdown().await;
-    env.bookie.reads.store(0, Ordering::SeqCst);
+    let reads_before = env.bookie.requests().reads;
     let broker = env.start_with(config()).await;
     broker.connect_coordinator(0).await.unwrap();
     assert_eq!(broker.running_coordinators().await[&0].active, 600);
-    assert!(env.bookie.reads.load(Ordering::SeqCst) < 20, "{:?} reads", env.bookie.reads);
+    let reads = env.bookie.requests().reads - reads_before;
+    assert!(reads < 20, "{reads} reads");
     broker.shutdown().await;
 }

@@ -113,12 +113,12 @@ async fn producers_of_a_lost_topic_are_closed_despite_pending_adds() {
     let mut client = Client::new(&broker);
     let producer = client.produce_to(TOPIC).await.unwrap();
     send(&mut client, &producer, "a").await;
-    *env.bookie.unanswered.lock() = Some(Vec::new());
+    env.bookie.hold_adds();
     producer.send(publish(1, b"b", None));
     env.lose_session();
     // Otherwise producers would wait for as long as the bookie takes, although the next owner is ready for them.
     assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
-    env.bookie.answer();
+    env.bookie.resume_adds();
     env.regain_session();
     broker.shutdown().await;
 }
@@ -136,7 +136,7 @@ async fn acknowledgements_are_answered_although_the_topic_closes() {
     consumer.ack(ack(sent[0], None, Some(1)));
     assert_eq!(client.ack_response().await, 1);
 
-    *env.bookie.unanswered.lock() = Some(Vec::new());
+    env.bookie.hold_adds();
     consumer.ack(ack(sent[1], None, Some(2)));
     let received = async {
         let mut received = Vec::new();
@@ -149,7 +149,7 @@ async fn acknowledgements_are_answered_although_the_topic_closes() {
                 }
                 Outgoing::AckResponse { request_id, error, .. } => {
                     // Acknowledgement 3 is answered without waiting for the bookie; acknowledgement 2 waits for it.
-                    env.bookie.answer();
+                    env.bookie.resume_adds();
                     format!("{request_id} {}", if error.is_none() { "stored" } else { "not stored" })
                 }
                 other => panic!("unexpected {other:?}"),

@@ -1,22 +1,17 @@
 //! The test fixture: the complete HTTP service in front of a broker with an in-memory metadata store and bookie.
 
-use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::header;
 use axum::response::Response;
-use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
-};
+use bookkeeper_proto::{BookieId, DigestType};
 use broker::{Broker, BrokerConfig};
-use bytes::Bytes;
 use ledger::{BookieAccess, Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
+use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
-use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tower::ServiceExt;
@@ -148,56 +143,5 @@ impl Fixture {
             };
             assert!(fine, "{request}\n    expected {expected}\n    got      {got}");
         }
-    }
-}
-
-#[derive(Default)]
-struct MemoryBookie {
-    state: Mutex<Stored>,
-}
-
-#[derive(Default)]
-struct Stored {
-    entries: BTreeMap<(LedgerId, EntryId), Bytes>,
-    fenced: HashSet<LedgerId>,
-}
-
-#[async_trait]
-impl BookieAccess for MemoryBookie {
-    fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        let mut stored = self.state.lock();
-        let result = if stored.fenced.contains(&op.ledger) && !op.recovery {
-            Err(BookieError::Fenced { ledger: op.ledger })
-        } else {
-            let bytes = op.bytes.to_bytes();
-            stored.entries.insert((op.ledger, op.entry), bytes.clone());
-            Ok(bytes)
-        };
-        sink.added(vec![AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }]);
-    }
-
-    async fn read(&self, ledger: LedgerId, first: EntryId, last: EntryId, _: usize) -> Result<Vec<Bytes>, BookieError> {
-        let stored = self.state.lock();
-        let found = |entry| stored.entries.get(&(ledger, EntryId(entry))).cloned();
-        let entries: Vec<Bytes> = (first.0..=last.0).map_while(found).collect();
-        if entries.is_empty() { Err(BookieError::NoEntry { ledger, entry: first }) } else { Ok(entries) }
-    }
-
-    async fn fence(&self, ledger: LedgerId, _: MasterKey) -> Result<Fenced, BookieError> {
-        let mut stored = self.state.lock();
-        stored.fenced.insert(ledger);
-        let range = (ledger, EntryId(0))..=(ledger, EntryId(i64::MAX));
-        let last_entry = stored.entries.range(range).next_back().map(|(_, bytes)| bytes.clone());
-        let lac = |bytes: &Bytes| EntryHeader::decode(bytes).unwrap().last_add_confirmed;
-        Ok(Fenced { last_add_confirmed: last_entry.as_ref().map_or(EntryId::NONE, lac), last_entry })
-    }
-
-    async fn read_lac(&self, _: LedgerId) -> Result<EntryId, BookieError> {
-        Ok(EntryId::NONE)
-    }
-
-    async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
-        self.state.lock().entries.retain(|(of, _), _| *of != ledger);
-        Ok(())
     }
 }

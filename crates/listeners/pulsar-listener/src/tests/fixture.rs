@@ -1,24 +1,19 @@
 //! The test fixture: an in-process broker with an in-memory metadata store and bookie. The bookie can delay its
 //! acknowledgements.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, DigestType, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
-};
+use bookkeeper_proto::{BookieId, DigestType};
 use broker::BrokerConfig;
 use broker::api::Broker;
 use broker::stats::TopicStats;
-use bytes::Bytes;
 use ledger::{BookieAccess, Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
+use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
-use parking_lot::Mutex;
 use pulsar_proto::TopicName;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -31,7 +26,7 @@ pub(super) struct Fixture {
     pub(super) listener: PulsarListener,
     pub(super) address: SocketAddr,
     pub(super) broker: Broker,
-    pub(super) bookie: Arc<HoldingBookie>,
+    pub(super) bookie: Arc<MemoryBookie>,
 }
 
 impl Fixture {
@@ -72,7 +67,7 @@ pub(super) fn with_fixture(
     test: impl AsyncFnOnce(Fixture),
 ) {
     runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let bookie = Arc::new(HoldingBookie::default());
+        let bookie = Arc::new(MemoryBookie::default());
         let store: Arc<dyn MetadataStore> = Arc::new(MemoryStore::new());
         ledger::initialize(&*store, "instance").await.unwrap();
         let access: Arc<dyn BookieAccess> = bookie.clone();
@@ -91,122 +86,7 @@ pub(super) fn with_fixture(
         let listener = PulsarListener::listen(broker.clone(), listener_config, &[address]).await.unwrap();
         let address = listener.local_addresses()[0];
         test(Fixture { listener, address, broker: broker.clone(), bookie: bookie.clone() }).await;
-        bookie.hold(false);
+        bookie.resume_adds();
         broker.shutdown().await;
     });
-}
-
-#[derive(Default)]
-pub(super) struct HoldingBookie {
-    state: Mutex<Stored>,
-}
-
-#[derive(Default)]
-struct Stored {
-    entries: BTreeMap<(LedgerId, EntryId), Bytes>,
-    fenced: HashSet<LedgerId>,
-    holding: bool,
-    held: VecDeque<(AddOp, Arc<dyn AddSink>)>,
-}
-
-impl HoldingBookie {
-    /// With `true`, holds back all further adds. With `false`, completes the held adds and stops holding.
-    pub(super) fn hold(&self, holding: bool) {
-        if holding {
-            self.state.lock().holding = true;
-            return;
-        }
-        // Keep adds in order: new ones are held until all earlier ones have completed.
-        loop {
-            let next = {
-                let mut stored = self.state.lock();
-                let next = stored.held.pop_front();
-                stored.holding = next.is_some();
-                next
-            };
-            match next {
-                Some((op, sink)) => self.do_add(&op, &sink),
-                None => return,
-            }
-        }
-    }
-
-    pub(super) fn held(&self) -> usize {
-        self.state.lock().held.len()
-    }
-
-    /// Completes the oldest `count` held adds.
-    pub(super) fn release(&self, count: usize) {
-        let adds: Vec<_> = self.state.lock().held.drain(..count).collect();
-        for (op, sink) in adds {
-            self.do_add(&op, &sink);
-        }
-    }
-
-    fn do_add(&self, op: &AddOp, sink: &Arc<dyn AddSink>) {
-        let result = {
-            let mut stored = self.state.lock();
-            if stored.fenced.contains(&op.ledger) && !op.recovery {
-                Err(BookieError::Fenced { ledger: op.ledger })
-            } else {
-                let bytes = op.bytes.to_bytes();
-                stored.entries.insert((op.ledger, op.entry), bytes.clone());
-                Ok(bytes)
-            }
-        };
-        sink.added(vec![AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }]);
-    }
-}
-
-#[async_trait]
-impl BookieAccess for HoldingBookie {
-    fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        {
-            let mut stored = self.state.lock();
-            if stored.holding {
-                stored.held.push_back((op, Arc::clone(sink)));
-                return;
-            }
-        }
-        self.do_add(&op, sink);
-    }
-
-    async fn read(
-        &self,
-        ledger: LedgerId,
-        first: EntryId,
-        last: EntryId,
-        max_bytes: usize,
-    ) -> Result<Vec<Bytes>, BookieError> {
-        let stored = self.state.lock();
-        let mut entries: Vec<Bytes> = Vec::new();
-        let mut bytes = 0;
-        for (_, entry) in stored.entries.range((ledger, first)..=(ledger, last)) {
-            bytes += entry.len();
-            if bytes > max_bytes && !entries.is_empty() {
-                break;
-            }
-            entries.push(entry.clone());
-        }
-        if entries.is_empty() { Err(BookieError::NoEntry { ledger, entry: first }) } else { Ok(entries) }
-    }
-
-    async fn fence(&self, ledger: LedgerId, _: MasterKey) -> Result<Fenced, BookieError> {
-        let mut stored = self.state.lock();
-        stored.fenced.insert(ledger);
-        let range = (ledger, EntryId(0))..=(ledger, EntryId(i64::MAX));
-        let last_entry = stored.entries.range(range).next_back().map(|(_, bytes)| bytes.clone());
-        let lac = |bytes: &Bytes| EntryHeader::decode(bytes).unwrap().last_add_confirmed;
-        let last_add_confirmed = last_entry.as_ref().map_or(EntryId::NONE, lac);
-        Ok(Fenced { last_add_confirmed, last_entry })
-    }
-
-    async fn read_lac(&self, _: LedgerId) -> Result<EntryId, BookieError> {
-        Ok(EntryId::NONE)
-    }
-
-    async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
-        self.state.lock().entries.retain(|(of, _), _| *of != ledger);
-        Ok(())
-    }
 }

@@ -85,25 +85,25 @@ fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_agai
         let mut client = Client::handshake(fixture.address).await;
         let mut other = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         for sequence_id in 0..30 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("ten publishes wait", async || fixture.bookie.held() == 10).await;
+        until("ten publishes wait", async || fixture.bookie.held_adds() == 10).await;
         until("the connection is paused", async || fixture.listener.stats().paused == 1).await;
         client.send_command(Command::Ping(proto::CommandPing {})).await;
         client.assert_silent(Duration::from_millis(50)).await;
         other.assert_alive().await;
 
-        fixture.bookie.release(4);
+        fixture.bookie.release_adds(4);
         for _ in 0..4 {
             assert_eq!(client.next_type().await, Some(Type::SendReceipt));
         }
-        assert_eq!(fixture.bookie.held(), 6);
-        fixture.bookie.release(1);
-        until("ten publishes wait again", async || fixture.bookie.held() == 10).await;
+        assert_eq!(fixture.bookie.held_adds(), 6);
+        fixture.bookie.release_adds(1);
+        until("ten publishes wait again", async || fixture.bookie.held_adds() == 10).await;
         let mut receipts = 4;
-        fixture.bookie.hold(false);
+        fixture.bookie.resume_adds();
         // The PONG comes when the connection is read again.
         let mut pongs = 0;
         while (receipts, pongs) != (30, 1) {
@@ -148,15 +148,15 @@ fn a_full_publish_buffer_pauses_all_producers() {
             client.open_producer(1, "t").await;
             clients.push(client);
         }
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         for (index, client) in clients.iter_mut().enumerate() {
             client.publish(1, 0, &vec![7; 140_000]).await;
             // Otherwise the partial frames of later clients could take the memory that the second one needs.
             if index < 2 {
-                until("it is read whole", async || fixture.bookie.held() == index + 1).await;
+                until("it is read whole", async || fixture.bookie.held_adds() == index + 1).await;
             }
         }
-        until("the buffer is full", async || fixture.bookie.held() == 2).await;
+        until("the buffer is full", async || fixture.bookie.held_adds() == 2).await;
         until("the others are paused", async || {
             fixture.listener.stats().paused == 7 || fixture.listener.stats().paused == 8
         })
@@ -166,8 +166,8 @@ fn a_full_publish_buffer_pauses_all_producers() {
         Client::handshake(fixture.address).await.assert_alive().await;
         // Each receipt frees memory for the next client.
         for _ in 0..8 {
-            until("one waits for its receipt", async || fixture.bookie.held() > 0).await;
-            fixture.bookie.release(1);
+            until("one waits for its receipt", async || fixture.bookie.held_adds() > 0).await;
+            fixture.bookie.release_adds(1);
         }
         for client in &mut clients {
             assert_eq!(client.next_type().await, Some(Type::SendReceipt));
@@ -233,15 +233,15 @@ fn a_lost_connection_gives_back_what_it_held() {
         let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
         client.open_consumer(2, "t").await;
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         client.publish(1, 0, &[1; 1000]).await;
-        until("a publish waits", async || fixture.bookie.held() == 1).await;
+        until("a publish waits", async || fixture.bookie.held_adds() == 1).await;
         // The connection charges the publish at the end of its loop iteration, possibly on another thread.
         until("it is counted", async || fixture.listener.publish_buffer_bytes() > 1000).await;
         drop(client);
         until("the connection has ended", async || fixture.listener.stats().active == 0).await;
         assert_eq!(fixture.listener.publish_buffer_bytes(), 0);
-        fixture.bookie.hold(false); // The receipt has no connection to go to and is dropped.
+        fixture.bookie.resume_adds(); // The receipt has no connection to go to and is dropped.
         until("its producer and consumer are gone", async || {
             let stats = fixture.stats("t").await;
             stats.publishers.is_empty() && stats.subscriptions["sub"].consumers.is_empty()
@@ -290,18 +290,18 @@ fn receipts_come_before_a_topic_is_unloaded() {
         client.open_producer(1, "t").await;
         client.publish(1, 0, b"x").await;
         assert_eq!(client.next_type().await, Some(Type::SendReceipt));
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         for sequence_id in 1..5 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("all wait", async || fixture.bookie.held() == 4).await;
+        until("all wait", async || fixture.bookie.held_adds() == 4).await;
         let broker = fixture.broker.clone();
         let name = pulsar_proto::TopicName::parse("t").unwrap();
         let unloading = tokio::spawn(async move { broker.unload_topic(&name).await });
         // The topic accepts no more publishes, so the client resends this one after it reconnects.
         while takes_producers(&mut client).await {}
         client.publish(1, 5, b"x").await;
-        fixture.bookie.hold(false);
+        fixture.bookie.resume_adds();
         for sequence_id in 1..5 {
             let Command::SendReceipt(receipt) = client.next_command().await else { panic!("not a receipt") };
             assert_eq!(receipt.sequence_id, sequence_id);
@@ -337,15 +337,15 @@ fn close_is_answered_after_the_receipts() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         for sequence_id in 0..5 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("all wait", async || fixture.bookie.held() == 5).await;
+        until("all wait", async || fixture.bookie.held_adds() == 5).await;
         let close = proto::CommandCloseProducer { producer_id: 1, request_id: 9, ..Default::default() };
         client.send_command(Command::CloseProducer(close)).await;
         client.assert_silent(Duration::from_millis(50)).await;
-        fixture.bookie.hold(false);
+        fixture.bookie.resume_adds();
         let mut got = Vec::new();
         while got.last() != Some(&Type::Success) {
             got.push(client.next_type().await.unwrap());
@@ -416,11 +416,11 @@ fn a_paused_connection_does_not_time_out() {
     with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
         let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
-        fixture.bookie.hold(true);
+        fixture.bookie.hold_adds();
         client.publish(1, 0, b"x").await;
         until("it is paused", async || fixture.listener.stats().paused == 1).await;
         sleep(short_keepalive().keep_alive_interval * 9 / 2).await;
-        fixture.bookie.release(1);
+        fixture.bookie.release_adds(1);
         let mut got = Vec::new();
         while got.last() != Some(&Type::SendReceipt) {
             got.push(
@@ -478,18 +478,18 @@ fn what_is_stored_when_the_broker_stops_has_its_receipt() {
         // Otherwise some large messages would be held, and be counted as small ones that have not arrived yet.
         until("the large ones are stored", async || fixture.entries("t").await == 10).await;
         let Fixture { listener: server, broker, bookie, .. } = fixture;
-        bookie.hold(true);
+        bookie.hold_adds();
         for sequence_id in 10..20 {
             client.publish(1, sequence_id, b"x").await;
         }
-        until("they are on their way", async || bookie.held() >= 10).await;
+        until("they are on their way", async || bookie.held_adds() >= 10).await;
         let stopping = tokio::spawn(async move {
             broker.close_clients().await;
             server.stop().await;
         });
         sleep(Duration::from_millis(50)).await;
         client.publish(1, 20, b"too late").await;
-        bookie.hold(false);
+        bookie.resume_adds();
         let mut received = Vec::new();
         while let Next::Frame(frame) = client.next().await {
             match frame.command {

@@ -1,22 +1,20 @@
-//! Test fixtures: an in-memory bookie and metadata store with scripted faults, and an executor that tests step
-//! manually.
-#![allow(dead_code, reason = "each test binary uses its part")]
+//! Test fixtures: an in-memory metadata store with scripted faults, a driver for a ledger writer, and an executor that
+//! tests step manually.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use async_trait::async_trait;
-use bookkeeper_proto::{
-    AddDone, AddOp, AddSink, BookieError, BookieId, EnsembleSlotId, EntryHeader, EntryId, Fenced, LedgerId, MasterKey,
-};
+use bookkeeper_proto::{AddDone, AddSink, BookieId, EnsembleSlotId, EntryId};
 use bytes::Bytes;
 use ledger::{
     BookieAccess, EnsembleChangeOutcome, EnsembleSlots, FailedSlots, LedgerWriter, Ledgers, LedgersConfig, NewAdd,
     NewLedger, WriterEffect, WriterEvent,
 };
+use memory_bookie::MemoryBookie;
 use metadata::{
     CreateMode, Created, Expected, MemoryStore, MetadataError, MetadataStore, Node, SessionWatch, Stat, Watch,
 };
@@ -36,7 +34,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Yields once, so that other futures can run.
-pub(crate) fn pause() -> impl Future<Output = ()> {
+fn pause() -> impl Future<Output = ()> {
     let mut paused = false;
     std::future::poll_fn(move |context| {
         context.waker().wake_by_ref();
@@ -48,197 +46,6 @@ pub(crate) fn poll_once<T>(task: &mut Option<Pin<Box<dyn Future<Output = T> + '_
     let Poll::Ready(value) = task.as_mut()?.as_mut().poll(&mut Context::from_waker(Waker::noop())) else { return None };
     *task = None;
     Some(value)
-}
-
-/// An in-memory bookie. Adds wait in a queue until the test commits them, unless `commits_at_once` is set.
-#[derive(Default)]
-pub(crate) struct MemoryBookie {
-    state: Mutex<BookieState>,
-    pauses: bool,
-    commits_at_once: bool,
-}
-
-#[derive(Default)]
-struct BookieState {
-    ledgers: HashMap<LedgerId, StoredLedger>,
-    queue: VecDeque<(AddOp, Arc<dyn AddSink>)>,
-    corrupt: HashSet<(LedgerId, EntryId)>,
-    forgotten: Vec<LedgerId>,
-    fails_all: Option<BookieError>,
-    hangs: bool,
-    fences: usize,
-}
-
-struct StoredLedger {
-    key: MasterKey,
-    fenced: bool,
-    entries: BTreeMap<EntryId, Bytes>,
-}
-
-impl MemoryBookie {
-    pub(crate) fn committing_at_once() -> Arc<MemoryBookie> {
-        Arc::new(MemoryBookie { commits_at_once: true, ..MemoryBookie::default() })
-    }
-
-    pub(crate) fn pausing() -> Arc<MemoryBookie> {
-        Arc::new(MemoryBookie { pauses: true, ..MemoryBookie::default() })
-    }
-
-    /// Makes the oldest posted add durable, or refuses it.
-    pub(crate) fn commit_one(&self) -> bool {
-        let (done, sink) = {
-            let mut state = self.state.lock();
-            let Some((op, sink)) = state.queue.pop_front() else { return false };
-            let result = state.write(&op);
-            (AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }, sink)
-        };
-        sink.added(vec![done]);
-        true
-    }
-
-    pub(crate) fn corrupt(&self, ledger: LedgerId, entry: i64) {
-        self.state.lock().corrupt.insert((ledger, EntryId(entry)));
-    }
-
-    pub(crate) fn heal(&self) {
-        let mut state = self.state.lock();
-        state.corrupt.clear();
-        state.fails_all = None;
-        state.hangs = false;
-    }
-
-    /// Makes every request except adds hang.
-    pub(crate) fn hang(&self) {
-        self.state.lock().hangs = true;
-    }
-
-    pub(crate) fn fail_all(&self, error: BookieError) {
-        self.state.lock().fails_all = Some(error);
-    }
-
-    pub(crate) fn overwrite(&self, ledger: LedgerId, entry: i64, bytes: Bytes) {
-        let mut state = self.state.lock();
-        let stored = state.ledgers.get_mut(&ledger).expect("the ledger is known");
-        stored.entries.insert(EntryId(entry), bytes).expect("the entry is there");
-    }
-
-    /// Stores an entry directly, as if replication had copied it here.
-    pub(crate) fn insert_copy(&self, ledger: LedgerId, entry: i64, bytes: Bytes) {
-        let mut state = self.state.lock();
-        let stored = state.ledger(ledger, MasterKey::from_password(b"")).expect("the key of all tests");
-        stored.entries.insert(EntryId(entry), bytes);
-    }
-
-    pub(crate) fn stored(&self, ledger: LedgerId, entry: i64) -> Option<Bytes> {
-        self.state.lock().ledgers.get(&ledger)?.entries.get(&EntryId(entry)).cloned()
-    }
-
-    pub(crate) fn forgotten(&self) -> Vec<LedgerId> {
-        self.state.lock().forgotten.clone()
-    }
-
-    pub(crate) fn fences(&self) -> usize {
-        self.state.lock().fences
-    }
-
-    pub(crate) fn ledgers(&self) -> usize {
-        self.state.lock().ledgers.len()
-    }
-
-    async fn arrive(&self) -> Result<(), BookieError> {
-        if self.pauses {
-            pause().await;
-        }
-        if self.state.lock().hangs {
-            std::future::pending::<()>().await;
-        }
-        self.state.lock().fails_all.clone().map_or(Ok(()), Err)
-    }
-}
-
-impl BookieState {
-    fn ledger(&mut self, ledger: LedgerId, key: MasterKey) -> Result<&mut StoredLedger, BookieError> {
-        let stored =
-            self.ledgers.entry(ledger).or_insert_with(|| StoredLedger { key, fenced: false, entries: BTreeMap::new() });
-        if stored.key == key { Ok(stored) } else { Err(BookieError::Unauthorized { ledger }) }
-    }
-
-    fn write(&mut self, op: &AddOp) -> Result<Bytes, BookieError> {
-        if let Some(error) = &self.fails_all {
-            return Err(error.clone());
-        }
-        let stored = self.ledger(op.ledger, op.key)?;
-        if stored.fenced && !op.recovery {
-            return Err(BookieError::Fenced { ledger: op.ledger });
-        }
-        let bytes = op.bytes.to_bytes();
-        assert_eq!(op.bytes.crc32c(), crc32c::crc32c(&bytes), "checksum of the whole entry");
-        stored.entries.insert(op.entry, bytes.clone());
-        Ok(bytes)
-    }
-}
-
-#[async_trait]
-impl BookieAccess for MemoryBookie {
-    fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        self.state.lock().queue.push_back((op, sink.clone()));
-        while self.commits_at_once && self.commit_one() {}
-    }
-
-    async fn read(
-        &self,
-        ledger: LedgerId,
-        first: EntryId,
-        last: EntryId,
-        max_bytes: usize,
-    ) -> Result<Vec<Bytes>, BookieError> {
-        self.arrive().await?;
-        let state = self.state.lock();
-        let stored = state.ledgers.get(&ledger).ok_or(BookieError::NoLedger { ledger })?;
-        let mut entries: Vec<Bytes> = Vec::new();
-        for entry in (first.0..=last.0).map(EntryId) {
-            let found = stored.entries.get(&entry).ok_or(BookieError::NoEntry { ledger, entry });
-            let found = found.and_then(|bytes| {
-                let (file, detail) = ("memory".into(), "checksum".into());
-                let corrupt = BookieError::Corrupt { ledger, entry, file, offset: 0, detail };
-                if state.corrupt.contains(&(ledger, entry)) { Err(corrupt) } else { Ok(bytes.clone()) }
-            });
-            let so_far: usize = entries.iter().map(Bytes::len).sum();
-            match found {
-                Err(error) if entries.is_empty() => return Err(error),
-                Err(_) => break,
-                Ok(bytes) if !entries.is_empty() && so_far + bytes.len() > max_bytes => break,
-                Ok(bytes) => entries.push(bytes),
-            }
-        }
-        Ok(entries)
-    }
-
-    async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
-        self.arrive().await?;
-        let mut state = self.state.lock();
-        state.fences += 1;
-        let stored = state.ledger(ledger, key)?;
-        stored.fenced = true;
-        let lac = |bytes: &Bytes| EntryHeader::decode(bytes).expect("a stored entry").last_add_confirmed;
-        let last_add_confirmed = stored.entries.values().map(lac).max().unwrap_or(EntryId::NONE);
-        let last_entry = stored.entries.values().next_back().cloned();
-        Ok(Fenced { last_add_confirmed, last_entry })
-    }
-
-    async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
-        self.arrive().await?;
-        let state = self.state.lock();
-        let stored = state.ledgers.get(&ledger).ok_or(BookieError::NoLedger { ledger })?;
-        let lac = |bytes: &Bytes| EntryHeader::decode(bytes).expect("a stored entry").last_add_confirmed;
-        Ok(stored.entries.values().map(lac).max().unwrap_or(EntryId::NONE))
-    }
-
-    async fn forget(&self, ledger: LedgerId) -> Result<(), BookieError> {
-        self.arrive().await?;
-        self.state.lock().forgotten.push(ledger);
-        Ok(())
-    }
 }
 
 /// An in-memory metadata store whose calls fail as scripted.
