@@ -2,8 +2,8 @@
 //! system.
 //!
 //! This crate contains only the calls to the C library, which are the only `unsafe` code in the product. It must not
-//! depend on any other Hulse crate. Besides its unit tests, `tests/e2e/test_memory.py` measures the memory of the whole
-//! process.
+//! depend on any other Hulse crate. Besides its unit test and `tests/large_blocks.rs`, the repository's
+//! `tests/e2e/test_memory.py` measures the memory of the whole process.
 
 /// The size in bytes from which a block gets its own `mmap`. It is above the size of socket read buffers, which are
 /// allocated too often to be mapped each time, and below the size of most commits.
@@ -69,14 +69,5 @@ mod tests {
             assert!(after + count * BLOCK / 2 < before, "{before} bytes before, {after} after");
         }
         assert!(kept.iter().flatten().all(|byte| *byte == 1));
-    }
-
-    #[test]
-    fn blocks_allocated_before_and_after_tuning_can_be_freed() {
-        let before = vec![1u8; 8 << 20];
-        super::give_back_large_blocks();
-        let after = vec![2u8; 8 << 20];
-        drop(before);
-        drop(after);
     }
 }
