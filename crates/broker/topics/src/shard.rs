@@ -4,6 +4,7 @@
 //! The clock and task spawning come from a [`ShardRuntime`]: tokio in production ([`start_shard`]), or the cluster
 //! simulator ([`run_shard`]).
 
+mod fatal;
 mod rounds;
 
 use std::cell::RefCell;
@@ -33,6 +34,7 @@ use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+use self::fatal::exit_on_panic;
 use self::rounds::{Rounds, Visit};
 use crate::ack_log::{self, AckLogEvent};
 use crate::background_tasks::compacting::CompactingError;
@@ -60,6 +62,11 @@ pub trait ShardRuntime: 'static {
     fn reset_sleep(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
+
+    /// Spawns a task that topics would wait for forever if it panicked. In production its panic ends the process.
+    fn spawn_critical(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawn(task);
+    }
 }
 
 /// The tokio runtime of the shard's thread.
@@ -86,6 +93,10 @@ impl ShardRuntime for TokioRuntime {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         // A caller that needs the task's result has its own channel for it.
         drop(tokio::task::spawn_local(task));
+    }
+
+    fn spawn_critical(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawn(exit_on_panic(task));
     }
 }
 
@@ -758,7 +769,7 @@ impl<G: ShardRuntime> Shard<G> {
                 completions.push(Completion::AckLog { topic: key, subscription: subscription.clone(), event })
             };
             // The task ends with the topic's close, which waits for it.
-            self.runtime.spawn(log.run(self.context.clone(), notify));
+            self.runtime.spawn_critical(log.run(self.context.clone(), notify));
         }
         if let Some(at_ms) = topic.timer_request_ms.take() {
             let completions = self.completions.clone();
@@ -1122,8 +1133,10 @@ pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Re
                     Err(error) => return drop(start.send(Err(error))),
                 };
             drop(start.send(Ok(runtime.metrics())));
-            let shard = runtime.spawn_local(Shard::new(index, count, env, storage, TokioRuntime).run());
-            // A panic has already been reported by the panic hook.
+            let shard = runtime.spawn_local(exit_on_panic(async move {
+                Shard::new(index, count, env, storage, TokioRuntime).run().await;
+            }));
+            // The task is never cancelled, and its panic ends the process.
             let _ = runtime.block_on(shard);
             runtime.shutdown_background();
             // The receiver may have been dropped.
