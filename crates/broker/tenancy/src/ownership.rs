@@ -163,10 +163,15 @@ impl<W, D> Ownership<W, D> {
                     out.push(Effect::Acquire { bundle, term: self.term });
                 }
             },
+            Event::Acquired { bundle, term, .. } | Event::Released { bundle, term } if term > self.term => {
+                panic!("bundle `{bundle}` has a result from term {term}, but the term is only {}", self.term)
+            }
             // The request belongs to a session that has ended: its node is gone, and its waiters were refused.
             Event::Acquired { term, .. } if term != self.term => {}
             Event::Acquired { bundle, term, result } => {
                 // Only `Acquiring` expects this result, and only a lost session ends that state early.
+                let is_acquiring = matches!(self.bundles.get(&bundle), Some(State::Acquiring { .. }));
+                assert!(is_acquiring, "bundle `{bundle}` gets an owner in term {term} without being acquired");
                 let Some(State::Acquiring { waiting }) = self.bundles.remove(&bundle) else { return };
                 let answer = match result {
                     Ok(NodeOwner::Us) => {
@@ -193,7 +198,9 @@ impl<W, D> Ownership<W, D> {
             },
             // The bundle's topics were closed with all others, and its node was deleted with the session.
             Event::Released { term, .. } if term != self.term => {}
-            Event::Released { bundle, .. } => {
+            Event::Released { bundle, term } => {
+                let is_unloading = matches!(self.bundles.get(&bundle), Some(State::Unloading { .. }));
+                assert!(is_unloading, "bundle `{bundle}` is released in term {term} without being unloaded");
                 let Some(State::Unloading { waiting, done }) = self.bundles.remove(&bundle) else { return };
                 out.extend(done.into_iter().map(Effect::Unloaded));
                 if !waiting.is_empty() {
@@ -642,5 +649,18 @@ mod tests {
         assert_eq!(driver.owner(&whole).await.err().map(|error| error.kind), Some(BrokerErrorKind::ServiceNotReady));
         assert!(store.get(&whole.owner_path()).await.unwrap().is_none());
         assert!(matches!(driver.owner(&part).await, Ok(Owner::Us { .. })));
+    }
+
+    #[test]
+    #[should_panic(expected = "gets an owner in term 0 without being acquired")]
+    fn a_bundle_has_one_owner_in_a_term() {
+        check("w1 us other", "");
+    }
+
+    #[test]
+    #[should_panic(expected = "has a result from term 1, but the term is only 0")]
+    fn terms_only_rise() {
+        let released = Event::Released { bundle: Bundles::even(1).of("t/n", 0), term: 1 };
+        Ownership::<(), ()>::new().on_event(released, &mut Vec::new());
     }
 }

@@ -99,7 +99,9 @@ impl Buffer {
             Role::Message(id) => {
                 if let std::collections::btree_map::Entry::Vacant(first) = self.open.entry(id) {
                     first.insert(position);
-                    self.firsts.insert(position, id);
+                    // Readers would no longer stop at a transaction that is displaced here.
+                    let other = self.firsts.insert(position, id);
+                    assert!(other.is_none(), "transactions {id} and {other:?} both begin at {position:?}");
                 }
             }
             Role::Marker(id, outcome) => {
@@ -126,6 +128,7 @@ impl Buffer {
 
     /// Records that an aborted transaction has an entry at `position`.
     fn record_aborted(&mut self, id: TxnId, position: Position) {
+        assert!(!self.committed.contains(id), "transaction {id} is aborted at {position:?}, but it is committed");
         if !self.aborted.insert(id) {
             // This is so rare that scanning all groups does not matter.
             for kept in &mut self.aborted_by_ledger {

@@ -421,6 +421,9 @@ impl Coordinator {
         let transaction = Transaction::new(owner.clone(), now_ms, ttl_ms, State::Beginning);
         self.reserve_memory(transaction.bytes)?;
         let sequence = self.next;
+        if let Some((newest, _)) = self.transactions.last_key_value() {
+            assert!(sequence > *newest, "coordinator {} issues sequence {sequence} after {newest}", self.id);
+        }
         self.next += 1;
         self.transactions.insert(sequence, transaction);
         let step = Step::Begin { opened_ms: now_ms, ttl_ms, owner };
@@ -523,6 +526,12 @@ impl Coordinator {
     /// Starts ending an open transaction by writing the decision.
     fn decide(&mut self, sequence: u64, outcome: Outcome, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
+        assert!(
+            matches!(transaction.state, State::Open),
+            "transaction {} is decided as {outcome:?}, but it is already {}",
+            TxnId::new(self.id, sequence),
+            transaction.status()
+        );
         transaction.state = State::Deciding(outcome);
         self.deadlines.remove(&(transaction.deadline_ms(), sequence));
         let step = Step::Move { from: Status::Open, to: deciding(outcome) };
@@ -543,6 +552,8 @@ impl Coordinator {
         transaction.records.push(at);
         match what {
             OnWritten::Begin(request) => {
+                let state = &transaction.state;
+                assert!(matches!(state, State::Beginning), "transaction {id} is opened in state {state:?}");
                 transaction.state = State::Open;
                 self.deadlines.insert((transaction.deadline_ms(), sequence));
                 self.counters.created += 1;
@@ -555,6 +566,9 @@ impl Coordinator {
             }
             OnWritten::Decide => self.notify_all(sequence, now_ms, out),
             OnWritten::End => {
+                let (state, bytes) = (&transaction.state, transaction.bytes);
+                assert!(matches!(state, State::Ended(_)), "transaction {id} is forgotten in state {state:?}");
+                assert!(bytes <= self.bytes, "transaction {id} releases {bytes} bytes of {}", self.bytes);
                 self.ended_count -= 1;
                 self.bytes -= transaction.bytes;
                 let over = self.transactions.remove(&sequence);

@@ -63,7 +63,7 @@ impl PublishBudget {
         if bytes == 0 {
             return;
         }
-        self.used.fetch_sub(bytes, SeqCst);
+        self.subtract(bytes);
         self.wake_waiters();
     }
 
@@ -71,7 +71,7 @@ impl PublishBudget {
     pub(super) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
         let had_reserve = self.completing.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
-        self.used.fetch_sub(bytes, SeqCst);
+        self.subtract(bytes);
         if bytes > 0 || had_reserve {
             self.wake_waiters();
         }
@@ -80,6 +80,12 @@ impl PublishBudget {
     /// Whether a connection has had to wait for memory since the last release.
     pub(super) fn is_contended(&self) -> bool {
         self.contended.load(SeqCst)
+    }
+
+    fn subtract(&self, bytes: usize) {
+        let used = self.used.fetch_sub(bytes, SeqCst);
+        // Connections release their share when they are dropped, and a second panic would abort the process.
+        assert!(bytes <= used || std::thread::panicking(), "{bytes} bytes released, but only {used} charged");
     }
 
     fn wake_waiters(&self) {
@@ -212,5 +218,13 @@ mod tests {
         assert!(budget.poll_acquire(1, 25, cx).is_ready());
         budget.release_frame(1, 25);
         assert!(budget.poll_acquire(2, 20, cx).is_ready());
+    }
+
+    #[test]
+    #[should_panic(expected = "3 bytes released, but only 2 charged")]
+    fn usage_never_goes_below_zero() {
+        let budget = PublishBudget::new(Some(100), 30);
+        budget.charge(2);
+        budget.release(3);
     }
 }

@@ -379,7 +379,9 @@ impl Connection {
     /// Applies the accumulated charges and releases to the shared budget, so that it is not updated for every message.
     fn update_budget(&mut self) {
         let (added, released) = (std::mem::take(&mut self.uncharged), std::mem::take(&mut self.unreleased));
-        self.charged = self.charged + added - released;
+        let held = self.charged + added;
+        assert!(released <= held, "a connection releases {released} bytes of publishes, but holds only {held}");
+        self.charged = held - released;
         if added > 0 {
             self.shared.budget.charge(added);
         }

@@ -22,6 +22,7 @@ impl Throttle {
 
     /// Records that `count` publishes have been answered, or never will be.
     pub(super) fn answered(&mut self, count: usize) {
+        assert!(count <= self.pending, "{count} publishes answered, but only {} pending", self.pending);
         self.pending -= count;
         self.stopped &= self.pending > self.limit / 2;
     }

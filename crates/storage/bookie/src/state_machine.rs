@@ -530,6 +530,7 @@ impl BookieStateMachine {
             }
         }
         if let Some(found) = state.segments.get_mut(&segment) {
+            assert!(offset >= found.end, "a commit at {offset} overlaps earlier ones, which end at {}", found.end);
             found.end = offset + commit.len() as u64;
             found.last_sequence = self.next_sequence - 1;
         }

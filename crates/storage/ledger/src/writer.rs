@@ -499,6 +499,12 @@ impl LedgerWriter {
         if self.members.is_changing() {
             return;
         }
+        assert!(
+            matches!(self.state, State::Open | State::Closing),
+            "ledger {} confirms entries in state {:?}",
+            self.ledger,
+            self.state
+        );
         let complete = |add: &mut PendingAdd| add.acked_by.count_ones() >= self.quorums.ack;
         while let Some(add) = self.pending.pop_front_if(complete) {
             assert_eq!(add.entry, self.last_confirmed.next(), "ledger {} confirms out of order", self.ledger);
@@ -557,6 +563,7 @@ impl LedgerWriter {
     }
 
     fn seal(&self) -> WriterEffect {
+        assert!(self.pending.is_empty(), "ledger {} is sealed with {} adds pending", self.ledger, self.pending.len());
         WriterEffect::Seal { last_entry: self.last_confirmed, length: self.confirmed_length }
     }
 }

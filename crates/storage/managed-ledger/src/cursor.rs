@@ -170,14 +170,20 @@ impl Cursor {
 
     /// Applies an acknowledgement. If `token` is given, its receipt follows when the acknowledgement is durable.
     pub(crate) fn ack(&mut self, ack: &Ack, token: Option<u64>, ledger_list: &LedgerList, out: &mut Effects) {
+        let before = self.acks.mark_delete();
         match ack {
             Ack::Individual { position, remaining } => {
                 self.acks.ack(*position, remaining, ledger_list, &mut self.changes)
             }
             Ack::Cumulative { position, remaining } => {
+                // The mark-delete position itself is not checked: stored acknowledgements may cover lost entries.
+                let last = ledger_list.last();
+                assert!(*position <= last, "cumulative acknowledgement of {position} is after the last entry {last}");
                 self.acks.ack_through(*position, remaining, ledger_list, &mut self.changes);
             }
         }
+        let after = self.acks.mark_delete();
+        assert!(after >= before, "an acknowledgement moved the mark-delete position back from {before} to {after}");
         self.want_receipt(token, out);
     }
 
@@ -689,5 +695,21 @@ pub(crate) fn first_info(cursor: &NewCursor, mark_delete: Position, now: Now) ->
         last_active: Some(now.unix_ms as i64),
         cursor_properties: cursor.cursor_properties.iter().map(string).collect(),
         ..ManagedCursorInfo::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ledger_list::LedgerSummary;
+
+    #[test]
+    #[should_panic(expected = "cumulative acknowledgement of 3:2 is after the last entry 3:1")]
+    fn mark_delete_never_passes_the_last_confirmed_entry() {
+        let mut ledger_list = LedgerList::default();
+        ledger_list.insert(LedgerId(3), LedgerSummary { entries: 2, ..LedgerSummary::default() });
+        let mut cursor = Cursor::new("s".to_owned(), Acks::new(ledger_list.start()), None);
+        let ack = Ack::Cumulative { position: Position::new(3, 2), remaining: Vec::new() };
+        cursor.ack(&ack, None, &ledger_list, &mut Vec::new());
     }
 }

@@ -371,6 +371,8 @@ impl ManagedLedger {
             assert_eq!(add.entry, entry, "ledger {ledger} confirmed out of order");
             let position = Position { ledger, entry };
             let part = self.ledger_list.get_mut(ledger).expect("the open ledger is in the ledger list");
+            assert_eq!(part.entries, entry.0 as u64, "{position} does not follow the last confirmed entry");
+            assert_eq!(add.first_index, self.confirmed_index, "the index of {position} leaves a gap or is used twice");
             part.entries = entry.0 as u64 + 1;
             part.bytes += add.bytes as u64;
             self.confirmed_index = add.first_index + u64::from(add.messages);
@@ -634,12 +636,20 @@ impl ManagedLedger {
 
     /// Starts sending adds to the new ledger, once it is recorded in `ManagedLedgerInfo`.
     fn open_for_adds(&mut self, now: Now, appender: Box<Appender>, out: &mut Effects) {
+        self.assert_drained();
         self.ledger_list.insert(appender.ledger(), crate::ledger_list::LedgerSummary::default());
         self.ledger_created_ms = now.unix_ms;
         self.writing = Writing::Open { appender, opened_ms: now.monotonic_ms, roll: Roll::NotDue };
         for entry in self.queued.take_all() {
             self.send(now, entry, out);
         }
+    }
+
+    /// Checks that no add is in flight, which must hold whenever writing moves from one ledger to another or ends.
+    fn assert_drained(&self) {
+        let (name, pending) = (&self.name, self.adding.len());
+        assert!(pending == 0, "`{name}` leaves its ledger with {pending} adds in flight");
+        assert_eq!(self.sent_index, self.confirmed_index, "`{name}` has given out indexes that are not confirmed");
     }
 
     /// Called after a failed write, once the next ledger is recorded. Adds resume only when its bookies accept entries;

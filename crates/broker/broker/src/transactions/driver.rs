@@ -199,7 +199,12 @@ impl CoordinatorDriver {
                 Effect::Write(record) if is_last(&record.what) => {
                     self.log.write_later(transaction_log::write(&record), record.written_ms + LAST_RECORD_MS);
                 }
-                Effect::Write(record) => self.log.write(transaction_log::write(&record)),
+                Effect::Write(record) => {
+                    // An id beyond the reservation could be issued again once the log is trimmed.
+                    let is_reserved = !matches!(record.what, Step::Begin { .. }) || record.id.sequence <= self.reserved;
+                    assert!(is_reserved, "transaction {} is beyond the reserved id {}", record.id, self.reserved);
+                    self.log.write(transaction_log::write(&record));
+                }
                 Effect::Forget(records) => self.log.forget(records.into_iter().map(from_txn_position)),
                 Effect::Answer { request, result } => {
                     self.broker.inner().coordinators.issued_ids.lock().record(self.id, self.state_machine.newest());
@@ -207,6 +212,8 @@ impl CoordinatorDriver {
                     self.waiting.remove(&request).map(|reply| reply.send(result));
                 }
                 Effect::Notify { id, participant, outcome, oldest } => {
+                    // A participant aborts the open transactions below the low-water mark.
+                    assert!(oldest <= id.sequence, "transaction {id} is ending below the low-water mark {oldest}");
                     let (broker, results_tx) = (self.broker.clone(), results_tx.clone());
                     // The task ends when the topic answers or closes.
                     drop(tokio::task::spawn_local(async move {

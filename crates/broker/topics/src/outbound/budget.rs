@@ -74,7 +74,10 @@ impl OutboundBudget {
         if bytes == 0 {
             return;
         }
-        let used = self.used.fetch_sub(bytes, SeqCst) - bytes;
+        let charged = self.used.fetch_sub(bytes, SeqCst);
+        // An outbox releases its bytes when it is dropped, and a second panic would abort the process.
+        assert!(bytes <= charged || std::thread::panicking(), "{bytes} bytes released, but only {charged} charged");
+        let used = charged.saturating_sub(bytes);
         if self.waiting.load(SeqCst) != 0 && used <= self.notify_at.load(SeqCst) {
             let waiting_shards = self.waiting.swap(0, SeqCst);
             self.notify_at.store(0, SeqCst);
@@ -250,5 +253,11 @@ mod tests {
         assert!(block.is_unique());
         outbox.take(&mut items);
         assert!(matches!(&items[0], Outgoing::Message(message) if message.entry[..] == [7; 10]));
+    }
+
+    #[test]
+    #[should_panic(expected = "1 bytes released, but only 0 charged")]
+    fn usage_never_goes_below_zero() {
+        Fixture::new().budget.release(1);
     }
 }

@@ -196,7 +196,9 @@ impl Outbox {
 
     /// Reports that `weight` of the taken bytes have been written to the socket or dropped.
     pub fn written(&self, weight: usize) {
-        let left = self.bytes.fetch_sub(weight, Ordering::SeqCst) - weight;
+        let queued = self.bytes.fetch_sub(weight, Ordering::SeqCst);
+        assert!(weight <= queued, "outbox {} has written {weight} bytes, but only {queued} were queued", self.id);
+        let left = queued - weight;
         self.budget.release(weight);
         if self.waiting.load(Ordering::SeqCst) != 0 && left <= self.notify_at.load(Ordering::SeqCst) {
             let shards = self.waiting.swap(0, Ordering::SeqCst);
@@ -302,8 +304,9 @@ impl Outbox {
             items.iter_mut().for_each(Outgoing::unpin);
         }
         let weight: usize = items.iter().map(Outgoing::weight).sum();
-        self.bytes.fetch_add(weight, Ordering::SeqCst);
+        // Charge the budget first: a concurrent `close` releases whatever it finds in `bytes`.
         self.budget.charge(weight);
+        self.bytes.fetch_add(weight, Ordering::SeqCst);
         {
             let mut queue = self.queue.lock();
             if queue.is_empty() {

@@ -226,6 +226,11 @@ impl Consumers {
     pub(super) fn take(&mut self, position: Position) -> Option<Pending> {
         let pending = self.pending.remove(&position)?;
         let consumer = self.by_key.get_mut(&pending.consumer)?;
+        let (entries, messages) = (consumer.held, consumer.unacked);
+        assert!(
+            entries > 0 && messages >= u64::from(pending.messages),
+            "{position} is taken from a consumer that holds only {entries} entries with {messages} messages"
+        );
         consumer.held -= 1;
         consumer.unacked -= u64::from(pending.messages);
         self.unacked -= u64::from(pending.messages);

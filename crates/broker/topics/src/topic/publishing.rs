@@ -371,6 +371,7 @@ impl Topic {
 
     fn producer_answered(&mut self, key: u64, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
+        assert!(producer.pending > 0, "producer `{}` gets more answers than it has published", producer.name);
         producer.pending -= 1;
         if producer.pending == 0 && matches!(producer.state, ProducerState::Closing(_)) {
             self.remove_producer(key, ctx);

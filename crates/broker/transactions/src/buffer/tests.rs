@@ -282,3 +282,9 @@ fn the_abort_of_a_late_message_hides_nothing_that_was_committed() {
         assert!(!buffer.is_aborted(id) && !buffer.is_open(id), "{read}");
     }
 }
+
+#[test]
+#[should_panic(expected = "both begin at")]
+fn an_open_transaction_never_stops_blocking_readers() {
+    read("m1").stored(Role::Message(id(2)), position_at(0));
+}

@@ -305,3 +305,22 @@ fn restated_records_say_the_same_wherever_their_writing_is_cut() {
         assert_eq!(coordinator.restate(), new, "the next attempt writes no more");
     }
 }
+
+#[test]
+#[should_panic(expected = "coordinator 3 issues sequence 0 after 0")]
+fn an_id_is_never_issued_twice() {
+    let mut fixture = Fixture::new();
+    fixture.play("begin");
+    fixture.coordinator.next = 0;
+    fixture.play("begin");
+}
+
+#[test]
+#[should_panic(expected = "is decided as Aborted, but it is already COMMITTING")]
+fn a_transaction_never_gets_both_outcomes() {
+    let mut fixture = Fixture::new();
+    for event in ["begin", "durable", "commit 0"] {
+        fixture.play(event);
+    }
+    fixture.coordinator.decide(0, Outcome::Aborted, 0, &mut Vec::new());
+}

@@ -84,7 +84,9 @@ impl Budget {
 
     pub(super) fn release(&self, amount: usize) {
         if amount > 0 {
-            self.used.fetch_sub(amount, SeqCst);
+            let used = self.used.fetch_sub(amount, SeqCst);
+            // Connections release their share when they are dropped, and a second panic would abort the process.
+            assert!(amount <= used || std::thread::panicking(), "{amount} released, but only {used} charged");
             if self.used() < self.hard_limit {
                 self.wake();
             }
@@ -235,5 +237,13 @@ mod tests {
         assert_eq!(woken.0.load(SeqCst), 1);
         assert!(budget.poll_frame(1, 6, &mut cx).is_ready());
         assert_eq!(budget.used(), 16);
+    }
+
+    #[test]
+    #[should_panic(expected = "3 released, but only 2 charged")]
+    fn usage_never_goes_below_zero() {
+        let budget = Budget::new(Some(10));
+        budget.charge(2);
+        budget.release(3);
     }
 }

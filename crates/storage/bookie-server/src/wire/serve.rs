@@ -274,6 +274,11 @@ impl Connection {
         let asked = |op| RequestContext { envelope, op, started, urgency: Urgency::Urgent };
         match kind {
             PendingKind::Add { ledger, entry, bytes, is_recovery } => {
+                let (adds, held) = (self.adds, self.held_bytes);
+                assert!(
+                    adds > 0 && held >= bytes + ADD_OVERHEAD,
+                    "an add of {bytes} bytes ends, but {adds} adds hold {held} bytes"
+                );
                 self.held_bytes -= bytes + ADD_OVERHEAD;
                 self.adds -= 1;
                 let counts = &self.thread.stats.counts;

@@ -139,6 +139,7 @@ impl QueueState {
         };
         let count = self.requests.iter().take_while(is_wanted).count();
         batch.requests = self.requests.drain(..count).collect();
+        assert!(batch.bytes <= self.bytes, "{} bytes are taken from a queue of {}", batch.bytes, self.bytes);
         self.bytes -= batch.bytes;
         let mut left = count as u64;
         while left > 0

@@ -275,3 +275,14 @@ fn invalid_quorums_are_rejected() {
         assert_eq!(Quorums::new(ensemble, write, ack), None, "{ensemble}/{write}/{ack}");
     }
 }
+
+#[test]
+#[should_panic(expected = "ledger 7 confirms out of order")]
+fn the_lac_never_moves_back() {
+    let mut writer = writer(Quorums::new(1, 1, 1).expect("valid"), OnFailure::Seal);
+    let mut out = Vec::new();
+    add(&mut writer, 1, &mut out).expect("open");
+    writer.pending[0].acked_by = 1;
+    writer.last_confirmed = EntryId(5);
+    writer.confirm(&mut out);
+}

@@ -71,6 +71,7 @@ enum InfoChange {
 impl ManagedLedger {
     /// Closes the drained open ledger and continues in the next one.
     pub(super) fn switch(&mut self, now: Now, out: &mut Effects) {
+        self.assert_drained();
         let Writing::Open { appender, roll: Roll::Ready(next), .. } =
             std::mem::replace(&mut self.writing, Writing::Switching)
         else {
@@ -112,6 +113,12 @@ impl ManagedLedger {
         out: &mut Effects,
     ) {
         let recovered = close.is_none();
+        let confirmed = self.ledger_list.get(sealed).map_or(0, |listed| listed.entries);
+        assert!(
+            part.entries >= confirmed,
+            "ledger {sealed} is sealed with {} of {confirmed} confirmed entries",
+            part.entries
+        );
         let mut ledger_list = self.ledger_list.clone();
         replace(&mut ledger_list, sealed, &part);
         ledger_list.insert(next.ledger(), LedgerSummary::default());
@@ -149,7 +156,11 @@ impl ManagedLedger {
         let is_truncated = requests.iter().any(|(kept, _)| *kept == TrimKeeps::Unconsumed);
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let tokens = requests.into_iter().map(|(_, token)| token).collect();
-        let ledgers = trimmable(&self.ledger_list, self.slowest_durable(), retention, now.unix_ms);
+        let slowest = self.slowest_durable();
+        let ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
+            assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
+        }
         if ledgers.is_empty() {
             return self.answer(tokens, &Ok(()), out);
         }
@@ -211,6 +222,7 @@ impl ManagedLedger {
 
     /// Closes the drained open ledger and records the termination in the node.
     pub(super) fn put_terminated(&mut self, now: Now, out: &mut Effects) {
+        self.assert_drained();
         let (Writing::Open { appender, .. } | Writing::Refusing { appender, .. }) =
             std::mem::replace(&mut self.writing, Writing::Switching)
         else {
