@@ -46,7 +46,7 @@ impl Table {
             Ok(at) if at < self.slots.len() => self.slots[at] = location,
             Ok(at) if at == self.slots.len() => {
                 self.slots.push(location);
-                while let Some(next) = self.others.remove(&(self.first + self.slots.len() as i64)) {
+                while let Some(next) = self.others.remove(&self.first.wrapping_add(self.slots.len() as i64)) {
                     self.slots.push(next);
                 }
             }
@@ -73,7 +73,7 @@ impl Table {
 
     /// Returns the entries as inclusive ranges (first, last), in no particular order.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (EntryId, EntryId)> {
-        let last = self.first + self.slots.len() as i64 - 1;
+        let last = self.first + (self.slots.len() as i64 - 1);
         let dense = (!self.slots.is_empty()).then_some((EntryId(self.first), EntryId(last)));
         dense.into_iter().chain(self.others.keys().map(|entry| (EntryId(*entry), EntryId(*entry))))
     }
@@ -243,7 +243,7 @@ const SUMMARY_HEAD_LEN: usize = 8;
 
 impl SealedRun {
     pub(crate) fn is_dense(&self) -> bool {
-        self.last.0 - self.first.0 + 1 == i64::from(self.count)
+        self.last.0.checked_sub(self.first.0) == Some(i64::from(self.count) - 1)
     }
 
     pub(crate) fn table_len(&self) -> usize {
@@ -320,8 +320,8 @@ pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Op
     if bytes.len() as u64 != footer.summary_len || stamp.checksum(bytes) != footer.summary_checksum {
         return None;
     }
-    let counts: [usize; 2] = std::array::from_fn(|i| read_u32(bytes, i * 4) as usize);
-    let mut rest = bytes.get(SUMMARY_HEAD_LEN..)?;
+    let (head, mut rest) = bytes.split_at_checked(SUMMARY_HEAD_LEN)?;
+    let counts: [usize; 2] = std::array::from_fn(|i| read_u32(head, i * 4) as usize);
     let mut runs = Vec::with_capacity(counts[0].min(rest.len() / RUN_LEN));
     for _ in 0..counts[0] {
         let (run, behind) = rest.split_at_checked(RUN_LEN)?;
@@ -432,5 +432,29 @@ mod tests {
         check(&[0, 2, 4, 3, 1, 2]);
         check(&[10, 20, 11, 0, 12, 21, 13]);
         check(&[3, 3, 3]);
+    }
+
+    #[test]
+    fn a_summary_shorter_than_its_head_is_refused() {
+        let stamp = Stamp::new(1, crate::format::SegmentId(1));
+        for len in 0..SUMMARY_HEAD_LEN {
+            let bytes = vec![0; len];
+            let footer =
+                Footer { end: 0, summary_len: len as u64, summary_checksum: stamp.checksum(&bytes), last_sequence: 0 };
+            assert_eq!(decode_summary(&bytes, &footer, &stamp), None);
+        }
+    }
+
+    #[test]
+    fn the_highest_entry_id_does_not_overflow() {
+        let highest = EntryId(i64::MAX);
+        let mut run = OpenRun::new();
+        for entry in [highest, EntryId(0)] {
+            run.insert(entry, EntryId::NONE, Location { offset: 0, len: 1 }, 1);
+        }
+        assert_eq!(run.table.runs().collect::<Vec<_>>(), [(highest, highest), (EntryId(0), EntryId(0))]);
+        let stamp = Stamp::new(1, crate::format::SegmentId(1));
+        let (_, _, summary) = encode(&stamp, 0, 0, &FxHashMap::from_iter([(LedgerId(1), run)]), Vec::new());
+        assert!(!summary.runs.get(LedgerId(1)).unwrap().is_dense());
     }
 }
