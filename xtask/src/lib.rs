@@ -4,4 +4,5 @@
 //! seconds and an edit of the product never rebuilds it.
 
 pub mod build;
+pub mod fuzz_targets;
 pub mod run;

@@ -4,7 +4,7 @@
 //! compacted ledger ([`entry`]). It must not depend on ledgers, cursors or clocks: entries go in and come out as bytes.
 //! A bookie's compaction of its own files is unrelated and lives in `bookie`.
 //!
-//! The tests are `tests/model.rs` (random topics compared with a map), `tests/rules.rs` (one rule per row) and `fuzz/`.
+//! The tests are `tests/model.rs` (random topics compared with a map), `tests/rules.rs` (one rule per row) and `fuzz`.
 //!
 //! Invariant: reading the output of the second pass and then the rest of the topic yields the same value for every key
 //! as reading the whole topic.
@@ -15,6 +15,8 @@
 mod batch;
 mod chunks;
 pub mod entry;
+#[doc(hidden)]
+pub mod fuzz;
 mod passes;
 mod walk;
 

@@ -1,19 +1,18 @@
 //! Tests with untrusted input: no entry makes compaction panic, and the second pass agrees with the first.
 
+use compaction::fuzz;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use pulsar_proto::proto::CompressionType;
 
 use crate::topic;
 
-#[path = "../fuzz/fuzz_targets/compact_anything.rs"]
-mod compact_anything;
 proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn random_bytes(input in vec(any::<u8>(), 0..600)) {
-        compact_anything::compact_anything(&input);
+        fuzz::topic_compaction(&input);
     }
 
     /// Valid entries with one byte changed.
@@ -30,6 +29,6 @@ proptest! {
         }
         let at = at.index(input.len());
         input[at] = byte;
-        compact_anything::compact_anything(&input);
+        fuzz::topic_compaction(&input);
     }
 }

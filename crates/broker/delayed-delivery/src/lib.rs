@@ -19,6 +19,8 @@
 //! - To change the stored bytes, start in [`mod@format`] and raise the format version.
 
 pub mod format;
+#[doc(hidden)]
+pub mod fuzz;
 
 mod bucket;
 mod index;

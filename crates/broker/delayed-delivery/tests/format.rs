@@ -1,10 +1,8 @@
 //! Tests of the bucket encoding.
 
-#[path = "../fuzz/fuzz_targets/read_everything.rs"]
-mod read_everything;
-
 use delayed_delivery::Delay;
 use delayed_delivery::format::{FormatError, Summary, read_ledger_ids, read_segment, write, write_ledger_ids};
+use delayed_delivery::fuzz;
 use managed_ledger::Position;
 use proptest::prelude::*;
 
@@ -67,7 +65,7 @@ proptest! {
             for kept in 0..=golden.len() {
                 let mut bytes = golden[..kept].to_vec();
                 numbers.iter().for_each(|number| prost::encoding::encode_varint(*number, &mut bytes));
-                read_everything::read_everything(&bytes);
+                fuzz::delayed_buckets(&bytes);
             }
         }
     }

@@ -15,6 +15,8 @@
 pub mod avro;
 pub mod effective;
 pub mod events;
+#[doc(hidden)]
+pub mod fuzz;
 mod grants;
 mod placement;
 pub mod rates;

@@ -3,13 +3,11 @@
 
 use policies::avro::Schema;
 use policies::events::{Event, TopicPoliciesTable, schema};
+use policies::fuzz;
 use policies::{Policies, TopicPolicies};
 use proptest::prelude::*;
 use pulsar_proto::TopicName;
 use serde_json::{Value, json};
-
-#[path = "../fuzz/fuzz_targets/read_everything.rs"]
-mod read_everything;
 
 fn event() -> Vec<u8> {
     let policies: TopicPolicies = serde_json::from_value(json!({
@@ -33,7 +31,7 @@ fn anything() -> impl Strategy<Value = Value> {
 proptest! {
     #[test]
     fn no_reader_panics(input in prop::collection::vec(any::<u8>(), 0..300)) {
-        read_everything::read_everything(&input);
+        fuzz::policy_formats(&input);
     }
 
     #[test]
@@ -42,7 +40,7 @@ proptest! {
         let at = at.index(bytes.len());
         bytes[at] = byte;
         bytes.insert(0, 0);
-        read_everything::read_everything(&bytes);
+        fuzz::policy_formats(&bytes);
     }
 
     #[test]

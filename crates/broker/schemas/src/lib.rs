@@ -12,6 +12,8 @@
 
 mod avro;
 mod formats;
+#[doc(hidden)]
+pub mod fuzz;
 mod registry;
 mod rules;
 mod storage;

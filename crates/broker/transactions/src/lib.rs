@@ -22,6 +22,8 @@
 pub mod buffer;
 pub mod coordinator;
 pub mod formats;
+#[doc(hidden)]
+pub mod fuzz;
 mod id_set;
 pub mod pending_acks;
 mod position;

@@ -5,13 +5,11 @@ use proptest::prelude::*;
 use transactions::coordinator::{Record, Step};
 use transactions::formats::snapshots::{read_snapshot, write_snapshot};
 use transactions::formats::{FormatError, pending_ack_log, transaction_log};
+use transactions::fuzz;
 use transactions::pending_acks::{self, Acks, EntryPart};
 use transactions::{Position, TxnId};
 
-#[path = "../fuzz/fuzz_targets/read_everything.rs"]
-mod read_everything;
-
-/// Returns a valid input of the given kind for [`read_everything::read_everything`].
+/// Returns a valid input of the given kind for [`fuzz::transaction_formats`].
 fn valid(kind: u8) -> Vec<u8> {
     let id = TxnId::new(1, 2);
     let mut bytes = match kind {
@@ -35,7 +33,7 @@ fn valid(kind: u8) -> Vec<u8> {
 proptest! {
     #[test]
     fn no_reader_panics(input in prop::collection::vec(any::<u8>(), 0..300)) {
-        read_everything::read_everything(&input);
+        fuzz::transaction_formats(&input);
     }
 
     #[test]
@@ -43,7 +41,7 @@ proptest! {
         let mut bytes = valid(kind);
         let at = 1 + at.index(bytes.len() - 1);
         bytes[at] = byte;
-        read_everything::read_everything(&bytes);
+        fuzz::transaction_formats(&bytes);
     }
 }
 

@@ -39,6 +39,8 @@ mod brokers;
 mod clusters;
 mod compaction;
 mod form;
+#[doc(hidden)]
+pub mod fuzz;
 mod header_case;
 mod health;
 mod lookup;

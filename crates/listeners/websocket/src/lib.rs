@@ -18,6 +18,8 @@
 
 mod consuming;
 mod frames;
+#[doc(hidden)]
+pub mod fuzz;
 mod parameters;
 mod producing;
 mod session;

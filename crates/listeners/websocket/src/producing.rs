@@ -44,7 +44,7 @@ pub(crate) async fn open(client: &Client, topic: &str, parameters: &Parameters) 
     Ok(Producing { producer, receipts, waiting: VecDeque::new(), next_tag: 0, is_batching })
 }
 
-fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
+pub(crate) fn options(parameters: &Parameters) -> Result<ProducerOptions, BadParameter> {
     parameters.reject_unsupported(&["encryptionKeys", "initialSequenceId"])?;
     if parameters.text("hashingScheme").is_some_and(|scheme| scheme != "JavaStringHash") {
         return Err(BadParameter::Unsupported { name: "hashingScheme" });

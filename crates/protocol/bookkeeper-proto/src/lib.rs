@@ -9,7 +9,7 @@
 //!
 //! Read [`EntryBuf`], [`EntryView`], [`AddOp`], [`BookieError`] and [`LedgerMetadata`] first. `tests/golden.rs` and
 //! `tests/wire_golden.rs` check bytes written by BookKeeper 4.17.1. Property tests are in `tests/properties.rs` and
-//! `tests/wire_properties.rs`, and fuzz targets in `fuzz/`.
+//! `tests/wire_properties.rs`, and fuzz targets in `fuzz`.
 //!
 //! **Invariant:** [`BookieError::NoEntry`] and [`BookieError::NoLedger`] are proofs of absence. Corruption, loss and
 //! doubt have their own errors.
@@ -20,6 +20,8 @@
 
 pub mod cookie;
 pub mod entry;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod layout;
 pub mod ledger_metadata;
 pub mod ledger_path;

@@ -25,6 +25,8 @@ mod connection;
 pub mod consumer;
 mod credentials;
 mod error;
+#[doc(hidden)]
+pub mod fuzz;
 mod lookup;
 mod message;
 mod participants;

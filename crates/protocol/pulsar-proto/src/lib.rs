@@ -8,7 +8,7 @@
 //! `proto/PulsarApi.proto`) and [`topic_name::TopicName`].
 //!
 //! Unit tests are beside each module. `tests/golden.rs` compares with bytes written by Pulsar, `tests/hostile.rs` feeds
-//! in malformed input, and `fuzz/` runs the same checks under a fuzzer.
+//! in malformed input, and `cargo xtask fuzz` runs the same checks under a fuzzer.
 //!
 //! **Invariant:** the input comes from untrusted clients, so every decoder uses bounded memory and never panics.
 //!
@@ -23,6 +23,8 @@ pub mod compression;
 pub mod entry_facts;
 pub mod entry_metadata;
 pub mod frame;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod hash;
 pub mod message_id;
 pub mod message_metadata;

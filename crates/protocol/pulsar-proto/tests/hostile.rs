@@ -7,9 +7,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use proptest::prelude::*;
-
-#[path = "../fuzz/fuzz_targets/read_everything.rs"]
-mod read_everything;
+use pulsar_proto::fuzz;
 
 struct CountingAllocator;
 
@@ -48,13 +46,13 @@ fn peak_bytes(body: impl FnOnce()) -> usize {
     PEAK_BYTES.get() - before
 }
 
-/// Runs the decoder that `read_everything` selects for `kind` and checks its peak memory use.
+/// Runs the decoder that `pulsar_wire` selects for `kind` and checks its peak memory use.
 fn check(kind: u8, bytes: &[u8]) {
     let mut input = vec![kind];
     input.extend_from_slice(bytes);
-    let peak = peak_bytes(|| read_everything::read_everything(&input));
+    let peak = peak_bytes(|| fuzz::pulsar_wire(&input));
     // An empty sub-message of two bytes decodes to a struct of about a hundred bytes.
-    let bound = read_everything::LIMIT_BYTES * 3 + 200 * bytes.len() + (1 << 20);
+    let bound = fuzz::LIMIT_BYTES * 3 + 200 * bytes.len() + (1 << 20);
     assert!(peak <= bound, "{peak} bytes for {} (bound {bound})", bytes.len());
 }
 
@@ -76,7 +74,7 @@ proptest! {
     /// A valid frame cut short, or with one byte changed.
     #[test]
     fn corrupt_frames(command: bool, cut: prop::sample::Index, at: prop::sample::Index, byte: u8) {
-        let mut frame = read_everything::valid_frame(command);
+        let mut frame = fuzz::valid_frame(command);
         let at = at.index(frame.len());
         frame[at] = byte;
         frame.truncate(cut.index(frame.len()) + 1);
@@ -85,9 +83,9 @@ proptest! {
 
     #[test]
     fn corrupt_compressed_payloads(codec in 0usize..4, plain in prop::collection::vec(0u8..3, 1..2000), at: prop::sample::Index, byte: u8) {
-        let mut input = read_everything::compressed(codec, plain);
+        let mut input = fuzz::compressed(codec, plain);
         let at = at.index(input.len());
         input[at] = byte;
-        check(read_everything::DECOMPRESS, &input);
+        check(fuzz::DECOMPRESS, &input);
     }
 }

@@ -18,6 +18,8 @@
 
 mod authenticator;
 mod certificate;
+#[doc(hidden)]
+pub mod fuzz;
 mod hashes;
 mod keys;
 mod open_id;

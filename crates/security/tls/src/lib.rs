@@ -18,6 +18,8 @@ mod client;
 pub mod der;
 mod error;
 mod files;
+#[doc(hidden)]
+pub mod fuzz;
 mod large_reads;
 mod protocol_settings;
 mod reload;

@@ -63,6 +63,8 @@ mod driver;
 mod entry_list;
 mod error;
 mod format;
+#[doc(hidden)]
+pub mod fuzz;
 mod histogram;
 mod index;
 mod index_cache;

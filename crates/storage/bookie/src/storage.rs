@@ -8,7 +8,7 @@ mod config;
 mod disk_use;
 mod health;
 mod maintenance;
-mod members;
+pub(crate) mod members;
 mod opening;
 mod reconcile;
 mod routes;

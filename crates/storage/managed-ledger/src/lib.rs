@@ -37,6 +37,8 @@
 //! - To change how many bookies new ledgers use, start at [`ManagedLedgerConfig::quorums`].
 
 pub mod formats;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod unknown;
 
 mod ack_groups;

@@ -1,9 +1,7 @@
 //! Checks that no decoder panics on untrusted input.
 
+use managed_ledger::fuzz;
 use proptest::prelude::*;
-
-#[path = "../fuzz/fuzz_targets/read_everything.rs"]
-mod read_everything;
 
 /// Generates a valid node that is truncated or has a few bytes changed. Purely random bytes are rarely a valid message.
 fn almost_a_node() -> impl Strategy<Value = Vec<u8>> {
@@ -23,6 +21,6 @@ fn almost_a_node() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn nothing_panics(bytes in prop_oneof![almost_a_node(), prop::collection::vec(any::<u8>(), 0..300)]) {
-        read_everything::read_everything(&bytes);
+        fuzz::managed_ledger_nodes(&bytes);
     }
 }

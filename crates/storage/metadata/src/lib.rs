@@ -46,6 +46,8 @@ pub mod conformance;
 mod connect;
 mod embedded;
 mod etcd;
+#[doc(hidden)]
+pub mod fuzz;
 mod memory;
 mod path;
 mod remote;
@@ -62,7 +64,7 @@ pub use embedded::{
 };
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
-pub use secured::{BadConfig, refusals};
+pub use secured::BadConfig;
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
 

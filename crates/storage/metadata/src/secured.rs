@@ -51,8 +51,7 @@ pub(crate) async fn connect_tls(
 }
 
 /// Parses `bytes` as each kind of configuration file and returns the error messages. For fuzzing.
-#[doc(hidden)]
-pub fn refusals(bytes: &[u8]) -> Vec<String> {
+pub(crate) fn refusals(bytes: &[u8]) -> Vec<String> {
     let all = crate::zookeeper::config::refusals(bytes).into_iter().chain([crate::etcd::config::refusal(bytes)]);
     all.flatten().collect()
 }

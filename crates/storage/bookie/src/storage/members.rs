@@ -95,7 +95,7 @@ impl Members {
 }
 
 impl MembersFile {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; HEAD_LEN];
         bytes[0..8].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -118,7 +118,7 @@ impl MembersFile {
     }
 
     /// Returns `Absent` if the slot was never written.
-    fn decode(slot: &[u8]) -> MembersFileFinding {
+    pub(crate) fn decode(slot: &[u8]) -> MembersFileFinding {
         match Self::parse_slot(slot) {
             _ if slot.iter().all(|byte| *byte == 0) => MembersFileFinding::Absent,
             Some(Ok(mark)) => MembersFileFinding::Valid(mark),

@@ -1,0 +1,65 @@
+//! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use broker_types::{iso, parse_iso};
+use serde_json::json;
+
+use crate::frames::{self, Command};
+use crate::{Parameters, dead_letter_topic, producing};
+
+/// The start of the year 10000. A UTC offset can move a time past it, and such a time cannot be parsed again.
+const YEAR_10000_MS: u64 = 253_402_300_800_000;
+
+/// Parses a producer's WebSocket frame. An accepted message is unchanged by writing and parsing it again.
+pub fn websocket_message(input: &[u8]) {
+    let Ok(text) = str::from_utf8(input) else { return };
+    let (message, context) = match frames::message(text, 1000) {
+        Ok(accepted) => accepted,
+        Err(answer) => return assert_ne!(json!(answer)["errorCode"], 0),
+    };
+    let properties: serde_json::Map<_, _> =
+        message.properties.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
+    let frame = json!({
+        "payload": STANDARD.encode(&message.payload),
+        "properties": properties,
+        "context": context,
+        "key": message.key,
+        "replicationClusters": message.replicate_to,
+    });
+    if let Some(time) = message.event_time_ms.filter(|time| *time < YEAR_10000_MS) {
+        assert_eq!(parse_iso(&iso(time)), Some(time));
+    }
+    let without_times = client::OutgoingMessage { event_time_ms: None, deliver_at_ms: None, ..message };
+    assert_eq!(frames::message(&frame.to_string(), 1000), Ok((without_times, context)));
+}
+
+/// Parses a consumer's WebSocket frame. An accepted command is unchanged by writing and parsing it again.
+pub fn websocket_command(input: &[u8]) {
+    let Some(command) = str::from_utf8(input).ok().and_then(frames::command) else { return };
+    let frame = match &command {
+        Command::Acknowledge(id) => json!({"messageId": id}),
+        Command::NegativeAcknowledge(id) => json!({"type": "negativeAcknowledge", "messageId": id}),
+        Command::Permit(count) => json!({"type": "permit", "permitMessages": count}),
+        Command::Unsubscribe => json!({"type": "unsubscribe"}),
+        Command::IsEndOfTopic => json!({"type": "isEndOfTopic"}),
+    };
+    assert_eq!(frames::command(&frame.to_string()), Some(command));
+}
+
+/// Reads the query parameters of a WebSocket URL. No value lifts a producer's limits.
+pub fn websocket_parameters(input: &[u8]) {
+    let query = String::from_utf8_lossy(input);
+    let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let parameters = Parameters::new(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
+    if let Ok(options) = producing::options(&parameters) {
+        assert!((1..=1000).contains(&options.max_pending_messages));
+        assert!(options.batching.is_none_or(|batching| batching.max_messages > 0));
+        assert!(options.send_timeout.is_none_or(|timeout| !timeout.is_zero()));
+    }
+    let topics = parameters.topics();
+    assert!(topics.iter().all(|topic| !topic.is_empty() && !topic.contains(',')));
+    if let Ok(topic) = dead_letter_topic(&topics, "subscription", &parameters) {
+        assert_eq!(topic.is_some(), parameters.text("maxRedeliverCount").is_some());
+    }
+}

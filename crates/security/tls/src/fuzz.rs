@@ -1,0 +1,68 @@
+//! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier as _;
+
+use crate::der::{Der, SEQUENCE};
+use crate::x509_v1::Version1Verifier;
+
+/// A time in 2033, at which the sample certificates are valid.
+const NOW: Duration = Duration::from_secs(2_000_000_000);
+
+/// Walks nested DER elements. Each lies within its parent, and reading it with its header yields the same content.
+pub fn der_elements(input: &[u8]) {
+    let mut unread = vec![Der(input)];
+    while let Some(mut reader) = unread.pop() {
+        let mut before = reader;
+        let Some((tag, content)) = reader.element() else {
+            assert_eq!(reader.0, before.0, "a malformed element consumes nothing");
+            continue;
+        };
+        let bytes = before.0;
+        let (whole, inner) = before.expect_with_header(tag).expect("the element has this tag");
+        assert_eq!(inner.0, content);
+        assert!(whole.ends_with(content) && (2..=6).contains(&(whole.len() - content.len())));
+        assert_eq!([whole, reader.0].concat(), bytes);
+        unread.extend([reader, inner]);
+    }
+}
+
+/// Verifies a client certificate of version 1 or later. Only the one that the trusted CA has signed is accepted.
+pub fn client_certificate(input: &[u8]) {
+    static VERIFIER: LazyLock<Version1Verifier> = LazyLock::new(verifier);
+    static SIGNED: LazyLock<Vec<u8>> = LazyLock::new(sample_certificate);
+    let is_accepted = VERIFIER.verify_client_cert(&input.into(), &[], UnixTime::since_unix_epoch(NOW)).is_ok();
+    if is_accepted {
+        assert_eq!(signed_part(input), signed_part(&SIGNED), "a forged certificate was accepted");
+    } else {
+        assert_ne!(input, *SIGNED, "the valid certificate was refused");
+    }
+}
+
+/// Returns the version 1 certificate that [`client_certificate`] accepts, in DER.
+pub fn sample_certificate() -> Vec<u8> {
+    from_pem(include_bytes!("../tests/version-1/app")).to_vec()
+}
+
+fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
+    Some(Der(certificate).expect(SEQUENCE)?.expect(SEQUENCE)?.0)
+}
+
+fn verifier() -> Version1Verifier {
+    let mut authorities = RootCertStore::empty();
+    authorities.add(from_pem(include_bytes!("../tests/version-1/ca"))).expect("the sample CA is valid");
+    let (authorities, provider) = (Arc::new(authorities), rustls::crypto::ring::default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let inner = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::new(provider)).build();
+    Version1Verifier { inner: inner.expect("there is a CA"), authorities, algorithms }
+}
+
+fn from_pem(pem: &[u8]) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(pem).expect("the sample is PEM")
+}

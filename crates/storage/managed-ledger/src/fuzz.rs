@@ -1,0 +1,23 @@
+//! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
+
+use crate::formats::{ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
+use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO, POSITION_INFO};
+
+/// Decodes the metadata of managed ledgers and cursors, and preserves its unknown fields.
+pub fn managed_ledger_nodes(input: &[u8]) {
+    let readable = [
+        decode_node::<ManagedLedgerInfo>(input).is_ok(),
+        decode_node::<ManagedCursorInfo>(input).is_ok(),
+        decode_node::<PositionInfo>(input).is_ok(),
+    ];
+    for (shape, readable) in [&MANAGED_LEDGER_INFO, &MANAGED_CURSOR_INFO, &POSITION_INFO].into_iter().zip(readable) {
+        let unknown = shape.unknown(input);
+        let again = shape.with_unknown(input.to_vec(), &unknown);
+        // The result has the unknown fields twice and everything else once, which bounds its size.
+        assert!(
+            !readable || again.len() >= input.len() && again.len() <= 3 * input.len() + 64,
+            "{} bytes",
+            again.len()
+        );
+    }
+}

@@ -1,0 +1,138 @@
+//! The table of all fuzz targets, with valid inputs from which the fuzzer starts.
+//!
+//! A target is a function `pub fn NAME(input: &[u8])` in the `src/fuzz.rs` of the crate whose parser it tests, and it
+//! panics on a finding. This crate contains no checks of its own. `cargo xtask fuzz` runs the targets under libFuzzer
+//! (`main.rs`), and the tests in `tests.rs` run them briefly without it.
+//!
+//! To add a target, write the function and add a row to [`targets`]. The first sentence of its doc comment appears in
+//! `cargo xtask fuzz --list`.
+
+#[cfg(test)]
+mod tests;
+
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::fuzz::{DECOMPRESS, compressed, valid_frame};
+use pulsar_proto::proto::MessageMetadata;
+use transactions::coordinator::{Record, Step};
+use transactions::formats::{snapshots, transaction_log};
+use transactions::{Position, TxnId};
+
+/// A fuzz target.
+pub struct Target {
+    /// The name of the function, which is unique in the workspace.
+    pub name: &'static str,
+    pub run: fn(&[u8]),
+    /// Valid inputs. There is at least one.
+    pub seeds: Vec<Vec<u8>>,
+}
+
+/// Builds a [`Target`] from its crate, its function and its seeds, each of which is text or bytes.
+macro_rules! target {
+    ($krate:ident :: $name:ident, $($seed:expr),+ $(,)?) => {
+        Target { name: stringify!($name), run: $krate::fuzz::$name, seeds: vec![$(Vec::<u8>::from($seed)),+] }
+    };
+}
+
+/// An Avro schema that uses every kind of type.
+const AVRO: &str = r#"{"type":"record","name":"R","namespace":"n","doc":"d","aliases":["Q"],"fields":[
+    {"name":"a","type":["null","int","R"],"default":null,"aliases":["z"]},
+    {"name":"b","type":{"type":"array","items":{"type":"map","values":"string"}}},
+    {"name":"c","type":{"type":"enum","name":"E","symbols":["X","Y"],"default":"X"}},
+    {"name":"d","type":{"type":"fixed","name":"F","size":2}}]}"#;
+
+/// Returns all targets.
+#[rustfmt::skip]
+pub fn targets() -> Vec<Target> {
+    let certificate = tls::fuzz::sample_certificate;
+    let native = br#"{"fileDescriptorSet":"","rootMessageTypeName":"a.B"}"#;
+    let key_value = b"\0\0\0\x05\"int\"\0\0\0\x06\"long\"";
+    vec![
+        target!(admin::multipart_form,
+            "multipart/form-data; boundary=x\n--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--x--\r\n"),
+        target!(authentication::certificate_common_name, certificate(), "reader"),
+        target!(authentication::credentials,
+            certificate(), "user:password",
+            "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhIn0.XFqqB3hufk-MUHeH7Ql-AyAekAizDKKZR08bn36eIxw"),
+        target!(bookie::bookie_damaged_log, b"", b"\0\0\x10\x60\x01\0", b"\x02\x02\x20\0\0\0", b"\x03\0\x10\0\x01\x01"),
+        target!(bookie::bookie_index,
+            b"\x01\0\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x01\x05\0\0\0\0\0\0\0", padded(b"\x01\0\0\0\x01", 95)),
+        target!(bookie::bookie_members,
+            padded(b"HULSESET\x01", 50), [padded(b"HULSESET\x01", 48), padded(b"\x01", 19), b"\x01\0/".into()].concat()),
+        target!(bookie::bookie_records,
+            padded(b"HULSELOG\x03", 96), padded(b"HULSEIDX\x03\0\0\0\0\0\0\0\x01", 64), padded(b"HULSESRT\x03", 96),
+            padded(b"HCMT\0\0\0\0\x01", 40), padded(b"\x01", 31)),
+        target!(bookie::bookie_segment, bookie::fuzz::sample_segment()),
+        target!(bookkeeper_proto::bookkeeper_formats,
+            "BookieMetadataFormatVersion\t1\n2\n3\n0\n0\ta:3181\tb:3181\tc:3181\n",
+            "quorumSize: 1\nensembleSize: 1\nlength: 0\nstate: OPEN\nsegment {\n  ensembleMember: \"a:1\"\n  firstEntryId: 0\n}\n",
+            "5\nbookieHost: \"a:3181\"\njournalDir: \"/j\"\nledgerDirs: \"1\\t/l\"\ninstanceId: \"i\"\n",
+            "2\norg.apache.bookkeeper.meta.HierarchicalLedgerManagerFactory:1", "00/0000/L0001", [0; 60]),
+        target!(bookkeeper_proto::bookkeeper_wire,
+            [&b"\x0a\x06\x08\x03\x10\x02\x18\x04\xaa\x06\x44\x08\x01\x10\x01\x1a\x14"[..], &[7; 20], b"\x22\x28", &[0; 40]].concat(),
+            b"\x0a\x06\x08\x03\x10\x02\x18\x04\x10\0\xaa\x06\x06\x08\0\x10\x01\x18\0", padded(b"\x02\x02", 20)),
+        target!(client::client_settings,
+            "\0pulsar+ssl://a:6651,[::1]:6651", "\x01brokerServiceUrl=pulsar://a:6650\n", "\x02token:a.b.c"),
+        target!(compaction::topic_compaction, [vec![entry().len() as u8], entry()].concat().repeat(2)),
+        target!(delayed_delivery::delayed_buckets,
+            b"HDs\x01\xd0\x0f\x07\x04\0\0\0\0", b"HDb\x01\x02\x02\xe8\x07\xe8\x07\x07\x04\x02\x02\xac\x02\x01"),
+        target!(managed_ledger::managed_ledger_nodes, b"\x0a\x0a\x08\x3b\x20\0\x32\x04\x0a\0\x12\0\x4a\x01\x07"),
+        target!(metadata::metadata_addresses,
+            "zk:a:2181,b:2181/root", "zk+hierarchical://a:2181;b:2181/ledgers", "etcd:http://a:2379",
+            "useTls: true\nuser: 'a'\npassword: \"b\"\n", "Client { Module required username=a password=\"b\"; };"),
+        target!(policies::policy_formats,
+            format!("\x01{AVRO}"), format!("\x02{}\n\0\0\0ab", AVRO.replace('\n', "")),
+            "\x03{\"message_ttl_in_seconds\":5,\"messageTTLInSeconds\":5}", [0; 40]),
+        target!(pulsar_proto::pulsar_wire,
+            selected(0, &valid_frame(true)), selected(0, &valid_frame(false)), selected(2, &entry()),
+            "\x06persistent://t/n/x-partition-1", compressed_by(0), compressed_by(1), compressed_by(2), compressed_by(3)),
+        target!(schemas::schema_formats,
+            b"\x0a\x0b\x08\0\x12\x04\x08\x0e\x10\0\x1a\x01h", b"\x0a\x01i\x12\x01u\x18\x05\x22\x01s\x28\x01\x30\0"),
+        target!(schemas::schema_rules,
+            schema_pair(4, AVRO.as_bytes(), AVRO.replace("int", "long").as_bytes()),
+            schema_pair(2, b"{}", AVRO.as_bytes()), schema_pair(15, key_value, key_value), schema_pair(20, native, native)),
+        target!(tls::client_certificate, certificate()),
+        target!(tls::der_elements, certificate()),
+        target!(transactions::transaction_formats, selected(0, &transaction_record()), selected(2, &snapshot())),
+        target!(websocket::websocket_command,
+            r#"{"type":"negativeAcknowledge","messageId":"CAEQAg=="}"#, r#"{"type":"permit","permitMessages":3}"#),
+        target!(websocket::websocket_message,
+            r#"{"payload":"SGk=","properties":{"a":"b"},"context":"7","key":"k","deliverAfterMs":5}"#,
+            r#"{"payload":"","eventTime":"2024-02-29T12:00:01.5+01:00","replicationClusters":["east"]}"#),
+        target!(websocket::websocket_parameters,
+            "batchingEnabled=true&batchingMaxMessages=5&compressionType=LZ4&maxPendingMessages=9&sendTimeoutMillis=1",
+            "topics=a,b&maxRedeliverCount=3&deadLetterTopic=d"),
+    ]
+}
+
+/// Appends zeros to `start` until it has `len` bytes.
+fn padded(start: &[u8], len: usize) -> Vec<u8> {
+    [start, &vec![0; len - start.len()]].concat()
+}
+
+/// Builds an input for a target whose first byte selects the parser.
+fn selected(parser: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[parser], bytes].concat()
+}
+
+fn compressed_by(codec: usize) -> Vec<u8> {
+    selected(DECOMPRESS, &compressed(codec, b"ab".repeat(50)))
+}
+
+fn entry() -> Vec<u8> {
+    let metadata = MessageMetadata { partition_key: Some("key".to_owned()), ..Default::default() };
+    PayloadBlock::build(&metadata, b"value").bytes().to_vec()
+}
+
+/// Builds an input for `schema_rules`. `kind` is the schema type's number in the protocol, and 4 is Avro.
+fn schema_pair(kind: u8, old: &[u8], new: &[u8]) -> Vec<u8> {
+    [&[kind, 4], old, &[schemas::fuzz::SEPARATOR], new].concat()
+}
+
+fn transaction_record() -> Vec<u8> {
+    let what = Step::JoinSubscriptions(vec![("t".into(), "s".into())]);
+    transaction_log::write(&Record { id: TxnId::new(1, 2), written_ms: 1, newest: 2, what })
+}
+
+fn snapshot() -> Vec<u8> {
+    snapshots::write_snapshot("t", Position::new(1, -1), [(TxnId::new(1, 2), Position::new(1, 2))].into_iter())
+}
