@@ -1,7 +1,5 @@
 //! Tests of whole daemons with an in-memory metadata store and real Hulse bookies behind their wire servers.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -135,7 +133,7 @@ fn a_bookie_that_comes_back_within_the_delay_changes_nothing() {
 }
 
 #[test]
-fn two_daemons_share_the_work_and_one_of_them_may_go() {
+fn two_daemons_share_the_work_and_one_of_them_may_stop() {
     let mut cluster = Cluster::start(5);
     let ledgers: Vec<LedgerId> = (0..12).map(|_| cluster.write_ledger(3, 2, 20)).collect();
     let (first, second) = (cluster.daemon("a", 0), cluster.daemon("b", 0));
@@ -159,7 +157,7 @@ fn two_daemons_share_the_work_and_one_of_them_may_go() {
 }
 
 #[test]
-fn entries_that_a_bookie_has_lost_come_back_to_it() {
+fn entries_that_a_bookie_has_lost_are_copied_back_to_it() {
     let mut cluster = Cluster::start(3);
     let ledgers: Vec<LedgerId> = [(2, 2), (3, 2)].map(|(e, w)| cluster.write_ledger(e, w, 30)).into();
     // The same bookie returns with an empty disk, and there are too few other bookies to replace it.

@@ -7,6 +7,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a tool for developers")]
 
+#[allow(dead_code, reason = "the example uses only a part of the test fixture")]
 #[path = "../tests/fixture/mod.rs"]
 mod fixture;
 
