@@ -27,7 +27,7 @@ pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
 /// Runs all tests against `server`, and then those that failed once more, one at a time.
 ///
 /// Returns the tests that passed only the second time. Each of them is flaky, which is a defect to fix.
-pub(crate) fn all_with_second_try(server: &str) -> Result<Vec<String>, Failed> {
+pub(crate) fn run_all_with_retry(server: &str) -> Result<Vec<String>, Failed> {
     let cache = run::target().join("e2e-cache");
     let _ = std::fs::remove_dir_all(&cache);
     let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(failed)?.display());

@@ -86,7 +86,7 @@ fn test(steps: &mut Steps) -> Result<(), Failed> {
     steps.run("Rust tests", || rust_tests::run(programs))?;
     let server = steps.run("release build", build::release_binary)?;
     steps.run("instructions", || dispatch(&["instructions"]))?;
-    let flaky = steps.run("end-to-end tests", || end_to_end::all_with_second_try(&server))?;
+    let flaky = steps.run("end-to-end tests", || end_to_end::run_all_with_retry(&server))?;
     steps.run("kill -9", || python::script("crash", &["--kills", "8"]))?;
     for test in flaky {
         eprintln!("FLAKY, failed once and then passed by itself: {test}");

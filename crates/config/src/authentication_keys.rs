@@ -168,7 +168,7 @@ mod tests {
                 Err("tokenSecretKey or tokenPublicKey is needed by AuthenticationProviderToken"),
             ),
         ] {
-            let found = guard(&sets).unwrap().listener_authentication().map(|doorkeepers| doorkeepers.is_some());
+            let found = guard(&sets).unwrap().listener_authentication().map(|authentication| authentication.is_some());
             assert_eq!(found.map_err(|error| error.to_string()), expected.map_err(str::to_owned), "{sets:?}");
         }
     }

@@ -357,7 +357,7 @@ impl Values {
         let mut found = UnusedKeys { known: Vec::new(), unknown: Vec::new() };
         for (key, Value { text, source, .. }) in self.by_key.iter().filter(|(key, _)| !self.process.uses_key(key)) {
             // Pulsar's configuration files ship with hundreds of keys at their default values; those get no warning.
-            let is_untouched = matches!(source, Source::File(_)) && pulsar_keys::is_neutral(key, text);
+            let is_untouched = matches!(source, Source::File(_)) && pulsar_keys::is_default_value(key, text);
             if !pulsar_keys::contains(key) {
                 found.unknown.push((key, pulsar_keys::nearest(key)));
             } else if !text.is_empty() && !is_untouched {

@@ -23,7 +23,7 @@ pub(crate) fn contains(key: &str) -> bool {
 }
 
 /// Returns whether `value` is empty, the key's default, or its value in Pulsar's stock configuration files.
-pub(crate) fn is_neutral(key: &str, value: &str) -> bool {
+pub(crate) fn is_default_value(key: &str, value: &str) -> bool {
     value.is_empty() || VALUES.get(key).is_some_and(|values| values.split('\t').any(|neutral| neutral == value))
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
 async fn serve(keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
     let site = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys)?;
-    let doors = HttpPorts::bind(keys)?;
+    let ports = HttpPorts::bind(keys)?;
     // Use the id that a bookie with this configuration would have. That bookie need not be running, here or elsewhere,
     // and no client connects to this address, so loopback is allowed.
     let settings = IdentitySettings { allow_loopback: true, ..site.identity.clone() };
@@ -63,7 +63,7 @@ async fn serve(keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
         settings: keys.runtime.clone().into(),
         metrics: Arc::new(move || recovery_daemon::families(&counted).into_iter().chain(process_metrics()).collect()),
     };
-    let web = doors.serve(http::auto_recovery_pages(pages.clone()), http::auto_recovery_metrics(pages))?;
+    let web = ports.serve(http::auto_recovery_pages(pages.clone()), http::auto_recovery_metrics(pages))?;
 
     cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
     cli_tools::print_line(&format!("  recovery  {}", identity.id));

@@ -187,7 +187,7 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
     let mut states = health.watch();
     let registrar = Registrar::register(Arc::clone(&store), entry, states.borrow_and_update().mode()).await?;
     let garbage = collect_garbage(keys, Arc::clone(&store), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
-    let life = Arc::new(Lifecycle::default());
+    let lifecycle = Arc::new(Lifecycle::default());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let departures = BookieDecommissioner {
         store: store.clone(),
@@ -215,14 +215,14 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
         health,
         garbage: Arc::new(garbage),
         status: registrar.watch(),
-        lifecycle: Arc::clone(&life),
+        lifecycle: Arc::clone(&lifecycle),
         wire: wire_stats,
         settings: keys.runtime.clone().into(),
         folders: folders.paths().into(),
         more_metrics: Arc::new(more_metrics),
     };
     let web = web.serve(http::bookie_pages(pages.clone()), http::bookie_metrics(pages))?;
-    life.is_ready.store(true, Ordering::Relaxed);
+    lifecycle.is_ready.store(true, Ordering::Relaxed);
 
     cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
     cli_tools::print_line(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
@@ -239,7 +239,7 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
         }
         reason = track_health(&mut states, &registrar) => Some(reason),
     };
-    life.is_stopping.store(true, Ordering::Relaxed);
+    lifecycle.is_stopping.store(true, Ordering::Relaxed);
     // Stop auto-recovery first: a process that is shutting down must not copy entries.
     if let Some(recovery) = recovery {
         recovery.stop().await;

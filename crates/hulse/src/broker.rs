@@ -98,7 +98,7 @@ async fn serve(
         config: Arc::new(ManagedLedgerConfig { explicit_lac_interval, ..hulse_config::managed_ledger_config(serving) }),
         cache: Arc::new(cache.without_blocks()),
     };
-    let place = Deployment {
+    let deployment = Deployment {
         cluster: site.cluster.clone(),
         host,
         is_standalone: false,
@@ -118,7 +118,7 @@ async fn serve(
         ]
         .concat(),
     };
-    let front = Frontend::open(ports, place, serving, &budget, context, || {}, Vec::new).await?;
+    let front = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
     front.announce(&format!("cluster   {} at {}", site.cluster, site.metadata));
 
     let signal = operator.wait().await;

@@ -86,7 +86,7 @@ pub(crate) struct Args {
 /// Returns a parser for an advertised URL: `scheme` followed by hosts and ports.
 fn url(scheme: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
     move |text| match text.strip_prefix(scheme) {
-        Some(places) if !places.is_empty() && !places.contains("://") => Ok(text.to_owned()),
+        Some(hosts) if !hosts.is_empty() && !hosts.contains("://") => Ok(text.to_owned()),
         _ => Err(format!("expected {scheme}HOST:PORT")),
     }
 }

@@ -153,7 +153,7 @@ pub(crate) fn record_commits_in_log(metadata: &EmbeddedStore, bookie: &Arc<Booki
 /// Builds the hook that records the metadata store's commit count in the log.
 fn witness(bookie: Arc<Bookie>) -> Witness {
     let is_failing = AtomicBool::new(false);
-    let tell = move |commits| {
+    let record_commits = move |commits| {
         let recorded = bookie.store_counter(commits);
         let was_failing = is_failing.swap(recorded.is_err(), Ordering::Relaxed);
         match recorded {
@@ -167,7 +167,7 @@ fn witness(bookie: Arc<Bookie>) -> Witness {
             Err(_) => {}
         }
     };
-    Witness { own_node: NODE, record: Box::new(tell) }
+    Witness { own_node: NODE, record: Box::new(record_commits) }
 }
 
 /// Checks that a log does not exist without a metadata store. Call this before opening anything, so that a rejection

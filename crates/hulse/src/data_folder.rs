@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_owner_is_refused_until_the_first_lets_go() {
+    fn a_second_owner_is_refused_until_the_first_releases_the_lock() {
         let folder = tempfile::tempdir().unwrap();
         let first = open(folder.path(), false).unwrap();
         assert!(matches!(open(folder.path(), false), Err(DataFolderError::Unusable(OpenDiskError::InUse { .. }))));

@@ -127,8 +127,8 @@ mod tests {
         match (configure(&values), expected) {
             (Ok(uses_tls), Ok(expected)) => assert_eq!(uses_tls, expected, "{sets}"),
             (Err(error), Err(expected)) => {
-                let said = cli_tools::chain(&error);
-                assert!(said.contains(expected), "{said}");
+                let message = cli_tools::chain(&error);
+                assert!(message.contains(expected), "{message}");
             }
             (found, _) => panic!("{sets}: {found:?}"),
         }

@@ -38,7 +38,7 @@ impl Log {
     /// Configures the allocator and starts logging. Call this before the first thread is spawned and the first large
     /// block is allocated.
     pub(crate) fn start(&self) {
-        allocator::give_back_large_blocks();
+        allocator::release_large_blocks();
         logging::start(self.log_format);
     }
 }
@@ -79,7 +79,7 @@ async fn release_memory_when_idle() {
     let (mut checked_at, mut released_at) = (Duration::ZERO, Duration::ZERO);
     while let Some(used) = samples::cpu_time() {
         if used - checked_at < IDLE_CPU_TIME && used - released_at > MIN_CPU_TIME_BETWEEN_RELEASES {
-            allocator::give_back_free_pages();
+            allocator::release_free_pages();
             released_at = used;
         }
         checked_at = used;

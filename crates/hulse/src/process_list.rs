@@ -56,7 +56,7 @@ fn overwrite(given: &[u8], masked: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn values_of_secrets_become_stars() {
+    fn secret_values_are_masked() {
         for (given, expected) in [
             (
                 "standalone --set tokenSecretKey=a=b --set clusterName=a",

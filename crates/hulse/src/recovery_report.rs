@@ -5,11 +5,11 @@ use tracing::{error, info, warn};
 
 /// Logs `recovered`. `consequence` describes the effect of corruption in this kind of process.
 pub(crate) fn report(recovered: &Recovered, consequence: &str) {
-    for damage in &recovered.corruption {
+    for corruption in &recovered.corruption {
         error!(
-            file = %damage.path.display(),
-            offset = damage.offset,
-            bytes = damage.len,
+            file = %corruption.path.display(),
+            offset = corruption.offset,
+            bytes = corruption.len,
             "corruption in the log: the affected entries are not served, and {consequence} unless started with --accept-log-loss"
         );
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broker_types::Bundle;
-use topics::{Command, Move, Moved, Moving};
+use topics::{Command, Move, Moved, MovingTopics};
 
 use crate::serving::{Broker, Lookup};
 
@@ -13,7 +13,7 @@ const NEXT_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 impl Broker {
     /// Announces that topics are about to move. Call this before closing them, and keep the returned guard until their
     /// next owner can open them.
-    pub(crate) fn begin_move(&self, topics: Moving) -> Move {
+    pub(crate) fn begin_move(&self, topics: MovingTopics) -> Move {
         let begun = Move::default();
         // With several advertised listeners, only the client's own lookup determines which address it needs.
         if !self.config().listeners.is_empty() {
@@ -38,7 +38,7 @@ impl Broker {
     /// Releases a bundle to whichever broker its clients reach next. Only a standalone broker knows in advance which
     /// one that is.
     pub(crate) async fn release_bundle(&self, bundle: &Bundle) {
-        let _move = self.config().initializes_cluster.then(|| self.begin_move(Moving::Bundle(bundle.clone())));
+        let _move = self.config().initializes_cluster.then(|| self.begin_move(MovingTopics::Bundle(bundle.clone())));
         self.inner().ownership.unload(bundle).await;
     }
 }

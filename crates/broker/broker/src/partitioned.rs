@@ -6,7 +6,7 @@ use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail, TopicStats};
-use topics::{Command, Moving, SubscriptionStart, TopicRequest};
+use topics::{Command, MovingTopics, SubscriptionStart, TopicRequest};
 
 use crate::peer_brokers::ForwardedRequest;
 use crate::serving::{Broker, Creation};
@@ -179,7 +179,7 @@ impl Broker {
             return Err(other);
         }
         let (reply, answer) = oneshot::channel();
-        let _move = self.begin_move(Moving::Topic(part.clone()));
+        let _move = self.begin_move(MovingTopics::Topic(part.clone()));
         self.shard_of(part).post(Command::Unload { topic: part.clone(), reply });
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }

@@ -57,7 +57,7 @@ impl Broker {
     pub async fn authorize(
         &self,
         caller: &Caller,
-        right: Permission,
+        permission: Permission,
         object: Resource<'_>,
     ) -> Result<(), AuthorizationError> {
         if !self.is_authorization_enabled() {
@@ -66,7 +66,7 @@ impl Broker {
         let settings = self.settings();
         let Some(authorization) = &settings.authorization else { return Err(Denied::NoRole.into()) };
         // A superuser does not need to wait for the metadata store.
-        if authorization.decide(caller, right, ResourceContext::default()).is_ok() {
+        if authorization.decide(caller, permission, ResourceContext::default()).is_ok() {
             return Ok(());
         }
         let (topic, subscription) = match object {
@@ -95,15 +95,15 @@ impl Broker {
                 .is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
             subscription,
         };
-        Ok(authorization.decide(caller, right, facts)?)
+        Ok(authorization.decide(caller, permission, facts)?)
     }
 
     /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the
     /// log too.
-    pub fn log_denial(&self, caller: &Caller, right: Permission, object: Resource<'_>, denied: &Denied) {
+    pub fn log_denial(&self, caller: &Caller, permission: Permission, object: Resource<'_>, denied: &Denied) {
         if self.inner().denial_log_limit.lock().allow(since_start(), &()) {
             let (from, object) = (caller.address().map(tracing::field::display), format!("{:.500}", object.name()));
-            tracing::info!(%right, role = caller.role(), from, object, %denied, "authorization failed: permission denied");
+            tracing::info!(right = %permission, role = caller.role(), from, object, %denied, "authorization failed: permission denied");
         }
     }
 

@@ -15,7 +15,7 @@ use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, LocalPolicies}
 use pulsar_proto::{NamespaceName, TopicName};
 use tenancy::{NamespaceEphemeralData, Owner};
 use tokio::time::timeout;
-use topics::Moving;
+use topics::MovingTopics;
 
 use self::rules::{AntiAffinityLoad, Patterns, Rule};
 use crate::peer_brokers::peer_url;
@@ -38,10 +38,10 @@ pub(crate) enum BrokerChoice {
 impl Broker {
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
     pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
-        self.owner_by(topic, BrokerChoice::Open).await
+        self.resolve_owner(topic, BrokerChoice::Open).await
     }
 
-    pub(crate) async fn owner_by(
+    pub(crate) async fn resolve_owner(
         &self,
         topic: &TopicName,
         choice: BrokerChoice,
@@ -172,10 +172,10 @@ impl Broker {
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         let topic = self.all_topics(namespace).await?.into_iter().find(|topic| bundle.covers(topic));
-        let _move = self.begin_move(Moving::Bundle(bundle.clone()));
+        let _move = self.begin_move(MovingTopics::Bundle(bundle.clone()));
         self.inner().ownership.unload(&bundle).await;
         match topic {
-            Some(topic) if to == self.config().broker_id => drop(self.owner_by(&topic, BrokerChoice::Made).await?),
+            Some(topic) if to == self.config().broker_id => drop(self.resolve_owner(&topic, BrokerChoice::Made).await?),
             Some(topic) => self.ask_to_take_bundle(&brokers[to], &topic).await?,
             None => return Ok(()),
         }
@@ -231,7 +231,7 @@ impl Broker {
         if cluster != self.config().cluster {
             return Ok(());
         }
-        let moved = Patterns::moved_by(before.get(name), policy);
+        let moved = Patterns::namespaces_to_unload(before.get(name), policy);
         let mut stayed = Vec::new();
         for namespace in tenancy.all_namespaces().await?.iter().filter(|namespace| moved.has(namespace.as_str())) {
             let failed =

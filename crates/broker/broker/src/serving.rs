@@ -243,8 +243,8 @@ impl Broker {
         broker.spawn_on(0, move || nodes);
         broker.spawn_on(0, move || registered);
         if broker.has_transactions() {
-            let keeper = broker.clone();
-            broker.spawn_on(0, move || keeper.supervise_coordinators());
+            let supervisor = broker.clone();
+            broker.spawn_on(0, move || supervisor.supervise_coordinators());
         }
         if broker.is_authorization_enabled() {
             let follower = broker.clone();
@@ -420,7 +420,7 @@ impl Broker {
 
     /// Like [`Self::lookup`], after another broker has chosen this one: only an isolation policy keeps it from taking
     /// an unowned bundle.
-    pub async fn lookup_as_chosen(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
+    pub async fn lookup_authoritative(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
         self.find(topic, BrokerChoice::Made).await
     }
 
@@ -437,7 +437,7 @@ impl Broker {
         let config = &self.inner.config;
         // The bundles of a namespace that is being deleted are being released, and must not be acquired again.
         self.namespace_for_new_topic(topic).await?;
-        let (_, owner) = self.owner_by(topic, choice).await?;
+        let (_, owner) = self.resolve_owner(topic, choice).await?;
         Ok(match owner {
             Owner::Us { .. } => Lookup {
                 service_url: config.service_url.clone(),

@@ -8,7 +8,7 @@ use policies::{LocalPolicies, Policies};
 use pulsar_proto::{NamespaceName, TopicName};
 use tenancy::Owner;
 use tokio::sync::oneshot;
-use topics::Moving;
+use topics::MovingTopics;
 
 use crate::serving::Broker;
 
@@ -55,7 +55,7 @@ impl Broker {
             let ownership = &broker.inner().ownership;
             // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
             let was_ours = matches!(ownership.local_ownership(&bundle), Ok(Some(_)));
-            let _move = (!unload).then(|| broker.begin_move(Moving::Bundle(bundle.clone())));
+            let _move = (!unload).then(|| broker.begin_move(MovingTopics::Bundle(bundle.clone())));
             let split = broker.commit_split(&namespace, &bundle, &parts).await;
             ownership.unload(&bundle).await;
             if unload || !was_ours || split.is_err() {

@@ -58,11 +58,11 @@ pub struct FirstPass {
     remaining_subsets: Vec<KeySubset>,
     /// The messages to keep, as found by earlier passes.
     retained: MessageSet,
-    seen: Option<Seen>,
+    seen: Option<PassSummary>,
 }
 
 /// The number of entries in a pass, and the id of the last one.
-type Seen = (u64, Option<MessageId>);
+type PassSummary = (u64, Option<MessageId>);
 
 /// The pass that follows a first pass.
 #[derive(Debug)]
@@ -122,9 +122,9 @@ impl FirstPass {
     pub fn finish(mut self) -> Result<NextPass, CompactionError> {
         let seen = self.walk.seen();
         check_same(self.seen.unwrap_or(seen), seen)?;
-        self.newest.drain().for_each(|(_, place)| self.retained.add(place));
+        self.newest.drain().for_each(|(_, number)| self.retained.add(number));
         // The last chunks of these messages come after the compacted range, so their earlier chunks are still needed.
-        self.walk.chunks().message_numbers().for_each(|place| self.retained.add(place));
+        self.walk.chunks().message_numbers().for_each(|number| self.retained.add(number));
         Ok(match self.remaining_subsets.pop() {
             Some(subset) => {
                 NextPass::Again(FirstPass { walk: Walk::new(self.rules), subset, seen: Some(seen), ..self })
@@ -139,7 +139,7 @@ impl FirstPass {
 pub struct SecondPass {
     walk: Walk,
     retained: MessageSet,
-    seen: Seen,
+    seen: PassSummary,
 }
 
 /// The result of a compaction.
@@ -173,7 +173,7 @@ impl SecondPass {
 }
 
 /// Entries arrive in order and none is inserted between old ones, so an equal count and last id imply the same entries.
-fn check_same((first, first_last): Seen, (now, now_last): Seen) -> Result<(), CompactionError> {
+fn check_same((first, first_last): PassSummary, (now, now_last): PassSummary) -> Result<(), CompactionError> {
     if (first, first_last) == (now, now_last) {
         return Ok(());
     }

@@ -131,12 +131,12 @@ impl Walk {
         if metadata.is_batch() && (metadata.messages() > 1 || metadata.partition_key.is_none()) {
             return Err(Opaque);
         }
-        let place = self.next_number();
+        let message_number = self.next_number();
         let payload_len = block.payload().map_err(|_| Opaque)?.len();
         let (number, kind) = match chunk(&metadata) {
-            None if is_tombstone(&metadata, payload_len) => (place, self.tombstone()),
-            None => (place, Kind::Value),
-            Some(chunk) => match self.chunks.add(chunk, place) {
+            None if is_tombstone(&metadata, payload_len) => (message_number, self.tombstone()),
+            None => (message_number, Kind::Value),
+            Some(chunk) => match self.chunks.add(chunk, message_number) {
                 Some((message, true)) => (message, Kind::Value),
                 Some((message, false)) => (message, Kind::EarlierChunk),
                 None => return Ok(None),

@@ -86,7 +86,7 @@ fn every_kind_of_tombstone() {
 }
 
 #[test]
-fn chunked_messages_stay_whole_or_go_whole() {
+fn chunked_messages_are_kept_or_removed_as_a_whole() {
     let [zero, one, two] = [0, 1, 2].map(|id| chunk("a", "p-1", id, 3, "part"));
     let next = single(&message("a=2"), PLAIN);
     let other = single(&message("b=1"), PLAIN);

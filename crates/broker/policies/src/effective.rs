@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn the_topic_counts_before_the_namespace_and_the_namespace_before_the_broker() {
+    fn topic_policies_override_namespace_policies_which_override_broker_settings() {
         // Each row has the topic's value, the namespace's, and the effective limit. -1 means not set, and 0 unlimited.
         for (topic, namespace, expected) in [
             (json!(null), json!(null), Some(9)),

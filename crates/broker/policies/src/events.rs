@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_policy_comes_back() {
+    fn every_kind_of_policy_round_trips() {
         let topic = name("non-persistent://t/n/x/y-partition-z");
         let event = Event::set(&topic, &many(), "a", schema()).unwrap();
         let (table, _) = read(&event);

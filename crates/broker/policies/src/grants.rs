@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grants_are_read_as_stored_or_not_at_all() {
+    fn grants_are_read_exactly_or_rejected() {
         let read = |value| Grants::of(&serde_json::from_value(value).unwrap());
         assert_eq!(read(json!({})).unwrap(), Grants::default());
         let nothing = json!({"auth_policies": {"namespace_auth": null}, "subscription_auth_mode": null});

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_changed_counts_and_the_rest_beside_it_stays() {
+    fn changing_a_policy_preserves_the_other_fields() {
         let changed = rewritten(of_a_later_version(), |policies| {
             policies.max_producers_per_topic = Some(4);
             policies.persistence.as_mut().unwrap().bookkeeper_ensemble = 2;

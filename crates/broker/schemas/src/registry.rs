@@ -42,8 +42,8 @@ impl SchemaRegistry {
         let Some(found) = self.storage.locate(id).await? else { return Ok(None) };
         let from = version.unwrap_or(found.newest().version);
         let mut asked = None;
-        for place in found.locations().into_iter().filter(|place| place.version >= from) {
-            let read = self.storage.read(id, place).await?;
+        for location in found.locations().into_iter().filter(|location| location.version >= from) {
+            let read = self.storage.read(id, location).await?;
             if read.deleted {
                 return Ok(None);
             }
@@ -67,8 +67,8 @@ impl SchemaRegistry {
 
     async fn read_all(&self, id: &str, found: &VersionedLocator) -> Result<Vec<SchemaVersion>, BrokerError> {
         let mut all = Vec::new();
-        for place in found.locations() {
-            all.push(self.storage.read(id, place).await?);
+        for location in found.locations() {
+            all.push(self.storage.read(id, location).await?);
         }
         Ok(all)
     }

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn each_strategy_asks_its_own_question() {
+    fn each_strategy_checks_its_own_direction_of_compatibility() {
         // Each row has the strategy, and whether these are allowed: A to AB, AB to A, A to AB with a default, and AB
         // then A to AB.
         for (strategy, expected) in [
@@ -212,8 +212,13 @@ mod tests {
         ] {
             let parsed = SchemaCompatibility::from_name(strategy).unwrap();
             assert_eq!(parsed.name(), strategy);
-            let may = |before: &[&str], new| may_follow(&versions(before), &record(new), parsed).is_ok();
-            let found = [may(&[A], AB), may(&[AB], A), may(&[A], AB_DEFAULT), may(&[AB, A], AB)];
+            let is_compatible = |before: &[&str], new| may_follow(&versions(before), &record(new), parsed).is_ok();
+            let found = [
+                is_compatible(&[A], AB),
+                is_compatible(&[AB], A),
+                is_compatible(&[A], AB_DEFAULT),
+                is_compatible(&[AB, A], AB),
+            ];
             assert_eq!(found, expected, "{strategy}");
         }
         assert_eq!(SchemaCompatibility::from_name("UNDEFINED"), None);
@@ -223,12 +228,12 @@ mod tests {
     fn transitive_strategies_look_at_every_version() {
         let before = versions(&[AB, AB_DEFAULT]);
         let text = record(r#"{"name":"a","type":"int"},{"name":"b","type":"long"}"#);
-        let may = |strategy| may_follow(&before, &text, strategy).is_ok();
-        assert!(may(SchemaCompatibility::Backward) && may(SchemaCompatibility::BackwardTransitive));
+        let is_compatible = |strategy| may_follow(&before, &text, strategy).is_ok();
+        assert!(is_compatible(SchemaCompatibility::Backward) && is_compatible(SchemaCompatibility::BackwardTransitive));
         let shorter = record(A);
-        let may = |strategy| may_follow(&before, &shorter, strategy).is_ok();
-        assert!(may(SchemaCompatibility::Forward), "b has a default in the newest version");
-        assert!(!may(SchemaCompatibility::ForwardTransitive), "b has none in the one before");
+        let is_compatible = |strategy| may_follow(&before, &shorter, strategy).is_ok();
+        assert!(is_compatible(SchemaCompatibility::Forward), "b has a default in the newest version");
+        assert!(!is_compatible(SchemaCompatibility::ForwardTransitive), "b has none in the one before");
     }
 
     #[test]
@@ -285,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_and_documentation_make_no_version() {
+    fn formatting_and_documentation_do_not_create_a_version() {
         let one = record(A);
         let text = String::from_utf8(one.data.to_vec()).unwrap();
         let spaced = schema(

@@ -74,24 +74,24 @@ impl SchemaStorage {
     }
 
     /// Reads the version that is stored at a location.
-    pub(super) async fn read(&self, id: &str, place: SchemaLocation) -> Result<SchemaVersion, BrokerError> {
-        let info = self.info(id, place).await?;
+    pub(super) async fn read(&self, id: &str, location: SchemaLocation) -> Result<SchemaVersion, BrokerError> {
+        let info = self.info(id, location).await?;
         let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| broken(id, "unknown type"))?;
         let properties = info.props.iter().map(|pair| (pair.key.clone(), pair.value.clone())).collect();
         Ok(SchemaVersion {
-            version: place.version,
+            version: location.version,
             registered_ms: info.timestamp,
             deleted: info.deleted,
             schema: Schema { kind, data: info.schema.clone(), properties },
         })
     }
 
-    async fn info(&self, id: &str, place: SchemaLocation) -> Result<Arc<SchemaInfo>, BrokerError> {
-        if let Some(known) = self.cache.lock().by_ledger.get(&place.ledger) {
+    async fn info(&self, id: &str, location: SchemaLocation) -> Result<Arc<SchemaInfo>, BrokerError> {
+        if let Some(known) = self.cache.lock().by_ledger.get(&location.ledger) {
             return Ok(known.clone());
         }
-        let entry = EntryId(place.entry);
-        let read = self.ledgers.read(LedgerId(place.ledger), entry, entry, usize::MAX).await;
+        let entry = EntryId(location.entry);
+        let read = self.ledgers.read(LedgerId(location.ledger), entry, entry, usize::MAX).await;
         let views = read.map_err(|error| broken(id, &error.to_string()))?;
         let payload = views.first().map(|view| view.payload()).unwrap_or_default();
         let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
@@ -101,7 +101,7 @@ impl SchemaStorage {
         if cache.bytes + bytes > MAX_CACHED_BYTES {
             *cache = Cache::default();
         }
-        if cache.by_ledger.insert(place.ledger, info.clone()).is_none() {
+        if cache.by_ledger.insert(location.ledger, info.clone()).is_none() {
             cache.bytes += bytes;
         }
         Ok(info)
@@ -168,9 +168,9 @@ impl SchemaStorage {
             // Delete the locator first, so that no reader is directed to a deleted ledger.
             match self.store.delete(&path, Expected::Version(found.node_version)).await {
                 Ok(()) => {
-                    for place in found.locations() {
-                        self.cache.lock().by_ledger.remove(&place.ledger);
-                        self.drop_ledger(LedgerId(place.ledger)).await;
+                    for location in found.locations() {
+                        self.cache.lock().by_ledger.remove(&location.ledger);
+                        self.drop_ledger(LedgerId(location.ledger)).await;
                     }
                     return Ok(());
                 }

@@ -426,8 +426,8 @@ impl OwnershipDriver {
 
     /// Returns the bundles that this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
     pub fn owned_bundles(&self) -> Vec<String> {
-        let core = self.state_machine.lock();
-        let owned = core.bundles.iter().filter(|(_, state)| matches!(state, State::Owned { .. }));
+        let state_machine = self.state_machine.lock();
+        let owned = state_machine.bundles.iter().filter(|(_, state)| matches!(state, State::Owned { .. }));
         let mut names: Vec<String> = owned.map(|(bundle, _)| bundle.to_string()).collect();
         names.sort_unstable();
         names
@@ -435,10 +435,11 @@ impl OwnershipDriver {
 
     /// Returns the bundles of one namespace that this broker owns now.
     pub fn owned_in(&self, namespace: &str) -> Vec<Bundle> {
-        let core = self.state_machine.lock();
-        core.bundles
+        let state_machine = self.state_machine.lock();
+        state_machine
+            .bundles
             .keys()
-            .filter(|bundle| bundle.namespace() == namespace && core.owned(bundle).is_some())
+            .filter(|bundle| bundle.namespace() == namespace && state_machine.owned(bundle).is_some())
             .cloned()
             .collect()
     }

@@ -68,7 +68,7 @@ pub use self::mailbox::{
     Command, CompactionStatus, EntryChoice, Mailbox, OwnershipGrant, PropertyChanges, Reply, SubscriptionRequest,
     TopicRequest, Unacked,
 };
-pub use self::moves::{Move, MoveEnd, Moved, Moving};
+pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
 pub use self::outbound::{OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};
 pub use self::producing::{
     AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,

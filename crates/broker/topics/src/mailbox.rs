@@ -19,7 +19,7 @@ use crate::consuming::{
     Ack, ConsumerHandle, ConsumerSnapshot, Expiry, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo,
     SubscriptionStart, SubscriptionType, TransactionalAck,
 };
-use crate::moves::{MoveEnd, Moving};
+use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
 use crate::stats::{
@@ -126,7 +126,7 @@ pub enum Command {
     },
     /// Announces that topics are about to move. Must be posted before they are closed.
     Moving {
-        topics: Moving,
+        topics: MovingTopics,
         end: MoveEnd,
     },
     /// A new ownership term has begun. Topics opened in earlier terms are closed.

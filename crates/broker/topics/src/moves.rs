@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 /// The topics that are about to be closed for a move.
 #[derive(Clone, Debug)]
-pub enum Moving {
+pub enum MovingTopics {
     Topic(TopicName),
     Bundle(Bundle),
 }

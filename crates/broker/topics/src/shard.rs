@@ -35,13 +35,13 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use self::fatal::exit_on_panic;
-use self::rounds::{Rounds, Visit};
+use self::rounds::{RoundOperation, Rounds};
 use crate::ack_log::{self, AckLogEvent};
 use crate::background_tasks::compacting::CompactingError;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
 use crate::backoff::Backoff;
 use crate::mailbox::{Command, OwnershipGrant, Reply, TopicRequest};
-use crate::moves::{MoveEnd, Moving};
+use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::Outboxes;
 use crate::stats::ShardInspector;
 use crate::topic::{Env, ShardContext, Topic, TopicLog, Window};
@@ -436,7 +436,7 @@ impl<G: ShardRuntime> Shard<G> {
     fn has_nothing_else_to_do(&self) -> bool {
         self.dirty.is_empty()
             && self.out.is_empty()
-            && !self.rounds.is_under_way()
+            && !self.rounds.is_in_progress()
             && self.completions.queue.borrow().is_empty()
     }
 
@@ -488,9 +488,9 @@ impl<G: ShardRuntime> Shard<G> {
                 drop(reply.send(self.names.values().filter_map(key).collect()));
             }
             Command::Inspect(inspect) => inspect(&ShardInspector { topics: &self.topics, env: &self.env, now }),
-            Command::CheckQuotas { reply } => self.visit_all(Visit::CheckQuotas(reply)),
+            Command::CheckQuotas { reply } => self.visit_all(RoundOperation::CheckQuotas(reply)),
             Command::OldestTransactions(oldest) => {
-                self.visit_all(Visit::OldestTransactions(oldest.clone()));
+                self.visit_all(RoundOperation::OldestTransactions(oldest.clone()));
                 self.oldest_transactions = Some(oldest);
             }
             Command::Moving { topics, end } => self.announce_move(&topics, &end),
@@ -621,16 +621,16 @@ impl<G: ShardRuntime> Shard<G> {
         self.last_config.clone().unwrap_or_else(|| self.context.config.clone())
     }
 
-    fn announce_move(&mut self, topics: &Moving, end: &MoveEnd) {
+    fn announce_move(&mut self, topics: &MovingTopics, end: &MoveEnd) {
         match topics {
-            Moving::Topic(name) => {
+            MovingTopics::Topic(name) => {
                 if let Some(Slot::Open(key)) = self.names.get(name)
                     && let Some(topic) = self.topics.get_mut(key)
                 {
                     topic.will_move(end);
                 }
             }
-            Moving::Bundle(bundle) => {
+            MovingTopics::Bundle(bundle) => {
                 for topic in self.topics.values_mut().filter(|topic| bundle.covers(&topic.name)) {
                     topic.will_move(end);
                 }
@@ -844,7 +844,7 @@ impl<G: ShardRuntime> Shard<G> {
         self.swept = edge;
         let topics = &mut self.topics;
         self.caching.retain(|key| topics.get_mut(key).is_some_and(|topic| topic.expire_cache()));
-        self.env.outbound.wake_shards_but(self.env.shard);
+        self.env.outbound.wake_shards_except(self.env.shard);
     }
 
     fn finish_iteration(&mut self, now: Now) {
@@ -864,7 +864,7 @@ impl<G: ShardRuntime> Shard<G> {
         }
         self.sweep_caches();
         let may_resume = self.out.is_resuming() && self.resumed_reading.len() < RESUMED_READS;
-        if !self.dirty.is_empty() || self.rounds.is_under_way() || may_resume {
+        if !self.dirty.is_empty() || self.rounds.is_in_progress() || may_resume {
             self.completions.notify.notify_one();
         }
     }
@@ -897,7 +897,7 @@ impl<G: ShardRuntime> Shard<G> {
         let interval = self.env.config.inactive_topics.map(|policy| policy.check_interval);
         if interval.is_some_and(|every| u128::from(now.monotonic_ms - self.inactive_checked_ms) >= every.as_millis()) {
             self.inactive_checked_ms = now.monotonic_ms;
-            self.visit_all(Visit::DeleteIfInactive);
+            self.visit_all(RoundOperation::DeleteIfInactive);
         }
     }
 
@@ -1057,12 +1057,13 @@ impl<G: ShardRuntime> Shard<G> {
             }
             Err(OpenError::NotFound { .. }) => {
                 // A request that may create the topic can have arrived during a load for one that may not.
-                let (may, may_not): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|(grant, _)| grant.create);
-                for (_, request) in may_not {
+                let (may_create, may_not_create): (Vec<_>, Vec<_>) =
+                    waiting.into_iter().partition(|(grant, _)| grant.create);
+                for (_, request) in may_not_create {
                     let message = format!("Topic {name} not found");
                     request.refuse(BrokerError::new(BrokerErrorKind::TopicNotFound, message));
                 }
-                for (grant, request) in may {
+                for (grant, request) in may_create {
                     self.open(name.clone(), grant, request, now);
                 }
             }

@@ -546,13 +546,13 @@ impl TopicStats {
 
 /// Merges each item of `more` into the first item of the same name in `sum`, or appends it if there is none.
 fn add_by_name<T: Clone, N: Clone + Ord>(sum: &mut Vec<T>, more: &[T], name: fn(&T) -> &N, add: fn(&mut T, &T)) {
-    let mut places = BTreeMap::new();
-    for (place, one) in sum.iter().enumerate() {
-        places.entry(name(one).clone()).or_insert(place);
+    let mut indexes = BTreeMap::new();
+    for (index, one) in sum.iter().enumerate() {
+        indexes.entry(name(one).clone()).or_insert(index);
     }
     for one in more {
-        let place = *places.entry(name(one).clone()).or_insert(sum.len());
-        match sum.get_mut(place) {
+        let index = *indexes.entry(name(one).clone()).or_insert(sum.len());
+        match sum.get_mut(index) {
             Some(first) => add(first, one),
             None => sum.push(one.clone()),
         }

@@ -60,7 +60,7 @@ struct AbortedInLedger {
 /// The transaction has ended or is ending, so it accepts no more messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Transaction [{0}] has been ended. Please use a new transaction to send message.")]
-pub struct HasEnded(pub TxnId);
+pub struct TransactionEnded(pub TxnId);
 
 /// What the caller must do about a request to end a transaction in this topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,14 +79,14 @@ impl Buffer {
     /// Checks whether a message may be written as part of the transaction.
     ///
     /// # Errors
-    /// [`HasEnded`]: a message written after the marker would count as part of the transaction although it came too
+    /// [`TransactionEnded`]: a message written after the marker would count as part of the transaction although it came too
     /// late.
-    pub fn admit(&self, id: TxnId) -> Result<(), HasEnded> {
+    pub fn admit(&self, id: TxnId) -> Result<(), TransactionEnded> {
         let is_over = self.ending.contains_key(&id)
             || self.is_below_low_water_mark(id)
             || self.committed.contains(id)
             || self.aborted.contains(id);
-        if is_over { Err(HasEnded(id)) } else { Ok(()) }
+        if is_over { Err(TransactionEnded(id)) } else { Ok(()) }
     }
 
     /// Records an entry that was just written to the log or read from it. Call this in log order for every entry that
@@ -246,7 +246,7 @@ impl Buffer {
     }
 
     /// Returns an empty buffer with the same low-water marks, for replaying the log from an earlier position.
-    pub fn to_read_again(&self) -> Buffer {
+    pub fn empty_for_replay(&self) -> Buffer {
         Buffer { low_water_marks: self.low_water_marks.clone(), ..Buffer::default() }
     }
 

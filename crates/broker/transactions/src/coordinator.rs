@@ -322,7 +322,7 @@ impl Coordinator {
 
     /// Returns records that can replace all replayed ones when appended to the log. Any prefix of them changes nothing
     /// when it is replayed after the old records.
-    pub fn restate(&self) -> Vec<Record> {
+    pub fn snapshot_records(&self) -> Vec<Record> {
         let mut records = Vec::new();
         for (sequence, Transaction { owner, opened_ms, ttl_ms, participants, state, .. }) in &self.transactions {
             let begin = Step::Begin { opened_ms: *opened_ms, ttl_ms: *ttl_ms, owner: owner.clone() };
@@ -592,7 +592,7 @@ impl Coordinator {
         let id = TxnId::new(self.id, sequence);
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         let State::Notifying { outcome, left } = &mut transaction.state else { return };
-        for (participant, is_in_flight) in left.iter_mut().filter(|(_, is_being_told)| !**is_being_told) {
+        for (participant, is_in_flight) in left.iter_mut().filter(|(_, in_flight)| !**in_flight) {
             *is_in_flight = true;
             out.push(Effect::Notify { id, participant: participant.clone(), outcome: *outcome, oldest });
         }

@@ -214,7 +214,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn it_is_a_set(steps in prop::collection::vec(prop_oneof![
+        fn behaves_like_a_set(steps in prop::collection::vec(prop_oneof![
             4 => id().prop_map(Step::Insert),
             1 => (id(), 1u64..6000).prop_map(|(id, count)| Step::InsertRun(id, count)),
             3 => id().prop_map(Step::Remove),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_ids_are_small_however_they_lie() {
+    fn a_million_ids_take_little_memory_in_any_distribution() {
         for (apart, at_most_mib) in [(1, 1), (16, 3), (1000, 6)] {
             let set: IdSet = (0..1_000_000).map(|id| TxnId::new(id % 16, id / 16 * apart)).collect();
             assert!(set.bytes() <= at_most_mib << 20, "every {apart}th: {} bytes", set.bytes());

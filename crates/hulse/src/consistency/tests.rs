@@ -202,7 +202,7 @@ fn a_node_whose_only_ledger_was_being_deleted_in_its_first_second_starts_again()
 }
 
 #[test]
-fn an_accepted_loss_of_metadata_is_accepted_once_and_for_all_without_any_ledger() {
+fn accepted_metadata_loss_is_remembered_even_without_ledgers() {
     let disk = SimDisk::new(0);
     let node = Node::start(&disk, AcceptedLoss::default()).unwrap();
     node.put("/policy", "old");
@@ -291,7 +291,7 @@ impl Acknowledged {
             Ok(node) => node,
             Err(error) => {
                 let text = cli_tools::chain(&error).to_string();
-                assert!(["folder", "metadata/", "log/"].iter().any(|place| text.contains(place)), "{text}");
+                assert!(["folder", "metadata/", "log/"].iter().any(|word| text.contains(word)), "{text}");
                 return "refused";
             }
         };

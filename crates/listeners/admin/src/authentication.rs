@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use authentication::{AuthenticationError, Authenticator, Identity, Presented, SelfAsPrincipal};
+use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
 use authorization::Caller;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -60,12 +60,15 @@ impl Authentication {
             (credentials_in(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
         if let Some(method) = named {
             let data = shown.as_ref().filter(|shown| shown.method == method).map_or(&[][..], |shown| &shown.data);
-            return authenticator.authenticate_credentials(Presented { method, data, certificate }).await;
+            return authenticator.authenticate_credentials(PresentedCredentials { method, data, certificate }).await;
         }
         let mut refused = None;
         let certificate_alone = certificate.map(|_| RawCredentials { method: "tls", data: Cow::Borrowed(&[]) });
         for RawCredentials { method, data } in shown.into_iter().chain(certificate_alone) {
-            match authenticator.authenticate_credentials(Presented { method, data: &data, certificate }).await {
+            match authenticator
+                .authenticate_credentials(PresentedCredentials { method, data: &data, certificate })
+                .await
+            {
                 Ok(identity) => return Ok(identity),
                 Err(reason) => refused = Some(reason),
             }

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_forms_are_taken() {
+    fn only_complete_forms_are_accepted() {
         let body =
             b"--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"\xff\"\r\n\r\nx--b\r\n\r\n\xff\r\n\
                      --b\r\nContent-Type: a/b\r\ncontent-disposition: form-data;name=empty\r\n\r\n\r\n--b--";
@@ -72,7 +72,7 @@ mod tests {
         }
 
         #[test]
-        fn fields_come_back_unless_they_are_too_many(sent in btree_map("[a-z]{1,5}", pieces(), 0..MAX_FIELDS + 3)) {
+        fn fields_round_trip_up_to_the_limit(sent in btree_map("[a-z]{1,5}", pieces(), 0..MAX_FIELDS + 3)) {
             let mut body = Vec::new();
             for (name, content) in &sent {
                 let head = format!("--between\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");

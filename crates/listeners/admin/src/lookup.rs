@@ -37,7 +37,7 @@ async fn lookup(
 ) -> Answer {
     let named = headers.get("X-Pulsar-ListenerName").and_then(|name| name.to_str().ok());
     let owner = match query.authoritative {
-        Some(true) => admin.broker.lookup_as_chosen(&topic).await,
+        Some(true) => admin.broker.lookup_authoritative(&topic).await,
         Some(false) | None => admin.broker.lookup(&topic).await,
     };
     if let Err(error) = &owner

@@ -20,7 +20,7 @@ use crate::reply::Refusal;
 
 /// One route: a method and path, the permission that it requires, and its handler.
 #[derive(Clone)]
-pub(crate) struct Declared {
+pub(crate) struct RouteDeclaration {
     /// The HTTP method, or `*` for all methods.
     pub method: &'static str,
     pub path: String,
@@ -33,7 +33,7 @@ pub(crate) struct Declared {
 /// The routes below some path. This is a flat list, because nested axum routers copy all of their routes for each level
 /// at every startup.
 #[derive(Default)]
-pub(crate) struct Routes(Vec<Declared>);
+pub(crate) struct Routes(Vec<RouteDeclaration>);
 
 /// The methods of one path, each with its permission and handler.
 #[derive(Default)]
@@ -53,7 +53,7 @@ macro_rules! methods {
             }
         )*}
 
-        impl Declared {
+        impl RouteDeclaration {
             fn add_to(self, methods: MethodRouter<Admin>) -> MethodRouter<Admin> {
                 let handler = guarded(self.permission, self.domain, self.handler);
                 match self.method {
@@ -78,7 +78,7 @@ impl Routes {
     }
 
     pub(crate) fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
-        let declare = |(method, permission, handler)| Declared {
+        let declare = |(method, permission, handler)| RouteDeclaration {
             method,
             path: path.to_owned(),
             permission,
@@ -108,7 +108,7 @@ impl Routes {
     }
 
     #[cfg(test)]
-    pub(crate) fn declared(self) -> Vec<Declared> {
+    pub(crate) fn declared(self) -> Vec<RouteDeclaration> {
         self.0
     }
 

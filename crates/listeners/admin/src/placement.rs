@@ -57,7 +57,7 @@ pub(crate) fn namespace_routes() -> Routes {
         .route("/{tenant}/{namespace}/{bundle}/split", put(SuperUser, split))
 }
 
-type InCluster = Path<(String, String)>;
+type ClusterItemPath = Path<(String, String)>;
 
 async fn check_cluster(admin: &Admin, cluster: &str) -> Result<(), Refusal> {
     if admin.broker.clusters().await?.iter().any(|known| known == cluster) {
@@ -70,19 +70,19 @@ async fn domains(State(admin): State<Admin>, Path(cluster): Path<String>) -> Ans
     reply::json(admin.broker.failure_domains(&cluster).await?)
 }
 
-async fn domain(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
+async fn domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
     let missing = || Refusal::not_found(format!("Domain {name} for cluster {cluster} does not exist"));
     reply::json(admin.broker.failure_domains(&cluster).await?.get(&name).ok_or_else(missing)?)
 }
 
-async fn set_domain(State(admin): State<Admin>, Path((cluster, name)): InCluster, body: Body) -> Answer {
+async fn set_domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath, body: Body) -> Answer {
     check_cluster(&admin, &cluster).await?;
     admin.broker.set_failure_domain(&cluster, &name, &body.required("the `brokers` of the domain")?).await?;
     reply::no_content()
 }
 
-async fn remove_domain(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
+async fn remove_domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
     let missing = format!("Domain-name {name} or cluster {cluster} does not exist");
     admin.broker.delete_failure_domain(&cluster, &name).await.override_error(
@@ -106,12 +106,12 @@ async fn policies(State(admin): State<Admin>, Path(cluster): Path<String>) -> An
     )
 }
 
-async fn policy(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
+async fn policy(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     let missing = || Refusal::not_found(format!("Cannot find NamespaceIsolationPolicy {name} for cluster {cluster}"));
     reply::json(policies_of(&admin, &cluster).await?.get(&name).ok_or_else(missing)?)
 }
 
-async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster, body: Body) -> Answer {
+async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath, body: Body) -> Answer {
     check_cluster(&admin, &cluster).await?;
     match admin.broker.set_isolation_policy(&cluster, &name, &body.required("the policy")?).await {
         Ok(()) => reply::no_content(),
@@ -123,7 +123,7 @@ async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster
     }
 }
 
-async fn remove_policy(State(admin): State<Admin>, Path((cluster, name)): InCluster) -> Answer {
+async fn remove_policy(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
     admin.broker.delete_isolation_policy(&cluster, &name).await?;
     reply::no_content()
@@ -135,7 +135,7 @@ async fn brokers(State(admin): State<Admin>, Path(cluster): Path<String>) -> Ans
     reply::json(running.iter().map(|broker| isolation_of_broker(broker, &isolation, &policies)).collect::<Value>())
 }
 
-async fn broker(State(admin): State<Admin>, Path((cluster, broker)): InCluster) -> Answer {
+async fn broker(State(admin): State<Admin>, Path((cluster, broker)): ClusterItemPath) -> Answer {
     let policies = policies_of(&admin, &cluster).await?;
     reply::json(isolation_of_broker(&broker, &Isolation::new(&policies, drop), &policies))
 }

@@ -121,11 +121,10 @@ async fn all(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
 }
 
 async fn metadata(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let places = admin.broker.schema_locations(&topic).await?;
-    let place =
-        |place: &SchemaLocation| json!({"version": place.version, "ledgerId": place.ledger, "entryId": place.entry});
-    let newest = places.last().ok_or_else(schema_not_found)?;
-    reply::json(json!({"info": place(newest), "index": places.iter().map(place).collect::<Vec<_>>()}))
+    let locations = admin.broker.schema_locations(&topic).await?;
+    let to_json = |location: &SchemaLocation| json!({"version": location.version, "ledgerId": location.ledger, "entryId": location.entry});
+    let newest = locations.last().ok_or_else(schema_not_found)?;
+    reply::json(json!({"info": to_json(newest), "index": locations.iter().map(to_json).collect::<Vec<_>>()}))
 }
 
 async fn add(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {

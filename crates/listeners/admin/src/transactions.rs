@@ -250,7 +250,7 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
     for participant in &transaction.participants {
         let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
         let names = format!("{}/{}", topic.namespace_str(), escaped(topic.local_name()));
-        let (place, here, path) = match participant {
+        let (target, here, path) = match participant {
             Participant::Topic(_) => {
                 let here = of_buffer(admin, &topic, id).await;
                 (&mut produced[&**participant.topic()], here, format!("transactionInBufferStats/{names}"))
@@ -261,7 +261,7 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
                 (&mut acked[&**participant.topic()][&**name], here, path)
             }
         };
-        *place = match local_or_forward(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
+        *target = match local_or_forward(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
             Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => json!({}),
             found => found?,
         };

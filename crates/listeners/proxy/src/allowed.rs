@@ -118,8 +118,8 @@ mod tests {
                 networks: Networks::parse(networks).unwrap(),
                 ports: PortRanges::parse(ports).unwrap(),
             };
-            let place = BrokerAddress::parse("broker-1.svc:6650").unwrap();
-            let found = allowed.allows_host_and_port(&place) && allowed.allows_ip([10, 1, 2, 3].into());
+            let address = BrokerAddress::parse("broker-1.svc:6650").unwrap();
+            let found = allowed.allows_host_and_port(&address) && allowed.allows_ip([10, 1, 2, 3].into());
             assert_eq!(found, expected, "{hosts} {networks} {ports}");
         }
     }

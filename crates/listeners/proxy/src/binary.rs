@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use authentication::{Identity, Presented};
+use authentication::{Identity, PresentedCredentials};
 use bytes::Bytes;
 use connection_limit::{ConnectionPermit, Evicted};
 use http_server::Listener;
@@ -165,7 +165,7 @@ impl AdmittedClient {
             let message = "a client of a proxy must not set an original principal".to_owned();
             return Err(Refusal { code: ServerError::AuthorizationError, message });
         }
-        let presented = Presented { method: client.method(), data: client.connect.auth_data(), certificate };
+        let presented = PresentedCredentials { method: client.method(), data: client.connect.auth_data(), certificate };
         match authentication.authenticator.authenticate(presented).await {
             Ok(identity) => Ok(AdmittedClient { identity: Some(identity), ..client }),
             Err(reason) => {
@@ -200,8 +200,8 @@ impl AdmittedClient {
         target: Option<&BrokerAddress>,
     ) -> Result<(Link, Command), Refusal> {
         let brokers = &shared.brokers;
-        let (place, stream) = match target {
-            Some(place) => (place.clone(), brokers.connect(&brokers.find(Protocol::Binary, place).await?).await?),
+        let (address, stream) = match target {
+            Some(address) => (address.clone(), brokers.connect(&brokers.find(Protocol::Binary, address).await?).await?),
             None => brokers.connect_any(Protocol::Binary).await?,
         };
         let (mut broker, connect) = (Link::new(stream), self.connect_command(shared).await?);
@@ -217,8 +217,8 @@ impl AdmittedClient {
                 code: error.error(),
                 message: format!("the broker rejected the connection: {}", error.message),
             }),
-            Ok(_) => Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the handshake"))),
-            Err(error) => Err(ConnectError::Unreachable(place, error).into()),
+            Ok(_) => Err(Refusal::not_ready(format!("broker {address} sent an unexpected response to the handshake"))),
+            Err(error) => Err(ConnectError::Unreachable(address, error).into()),
         }
     }
 

@@ -87,8 +87,8 @@ const MAX_NAMED: usize = 4096;
 
 impl Brokers {
     pub(crate) fn new(settings: &Settings, store: Option<Arc<dyn MetadataStore>>) -> Self {
-        let binary = settings.brokers.iter().map(|place| (Protocol::Binary, place.clone()));
-        let web = settings.web_brokers.iter().map(|place| (Protocol::Web, place.clone()));
+        let binary = settings.brokers.iter().map(|address| (Protocol::Binary, address.clone()));
+        let web = settings.web_brokers.iter().map(|address| (Protocol::Web, address.clone()));
         Self {
             configured: binary.chain(web).collect(),
             store,
@@ -167,9 +167,9 @@ impl Brokers {
         let addresses = self.entry_points(protocol);
         let first = self.round_robin.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
         let mut failure = ConnectError::NoBrokers;
-        for place in addresses[first..].iter().chain(&addresses[..first]) {
-            match self.connect(&Broker { address: place.clone(), checks_allow_lists: false }).await {
-                Ok(stream) => return Ok((place.clone(), stream)),
+        for candidate in addresses[first..].iter().chain(&addresses[..first]) {
+            match self.connect(&Broker { address: candidate.clone(), checks_allow_lists: false }).await {
+                Ok(stream) => return Ok((candidate.clone(), stream)),
                 Err(error) => failure = error,
             }
         }
@@ -248,8 +248,8 @@ impl Brokers {
             // A registration that cannot be parsed contributes no address.
             let data: Value = serde_json::from_slice(&node.value).unwrap_or_default();
             let mut take = |data: &Value, protocol, clear: &str, secured: &str, source| {
-                let place = self.select_address(protocol, data[clear].as_str(), data[secured].as_str());
-                found.extend(place.map(|address| KnownBroker { protocol, address, source }));
+                let selected = self.select_address(protocol, data[clear].as_str(), data[secured].as_str());
+                found.extend(selected.map(|address| KnownBroker { protocol, address, source }));
             };
             take(&data, Protocol::Binary, "pulsarServiceUrl", "pulsarServiceUrlTls", AddressSource::Store);
             take(&data, Protocol::Web, "webServiceUrl", "webServiceUrlTls", AddressSource::Store);

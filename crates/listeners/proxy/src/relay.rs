@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use authentication::Presented;
+use authentication::PresentedCredentials;
 use bytes::{Buf as _, BytesMut};
 use parking_lot::Mutex;
 use pulsar_proto::Command;
@@ -330,23 +330,23 @@ impl Relay<'_> {
         links: &mut Vec<(BrokerAddress, Link)>,
     ) -> Result<CommandLookupTopicResponse, Refusal> {
         for _ in 0..MAX_REDIRECTS {
-            let place = self.broker_in_response(&answer)?;
+            let address = self.broker_in_response(&answer)?;
             // Take the connection out of the list, so that it is not reused while a response is outstanding.
-            let open = links.iter().position(|(known, _)| *known == place);
+            let open = links.iter().position(|(known, _)| *known == address);
             let mut link = match open {
                 Some(at) => links.swap_remove(at).1,
                 None => {
                     let client = self.state.lock().client.clone();
-                    client.connect_to_broker(self.shared, Some(&place)).await?.0
+                    client.connect_to_broker(self.shared, Some(&address)).await?.0
                 }
             };
-            let lost = |error| ConnectError::Unreachable(place.clone(), error);
+            let lost = |error| ConnectError::Unreachable(address.clone(), error);
             let again = CommandLookupTopic { authoritative: answer.authoritative, ..request.clone() };
             link.send(again.into()).await.map_err(lost)?;
             let Command::LookupTopicResponse(next) = link.receive().await.map_err(lost)? else {
-                return Err(Refusal::not_ready(format!("broker {place} sent an unexpected response to the lookup")));
+                return Err(Refusal::not_ready(format!("broker {address} sent an unexpected response to the lookup")));
             };
-            links.push((place, link));
+            links.push((address, link));
             answer = CommandLookupTopicResponse::clone(&next);
             if answer.response() != LookupType::Redirect {
                 break;
@@ -405,7 +405,7 @@ impl Relay<'_> {
     async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), CloseReason> {
         let data = response.response.as_ref().and_then(|shown| shown.auth_data.clone()).unwrap_or_default();
         let method = self.state.lock().client.method().to_owned();
-        let presented = Presented { method: &method, data: &data, certificate: None };
+        let presented = PresentedCredentials { method: &method, data: &data, certificate: None };
         let renewed = authentication
             .authenticator
             .authenticate_credentials(presented)

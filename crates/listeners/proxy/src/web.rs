@@ -202,17 +202,17 @@ fn path_of(uri: &Uri) -> String {
 
 async fn forward(shared: &Shared, mut request: ForwardedRequest) -> Result<Response<Incoming>, Refusal> {
     let brokers = &shared.brokers;
-    let (mut place, mut stream) = brokers.connect_any(Protocol::Web).await?;
+    let (mut address, mut stream) = brokers.connect_any(Protocol::Web).await?;
     for _ in 0..MAX_REDIRECTS {
-        let answer = request.send(&place, stream).await.map_err(|error| {
-            let reason = format!("broker {place} did not respond, but may have executed the request: {error}");
+        let answer = request.send(&address, stream).await.map_err(|error| {
+            let reason = format!("broker {address} did not respond, but may have executed the request: {error}");
             Refusal(StatusCode::BAD_GATEWAY, reason)
         })?;
-        let Some((there, path)) = redirect(&answer, brokers.is_tls()) else { return Ok(answer) };
+        let Some((redirect_address, path)) = redirect(&answer, brokers.is_tls()) else { return Ok(answer) };
         // Brokers also redirect to other clusters, whose addresses any user with the permission may have entered.
         // Clients must follow such redirects themselves.
-        let Some(broker) = confirm_broker(shared, &request, &there).await else { return Ok(answer) };
-        (stream, place, request.path) = (brokers.connect(&broker).await?, there, path);
+        let Some(broker) = confirm_broker(shared, &request, &redirect_address).await else { return Ok(answer) };
+        (stream, address, request.path) = (brokers.connect(&broker).await?, redirect_address, path);
     }
     Err(Refusal(
         StatusCode::BAD_GATEWAY,

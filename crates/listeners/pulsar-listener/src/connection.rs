@@ -838,7 +838,7 @@ impl Connection {
                 self.take_outbox();
                 // Skip messages, which are redelivered to the next consumer. Receipts are never resent, so they are
                 // kept.
-                self.taken.retain(|said| !matches!(said, PendingOutput::FromShard(Outgoing::Message(_))));
+                self.taken.retain(|output| !matches!(output, PendingOutput::FromShard(Outgoing::Message(_))));
                 // Commands that an old client does not understand are skipped. It sees the connection close instead.
                 let _ = self.encode_taken();
                 if self.poll_write(cx).is_err() {

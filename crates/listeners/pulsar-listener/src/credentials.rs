@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use authentication::{AuthenticationError, Authenticator, Identity, Presented, SelfAsPrincipal};
+use authentication::{AuthenticationError, Authenticator, Identity, PresentedCredentials, SelfAsPrincipal};
 use authorization::Caller;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST};
@@ -234,7 +234,7 @@ impl RawCredentials {
         authenticator: &Authenticator,
         certificate: Option<&[u8]>,
     ) -> Result<Identity, AuthenticationError> {
-        authenticator.authenticate(Presented { method: &self.method, data: &self.data, certificate }).await
+        authenticator.authenticate(PresentedCredentials { method: &self.method, data: &self.data, certificate }).await
     }
 }
 

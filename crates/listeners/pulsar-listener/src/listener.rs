@@ -184,7 +184,7 @@ impl Acceptor {
                 Err(error) => return warn!(%remote, %error, "cannot serve a connection"),
             };
             let (mut permit, refused) = match permit {
-                Ok(seat) => (Some(seat), None),
+                Ok(admitted) => (Some(admitted), None),
                 Err(refused) => (None, Some(refused)),
             };
             let stream = match (tls, refused) {
@@ -192,7 +192,7 @@ impl Acceptor {
                 // TLS handshakes for connections that are refused anyway would cost unbounded CPU and memory.
                 (Some(_), Some(refused)) => return debug!(%remote, %refused, "connection closed before TLS"),
                 (Some(tls), None) => {
-                    let replaced = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |seat| seat.poll_evicted(cx)));
+                    let replaced = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |admitted| admitted.poll_evicted(cx)));
                     // Eviction takes priority. Nothing is lost by dropping an unfinished handshake.
                     let secured = tokio::select! {
                         biased;

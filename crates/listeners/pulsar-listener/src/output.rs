@@ -132,7 +132,7 @@ mod tests {
     proptest! {
         /// The output equals the input, however the socket splits the writes.
         #[test]
-        fn comes_out_as_it_went_in(
+        fn output_preserves_bytes_and_order(
             pieces in prop::collection::vec((any::<bool>(), 0usize..1500), 0..200),
             portions in prop::collection::vec(1usize..4000, 1..20),
         ) {

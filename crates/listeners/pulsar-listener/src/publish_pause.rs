@@ -35,8 +35,8 @@ impl PublishPause {
 
     /// Whether the limit on held publishes has been reached.
     pub(super) fn is_full(&self, shared: &Shared) -> bool {
-        self.queues.held() > 0
-            && (self.queues.held() >= MAX_HELD
+        self.queues.queued_count() > 0
+            && (self.queues.queued_count() >= MAX_HELD
                 || self.queues.held_bytes() >= MAX_HELD_BYTES.min(shared.read_buffer_share()))
     }
 

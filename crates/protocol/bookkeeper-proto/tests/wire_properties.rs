@@ -329,7 +329,7 @@ proptest! {
 
     /// The output yields exactly the bytes that were put in, however many bytes the socket accepts per write.
     #[test]
-    fn output_comes_out_as_it_went_in(
+    fn output_preserves_bytes_and_order(
         pieces in vec((any::<bool>(), 0usize..1500), 0..100), portions in vec(1usize..4000, 1..20), slots in 2usize..10,
     ) {
         let mut output = Output::default();

@@ -31,8 +31,8 @@ pub enum ConfError {
     #[error("both a configuration file and a context are given: specify only one of them")]
     FileAndContext,
     /// A security-relevant key is set that this client does not implement.
-    #[error("{key} is not supported: {way_out}")]
-    Unsupported { key: &'static str, way_out: &'static str },
+    #[error("{key} is not supported: {hint}")]
+    Unsupported { key: &'static str, hint: &'static str },
     #[error("{key}={value} is not allowed: expected {expected}")]
     Value { key: &'static str, value: String, expected: &'static str },
     #[error(
@@ -145,12 +145,12 @@ impl ClientConf {
     /// [`ConfError`] if a setting is invalid. An unsupported security setting is rejected instead of ignored.
     pub fn tls(&self, credentials: &Credentials) -> Result<ClientTls, ConfError> {
         if self.flag("useKeyStoreTls")? == Some(true) {
-            return Err(ConfError::Unsupported { key: "useKeyStoreTls", way_out: KEY_STORES });
+            return Err(ConfError::Unsupported { key: "useKeyStoreTls", hint: KEY_STORES });
         }
         if self.value("sslFactoryPlugin").is_some_and(|class| class != SSL_FACTORY) {
             return Err(ConfError::Unsupported {
                 key: "sslFactoryPlugin",
-                way_out: "remove it, the built-in TLS implementation needs no plugin",
+                hint: "remove it, the built-in TLS implementation needs no plugin",
             });
         }
         let path = |key| self.value(key).map(PathBuf::from);
@@ -174,7 +174,7 @@ impl ClientConf {
     /// [`ConfError`] if a proxy, TLS or authentication setting is invalid or unsupported.
     pub fn options(&self, url: &ServiceUrl) -> Result<ClientOptions, ConfError> {
         if self.value("proxyServiceUrl").is_some() {
-            return Err(ConfError::Unsupported { key: "proxyServiceUrl", way_out: PROXY });
+            return Err(ConfError::Unsupported { key: "proxyServiceUrl", hint: PROXY });
         }
         let credentials = self.credentials()?;
         let tls = match url.is_tls() {

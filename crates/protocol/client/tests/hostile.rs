@@ -5,12 +5,12 @@ use proptest::prelude::*;
 
 proptest! {
     #[test]
-    fn bytes(input in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn random_bytes_cause_no_panic(input in prop::collection::vec(any::<u8>(), 0..200)) {
         fuzz::client_settings(&input);
     }
 
     #[test]
-    fn almost_right(kind in 0u8..3, text in "(pulsar(\\+ssl)?://|tlsCertFile:|file:|data:|exec:|a=|\\{\"issuerUrl\":\"http:)?[a-z:/,=\\\\\\[\\]%\"{}0-9 -]{0,40}") {
+    fn nearly_valid_input_causes_no_panic(kind in 0u8..3, text in "(pulsar(\\+ssl)?://|tlsCertFile:|file:|data:|exec:|a=|\\{\"issuerUrl\":\"http:)?[a-z:/,=\\\\\\[\\]%\"{}0-9 -]{0,40}") {
         fuzz::client_settings(&[&[kind], text.as_bytes()].concat());
     }
 }

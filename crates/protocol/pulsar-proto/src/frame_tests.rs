@@ -118,9 +118,9 @@ proptest! {
         prop_assert_eq!(without.payload(), block.payload());
 
         // Any flipped bit after the magic is detected.
-        let mut damaged = block.bytes().to_vec();
-        let at = CHECKSUM_MAGIC.len() + at.index(damaged.len() - CHECKSUM_MAGIC.len());
-        damaged[at] ^= 1u8 << bit;
-        prop_assert!(PayloadBlock::parse(damaged.into()).unwrap().verify().is_err());
+        let mut corrupt = block.bytes().to_vec();
+        let at = CHECKSUM_MAGIC.len() + at.index(corrupt.len() - CHECKSUM_MAGIC.len());
+        corrupt[at] ^= 1u8 << bit;
+        prop_assert!(PayloadBlock::parse(corrupt.into()).unwrap().verify().is_err());
     }
 }

@@ -67,7 +67,7 @@ proptest! {
     /// Small byte values look like low field numbers and short lengths, so they get further into a decoder than random
     /// bytes.
     #[test]
-    fn likely_bytes(kind: u8, bytes in prop::collection::vec(0u8..0x30, 0..300)) {
+    fn plausible_bytes(kind: u8, bytes in prop::collection::vec(0u8..0x30, 0..300)) {
         check(kind, &bytes);
     }
 

@@ -12,7 +12,7 @@ use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
 use crate::token::{TokenProvider, TokenSettings};
-use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, Presented, certificate};
+use crate::{AuthenticationError, BadSettings, Identity, MAX_CREDENTIALS, PresentedCredentials, certificate};
 
 /// The enabled providers and their settings.
 #[derive(Clone, Debug, Default)]
@@ -102,7 +102,7 @@ impl Provider {
         }
     }
 
-    async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
+    async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
         match self {
             Self::Token(tokens) => tokens.check(presented.data, now()),
             Self::Basic(passwords) => passwords.check(presented.data).await,
@@ -174,7 +174,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// The credentials are invalid, or their method is not enabled.
-    pub async fn authenticate(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
+    pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
         match &self.inner.anonymous {
             Some(anonymous) if !self.supports_method(presented.method) => Ok(anonymous.clone()),
             _ => self.authenticate_credentials(presented).await,
@@ -185,7 +185,10 @@ impl Authenticator {
     ///
     /// # Errors
     /// The credentials are invalid, or their method is not enabled.
-    pub async fn authenticate_credentials(&self, presented: Presented<'_>) -> Result<Identity, AuthenticationError> {
+    pub async fn authenticate_credentials(
+        &self,
+        presented: PresentedCredentials<'_>,
+    ) -> Result<Identity, AuthenticationError> {
         if presented.data.len() > MAX_CREDENTIALS {
             return Err(AuthenticationError::new(format!(
                 "credentials of {} bytes are too long",
@@ -272,8 +275,9 @@ mod tests {
             (&[], "guest", "token", "x", Ok("guest")),
         ] {
             let authenticator = Authenticator::new(&settings(providers, anonymous)).unwrap();
-            let found =
-                authenticator.authenticate(Presented { method, data: data.as_bytes(), certificate: None }).await;
+            let found = authenticator
+                .authenticate(PresentedCredentials { method, data: data.as_bytes(), certificate: None })
+                .await;
             let found = found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string());
             assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{method} {providers:?}");
         }

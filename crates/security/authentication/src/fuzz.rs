@@ -5,14 +5,16 @@ use std::sync::OnceLock;
 use tls::der::{OBJECT_ID, SEQUENCE, SET};
 
 use crate::certificate::common_name;
-use crate::{Authenticator, Presented, Settings, TokenSettings};
+use crate::{Authenticator, PresentedCredentials, Settings, TokenSettings};
 
 /// Presents the input as a JWT, a password and a client certificate.
 pub fn credentials(input: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime without I/O");
     runtime.block_on(async {
         for method in ["token", "basic", "tls"] {
-            let _ = authenticator().authenticate(Presented { method, data: input, certificate: Some(input) }).await;
+            let _ = authenticator()
+                .authenticate(PresentedCredentials { method, data: input, certificate: Some(input) })
+                .await;
         }
     });
 }

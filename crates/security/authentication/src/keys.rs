@@ -77,7 +77,7 @@ impl Key {
 
     /// Builds an elliptic curve key from the fields of a JWK. Returns `None` if the curve is unknown or the coordinates
     /// have the wrong length.
-    pub(crate) fn point(curve: &str, x: &[u8], y: &[u8]) -> Option<Self> {
+    pub(crate) fn from_curve_point(curve: &str, x: &[u8], y: &[u8]) -> Option<Self> {
         let point = [&[4], x, y].concat();
         match (curve, x.len(), y.len()) {
             ("P-256", 32, 32) => Some(Self::P256(point)),

@@ -1,7 +1,7 @@
 //! Authentication: turns the credentials that a client presents into a role, or rejects them.
 //!
 //! The Pulsar listener and the HTTP listener call the same [`Authenticator`] with the credentials from the wire
-//! ([`Presented`]) and get an [`Identity`]. The providers are configured by Pulsar's class names: JWT, basic
+//! ([`PresentedCredentials`]) and get an [`Identity`]. The providers are configured by Pulsar's class names: JWT, basic
 //! authentication, mTLS and OpenID Connect. This crate must not depend on policies, permissions, protocol frames or the
 //! HTTP server.
 //!
@@ -43,7 +43,7 @@ const MAX_CREDENTIALS: usize = 64 * 1024;
 
 /// The credentials that a client presents.
 #[derive(Clone, Copy)]
-pub struct Presented<'a> {
+pub struct PresentedCredentials<'a> {
     /// The authentication method that the client chose: `token`, `basic` or `tls`. Empty or `none` if it has no
     /// credentials.
     pub method: &'a str,

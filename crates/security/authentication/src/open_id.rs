@@ -288,7 +288,7 @@ impl IssuedKey {
         let number = |text: &Option<String>| decode(text.as_deref()?);
         let key = match (json.kty.as_str(), json.crv.as_deref()) {
             ("RSA", _) => Key::rsa(&number(&json.n)?, &number(&json.e)?).ok()?,
-            ("EC", Some(curve)) => Key::point(curve, &number(&json.x)?, &number(&json.y)?)?,
+            ("EC", Some(curve)) => Key::from_curve_point(curve, &number(&json.x)?, &number(&json.y)?)?,
             _ => return None,
         };
         Some(Self { id: json.kid, algorithm: json.alg, key })

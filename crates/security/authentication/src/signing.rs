@@ -1,7 +1,7 @@
 //! Creates keys and signs JWTs: the issuing side, used by `hulse tokens`.
 //!
 //! As in Pulsar, the key determines the default algorithm: secret and RSA keys by their length, elliptic curve keys by
-//! their curve. [`SigningKey::using`] selects another.
+//! their curve. [`SigningKey::with_algorithm`] selects another.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -122,7 +122,7 @@ impl SigningKey {
     ///
     /// # Errors
     /// [`BadKey::Unusable`]: the key has the wrong type for the algorithm, or is too short for it.
-    pub fn using(self, algorithm: &str) -> Result<Self, BadKey> {
+    pub fn with_algorithm(self, algorithm: &str) -> Result<Self, BadKey> {
         let fitting = match self.signer {
             Signer::Secret(key, _) => WITH_SECRETS
                 .into_iter()

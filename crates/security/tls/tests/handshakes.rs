@@ -96,7 +96,7 @@ async fn shake_hands(server: &ServerTls, client: &ClientTls) -> Result<Option<Ve
     };
     match tokio::join!(accepting, connecting) {
         (Ok(known), Ok(7)) => Ok(known),
-        said => Err(format!("{said:?}")),
+        message => Err(format!("{message:?}")),
     }
 }
 
@@ -225,7 +225,7 @@ async fn clients_with_version_1_certificates() {
             let known = shake_hands(&ServerTls::new(server).unwrap(), &ClientTls::new(client).unwrap()).await;
             match expected {
                 Ok(is_known) => assert_eq!(known.map(|known| known.is_some()), Ok(is_known), "{version}"),
-                Err(why) => assert!(known.as_ref().is_err_and(|said| said.contains(why)), "{version}: {known:?}"),
+                Err(why) => assert!(known.as_ref().is_err_and(|message| message.contains(why)), "{version}: {known:?}"),
             }
         }
     }

@@ -25,7 +25,7 @@ pub trait Bookies: Send + Sync {
 #[async_trait]
 impl Bookies for RemoteBookies {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
-        RemoteBookies::reach(self, bookie).await
+        RemoteBookies::access_to(self, bookie).await
     }
 
     async fn entries_of(&self, bookie: &BookieId, ledger: LedgerId) -> Option<Availability> {

@@ -111,7 +111,7 @@ pub fn entries_at(
 }
 
 /// Returns the first and last entry of a fragment, or `None` if it is empty.
-pub fn edges_at(metadata: &LedgerMetadata, fragment: Fragment) -> Option<(EntryId, EntryId)> {
+pub fn first_and_last_entry(metadata: &LedgerMetadata, fragment: Fragment) -> Option<(EntryId, EntryId)> {
     let mut entries = entries_at(metadata, fragment);
     let first = entries.next()?;
     Some((first, entries.next_back().unwrap_or(first)))

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 
 use crate::bookies::Bookies;
 use crate::catalog::Registered;
-use crate::fragments::{Assessment, Fragment, Presence, Probe, all_fragments, assess, bookie_at, edges_at};
+use crate::fragments::{Assessment, Fragment, Presence, Probe, all_fragments, assess, bookie_at, first_and_last_entry};
 
 /// Number of fragments that are probed concurrently.
 const CONCURRENT_PROBES: usize = 16;
@@ -56,7 +56,7 @@ pub async fn inspect(
 }
 
 async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMetadata, fragment: Fragment) -> Probe {
-    let Some((first, last)) = edges_at(metadata, fragment) else { return Probe::Holds };
+    let Some((first, last)) = first_and_last_entry(metadata, fragment) else { return Probe::Holds };
     let Some(access) = bookies.reach(bookie_at(metadata, fragment)).await else { return Probe::Unknown };
     for entry in if first == last { vec![first] } else { vec![first, last] } {
         let answer = access.read(verifier.ledger, entry, entry, ENTRY_BYTES).await;

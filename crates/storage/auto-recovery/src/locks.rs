@@ -112,7 +112,7 @@ impl Locks {
     /// As for [`Locks::finish`].
     pub async fn release(&mut self, ledger: LedgerId) -> Result<(), NodeError> {
         if self.is_ours(ledger).await? {
-            self.nodes.delete_if_there(&self.nodes.paths().lock(ledger)).await?;
+            self.nodes.delete_if_exists(&self.nodes.paths().lock(ledger)).await?;
         }
         self.held.remove(&ledger);
         self.in_doubt.remove(&ledger);

@@ -159,7 +159,7 @@ impl UnderReplication {
     /// Enables or disables auto-recovery for the whole cluster. Idempotent.
     pub async fn set_enabled(&self, enabled: bool) -> Result<(), NodeError> {
         let path = self.paths.disable();
-        if enabled { self.delete_if_there(&path).await } else { self.create_unless_there(&path, Bytes::new()).await }
+        if enabled { self.delete_if_exists(&path).await } else { self.create_unless_there(&path, Bytes::new()).await }
     }
 
     /// Returns how many seconds a bookie may be missing before its ledgers are marked, or `None` if the delay was never
@@ -292,7 +292,7 @@ impl UnderReplication {
         }
     }
 
-    pub(crate) async fn delete_if_there(&self, path: &str) -> Result<(), NodeError> {
+    pub(crate) async fn delete_if_exists(&self, path: &str) -> Result<(), NodeError> {
         match self.store.delete(path, Expected::Any).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),

@@ -94,17 +94,17 @@ fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
     let mut stream = TcpStream::connect(load.address)?;
     stream.set_nodelay(true)?;
     let payload = vec![7; load.bytes];
-    let (mut next, mut took, mut under_way) = (0, Vec::new(), VecDeque::new());
+    let (mut next, mut took, mut in_flight) = (0, Vec::new(), VecDeque::new());
     let mut answers = BytesMut::new();
     let mut buf = vec![0; 256 << 10];
     let begun = now();
     loop {
         let is_over = begun.elapsed() > load.time;
-        if is_over && under_way.is_empty() {
+        if is_over && in_flight.is_empty() {
             return Ok(took);
         }
         let mut out = Output::default();
-        while !is_over && under_way.len() < load.window && out.len() < 512 << 10 {
+        while !is_over && in_flight.len() < load.window && out.len() < 512 << 10 {
             let request = if load.is_read {
                 let (ledger, entry) = (LedgerId(ledger), EntryId(next % 1000));
                 Request::Read(ReadRequest { ledger, entry, how: ReadAs::Plain })
@@ -113,7 +113,7 @@ fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
             };
             let envelope = if load.is_v3 { Envelope::v3(next as u64) } else { Envelope::V2 };
             encode_request(&RequestFrame { envelope, priority: 0, request }, &mut out)?;
-            under_way.push_back(now());
+            in_flight.push_back(now());
             next += 1;
         }
         stream.write_all(&out.to_bytes())?;
@@ -125,7 +125,7 @@ fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
             if !response.status().is_ok() {
                 return Err(format!("{response:?}").into());
             }
-            took.extend(under_way.pop_front().map(|sent| arrived - sent));
+            took.extend(in_flight.pop_front().map(|sent| arrived - sent));
         }
     }
 }

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn from_one_list_to_the_other_and_back() {
+    async fn registration_switches_between_writable_and_read_only() {
         let (store, other) = (Arc::new(MemoryStore::new()), Vec::new());
         let registrar = Registrar::register(store.clone(), entry(), Mode::Writable).await.unwrap();
         assert_eq!(lists(&*store).await, (one(), other.clone()));

@@ -111,8 +111,8 @@ fn adds(bookie: &Bookie, writers: i64, time: Duration, first_ledger: i64) -> Vec
     let mut latencies = Vec::new();
     let first = (0..writers).map(|writer| add_op(LedgerId(first_ledger + writer), EntryId(0), ENTRY_BYTES));
     bookie.add_all(first.collect::<Vec<_>>(), &sink);
-    let mut under_way = writers;
-    while under_way > 0 {
+    let mut in_flight = writers;
+    while in_flight > 0 {
         let done = receiver.recv().unwrap();
         let now = Instant::now();
         let mut next = Vec::with_capacity(done.len());
@@ -124,7 +124,7 @@ fn adds(bookie: &Bookie, writers: i64, time: Duration, first_ledger: i64) -> Vec
             if now - started < time {
                 next.push(add_op(ledger, EntryId(entry.0 + 1), ENTRY_BYTES));
             } else {
-                under_way -= 1;
+                in_flight -= 1;
             }
         }
         bookie.add_all(next, &sink);

@@ -38,19 +38,19 @@ fn main() {
         BookieStateMachine::open(config, Arc::new(RealDisk::open(&folder).unwrap())).unwrap().0
     };
 
-    let (mut core, empty_bytes) = (open(), resident_bytes());
+    let (mut bookie, empty_bytes) = (open(), resident_bytes());
     let sink: Arc<dyn AddSink> = Arc::new(ExpectSuccess);
     for entry in 0..entries {
-        core.commit((0..ledgers).map(|ledger| Request::Add {
+        bookie.commit((0..ledgers).map(|ledger| Request::Add {
             op: op(ledger, entry),
             priority: Priority::Normal,
             sink: sink.clone(),
         }));
     }
-    let segments = core.reader().stats().segments;
+    let segments = bookie.reader().stats().segments;
     let each = (resident_bytes() - empty_bytes) as f64 / (ledgers * entries) as f64;
     println!("{ledgers} ledgers in {segments} segments: {each:.0} bytes of memory for a ledger in a segment");
-    drop(core);
+    drop(bookie);
 
     let began = Instant::now();
     let reader = open().reader();

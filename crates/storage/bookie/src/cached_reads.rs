@@ -19,8 +19,8 @@ impl BookieReader {
                 Counters::add(&self.shared.counters.reads, 1);
                 Some(Ok(bytes))
             }
-            Some(place) => {
-                let bytes = self.take_read_ahead(ledger, entry, &place)?;
+            Some(source) => {
+                let bytes = self.take_read_ahead(ledger, entry, &source)?;
                 Counters::add(&self.shared.counters.reads, 1);
                 Some(Ok(bytes))
             }

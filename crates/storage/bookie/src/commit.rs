@@ -8,11 +8,11 @@ use bytes::Bytes;
 use crate::block::{Block, BlockPool};
 use crate::corruption::Trail;
 use crate::format::{
-    COMMIT_HEADER_LEN, CommitHeader, LedgerHash, RECORD_HEAD_LEN, RecordHead, RecordKind, Stamp, round_up,
+    COMMIT_HEADER_LEN, CommitHeader, LedgerHash, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentStamp, round_up,
 };
 
 /// Builds a commit that changes nothing. Its presence on disk proves that the previous commit was durable.
-pub(crate) fn empty(stamp: Stamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
+pub(crate) fn empty(stamp: SegmentStamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
     let trail = trail.encode(sequence, 0);
     let mut buffer = CommitBuffer::new(stamp, 0, RECORD_HEAD_LEN + trail.len(), pool);
     buffer.push(RecordKind::Trail, None, &trail);
@@ -24,7 +24,7 @@ pub(crate) fn empty(stamp: Stamp, sequence: u64, mut trail: Trail, pool: &Arc<Bl
 pub(crate) struct CommitBuffer {
     buffer: Block,
     capacity: usize,
-    stamp: Stamp,
+    stamp: SegmentStamp,
     mark: u8,
     records: u32,
     /// The checksum of the record heads so far, seeded by the segment's stamp.
@@ -33,7 +33,7 @@ pub(crate) struct CommitBuffer {
 
 impl CommitBuffer {
     /// Creates a buffer for records totalling `record_bytes`, heads included. `mark` is written into every record head.
-    pub(crate) fn new(stamp: Stamp, mark: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
+    pub(crate) fn new(stamp: SegmentStamp, mark: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
         let capacity = round_up((COMMIT_HEADER_LEN + record_bytes) as u64) as usize;
         let mut buffer = Block::with_capacity(capacity, pool);
         buffer.resize(COMMIT_HEADER_LEN);

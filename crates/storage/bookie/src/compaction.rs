@@ -212,7 +212,7 @@ impl Compactor {
         let is_due = now >= self.sweep_at && !self.is_held_back(CompactionKind::Minor);
         let Some(minor) = self.config().minor.filter(|_| is_due) else { return false };
         self.sweep_at = now + SWEEP_INTERVAL;
-        self.start_merge(Selection::Crumbs(minor.threshold.min(NEARLY_EMPTY_THRESHOLD)), false)
+        self.start_merge(Selection::NearlyEmpty(minor.threshold.min(NEARLY_EMPTY_THRESHOLD)), false)
     }
 
     /// Whether automatic compaction of this kind must not start now.

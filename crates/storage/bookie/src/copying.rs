@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::BookieReader;
 use crate::commit;
 use crate::corruption::Trail;
-use crate::format::{SegmentId, Stamp};
+use crate::format::{SegmentId, SegmentStamp};
 use crate::reader::Shared;
 use crate::state::{Index, Segment, Tier};
 
@@ -59,7 +59,7 @@ struct SegmentToCopy {
     id: SegmentId,
     tier: Tier,
     name: String,
-    stamp: Stamp,
+    stamp: SegmentStamp,
     /// Where to stop copying; `None` means at the end of the file.
     end: Option<CopyEnd>,
 }

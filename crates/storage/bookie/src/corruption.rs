@@ -266,8 +266,8 @@ mod tests {
         for bad in [&[][..], &[1; 7], &[0; 9], &[0; 23]] {
             assert_eq!(Trail::decode(bad), None, "{bad:?}");
         }
-        let nobody = Trail::decode(&[0; 8]).expect("an empty list");
-        assert_eq!(nobody.suspects_since(0), only(&[]));
+        let empty = Trail::decode(&[0; 8]).expect("an empty list");
+        assert_eq!(empty.suspects_since(0), only(&[]));
         assert!(!SuspectLedgers::NONE.include(LedgerId(0)) && SuspectLedgers::Any.include(LedgerId(0)));
         let hash = LedgerHash::from(LedgerId(3));
         assert_eq!(only(&[2, 3, 4]).with_hash(hash), only(&[3]));

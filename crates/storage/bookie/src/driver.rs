@@ -70,10 +70,10 @@ impl Bookie {
         Bookie::start(BookieStateMachine::open_with(config, disk.clone(), disk, &before_write)?)
     }
 
-    fn start((core, recovered): (BookieStateMachine, Recovered)) -> Result<(Bookie, Recovered), OpenError> {
-        let reader = core.reader();
+    fn start((state_machine, recovered): (BookieStateMachine, Recovered)) -> Result<(Bookie, Recovered), OpenError> {
+        let reader = state_machine.reader();
         let queue = Arc::new(Queue::new(&reader.shared.config));
-        let compactor = core.compactor();
+        let compactor = state_machine.compactor();
         // The log thread takes the log out of the queue before it ends, so this reference cycle does not leak.
         let to_wake = queue.clone();
         reader.shared.compaction.wake_log_with(move || to_wake.tick());
@@ -90,7 +90,7 @@ impl Bookie {
             let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
             spawned.map_err(|source| OpenError::Thread { source })
         };
-        *bookie.thread.lock() = Some(spawn("bookie-log", Box::new(move || log::run(core, &queue)))?);
+        *bookie.thread.lock() = Some(spawn("bookie-log", Box::new(move || log::run(state_machine, &queue)))?);
         let compaction = Box::new(move || run_compaction(compactor, &reader, &stops));
         *bookie.compaction.lock() = Some(spawn("bookie-compaction", compaction)?);
         Ok((bookie, recovered))

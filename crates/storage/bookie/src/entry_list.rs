@@ -3,7 +3,7 @@
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 
 use crate::BookieReader;
-use crate::format::Stamp;
+use crate::format::SegmentStamp;
 use crate::index::{SealedRun, Table};
 use crate::reader::MAX_ATTEMPTS;
 use crate::state::Index;
@@ -16,7 +16,7 @@ pub struct EntryRun {
 }
 
 /// The location of an index table that must be loaded from a segment file.
-type TableLocation = (Stamp, SealedRun);
+type TableLocation = (SegmentStamp, SealedRun);
 
 impl BookieReader {
     /// Returns the ids of all stored entries as sorted runs that neither overlap nor touch. A listed entry may still

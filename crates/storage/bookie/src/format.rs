@@ -89,16 +89,16 @@ impl std::fmt::Display for SegmentId {
 
 /// The identity of a segment (log number and generation), and the checksum seed derived from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Stamp {
+pub(crate) struct SegmentStamp {
     pub(crate) log: u64,
     pub(crate) generation: SegmentId,
     seed: u32,
 }
 
-impl Stamp {
-    pub(crate) fn new(log: u64, generation: SegmentId) -> Stamp {
+impl SegmentStamp {
+    pub(crate) fn new(log: u64, generation: SegmentId) -> SegmentStamp {
         let seed = crc32c::crc32c_append(crc32c::crc32c(&log.to_le_bytes()), &generation.0.to_le_bytes());
-        Stamp { log, generation, seed }
+        SegmentStamp { log, generation, seed }
     }
 
     pub(crate) fn checksum(&self, bytes: &[u8]) -> u32 {
@@ -251,7 +251,7 @@ pub(crate) struct CommitHeader {
 }
 
 impl CommitHeader {
-    pub(crate) fn encode(&self, stamp: &Stamp) -> [u8; COMMIT_HEADER_LEN] {
+    pub(crate) fn encode(&self, stamp: &SegmentStamp) -> [u8; COMMIT_HEADER_LEN] {
         let mut bytes = [0; COMMIT_HEADER_LEN];
         bytes[0..4].copy_from_slice(&COMMIT_MAGIC);
         bytes[8..16].copy_from_slice(&stamp.generation.0.to_le_bytes());
@@ -266,7 +266,7 @@ impl CommitHeader {
     }
 
     /// Returns `None` if the bytes are not a commit header of this segment.
-    pub(crate) fn decode(bytes: &[u8], stamp: &Stamp) -> Option<CommitHeader> {
+    pub(crate) fn decode(bytes: &[u8], stamp: &SegmentStamp) -> Option<CommitHeader> {
         let bytes = bytes.get(..COMMIT_HEADER_LEN)?;
         let is_ours = bytes[0..4] == COMMIT_MAGIC
             && u64_at(bytes, 8) == stamp.generation.0
@@ -314,7 +314,7 @@ pub(crate) struct RecordHead {
 }
 
 impl RecordHead {
-    pub(crate) fn encode(&self, stamp: &Stamp) -> [u8; RECORD_HEAD_LEN] {
+    pub(crate) fn encode(&self, stamp: &SegmentStamp) -> [u8; RECORD_HEAD_LEN] {
         let mut bytes = [0; RECORD_HEAD_LEN];
         bytes[0] = self.kind as u8 | u8::from(self.recovery) << 4;
         bytes[1] = self.mark;
@@ -327,7 +327,7 @@ impl RecordHead {
     }
 
     /// Returns `None` if the bytes are not a record head of this segment.
-    pub(crate) fn decode(bytes: &[u8], stamp: &Stamp) -> Option<RecordHead> {
+    pub(crate) fn decode(bytes: &[u8], stamp: &SegmentStamp) -> Option<RecordHead> {
         let bytes = bytes.get(..RECORD_HEAD_LEN)?;
         if u32_at(bytes, 12) != stamp.checksum(&bytes[..12]) {
             return None;
@@ -435,7 +435,7 @@ pub(crate) struct Footer {
 }
 
 impl Footer {
-    pub(crate) fn encode(&self, stamp: &Stamp, block: &mut [u8]) {
+    pub(crate) fn encode(&self, stamp: &SegmentStamp, block: &mut [u8]) {
         block[..BLOCK].fill(0);
         block[0..8].copy_from_slice(&FOOTER_MAGIC);
         block[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -449,7 +449,7 @@ impl Footer {
     }
 
     /// Returns `None` if the block is not a valid footer of this segment, which then counts as unsealed.
-    pub(crate) fn decode(block: &[u8], stamp: &Stamp) -> Option<Footer> {
+    pub(crate) fn decode(block: &[u8], stamp: &SegmentStamp) -> Option<Footer> {
         let block = block.get(..64)?;
         let is_ours = block[0..8] == FOOTER_MAGIC
             && (OLDEST_VERSION..=FORMAT_VERSION).contains(&u32_at(block, 8))

@@ -19,7 +19,7 @@ use rustc_hash::FxHashMap;
 use crate::corruption::Trail;
 use crate::format::{
     self, COMMIT_HEADER_LEN, CommitHeader, Footer, Header, MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, RecordHead, SegmentId,
-    Stamp, StateRecord,
+    SegmentStamp, StateRecord,
 };
 use crate::index::{self, Location, OpenRun, Table};
 use crate::sorted::SortedHeader;
@@ -237,8 +237,8 @@ fn config() -> BookieConfig {
     }
 }
 
-fn stamp() -> Stamp {
-    Stamp::new(1, SegmentId(1))
+fn stamp() -> SegmentStamp {
+    SegmentStamp::new(1, SegmentId(1))
 }
 
 /// A sink for adds whose success is checked by reading them.

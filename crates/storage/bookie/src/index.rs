@@ -14,7 +14,7 @@ use std::io;
 use bookkeeper_proto::{EntryId, LedgerId};
 use rustc_hash::FxHashMap;
 
-use crate::format::{Footer, STATE_LEN, Stamp, StateRecord, round_up};
+use crate::format::{Footer, STATE_LEN, SegmentStamp, StateRecord, round_up};
 use crate::sealed_runs::SealedRuns;
 
 /// The location of a record in its segment.
@@ -97,7 +97,7 @@ impl Table {
     }
 
     /// Returns `None` if the bytes are corrupt.
-    pub(crate) fn decode(bytes: &[u8], run: &SealedRun, stamp: &Stamp) -> Option<Table> {
+    pub(crate) fn decode(bytes: &[u8], run: &SealedRun, stamp: &SegmentStamp) -> Option<Table> {
         if bytes.len() != run.table_len() || stamp.checksum(bytes) != run.checksum {
             return None;
         }
@@ -153,7 +153,7 @@ impl Pages {
     /// Returns `None` if the table is corrupt.
     pub(crate) fn find(
         run: &SealedRun,
-        stamp: &Stamp,
+        stamp: &SegmentStamp,
         read: impl Fn(&mut [u8], u64) -> io::Result<usize>,
     ) -> io::Result<Option<Pages>> {
         let mut pages = Vec::with_capacity(run.table_len().div_ceil(PAGE_BYTES));
@@ -268,7 +268,7 @@ pub(crate) fn index_bound(entries: u64, ledgers: u64, state_bytes: u64) -> u64 {
 /// Encodes the index of a segment whose commits end at `end`. Returns its bytes, the footer that locates it, and the
 /// summary that decoding would produce.
 pub(crate) fn encode(
-    stamp: &Stamp,
+    stamp: &SegmentStamp,
     end: u64,
     last_sequence: u64,
     runs: &FxHashMap<LedgerId, OpenRun>,
@@ -316,7 +316,7 @@ pub(crate) fn encode(
 }
 
 /// Returns `None` if the bytes do not match the footer's length and checksum.
-pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &Stamp) -> Option<Summary> {
+pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &SegmentStamp) -> Option<Summary> {
     if bytes.len() as u64 != footer.summary_len || stamp.checksum(bytes) != footer.summary_checksum {
         return None;
     }
@@ -361,7 +361,7 @@ mod tests {
     /// Checks that entries inserted in this order are found, are iterated in sorted order, and survive encoding and
     /// decoding.
     fn check(order: &[i64]) {
-        let stamp = Stamp::new(1, SegmentId(2));
+        let stamp = SegmentStamp::new(1, SegmentId(2));
         let mut run = OpenRun::new();
         for (i, entry) in order.iter().enumerate() {
             run.insert(EntryId(*entry), EntryId(entry - 1), Location { offset: i as u32, len: 9 }, 25);
@@ -392,7 +392,7 @@ mod tests {
 
     #[test]
     fn pages_match_the_whole_table_and_are_verified_independently() {
-        let stamp = Stamp::new(1, SegmentId(2));
+        let stamp = SegmentStamp::new(1, SegmentId(2));
         // Dense and sparse tables that end on a page boundary, within a page, and beyond the first read.
         for (step, count) in [(1, 2048), (1, 9001), (3, 1024), (3, 4500)] {
             let mut open = OpenRun::new();
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn a_summary_shorter_than_its_head_is_refused() {
-        let stamp = Stamp::new(1, crate::format::SegmentId(1));
+        let stamp = SegmentStamp::new(1, crate::format::SegmentId(1));
         for len in 0..SUMMARY_HEAD_LEN {
             let bytes = vec![0; len];
             let footer =
@@ -453,7 +453,7 @@ mod tests {
             run.insert(entry, EntryId::NONE, Location { offset: 0, len: 1 }, 1);
         }
         assert_eq!(run.table.runs().collect::<Vec<_>>(), [(highest, highest), (EntryId(0), EntryId(0))]);
-        let stamp = Stamp::new(1, crate::format::SegmentId(1));
+        let stamp = SegmentStamp::new(1, crate::format::SegmentId(1));
         let (_, _, summary) = encode(&stamp, 0, 0, &FxHashMap::from_iter([(LedgerId(1), run)]), Vec::new());
         assert!(!summary.runs.get(LedgerId(1)).unwrap().is_dense());
     }

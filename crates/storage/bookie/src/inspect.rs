@@ -12,7 +12,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode};
 
-use crate::format::{Footer, RECORD_HEAD_LEN, RecordHead, SegmentId, Stamp};
+use crate::format::{Footer, RECORD_HEAD_LEN, RecordHead, SegmentId, SegmentStamp};
 use crate::open::{read_header, read_sorted_header};
 use crate::scan::scan;
 
@@ -36,7 +36,7 @@ pub struct SegmentFile {
 
 #[derive(Clone, Copy, Debug)]
 struct HeaderInfo {
-    stamp: Stamp,
+    stamp: SegmentStamp,
     first_sequence: u64,
     file_bytes: u64,
 }
@@ -120,7 +120,7 @@ fn read_log_header_info(file: &Arc<dyn DiskFile>, id: SegmentId) -> io::Result<R
     Ok(match read_header(file)? {
         Ok(header) if header.generation != id => Err(OTHER_SEGMENT),
         Ok(header) => Ok(HeaderInfo {
-            stamp: Stamp::new(header.log, header.generation),
+            stamp: SegmentStamp::new(header.log, header.generation),
             first_sequence: header.first_sequence,
             file_bytes: header.segment_bytes,
         }),
@@ -136,7 +136,7 @@ fn read_sorted_header_info(
     Ok(match read_sorted_header(file)?.0 {
         Ok(header) if header.generation != id => (id.0, Err(OTHER_SEGMENT)),
         Ok(header) => {
-            let stamp = Stamp::new(header.log, header.generation);
+            let stamp = SegmentStamp::new(header.log, header.generation);
             (header.age.0, Ok(HeaderInfo { stamp, first_sequence: 1, file_bytes: header.file_bytes }))
         }
         Err(_) => (id.0, Err(NO_HEADER)),
@@ -200,7 +200,7 @@ impl SegmentFile {
         self.header.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    fn footer(&self, stamp: &Stamp, file_bytes: u64) -> io::Result<Option<Footer>> {
+    fn footer(&self, stamp: &SegmentStamp, file_bytes: u64) -> io::Result<Option<Footer>> {
         let mut block = AlignedBuf::zeroed(BLOCK);
         let read = self.file.read_at(&mut block, file_bytes - BLOCK as u64)?;
         Ok(Footer::decode(&block[..read], stamp))

@@ -10,7 +10,7 @@ use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode, SyncPoint};
 use rustc_hash::FxHashMap;
 
 use crate::corruption::{CorruptRange, SuspectLedgers, Trail};
-use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, Stamp};
+use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, SegmentStamp};
 use crate::index::{Summary, decode_summary};
 use crate::reader::Shared;
 use crate::scan::{Scanned, scan, suspects_before};
@@ -148,32 +148,32 @@ pub(crate) fn open(
     let log = log.or_else(|| sorted.iter().find_map(|found| found.header.as_ref().ok()).map(|header| header.log));
     let log = log.or(config.log_number).unwrap_or_else(random_log_number);
     let shared = Arc::new(Shared::new(config, disk, sorted_disk, max_id.max(max_sorted_id) + 1));
-    let mut core = BookieStateMachine::new(shared.clone(), log);
-    core.free = free.into();
-    Counters::set(&shared.counters.free_segments, core.free.len() as u64);
-    core.previous = ids.last().copied();
+    let mut state_machine = BookieStateMachine::new(shared.clone(), log);
+    state_machine.free = free.into();
+    Counters::set(&shared.counters.free_segments, state_machine.free.len() as u64);
+    state_machine.previous = ids.last().copied();
     let mut recovered = Recovered::default();
-    let mut sorted = load_sorted(&core, sorted, &mut recovered)?;
+    let mut sorted = load_sorted(&state_machine, sorted, &mut recovered)?;
     let superseded: BTreeSet<SegmentId> = sorted.iter().flat_map(|loaded| &loaded.supersedes).copied().collect();
     sorted.sort_by_key(|loaded| std::cmp::Reverse(loaded.segment.by_age()));
     let mut tail = None;
     for (i, next) in found.iter().enumerate() {
         // A sorted segment is replayed at the position of its youngest source.
         while let Some(loaded) = sorted.pop_if(|loaded| loaded.segment.age < next.id) {
-            loaded.apply(&core, &superseded);
+            loaded.apply(&state_machine, &superseded);
         }
-        tail = load(&mut core, &found, i, superseded.contains(&next.id), before_write, &mut recovered)?;
+        tail = load(&mut state_machine, &found, i, superseded.contains(&next.id), before_write, &mut recovered)?;
     }
     while let Some(loaded) = sorted.pop() {
-        loaded.apply(&core, &superseded);
+        loaded.apply(&state_machine, &superseded);
     }
-    check_for_missing_segments(&core, tail.as_ref())?;
+    check_for_missing_segments(&state_machine, tail.as_ref())?;
     shared.state.write().fence_suspects();
     recovered.segments = found.len();
     recovered.sorted_segments = shared.state.read().segment_set().sorted.len();
     recovered.ledgers = shared.state.read().ledgers().count();
     before_write()?;
-    Ok((core, recovered))
+    Ok((state_machine, recovered))
 }
 
 /// What a log's directory holds, according to the first valid segment header.
@@ -214,7 +214,7 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<Result<Header,
 /// Loads one log segment. If it is the newest and its commits were scanned, returns what it records about the other
 /// segments. Of a superseded segment only the state records are applied.
 fn load(
-    core: &mut BookieStateMachine,
+    state_machine: &mut BookieStateMachine,
     all: &[DiscoveredSegment],
     at: usize,
     is_superseded: bool,
@@ -222,14 +222,14 @@ fn load(
     recovered: &mut Recovered,
 ) -> Result<Option<Tail>, OpenError> {
     let DiscoveredSegment { id, file, file_bytes, header } = &all[at];
-    let path = core.shared.config.folder.join(file_name(*id));
+    let path = state_machine.shared.config.folder.join(file_name(*id));
     let failed = |tried: &'static str| {
         let path = path.clone();
         move |source: io::Error| OpenError::Io { tried, path, source }
     };
-    let stamp = Stamp::new(core.log, *id);
+    let stamp = SegmentStamp::new(state_machine.log, *id);
     let finding = match header {
-        Ok(header) if (header.log, header.generation) == (core.log, *id) => HeaderFinding::Valid,
+        Ok(header) if (header.log, header.generation) == (state_machine.log, *id) => HeaderFinding::Valid,
         Ok(_) => HeaderFinding::Foreign,
         Err(HeaderError::OtherVersion { .. }) => HeaderFinding::OtherVersion,
         Err(HeaderError::Corrupt | HeaderError::NotALog) => HeaderFinding::Broken,
@@ -280,17 +280,20 @@ fn load(
     let next_first_sequence = next.filter(|next| next.previous == Some(*id)).map(|next| next.first_sequence);
     if index.is_none() && next_first_sequence.is_some_and(|promised| promised > last_sequence.wrapping_add(1)) {
         let suspects = match all.get(at + 1) {
-            Some(next) => {
-                suspects_before(&next.file, &Stamp::new(core.log, next.id), next.file_bytes, last_sequence + 1)
-                    .map_err(failed("read"))?
-            }
+            Some(next) => suspects_before(
+                &next.file,
+                &SegmentStamp::new(state_machine.log, next.id),
+                next.file_bytes,
+                last_sequence + 1,
+            )
+            .map_err(failed("read"))?,
             None => SuspectLedgers::Any,
         };
         corrupt.push(CorruptRange::unknown(end, file_bytes - BLOCK as u64 - end, suspects));
     }
     for range in &mut corrupt {
         recovered.corruption.push(Corruption { path: path.clone(), offset: range.offset, len: range.len });
-        if core.shared.config.accept_corruption {
+        if state_machine.shared.config.accept_corruption {
             range.suspects = SuspectLedgers::NONE;
         }
     }
@@ -306,7 +309,7 @@ fn load(
         }
         _ => None,
     };
-    core.trail = match &scanned {
+    state_machine.trail = match &scanned {
         Some(scanned) if scanned.last_commit.is_some() => scanned.trail.clone(),
         _ => Trail::starting_at(last_sequence + 1),
     };
@@ -316,7 +319,7 @@ fn load(
         segment.role = CompactionRole::Superseded;
     }
     let last_commit = scanned.as_ref().and_then(|scanned| scanned.last_commit);
-    apply(core, segment, index.map(|(_, summary)| summary), scanned);
+    apply(state_machine, segment, index.map(|(_, summary)| summary), scanned);
     if action != Action::LoadIndex {
         before_write()?;
         // After a process kill without a machine crash, the last commit may be readable but not durable, and must not
@@ -335,15 +338,15 @@ fn load(
 
     // Sequence numbers have no gaps within a segment, whatever happened to a commit of unknown outcome in the previous
     // segment.
-    core.next_sequence = match action {
+    state_machine.next_sequence = match action {
         Action::ScanAndContinue => last_sequence + 1,
-        _ => core.next_sequence.max(last_sequence + 1).max(next_first_sequence.unwrap_or(0)),
+        _ => state_machine.next_sequence.max(last_sequence + 1).max(next_first_sequence.unwrap_or(0)),
     };
     match action {
         // The blocks after the index stay unused; reclaiming them does not justify a second kind of file.
-        Action::ScanAndSeal => core.seal_segment(*id, file),
+        Action::ScanAndSeal => state_machine.seal_segment(*id, file),
         Action::ScanAndContinue => {
-            core.writer = Some(Writer {
+            state_machine.writer = Some(Writer {
                 stamp,
                 file: file.clone(),
                 file_bytes,
@@ -364,21 +367,21 @@ fn load(
 
 /// Checks that no segment is missing. The newest segment records which segments existed when it was created, and which
 /// were added or freed since. Sorted segments that it does not list are scheduled to be recorded in the log.
-fn check_for_missing_segments(core: &BookieStateMachine, tail: Option<&Tail>) -> Result<(), OpenError> {
-    let mut state = core.shared.state.write();
+fn check_for_missing_segments(state_machine: &BookieStateMachine, tail: Option<&Tail>) -> Result<(), OpenError> {
+    let mut state = state_machine.shared.state.write();
     let alive = tail.and_then(|tail| tail.header.alive.clone()).unwrap_or_default();
     let announced = tail.map_or(&[][..], |tail| &tail.announced);
     let freed = tail.map_or(&[][..], |tail| &tail.freed);
     let sorted: BTreeSet<SegmentId> = alive.sorted.iter().chain(announced).copied().collect();
     state.unannounced = state.segment_set().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
     let named = alive.log.iter().chain(&sorted).chain(freed);
-    core.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
+    state_machine.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
     // The record that freed a missing segment may be among the data that the operator gave up.
-    if core.shared.config.accept_corruption {
+    if state_machine.shared.config.accept_corruption {
         return Ok(());
     }
     let is_missing = |id: &&SegmentId| !freed.contains(id) && !state.segments.contains_key(id);
-    let config = &core.shared.config;
+    let config = &state_machine.shared.config;
     if let Some(id) = alive.log.iter().find(is_missing) {
         return Err(OpenError::Missing { path: config.folder.join(file_name(*id)) });
     }
@@ -391,7 +394,7 @@ fn check_for_missing_segments(core: &BookieStateMachine, tail: Option<&Tail>) ->
 /// Returns `None` if the segment is not sealed or its index is corrupt.
 pub(crate) fn read_index(
     file: &Arc<dyn DiskFile>,
-    stamp: &Stamp,
+    stamp: &SegmentStamp,
     file_bytes: u64,
 ) -> io::Result<Option<(Footer, Summary)>> {
     let Some(footer_at) = file_bytes.checked_sub(BLOCK as u64) else { return Ok(None) };
@@ -413,7 +416,7 @@ pub(crate) fn read_index(
 
 /// Applies a segment's content to the state. Segments must be applied oldest first.
 pub(crate) fn apply(
-    core: &BookieStateMachine,
+    state_machine: &BookieStateMachine,
     mut segment: Segment,
     summary: Option<Summary>,
     scanned: Option<Scanned>,
@@ -431,7 +434,7 @@ pub(crate) fn apply(
     };
     segment.set_index(index);
     segment.states = states.iter().map(|state| state.ledger).collect();
-    let mut state = core.shared.state.write();
+    let mut state = state_machine.shared.state.write();
     state.insert_segment(segment);
     // Entries of a ledger come before its deletion, so states are applied after them.
     for (ledger, run) in runs.into_iter().filter(|_| !is_superseded) {

@@ -48,7 +48,7 @@ impl ReadAhead {
     }
 
     /// Removes and returns an entry that was read ahead. A sequential reader does not ask for it again.
-    pub(crate) fn take(&self, ledger: LedgerId, entry: EntryId, place: RecordPosition) -> Option<Bytes> {
+    pub(crate) fn take(&self, ledger: LedgerId, entry: EntryId, position: RecordPosition) -> Option<Bytes> {
         if self.limit_bytes == 0 {
             return None;
         }
@@ -56,7 +56,7 @@ impl ReadAhead {
         let track = tracks.by_ledger.get_mut(&ledger)?;
         let at = track.entries.iter().position(|(id, ..)| *id >= entry)?;
         let (id, found, bytes) = track.entries.get(at)?;
-        let bytes = (*id == entry && *found == place).then(|| bytes.clone())?;
+        let bytes = (*id == entry && *found == position).then(|| bytes.clone())?;
         let passed: usize = track.entries.drain(..=at).map(|(_, _, bytes)| bytes.len()).sum();
         track.next = entry.next();
         tracks.bytes -= passed;

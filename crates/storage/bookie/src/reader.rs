@@ -17,7 +17,7 @@ use crate::block::{Block, BlockPool};
 use crate::commit_stats::{CommitCounters, CommitStats};
 use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Garbage};
 use crate::copying::PinnedSegments;
-use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp};
+use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp};
 use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
 use crate::index_cache::{CacheLookup, IndexCache};
 use crate::read_ahead::{ReadAhead, RecordPosition};
@@ -73,7 +73,7 @@ pub(crate) const MAX_ATTEMPTS: usize = 4;
 /// Where an entry was found.
 enum EntrySource {
     InMemory(Bytes),
-    OnDisk(Stamp, Location),
+    OnDisk(SegmentStamp, Location),
 }
 
 /// What this bookie knows about the end of a ledger.
@@ -130,17 +130,17 @@ impl BookieReader {
             }
             first @ EntrySource::OnDisk(..) => first,
         };
-        if let Some(bytes) = first.on_disk().and_then(|place| self.shared.ahead.take(ledger, entry, place)) {
+        if let Some(bytes) = first.on_disk().and_then(|source| self.shared.ahead.take(ledger, entry, source)) {
             Counters::add(&counters.reads, 1);
             return Ok(bytes);
         }
         let window = self.shared.ahead.window_for_miss(ledger, entry);
         // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
-        let places = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
-        let entries = self.fetch(ledger, entry, &places)?;
+        let sources = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
+        let entries = self.fetch(ledger, entry, &sources)?;
         Counters::add(&counters.reads, 1);
-        let ahead = entries.iter().zip(&places).zip(entry.0..).skip(1);
-        let ahead = ahead.filter_map(|((bytes, place), id)| Some((EntryId(id), place.on_disk()?, bytes.clone())));
+        let ahead = entries.iter().zip(&sources).zip(entry.0..).skip(1);
+        let ahead = ahead.filter_map(|((bytes, source), id)| Some((EntryId(id), source.on_disk()?, bytes.clone())));
         self.shared.ahead.insert(ledger, ahead);
         entries.into_iter().next().ok_or(ReadAttemptError::Moved)
     }
@@ -168,35 +168,35 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         first: EntryId,
-        place: EntrySource,
+        source: EntrySource,
         last: EntryId,
         max_bytes: usize,
         is_wanted: impl Fn(&[EntrySource], &EntrySource) -> bool,
     ) -> Vec<EntrySource> {
-        let mut bytes = place.len();
+        let mut bytes = source.len();
         // Most entries are in the same index table as their predecessor, and a lookup there needs no lock. If an entry
         // has moved since, the read detects that.
-        let mut table = self.cached_table_for_source(ledger, first, &place);
-        let mut places = vec![place];
+        let mut table = self.cached_table_for_source(ledger, first, &source);
+        let mut sources = vec![source];
         let mut next = first.next();
         while next <= last && bytes < max_bytes {
             let beside = table.as_ref().and_then(|(stamp, table)| Some(EntrySource::OnDisk(*stamp, table.get(next)?)));
-            let place = match beside {
-                Some(place) => place,
+            let source = match beside {
+                Some(source) => source,
                 None => {
-                    let Ok(place) = self.locate(ledger, next) else { break };
-                    table = self.cached_table_for_source(ledger, next, &place);
-                    place
+                    let Ok(source) = self.locate(ledger, next) else { break };
+                    table = self.cached_table_for_source(ledger, next, &source);
+                    source
                 }
             };
-            bytes = bytes.saturating_add(place.len());
-            if bytes > max_bytes || !is_wanted(&places, &place) {
+            bytes = bytes.saturating_add(source.len());
+            if bytes > max_bytes || !is_wanted(&sources, &source) {
                 break;
             }
-            places.push(place);
+            sources.push(source);
             next = next.next();
         }
-        places
+        sources
     }
 
     /// Returns the cached index table that covers the entry in its sealed segment, if there is one.
@@ -204,13 +204,13 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         entry: EntryId,
-        place: &EntrySource,
-    ) -> Option<(Stamp, SharedTable)> {
-        let EntrySource::OnDisk(stamp, _) = place else { return None };
+        source: &EntrySource,
+    ) -> Option<(SegmentStamp, SharedTable)> {
+        let EntrySource::OnDisk(stamp, _) = source else { return None };
         Some((*stamp, self.cached_table(ledger, entry, stamp)?))
     }
 
-    fn cached_table(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp) -> Option<SharedTable> {
+    fn cached_table(&self, ledger: LedgerId, entry: EntryId, stamp: &SegmentStamp) -> Option<SharedTable> {
         match self.shared.tables.lock().find((stamp.generation, ledger), entry) {
             CacheLookup::Table(table) => Some(table),
             CacheLookup::Page(_) | CacheLookup::Miss => None,
@@ -231,9 +231,9 @@ impl BookieReader {
         max_bytes: usize,
     ) -> Result<Vec<Bytes>, BookieError> {
         self.retry(ledger, || {
-            let place = self.locate(ledger, first)?;
-            let places = self.locate_range(ledger, first, place, last, max_bytes, |_, _| true);
-            let entries = self.fetch(ledger, first, &places)?;
+            let source = self.locate(ledger, first)?;
+            let sources = self.locate_range(ledger, first, source, last, max_bytes, |_, _| true);
+            let entries = self.fetch(ledger, first, &sources)?;
             Counters::add(&self.shared.counters.reads, entries.len() as u64);
             Ok(entries)
         })
@@ -292,7 +292,7 @@ impl BookieReader {
     pub fn end(&self) -> Option<LogEnd> {
         let state = self.shared.state.read();
         let newest = state.segments.values().rev().find(|segment| segment.tier == Tier::Log)?;
-        let Stamp { log, generation, .. } = newest.stamp;
+        let SegmentStamp { log, generation, .. } = newest.stamp;
         Some(LogEnd { log, segment: generation.0, sequence: newest.last_sequence })
     }
 
@@ -360,8 +360,8 @@ impl BookieReader {
     }
 
     /// Returns an entry from the read-ahead cache, if its location is known without reading from disk.
-    pub(crate) fn take_read_ahead(&self, ledger: LedgerId, entry: EntryId, place: &Candidate) -> Option<Bytes> {
-        let (stamp, location) = match place {
+    pub(crate) fn take_read_ahead(&self, ledger: LedgerId, entry: EntryId, source: &Candidate) -> Option<Bytes> {
+        let (stamp, location) = match source {
             Candidate::InMemory(_) => return None,
             Candidate::At(stamp, location) => (stamp, *location),
             Candidate::InSealedRun(stamp, _) => (stamp, self.cached_table(ledger, entry, stamp)?.get(entry)?),
@@ -395,11 +395,11 @@ impl BookieReader {
     }
 
     /// Reads the entries from `first` on from the given sources.
-    fn fetch(&self, ledger: LedgerId, first: EntryId, places: &[EntrySource]) -> Result<Vec<Bytes>, ReadAttemptError> {
-        let mut entries = Vec::with_capacity(places.len());
-        while entries.len() < places.len() {
+    fn fetch(&self, ledger: LedgerId, first: EntryId, sources: &[EntrySource]) -> Result<Vec<Bytes>, ReadAttemptError> {
+        let mut entries = Vec::with_capacity(sources.len());
+        while entries.len() < sources.len() {
             let next = EntryId(first.0 + entries.len() as i64);
-            let rest = &places[entries.len()..];
+            let rest = &sources[entries.len()..];
             let got = match &rest[0] {
                 EntrySource::InMemory(bytes) => {
                     entries.push(bytes.clone());
@@ -425,7 +425,7 @@ impl BookieReader {
         &self,
         ledger: LedgerId,
         first: EntryId,
-        stamp: &Stamp,
+        stamp: &SegmentStamp,
         start: Location,
         locations: &[Location],
     ) -> Result<Vec<Bytes>, ReadAttemptError> {
@@ -503,7 +503,13 @@ impl BookieReader {
         Ok((from, Bytes::from_owner(block)))
     }
 
-    fn report_corrupt_entry(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> BookieError {
+    fn report_corrupt_entry(
+        &self,
+        ledger: LedgerId,
+        entry: EntryId,
+        stamp: &SegmentStamp,
+        location: Location,
+    ) -> BookieError {
         Counters::add(&self.shared.counters.damaged_reads, 1);
         let path = self.path(stamp.generation);
         tracing::error!(%ledger, %entry, file = %path.display(), offset = location.offset, "entry is corrupt");
@@ -521,7 +527,7 @@ impl BookieReader {
         BookieError::ReadFailed { ledger, file, detail: error.to_string().into() }
     }
 
-    fn is_still_there(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, location: Location) -> bool {
+    fn is_still_there(&self, ledger: LedgerId, entry: EntryId, stamp: &SegmentStamp, location: Location) -> bool {
         matches!(self.locate(ledger, entry), Ok(EntrySource::OnDisk(now, at)) if now == *stamp && at == location)
     }
 
@@ -549,7 +555,13 @@ impl BookieReader {
     }
 
     /// Returns the run's table, or the page of it that holds the entry if the run does.
-    fn table(&self, ledger: LedgerId, entry: EntryId, stamp: &Stamp, run: &SealedRun) -> io::Result<SharedTable> {
+    fn table(
+        &self,
+        ledger: LedgerId,
+        entry: EntryId,
+        stamp: &SegmentStamp,
+        run: &SealedRun,
+    ) -> io::Result<SharedTable> {
         let key = (stamp.generation, ledger);
         let read = |buf: &mut [u8], at| self.file(stamp.generation, OpenMode::Read)?.read_at(buf, at);
         let known = self.shared.tables.lock().find(key, entry);
@@ -579,7 +591,7 @@ impl BookieReader {
     }
 
     /// Loads a whole table from the segment file.
-    pub(crate) fn load_table(&self, ledger: LedgerId, stamp: &Stamp, run: &SealedRun) -> io::Result<Table> {
+    pub(crate) fn load_table(&self, ledger: LedgerId, stamp: &SegmentStamp, run: &SealedRun) -> io::Result<Table> {
         let file = self.file(stamp.generation, OpenMode::Read)?;
         let mut bytes = vec![0; run.table_len()];
         let read = file.read_at(&mut bytes, run.table_at)?;
@@ -706,18 +718,18 @@ impl Location {
 }
 
 /// Returns the locations of the leading entries that one disk read can cover.
-fn coalesced_locations(places: &[EntrySource]) -> Vec<Location> {
-    let location = |(at, place): (usize, &EntrySource)| match place {
-        EntrySource::OnDisk(_, location) if at == 0 || can_coalesce(&places[..at], place) => Some(*location),
+fn coalesced_locations(sources: &[EntrySource]) -> Vec<Location> {
+    let location = |(at, source): (usize, &EntrySource)| match source {
+        EntrySource::OnDisk(_, location) if at == 0 || can_coalesce(&sources[..at], source) => Some(*location),
         EntrySource::OnDisk(..) | EntrySource::InMemory(_) => None,
     };
-    places.iter().enumerate().map_while(location).collect()
+    sources.iter().enumerate().map_while(location).collect()
 }
 
-/// Whether the disk read that covers `places` can also cover `next`.
-fn can_coalesce(places: &[EntrySource], next: &EntrySource) -> bool {
+/// Whether the disk read that covers `sources` can also cover `next`.
+fn can_coalesce(sources: &[EntrySource], next: &EntrySource) -> bool {
     let (Some(EntrySource::OnDisk(stamp, first)), Some(EntrySource::OnDisk(_, last)), EntrySource::OnDisk(other, next)) =
-        (places.first(), places.last(), next)
+        (sources.first(), sources.last(), next)
     else {
         return false;
     };
@@ -726,7 +738,13 @@ fn can_coalesce(places: &[EntrySource], next: &EntrySource) -> bool {
 }
 
 /// Whether `bytes` begin with the intact record of this entry.
-pub(crate) fn is_record_of(bytes: &[u8], stamp: &Stamp, location: Location, ledger: LedgerId, entry: EntryId) -> bool {
+pub(crate) fn is_record_of(
+    bytes: &[u8],
+    stamp: &SegmentStamp,
+    location: Location,
+    ledger: LedgerId,
+    entry: EntryId,
+) -> bool {
     let Some(head) = RecordHead::decode(bytes, stamp) else { return false };
     let Some(body) = bytes.get(RECORD_HEAD_LEN..RECORD_HEAD_LEN + location.len as usize) else { return false };
     head.kind == RecordKind::Entry

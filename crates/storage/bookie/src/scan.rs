@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 
 use crate::corruption::{CorruptContent, CorruptRange, SuspectLedgers, Trail};
 use crate::format::{
-    COMMIT_HEADER_LEN, CommitHeader, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp, StateRecord,
+    COMMIT_HEADER_LEN, CommitHeader, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, StateRecord,
     decode_freed, decode_ids, round_up,
 };
 use crate::index::{Location, OpenRun};
@@ -94,7 +94,7 @@ impl Commit {
 /// Reads the commits of a segment whose file is `file_bytes` long. Without `first_sequence` the first commit may have any number.
 pub(crate) fn scan(
     file: &Arc<dyn DiskFile>,
-    stamp: &Stamp,
+    stamp: &SegmentStamp,
     first_sequence: Option<u64>,
     file_bytes: u64,
 ) -> io::Result<Scanned> {
@@ -148,7 +148,7 @@ pub(crate) fn scan(
 }
 
 /// Whether there is a record head where a commit at offset `at` would have its first record.
-fn has_record(window: &mut Window<'_>, stamp: &Stamp, at: u64) -> io::Result<bool> {
+fn has_record(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64) -> io::Result<bool> {
     let head = window.bytes(at + COMMIT_HEADER_LEN as u64, RECORD_HEAD_LEN)?;
     Ok(RecordHead::decode(head, stamp).is_some())
 }
@@ -157,7 +157,7 @@ fn has_record(window: &mut Window<'_>, stamp: &Stamp, at: u64) -> io::Result<boo
 /// with that number.
 fn find_commit(
     window: &mut Window<'_>,
-    stamp: &Stamp,
+    stamp: &SegmentStamp,
     from: u64,
     limit: u64,
     sequence: u64,
@@ -173,7 +173,7 @@ fn find_commit(
 }
 
 /// Returns `None` if there is no commit header of this segment at `at`.
-fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> io::Result<Option<Commit>> {
+fn read_commit(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64, limit: u64) -> io::Result<Option<Commit>> {
     let Some(header) = CommitHeader::decode(window.bytes(at, COMMIT_HEADER_LEN)?, stamp) else { return Ok(None) };
     let len = header.len as usize;
     if len < COMMIT_HEADER_LEN || at + u64::from(header.len) > limit {
@@ -213,7 +213,7 @@ fn read_commit(window: &mut Window<'_>, stamp: &Stamp, at: u64, limit: u64) -> i
 }
 
 /// Returns the first intact trail at or after `from`.
-fn next_trail(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
+fn next_trail(window: &mut Window<'_>, stamp: &SegmentStamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
     for at in (from..limit).step_by(BLOCK) {
         let Some(commit) = read_commit(window, stamp, at, limit)? else { continue };
         if let Some(record) =
@@ -230,7 +230,7 @@ fn next_trail(window: &mut Window<'_>, stamp: &Stamp, from: u64, limit: u64) -> 
 /// first trail.
 pub(crate) fn suspects_before(
     file: &Arc<dyn DiskFile>,
-    stamp: &Stamp,
+    stamp: &SegmentStamp,
     file_bytes: u64,
     sequence: u64,
 ) -> io::Result<SuspectLedgers> {

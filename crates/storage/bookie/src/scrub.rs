@@ -13,7 +13,7 @@ use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode};
 
 use crate::BookieReader;
 use crate::corruption::CorruptRange;
-use crate::format::{SegmentId, Stamp, round_up};
+use crate::format::{SegmentId, SegmentStamp, round_up};
 use crate::index::{SealedRun, Table};
 use crate::open::{read_header, read_index, read_sorted_header};
 use crate::reader::is_record_of;
@@ -75,7 +75,7 @@ impl ScrubFinding {
 
 /// A snapshot of the in-memory state of a sealed segment.
 struct SealedSegment {
-    stamp: Stamp,
+    stamp: SegmentStamp,
     file_bytes: u64,
     /// Where its commits end.
     end: u64,
@@ -216,20 +216,20 @@ impl BookieReader {
             })
     }
 
-    pub(crate) fn mark_corrupt(&self, stamp: &Stamp, damaged: &[CorruptRange]) {
+    pub(crate) fn mark_corrupt(&self, stamp: &SegmentStamp, corrupt: &[CorruptRange]) {
         let mut state = self.shared.state.write();
         if let Some(segment) = state.segments.get_mut(&stamp.generation)
             && segment.corrupt.is_empty()
             && matches!(segment.index, Index::Sealed(_))
         {
-            segment.corrupt = damaged.to_vec();
+            segment.corrupt = corrupt.to_vec();
             state.corrupt.insert(stamp.generation);
         }
     }
 }
 
 /// Returns `None` if the table is corrupt.
-fn read_table(file: &Arc<dyn DiskFile>, run: &SealedRun, stamp: &Stamp) -> io::Result<Option<Table>> {
+fn read_table(file: &Arc<dyn DiskFile>, run: &SealedRun, stamp: &SegmentStamp) -> io::Result<Option<Table>> {
     let bytes = read_aligned(file, run.table_at, run.table_at + run.table_len() as u64)?;
     Ok(Table::decode(&bytes, run, stamp))
 }

@@ -11,7 +11,7 @@ use rustc_hash::FxHashMap;
 
 use crate::EntryRun;
 use crate::corruption::{CorruptContent, CorruptRange, SuspectLedgers};
-use crate::format::{RECORD_HEAD_LEN, SegmentId, SegmentSet, Stamp, StateRecord};
+use crate::format::{RECORD_HEAD_LEN, SegmentId, SegmentSet, SegmentStamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
 use crate::overlap::{Overlap, bisect};
 use crate::recent::Recent;
@@ -134,7 +134,7 @@ impl Totals {
 /// The in-memory state of one segment, sealed or active.
 #[derive(Debug)]
 pub(crate) struct Segment {
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: SegmentStamp,
     pub(crate) tier: Tier,
     pub(crate) role: CompactionRole,
     /// If two segments hold the same entry, the one with the higher age has the newer version. The age of a log segment
@@ -158,7 +158,7 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn new(stamp: Stamp, file_bytes: u64, end: u64, last_sequence: u64) -> Segment {
+    pub(crate) fn new(stamp: SegmentStamp, file_bytes: u64, end: u64, last_sequence: u64) -> Segment {
         Segment {
             stamp,
             tier: Tier::Log,
@@ -176,7 +176,7 @@ impl Segment {
         }
     }
 
-    pub(crate) fn sorted(stamp: Stamp, header: &SortedHeader, end: u64, last_sequence: u64) -> Segment {
+    pub(crate) fn sorted(stamp: SegmentStamp, header: &SortedHeader, end: u64, last_sequence: u64) -> Segment {
         Segment {
             tier: Tier::Sorted,
             age: header.age,
@@ -248,7 +248,7 @@ impl Segment {
     }
 
     /// All ledgers with a record in it.
-    pub(crate) fn mentioned(&self) -> Vec<LedgerId> {
+    pub(crate) fn ledgers_with_records(&self) -> Vec<LedgerId> {
         let without_entries = self.states.iter().filter(|ledger| !self.has_run(**ledger));
         self.ledgers().chain(without_entries.copied()).collect()
     }
@@ -258,9 +258,9 @@ impl Segment {
 #[derive(Clone, Debug)]
 pub(crate) enum Candidate {
     InMemory(Bytes),
-    At(Stamp, Location),
+    At(SegmentStamp, Location),
     /// The entry may be in this run; the run's table in the file must be consulted.
-    InSealedRun(Stamp, SealedRun),
+    InSealedRun(SegmentStamp, SealedRun),
 }
 
 /// The in-memory state of the whole log.
@@ -414,7 +414,7 @@ impl LogState {
     /// Adds a segment found at start; its runs and states are still to be applied.
     pub(crate) fn insert_segment(&mut self, segment: Segment) {
         let id = segment.stamp.generation;
-        let mentioned = segment.mentioned();
+        let mentioned = segment.ledgers_with_records();
         self.ledgers.reserve(mentioned.len().saturating_sub(self.ledgers.len()));
         for ledger in mentioned {
             self.ledgers.entry(ledger).or_insert_with(|| Ledger::new(None)).holders += 1;
@@ -520,7 +520,7 @@ impl LogState {
                 (segment.file_name().into(), "the record failed verification when the segment was scanned".into());
             return BookieError::Corrupt { ledger: id, entry, file, offset: range.offset, detail };
         }
-        match unindexed().find(|damage| may_be_next(damage) && !is_next(damage)) {
+        match unindexed().find(|corruption| may_be_next(corruption) && !is_next(corruption)) {
             Some((segment, range)) => {
                 BookieError::InDoubt { ledger: id, entry, file: segment.file_name().into(), offset: range.offset }
             }
@@ -531,8 +531,8 @@ impl LogState {
     /// The corrupt ranges that may have held records of the ledger.
     pub(crate) fn corruption_affecting(&self, id: LedgerId) -> impl Iterator<Item = (&Segment, &CorruptRange)> {
         debug_assert!(self.segments.iter().all(|(id, one)| one.corrupt.is_empty() || self.corrupt.contains(id)));
-        let damaged = self.corrupt.iter().filter_map(|id| self.segments.get(id));
-        let ranges = damaged.flat_map(|segment| segment.corrupt.iter().map(move |range| (segment, range)));
+        let corrupt_segments = self.corrupt.iter().filter_map(|id| self.segments.get(id));
+        let ranges = corrupt_segments.flat_map(|segment| segment.corrupt.iter().map(move |range| (segment, range)));
         ranges.filter(move |(_, range)| range.suspects.include(id))
     }
 
@@ -548,8 +548,8 @@ impl LogState {
     /// Removes a deleted ledger, known or not, from the suspects of all corrupt ranges. Returns whether it was listed.
     pub(crate) fn clear_suspect(&mut self, id: LedgerId) -> bool {
         let mut was_listed = false;
-        for damaged in &self.corrupt {
-            for range in self.segments.get_mut(damaged).into_iter().flat_map(|segment| &mut segment.corrupt) {
+        for corrupt_id in &self.corrupt {
+            for range in self.segments.get_mut(corrupt_id).into_iter().flat_map(|segment| &mut segment.corrupt) {
                 was_listed |= range.suspects.remove(id);
             }
         }

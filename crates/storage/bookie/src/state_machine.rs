@@ -15,7 +15,7 @@ use crate::commit::{self, CommitBuffer};
 use crate::commit_stats::{Clock, micros};
 use crate::compaction::Compactor;
 use crate::corruption::Trail;
-use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, RecordKind, STATE_LEN, SegmentId, Stamp, encode_ids};
+use crate::format::{MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, RecordKind, STATE_LEN, SegmentId, SegmentStamp, encode_ids};
 use crate::index::Location;
 use crate::reader::{BookieReader, Shared};
 use crate::state::file_name;
@@ -150,7 +150,7 @@ impl Request {
 
 /// The write state of the active segment.
 pub(crate) struct Writer {
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: SegmentStamp,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) file_bytes: u64,
     pub(crate) end: u64,
@@ -599,13 +599,13 @@ mod tests {
     fn commits_without_entries_take_no_memory() {
         let disk = Arc::new(SimDisk::new(0));
         let config = BookieConfig { segment_bytes: 256 << 10, ..BookieConfig::default() };
-        let (mut core, _) = BookieStateMachine::open(config, disk).unwrap();
+        let (mut state_machine, _) = BookieStateMachine::open(config, disk).unwrap();
         for number in 0..10_i64 {
             let blob = Bytes::from([number.to_be_bytes(); 2].concat());
             let done: RequestCallback = Box::new(|result| result.unwrap());
-            core.commit([Request::WriteLac { ledger: LedgerId(1), key: MasterKey([0; 20]), blob, done }]);
+            state_machine.commit([Request::WriteLac { ledger: LedgerId(1), key: MasterKey([0; 20]), blob, done }]);
         }
-        let recent = format!("{:?}", core.shared.state.read().recent);
+        let recent = format!("{:?}", state_machine.shared.state.read().recent);
         assert_eq!(recent, "Recent { commits: [], bytes: 0, was_asked: false, wanted_for_bytes: 0 }");
     }
 }

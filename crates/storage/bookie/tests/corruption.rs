@@ -12,7 +12,9 @@ use bookkeeper_proto::{AddOp, BookieError, EntryId, LedgerId};
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode, SyncPoint};
 
-use crate::common::{add, add_all, add_op, at, config, delete, eager, entry_bytes, fence, read, write_lac};
+use crate::common::{
+    add, add_all, add_op, at, config, delete, entry_bytes, fence, read, with_aggressive_compaction, write_lac,
+};
 
 const COPY: SyncPoint = SyncPoint("test");
 
@@ -43,9 +45,9 @@ fn sync_all(disk: &SimDisk) {
 /// followed by the end offset.
 fn unsealed() -> (SimDisk, Vec<u64>) {
     let disk = SimDisk::new(1);
-    let (mut core, _) = open(&disk);
+    let (mut bookie, _) = open(&disk);
     for commit in 0..4 {
-        add_all(&mut core, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
+        add_all(&mut bookie, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
     }
     sync_all(&disk);
     (disk, (1..=5).map(|i| i * BLOCK as u64).collect())
@@ -74,30 +76,30 @@ fn a_segment_cut_at_any_byte_of_its_last_commit_loses_no_other() {
         if cut % 2 == 0 {
             file.set_len(len).unwrap();
         }
-        let (mut core, recovered) = open(&disk);
+        let (mut bookie, recovered) = open(&disk);
         assert!(recovered.corruption.is_empty(), "{recovered:?}");
         for entry in 0..3 {
-            assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 700, 0));
-            assert_eq!(read(&core, 2, entry).unwrap(), entry_bytes(2, entry, entry - 1, 300, 0));
+            assert_eq!(read(&bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 700, 0));
+            assert_eq!(read(&bookie, 2, entry).unwrap(), entry_bytes(2, entry, entry - 1, 300, 0));
         }
         // The last commit is either completely present or completely absent.
         let is_whole = cut >= last + record_bytes;
         for (ledger, len) in [(1, 700), (2, 300)] {
-            match read(&core, ledger, 3) {
+            match read(&bookie, ledger, 3) {
                 Ok(bytes) => assert!(is_whole && bytes == entry_bytes(ledger, 3, 2, len, 0)),
                 Err(error) => assert!(!is_whole && matches!(error, BookieError::NoEntry { .. }), "{error:?}"),
             }
         }
-        add(&mut core, 1, 4, 100).unwrap();
-        let (core, recovered) = open(&disk);
+        add(&mut bookie, 1, 4, 100).unwrap();
+        let (bookie, recovered) = open(&disk);
         assert!(recovered.corruption.is_empty());
-        assert!(read(&core, 1, 4).is_ok() && read(&core, 1, 2).is_ok());
+        assert!(read(&bookie, 1, 4).is_ok() && read(&bookie, 1, 2).is_ok());
     }
 }
 
 /// Checks that reading an entry after corruption at `offset` has one of the allowed results.
-fn check_entry(core: &BookieStateMachine, ledger: i64, entry: i64, len: usize, may_be_cut: bool, offset: u64) {
-    match read(core, ledger, entry) {
+fn check_entry(bookie: &BookieStateMachine, ledger: i64, entry: i64, len: usize, may_be_cut: bool, offset: u64) {
+    match read(bookie, ledger, entry) {
         Ok(bytes) => assert_eq!(bytes, entry_bytes(ledger, entry, entry - 1, len, 0), "offset {offset}"),
         Err(BookieError::Corrupt { file, .. }) => assert!(file.ends_with(".seg"), "{file}"),
         Err(BookieError::InDoubt { .. }) if may_be_cut => {}
@@ -114,7 +116,7 @@ fn a_flipped_bit_in_the_tail_is_found_and_hides_no_other_entry() {
     for offset in (0..commits[4]).step_by(7) {
         let disk = copy(&disk);
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
-        let (core, recovered) = match try_open(&disk) {
+        let (bookie, recovered) = match try_open(&disk) {
             Ok(opened) => opened,
             // A single segment without a header cannot be distinguished from a foreign file.
             Err(OpenError::Foreign { .. } | OpenError::OtherVersion { .. }) if offset < BLOCK as u64 => continue,
@@ -124,9 +126,9 @@ fn a_flipped_bit_in_the_tail_is_found_and_hides_no_other_entry() {
         let mut readable = 0;
         for entry in 0..4 {
             let is_last = entry == 3;
-            check_entry(&core, 1, entry, 700, is_last, offset);
-            check_entry(&core, 2, entry, 300, is_last, offset);
-            readable += usize::from(read(&core, 1, entry).is_ok()) + usize::from(read(&core, 2, entry).is_ok());
+            check_entry(&bookie, 1, entry, 700, is_last, offset);
+            check_entry(&bookie, 2, entry, 300, is_last, offset);
+            readable += usize::from(read(&bookie, 1, entry).is_ok()) + usize::from(read(&bookie, 2, entry).is_ok());
         }
         assert!(readable >= 6, "offset {offset}: only {readable} entries can be read");
         for corruption in &recovered.corruption {
@@ -142,13 +144,13 @@ fn a_flipped_bit_in_the_tail_is_found_and_hides_no_other_entry() {
 /// Writes a few sealed segments and an active one.
 fn sealed() -> SimDisk {
     let disk = SimDisk::new(1);
-    let (mut core, _) = open(&disk);
-    write_lac(&mut core, 3, 9).unwrap();
-    fence(&mut core, 4).unwrap();
+    let (mut bookie, _) = open(&disk);
+    write_lac(&mut bookie, 3, 9).unwrap();
+    fence(&mut bookie, 4).unwrap();
     for entry in 0..20 {
-        add_all(&mut core, vec![add_op(1, entry, 1700), add_op(2, entry, 300)]);
+        add_all(&mut bookie, vec![add_op(1, entry, 1700), add_op(2, entry, 300)]);
     }
-    assert!(core.reader().stats().segments >= 4);
+    assert!(bookie.reader().stats().segments >= 4);
     sync_all(&disk);
     disk
 }
@@ -159,19 +161,19 @@ fn a_flipped_bit_in_a_sealed_segment_is_found_and_hides_no_other_entry() {
     for offset in (0..32 << 10).step_by(19) {
         let disk = copy(&disk);
         disk.flip_bit(Path::new("log/1.seg"), offset, (offset % 8) as u8).unwrap();
-        let (mut core, recovered) = open(&disk);
+        let (mut bookie, recovered) = open(&disk);
         let mut readable = 0;
         for entry in 0..20 {
-            check_entry(&core, 1, entry, 1700, false, offset);
-            check_entry(&core, 2, entry, 300, false, offset);
-            readable += usize::from(read(&core, 1, entry).is_ok()) + usize::from(read(&core, 2, entry).is_ok());
+            check_entry(&bookie, 1, entry, 1700, false, offset);
+            check_entry(&bookie, 2, entry, 300, false, offset);
+            readable += usize::from(read(&bookie, 1, entry).is_ok()) + usize::from(read(&bookie, 2, entry).is_ok());
         }
         assert!(readable >= 38, "offset {offset}: only {readable} entries can be read, {recovered:?}");
         if recovered.corruption.is_empty() {
-            assert_eq!(core.reader().read_lac(LedgerId(3)).unwrap().last_add_confirmed, EntryId(9));
-            assert!(matches!(add(&mut core, 4, 0, 10), Err(BookieError::Fenced { .. })));
+            assert_eq!(bookie.reader().read_lac(LedgerId(3)).unwrap().last_add_confirmed, EntryId(9));
+            assert!(matches!(add(&mut bookie, 4, 0, 10), Err(BookieError::Fenced { .. })));
         }
-        assert!(add(&mut core, 1, 20, 10).is_ok());
+        assert!(add(&mut bookie, 1, 20, 10).is_ok());
     }
 }
 
@@ -180,9 +182,9 @@ fn a_segment_without_its_index_is_scanned_and_sealed_again() {
     let disk = sealed();
     let footer_at = (32 << 10) - BLOCK as u64;
     disk.flip_bit(Path::new("log/2.seg"), footer_at + 30, 1).unwrap();
-    let (core, recovered) = open(&disk);
+    let (bookie, recovered) = open(&disk);
     assert_eq!(recovered.scanned_segments, 2, "that one, and the newest");
-    assert_eq!(read(&core, 1, 7).unwrap(), entry_bytes(1, 7, 6, 1700, 0));
+    assert_eq!(read(&bookie, 1, 7).unwrap(), entry_bytes(1, 7, 6, 1700, 0));
     let (_, recovered) = open(&disk);
     assert_eq!(recovered.scanned_segments, 1);
 }
@@ -192,25 +194,28 @@ fn corruption_in_the_middle_of_the_tail_is_never_reported_as_absence() {
     let (disk, commits) = unsealed();
     disk.flip_bit(Path::new(SEGMENT), commits[1] + 8, 0).unwrap();
     for _ in 0..2 {
-        let (mut core, recovered) = open(&disk);
+        let (mut bookie, recovered) = open(&disk);
         assert_eq!(recovered.corruption.len(), 1);
         assert_eq!(
             (recovered.corruption[0].path.as_path(), recovered.corruption[0].offset),
             (Path::new(SEGMENT), commits[1])
         );
         for entry in [0, 2, 3] {
-            assert!(read(&core, 1, entry).is_ok(), "entry {entry}");
+            assert!(read(&bookie, 1, entry).is_ok(), "entry {entry}");
         }
-        match read(&core, 1, 1) {
+        match read(&bookie, 1, 1) {
             Err(BookieError::Corrupt { file, offset, .. }) => assert_eq!((&*file, offset), ("1.seg", commits[1])),
             other => panic!("{other:?}"),
         }
-        assert!(matches!(read(&core, 1, 4), Err(BookieError::NoEntry { .. })), "the ledger ends after the corruption");
-        assert!(matches!(read(&core, 99, 0), Err(BookieError::NoLedger { .. })), "the trail does not name it");
+        assert!(
+            matches!(read(&bookie, 1, 4), Err(BookieError::NoEntry { .. })),
+            "the ledger ends after the corruption"
+        );
+        assert!(matches!(read(&bookie, 99, 0), Err(BookieError::NoLedger { .. })), "the trail does not name it");
         // The log stays writable, and ledgers created after the corruption are unaffected.
-        let born_later = core.reader().ledgers().len() as i64 + 100;
-        add(&mut core, born_later, 0, 10).unwrap();
-        assert!(read(&core, born_later, 0).is_ok());
+        let born_later = bookie.reader().ledgers().len() as i64 + 100;
+        add(&mut bookie, born_later, 0, 10).unwrap();
+        assert!(read(&bookie, born_later, 0).is_ok());
     }
 }
 
@@ -218,14 +223,14 @@ fn corruption_in_the_middle_of_the_tail_is_never_reported_as_absence() {
 /// holds ledger 8's only entry.
 fn idle_and_busy() -> (SimDisk, Vec<u64>) {
     let disk = SimDisk::new(1);
-    let (mut core, _) = open(&disk);
-    add(&mut core, 9, 0, 100).unwrap();
+    let (mut bookie, _) = open(&disk);
+    add(&mut bookie, 9, 0, 100).unwrap();
     for commit in 0..3 {
         let mut ops: Vec<AddOp> = (1..=3).map(|ledger| add_op(ledger, commit, 200)).collect();
         if commit == 1 {
             ops.push(add_op(8, 0, 50));
         }
-        add_all(&mut core, ops);
+        add_all(&mut bookie, ops);
     }
     sync_all(&disk);
     (disk, (1..=4).map(|i| i * BLOCK as u64).collect())
@@ -244,59 +249,61 @@ fn is_absent(result: Result<bytes::Bytes, BookieError>) -> bool {
 }
 
 #[test]
-fn a_lost_commit_casts_doubt_on_its_own_ledgers_only() {
+fn a_lost_commit_makes_only_its_own_ledgers_suspect() {
     let (disk, commits) = idle_and_busy();
     disk.open(Path::new(SEGMENT), OpenMode::Write).unwrap().write_all_at(&[0; BLOCK], commits[2]).unwrap();
     for round in 0..3 {
-        let (mut core, recovered) = open(&disk);
+        let (mut bookie, recovered) = open(&disk);
         assert_eq!(recovered.corruption.len(), 1, "{recovered:?}");
         for ledger in 1..=3 {
-            assert!(is_corrupt(read(&core, ledger, 1)), "ledger {ledger}");
-            assert!(read(&core, ledger, 0).is_ok() && read(&core, ledger, 2).is_ok());
+            assert!(is_corrupt(read(&bookie, ledger, 1)), "ledger {ledger}");
+            assert!(read(&bookie, ledger, 0).is_ok() && read(&bookie, ledger, 2).is_ok());
             assert!(
-                is_absent(read(&core, ledger, 3)),
+                is_absent(read(&bookie, ledger, 3)),
                 "the ledger continues after the corruption, so its end is known"
             );
         }
-        assert!(read(&core, 9, 0).is_ok());
-        assert!(is_absent(read(&core, 9, 1)), "the idle ledger ends where it ended");
+        assert!(read(&bookie, 9, 0).is_ok());
+        assert!(is_absent(read(&bookie, 9, 1)), "the idle ledger ends where it ended");
         // Every record of ledger 8 was in the lost commit. Fencing the ledger must not make it look empty.
         if round == 0 {
-            assert!(matches!(read(&core, 8, 0), Err(BookieError::UnknownLedgerState { .. })));
+            assert!(matches!(read(&bookie, 8, 0), Err(BookieError::UnknownLedgerState { .. })));
         }
-        fence(&mut core, 8).unwrap();
-        assert!(is_in_doubt(read(&core, 8, 0)));
+        fence(&mut bookie, 8).unwrap();
+        assert!(is_in_doubt(read(&bookie, 8, 0)));
         // A writer that outlived the restart may have been fenced in the lost commit.
-        assert!(matches!(add(&mut core, 1, 3, 10), Err(BookieError::Fenced { .. })));
+        assert!(matches!(add(&mut bookie, 1, 3, 10), Err(BookieError::Fenced { .. })));
         // Move on to another segment; the doubt must persist.
         for entry in 0..8 {
-            add(&mut core, 100 + round, entry, 3000).unwrap();
+            add(&mut bookie, 100 + round, entry, 3000).unwrap();
         }
-        assert!(is_in_doubt(read(&core, 8, 0)) && is_absent(read(&core, 9, 1)) && is_absent(read(&core, 1, 3)));
+        assert!(is_in_doubt(read(&bookie, 8, 0)) && is_absent(read(&bookie, 9, 1)) && is_absent(read(&bookie, 1, 3)));
     }
 }
 
 #[test]
-fn a_corrupt_record_casts_doubt_on_its_own_ledger_only() {
+fn a_corrupt_record_makes_only_its_own_ledger_suspect() {
     let (disk, commits) = idle_and_busy();
     let end = commits[2] + commit_len(&disk, commits[2]);
     for offset in (commits[2]..end).step_by(3) {
         let disk = copy(&disk);
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
-        let (core, recovered) = open(&disk);
+        let (bookie, recovered) = open(&disk);
         assert_eq!(recovered.corruption.len(), 1, "{recovered:?}");
-        let lost =
-            (1..=3).filter(|ledger| read(&core, *ledger, 1).is_err()).count() + usize::from(read(&core, 8, 0).is_err());
+        let lost = (1..=3).filter(|ledger| read(&bookie, *ledger, 1).is_err()).count()
+            + usize::from(read(&bookie, 8, 0).is_err());
         let is_in_commit_header = offset < commits[2] + 40;
         assert!(lost <= 1 || is_in_commit_header, "offset {offset}: {lost} of the four entries are gone");
         for ledger in 1..=3 {
-            let found = read(&core, ledger, 1);
+            let found = read(&bookie, ledger, 1);
             assert!(found.is_ok() || is_corrupt(found), "offset {offset}, ledger {ledger}");
             assert!(
-                read(&core, ledger, 0).is_ok() && read(&core, ledger, 2).is_ok() && is_absent(read(&core, ledger, 3))
+                read(&bookie, ledger, 0).is_ok()
+                    && read(&bookie, ledger, 2).is_ok()
+                    && is_absent(read(&bookie, ledger, 3))
             );
         }
-        assert!(read(&core, 9, 0).is_ok() && is_absent(read(&core, 9, 1)));
+        assert!(read(&bookie, 9, 0).is_ok() && is_absent(read(&bookie, 9, 1)));
     }
 }
 
@@ -305,34 +312,34 @@ fn entries_are_absent_once_the_operator_accepts_the_loss() {
     let (disk, commits) = idle_and_busy();
     disk.flip_bit(Path::new(SEGMENT), commits[2], 0).unwrap();
     let config = BookieConfig { accept_corruption: true, ..small() };
-    let (mut core, recovered) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+    let (mut bookie, recovered) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     assert_eq!(recovered.corruption.len(), 1, "the corruption is still reported");
-    assert!(is_absent(read(&core, 1, 1)) && is_absent(read(&core, 8, 0)));
-    assert!(add(&mut core, 1, 3, 10).is_ok());
-    let (core, _) = open(&disk);
-    assert!(is_corrupt(read(&core, 1, 1)), "the acceptance applies to one start only");
+    assert!(is_absent(read(&bookie, 1, 1)) && is_absent(read(&bookie, 8, 0)));
+    assert!(add(&mut bookie, 1, 3, 10).is_ok());
+    let (bookie, _) = open(&disk);
+    assert!(is_corrupt(read(&bookie, 1, 1)), "the acceptance applies to one start only");
 }
 
 #[test]
 fn a_corrupt_segment_is_freed_once_all_affected_ledgers_are_deleted() {
     let (disk, commits) = idle_and_busy();
     disk.flip_bit(Path::new(SEGMENT), commits[2], 0).unwrap();
-    let (mut core, _) = open(&disk);
+    let (mut bookie, _) = open(&disk);
     for entry in 0..8 {
-        add(&mut core, 50, entry, 3000).unwrap();
+        add(&mut bookie, 50, entry, 3000).unwrap();
     }
     let is_there = || disk.files().contains_key(Path::new(SEGMENT));
     for ledger in [1, 2, 3, 9] {
-        delete(&mut core, ledger).unwrap();
-        core.tick();
+        delete(&mut bookie, ledger).unwrap();
+        bookie.tick();
     }
     assert!(is_there(), "ledger 8 may have had an entry in it");
-    delete(&mut core, 8).unwrap();
-    core.tick();
+    delete(&mut bookie, 8).unwrap();
+    bookie.tick();
     assert!(!is_there());
-    let (core, recovered) = open(&disk);
+    let (bookie, recovered) = open(&disk);
     assert!(recovered.corruption.is_empty());
-    assert!(is_absent(read(&core, 8, 0)) && is_absent(read(&core, 1, 1)) && read(&core, 50, 7).is_ok());
+    assert!(is_absent(read(&bookie, 8, 0)) && is_absent(read(&bookie, 1, 1)) && read(&bookie, 50, 7).is_ok());
 }
 
 #[test]
@@ -340,11 +347,11 @@ fn an_incomplete_last_commit_is_reported_as_torn() {
     let (disk, commits) = unsealed();
     let body = commits[3] + commit_len(&disk, commits[3]) - 1;
     disk.flip_bit(Path::new(SEGMENT), body, 0).unwrap();
-    let (core, recovered) = open(&disk);
+    let (bookie, recovered) = open(&disk);
     assert!(recovered.corruption.is_empty(), "this is indistinguishable from a write torn by a crash");
     let torn = recovered.torn.unwrap();
     assert_eq!((torn.path.as_path(), torn.offset), (Path::new(SEGMENT), commits[3]));
-    assert!(is_absent(read(&core, 1, 3)));
+    assert!(is_absent(read(&bookie, 1, 3)));
     let (disk, _) = unsealed();
     assert_eq!(open(&copy(&disk)).1.torn, None);
     disk.flip_bit(Path::new(SEGMENT), commits[3] + 8, 0).unwrap();
@@ -357,34 +364,34 @@ const RECORD_LEN: u64 = 16 + 32;
 #[test]
 fn with_an_end_marker_a_corrupt_last_commit_is_not_a_torn_write() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = open(&disk);
+    let (mut bookie, _) = open(&disk);
     for commit in 0..4 {
-        add_all(&mut core, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
+        add_all(&mut bookie, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
     }
-    core.mark_end();
+    bookie.mark_end();
     sync_all(&disk);
     let last = 4 * BLOCK as u64;
     for offset in (last..last + commit_len(&disk, last)).step_by(13) {
         let disk = copy(&disk);
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
         for round in 0..2 {
-            let (mut core, recovered) = open(&disk);
+            let (mut bookie, recovered) = open(&disk);
             assert_eq!((recovered.corruption.len(), recovered.torn), (1, None), "offset {offset}");
-            let lost = (1..=2).filter(|ledger| read(&core, *ledger, 3).is_err()).count();
+            let lost = (1..=2).filter(|ledger| read(&bookie, *ledger, 3).is_err()).count();
             let is_in_header = offset < last + 40;
             assert!(lost <= 1 || is_in_header, "offset {offset}: {lost} of the two entries are gone");
             for (ledger, len) in [(1, 700), (2, 300)] {
-                let found = read(&core, ledger, 3);
+                let found = read(&bookie, ledger, 3);
                 let is_whole = found.as_ref().is_ok_and(|found| *found == entry_bytes(ledger, 3, 2, len, 0));
                 assert!(
                     is_whole || is_corrupt(found.clone()) || is_in_doubt(found),
                     "offset {offset}, ledger {ledger}"
                 );
-                assert!((0..3).all(|entry| read(&core, ledger, entry).is_ok()));
+                assert!((0..3).all(|entry| read(&bookie, ledger, entry).is_ok()));
             }
             // The log stays writable after the corruption.
-            add(&mut core, 50 + round, 0, 10).unwrap();
-            core.mark_end();
+            add(&mut bookie, 50 + round, 0, 10).unwrap();
+            bookie.mark_end();
         }
     }
 }
@@ -392,14 +399,14 @@ fn with_an_end_marker_a_corrupt_last_commit_is_not_a_torn_write() {
 #[test]
 fn a_corrupt_last_commit_of_a_copy_is_not_a_torn_write() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = open(&disk);
+    let (mut bookie, _) = open(&disk);
     for commit in 0..4 {
-        add_all(&mut core, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
+        add_all(&mut bookie, vec![add_op(1, commit, 700), add_op(2, commit, 300)]);
     }
     let target = SimDisk::new(2);
-    let mut copying = core.reader().copy();
+    let mut copying = bookie.reader().copy();
     // This add comes after the snapshot and is not copied.
-    add(&mut core, 1, 4, 100).unwrap();
+    add(&mut bookie, 1, 4, 100).unwrap();
     while copying.step(&target).unwrap().is_some() {}
     let whole = open(&copy(&target)).0;
     assert!((0..4).all(|entry| read(&whole, 1, entry).is_ok()) && is_absent(read(&whole, 1, 4)));
@@ -407,10 +414,10 @@ fn a_corrupt_last_commit_of_a_copy_is_not_a_torn_write() {
     for offset in (last..last + commit_len(&target, last)).step_by(41) {
         let disk = copy(&target);
         disk.flip_bit(Path::new(SEGMENT), offset, (offset % 8) as u8).unwrap();
-        let (core, recovered) = open(&disk);
+        let (bookie, recovered) = open(&disk);
         assert_eq!((recovered.corruption.len(), recovered.torn), (1, None), "offset {offset}");
         for ledger in 1..=2 {
-            assert!(!is_absent(read(&core, ledger, 3)), "offset {offset}, ledger {ledger}");
+            assert!(!is_absent(read(&bookie, ledger, 3)), "offset {offset}, ledger {ledger}");
         }
     }
 }
@@ -418,9 +425,9 @@ fn a_corrupt_last_commit_of_a_copy_is_not_a_torn_write() {
 #[test]
 fn a_torn_end_marker_is_neither_corruption_nor_loss() {
     let (disk, _) = unsealed();
-    let (mut core, _) = open(&disk);
-    add(&mut core, 1, 4, 100).unwrap();
-    core.mark_end();
+    let (mut bookie, _) = open(&disk);
+    add(&mut bookie, 1, 4, 100).unwrap();
+    bookie.mark_end();
     sync_all(&disk);
     let mark = 6 * BLOCK as u64;
     for cut in (mark..mark + commit_len(&disk, mark)).step_by(5) {
@@ -429,11 +436,11 @@ fn a_torn_end_marker_is_neither_corruption_nor_loss() {
         let len = file.len().unwrap();
         file.set_len(cut).unwrap();
         file.set_len(len).unwrap();
-        let (mut core, recovered) = open(&disk);
+        let (mut bookie, recovered) = open(&disk);
         assert!(recovered.corruption.is_empty(), "{recovered:?}");
-        assert!((0..5).all(|entry| read(&core, 1, entry).is_ok()));
-        assert!(is_absent(read(&core, 1, 5)));
-        add(&mut core, 1, 5, 100).unwrap();
+        assert!((0..5).all(|entry| read(&bookie, 1, entry).is_ok()));
+        assert!(is_absent(read(&bookie, 1, 5)));
+        add(&mut bookie, 1, 5, 100).unwrap();
         assert!(read(&open(&disk).0, 1, 5).is_ok());
     }
 }
@@ -448,25 +455,25 @@ fn every_corrupt_entry_at_the_end_of_a_ledger_is_known() {
         let end_of_entry = commit + commit_len(&disk, *commit) - RECORD_LEN - 300 - 5;
         disk.flip_bit(Path::new(SEGMENT), end_of_entry, 3).unwrap();
     }
-    let (mut core, recovered) = open(&disk);
+    let (mut bookie, recovered) = open(&disk);
     assert_eq!(recovered.corruption.len(), 2, "{recovered:?}");
     assert!(recovered.torn.is_some());
-    assert!(read(&core, 1, 0).is_ok() && is_corrupt(read(&core, 1, 1)) && is_corrupt(read(&core, 1, 2)));
-    assert!(is_absent(read(&core, 1, 3)));
-    assert!((0..3).all(|entry| read(&core, 2, entry).is_ok()) && is_absent(read(&core, 2, 3)));
-    fence(&mut core, 1).unwrap();
-    let fenced = core.reader().fenced(LedgerId(1)).unwrap();
+    assert!(read(&bookie, 1, 0).is_ok() && is_corrupt(read(&bookie, 1, 1)) && is_corrupt(read(&bookie, 1, 2)));
+    assert!(is_absent(read(&bookie, 1, 3)));
+    assert!((0..3).all(|entry| read(&bookie, 2, entry).is_ok()) && is_absent(read(&bookie, 2, 3)));
+    fence(&mut bookie, 1).unwrap();
+    let fenced = bookie.reader().fenced(LedgerId(1)).unwrap();
     assert_eq!(fenced.last_entry.unwrap(), entry_bytes(1, 0, -1, 700, 0));
 }
 
 #[test]
 fn a_ledger_whose_last_entry_is_corrupt_can_be_fenced() {
     let disk = sealed();
-    let (mut core, _) = open(&disk);
-    add(&mut core, 7, 0, 2000).unwrap();
-    add(&mut core, 7, 1, 2000).unwrap();
+    let (mut bookie, _) = open(&disk);
+    add(&mut bookie, 7, 0, 2000).unwrap();
+    add(&mut bookie, 7, 1, 2000).unwrap();
     for entry in 0..8 {
-        add(&mut core, 50, entry, 3000).unwrap();
+        add(&mut bookie, 50, entry, 3000).unwrap();
     }
     sync_all(&disk);
     let corrupted = disk.files().into_keys().find(|path| {
@@ -478,9 +485,9 @@ fn a_ledger_whose_last_entry_is_corrupt_can_be_fenced() {
         found.map(|at| disk.flip_bit(path, at as u64 + 1000, 0).unwrap()).is_some()
     });
     assert!(corrupted.is_some());
-    let (core, _) = open(&disk);
-    assert!(is_corrupt(read(&core, 7, 1)));
-    let fenced = core.reader().fenced(LedgerId(7)).unwrap();
+    let (bookie, _) = open(&disk);
+    assert!(is_corrupt(read(&bookie, 7, 1)));
+    let fenced = bookie.reader().fenced(LedgerId(7)).unwrap();
     assert_eq!((fenced.last_add_confirmed, fenced.last_entry), (EntryId(0), None));
 }
 
@@ -490,9 +497,9 @@ fn an_active_segment_without_its_header_keeps_its_first_commit() {
     let newest =
         disk.files().into_keys().filter(|path| path.extension().is_some_and(|end| end == "seg")).max().unwrap();
     disk.flip_bit(&newest, 9, 0).unwrap();
-    let (core, recovered) = open(&disk);
+    let (bookie, recovered) = open(&disk);
     assert_eq!(recovered.corruption.len(), 1, "the header: {recovered:?}");
-    assert!((0..20).all(|entry| read(&core, 1, entry).is_ok() && read(&core, 2, entry).is_ok()));
+    assert!((0..20).all(|entry| read(&bookie, 1, entry).is_ok() && read(&bookie, 2, entry).is_ok()));
 }
 
 #[test]
@@ -503,22 +510,22 @@ fn whole_commits_missing_at_the_end_of_an_old_segment_are_reported() {
     // Commits, index and footer are gone from some point on.
     file.set_len(4 * BLOCK as u64).unwrap();
     file.set_len(32 << 10).unwrap();
-    let (core, recovered) = open(&disk);
+    let (bookie, recovered) = open(&disk);
     assert_eq!(recovered.corruption.len(), 1, "{recovered:?}");
     assert_eq!(recovered.corruption[0].offset, 4 * BLOCK as u64);
-    let corrupt = (0..20).filter(|entry| matches!(read(&core, 1, *entry), Err(BookieError::Corrupt { .. }))).count();
+    let corrupt = (0..20).filter(|entry| matches!(read(&bookie, 1, *entry), Err(BookieError::Corrupt { .. }))).count();
     assert!(corrupt > 0);
-    assert!((0..20).all(|entry| !matches!(read(&core, 1, entry), Err(BookieError::NoEntry { .. }))));
+    assert!((0..20).all(|entry| !matches!(read(&bookie, 1, entry), Err(BookieError::NoEntry { .. }))));
     assert!(
-        matches!(read(&core, 77, 0), Err(BookieError::NoLedger { .. })),
+        matches!(read(&bookie, 77, 0), Err(BookieError::NoLedger { .. })),
         "the next segment's first trail lists the affected ledgers"
     );
 }
 
 #[test]
 fn missing_foreign_and_newer_segments_are_refused() {
-    type Spoil = fn(&SimDisk);
-    let cases: [(&str, Spoil, &str); 5] = [
+    type CorruptDisk = fn(&SimDisk);
+    let cases: [(&str, CorruptDisk, &str); 5] = [
         ("missing", |disk| disk.remove(Path::new("log/2.seg")).unwrap(), "`log/2.seg` is missing although"),
         (
             "renamed",
@@ -575,14 +582,14 @@ fn a_commit_inside_a_payload_does_not_pass_for_one() {
     for (log_number, passes) in [(Some(99), false), (small().log_number, true)] {
         let disk = SimDisk::new(1);
         let config = BookieConfig { log_number, segment_bytes: 64 << 10, ..small() };
-        let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+        let (mut bookie, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
         let bytes = bookkeeper_proto::EntryBuf::verbatim(bytes.clone().into()).unwrap();
-        add_all(&mut core, vec![AddOp { bytes, ..add_op(7, 0, 0) }]).remove(0).unwrap();
+        add_all(&mut bookie, vec![AddOp { bytes, ..add_op(7, 0, 0) }]).remove(0).unwrap();
         sync_all(&disk);
         // A corrupt commit header makes the scan check every following block.
         disk.flip_bit(Path::new(SEGMENT), BLOCK as u64, 0).unwrap();
-        let (core, _) = open(&disk);
-        assert_eq!(!core.reader().ledgers().is_empty(), passes);
+        let (bookie, _) = open(&disk);
+        assert_eq!(!bookie.reader().ledgers().is_empty(), passes);
     }
 }
 
@@ -592,27 +599,28 @@ const GOLDEN: &str = "tests/golden";
 /// live entries of a third.
 fn write_golden() -> SimDisk {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieStateMachine::open(eager(small()), Arc::new(disk.clone())).unwrap();
-    let mut compactor = core.compactor();
+    let (mut bookie, _) =
+        BookieStateMachine::open(with_aggressive_compaction(small()), Arc::new(disk.clone())).unwrap();
+    let mut compactor = bookie.compactor();
     compactor.step(at(0));
-    fence(&mut core, 4).unwrap();
-    add_all(&mut core, vec![add_op(7, 0, 900), add_op(6, 0, 900), add_op(7, 1, 900)]);
+    fence(&mut bookie, 4).unwrap();
+    add_all(&mut bookie, vec![add_op(7, 0, 900), add_op(6, 0, 900), add_op(7, 1, 900)]);
     for entry in 0.. {
-        if core.reader().stats().segments > 1 {
+        if bookie.reader().stats().segments > 1 {
             break;
         }
-        add(&mut core, 8, entry, 3000).unwrap();
+        add(&mut bookie, 8, entry, 3000).unwrap();
     }
-    delete(&mut core, 8).unwrap();
-    while core.reader().stats().segments > 1 {
+    delete(&mut bookie, 8).unwrap();
+    while bookie.reader().stats().segments > 1 {
         compactor.step(at(2));
-        core.commit([]);
+        bookie.commit([]);
     }
-    write_lac(&mut core, 3, 9).unwrap();
-    add(&mut core, 5, 0, 100).unwrap();
-    delete(&mut core, 5).unwrap();
+    write_lac(&mut bookie, 3, 9).unwrap();
+    add(&mut bookie, 5, 0, 100).unwrap();
+    delete(&mut bookie, 5).unwrap();
     for entry in 0..5 {
-        add_all(&mut core, vec![add_op(1, entry, 1700), add_op(2, entry * 2, 300)]);
+        add_all(&mut bookie, vec![add_op(1, entry, 1700), add_op(2, entry * 2, 300)]);
     }
     disk
 }
@@ -659,27 +667,27 @@ fn golden_folders_of_all_versions_open() {
     for (version, segments, sorted, entries) in [("v2", 2, 0, 4), ("v3", 2, 1, 5)] {
         let disk = golden(version);
         for round in 0..3 {
-            let (mut core, recovered) = open(&disk);
+            let (mut bookie, recovered) = open(&disk);
             assert_eq!((recovered.sorted_segments, recovered.scanned_segments), (sorted, 1), "{version}");
             // A segment with an older format version receives no more commits.
             let more = if version == "v2" { round.min(1) } else { 0 };
             assert_eq!(recovered.segments, segments + more, "{version}");
             assert!(recovered.corruption.is_empty());
             for entry in 0..entries {
-                assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1700, 0));
-                assert_eq!(read(&core, 2, entry * 2).unwrap(), entry_bytes(2, entry * 2, entry * 2 - 1, 300, 0));
+                assert_eq!(read(&bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1700, 0));
+                assert_eq!(read(&bookie, 2, entry * 2).unwrap(), entry_bytes(2, entry * 2, entry * 2 - 1, 300, 0));
             }
             if sorted > 0 {
                 for (ledger, entry) in [(6, 0), (7, 0), (7, 1)] {
                     let expected = entry_bytes(ledger, entry, entry - 1, 900, 0);
-                    assert_eq!(read(&core, ledger, entry).unwrap(), expected);
+                    assert_eq!(read(&bookie, ledger, entry).unwrap(), expected);
                 }
-                assert!(matches!(read(&core, 8, 0), Err(BookieError::NoLedger { .. })));
+                assert!(matches!(read(&bookie, 8, 0), Err(BookieError::NoLedger { .. })));
             }
-            assert_eq!(core.reader().read_lac(LedgerId(3)).unwrap().last_add_confirmed, EntryId(9));
-            assert!(matches!(add(&mut core, 4, 0, 10), Err(BookieError::Fenced { .. })));
-            assert!(matches!(read(&core, 5, 0), Err(BookieError::NoLedger { .. })));
-            add(&mut core, 1, entries, 10).unwrap();
+            assert_eq!(bookie.reader().read_lac(LedgerId(3)).unwrap().last_add_confirmed, EntryId(9));
+            assert!(matches!(add(&mut bookie, 4, 0, 10), Err(BookieError::Fenced { .. })));
+            assert!(matches!(read(&bookie, 5, 0), Err(BookieError::NoLedger { .. })));
+            add(&mut bookie, 1, entries, 10).unwrap();
         }
     }
 }

@@ -17,7 +17,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::common;
-use crate::common::{Collected, KEY, OTHER_KEY, Process, add_op, at, config, eager, entry_bytes, lac_blob};
+use crate::common::{
+    Collected, KEY, OTHER_KEY, Process, add_op, at, config, entry_bytes, lac_blob, with_aggressive_compaction,
+};
 
 const SEEDS: u64 = 150;
 
@@ -44,7 +46,7 @@ struct ModelLedger {
 struct History {
     disk: SimDisk,
     process: Process,
-    core: BookieStateMachine,
+    bookie: BookieStateMachine,
     compactor: Compactor,
     /// See [`Process::syncing_too_late`].
     is_late: bool,
@@ -68,17 +70,18 @@ type Outcome = Result<(), String>;
 fn open(disk: &SimDisk, is_late: bool) -> Result<(Process, BookieStateMachine), String> {
     let process = Process::new(disk.clone());
     let process = if is_late { process.syncing_too_late() } else { process };
-    let config = BookieConfig { segment_bytes: 32 << 10, commit_bytes: 8 << 10, ..eager(config()) };
+    let config =
+        BookieConfig { segment_bytes: 32 << 10, commit_bytes: 8 << 10, ..with_aggressive_compaction(config()) };
     let mut opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     // An injected fault that hits the start makes it fail; a later attempt succeeds.
     while matches!(&opened, Err(error) if format!("{error:?}").contains("injected")) {
         opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     }
-    let (core, recovered) = opened.map_err(|error| format!("cannot open: {error:?}"))?;
+    let (bookie, recovered) = opened.map_err(|error| format!("cannot open: {error:?}"))?;
     if !recovered.corruption.is_empty() {
         return Err(format!("unexplained corruption: {:?}", recovered.corruption));
     }
-    Ok((process, core))
+    Ok((process, bookie))
 }
 
 impl History {
@@ -87,13 +90,13 @@ impl History {
         if let Some(point) = skipped {
             disk.skip_sync(point);
         }
-        let (process, core) = open(&disk, is_late)?;
+        let (process, bookie) = open(&disk, is_late)?;
         let rng = SmallRng::seed_from_u64(seed);
-        let (ledgers, compactor, compaction) = (BTreeMap::new(), core.compactor(), Compaction::default());
+        let (ledgers, compactor, compaction) = (BTreeMap::new(), bookie.compactor(), Compaction::default());
         Ok(History {
             disk,
             process,
-            core,
+            bookie,
             compactor,
             is_late,
             seconds: 0,
@@ -106,11 +109,11 @@ impl History {
     }
 
     fn reopen(&mut self) -> Outcome {
-        let CompactionStatus { merges, failures, .. } = self.core.reader().compaction_status();
+        let CompactionStatus { merges, failures, .. } = self.bookie.reader().compaction_status();
         self.compaction.merges += merges;
         self.compaction.failures += failures;
-        (self.process, self.core) = open(&self.disk, self.is_late)?;
-        self.compactor = self.core.compactor();
+        (self.process, self.bookie) = open(&self.disk, self.is_late)?;
+        self.compactor = self.bookie.compactor();
         self.check()
     }
 
@@ -138,7 +141,7 @@ impl History {
                     self.work()?;
                     self.compact();
                 }
-                if self.core.reader().compaction_status().quarantined_segments > 0 {
+                if self.bookie.reader().compaction_status().quarantined_segments > 0 {
                     return Err("compaction found unexplained corruption".to_owned());
                 }
                 self.reopen()
@@ -156,10 +159,10 @@ impl History {
                 self.crash()
             }
             _ => {
-                self.core.tick();
-                self.core.tick();
+                self.bookie.tick();
+                self.bookie.tick();
                 if self.rng.random_bool(0.2) {
-                    self.core.release_idle_resources();
+                    self.bookie.release_idle_resources();
                 }
                 Ok(())
             }
@@ -243,9 +246,9 @@ impl History {
                 }
             }
         }
-        self.core.commit(requests);
+        self.bookie.commit(requests);
         if self.rng.random_bool(0.3) {
-            self.core.mark_end();
+            self.bookie.mark_end();
         }
         for (done, (op, bytes, recovery)) in collected.take().into_iter().zip(posted) {
             let model = self.ledgers.get_mut(&op.ledger.0).unwrap();
@@ -280,7 +283,7 @@ impl History {
 
     /// Checks that everything acknowledged is present. Whatever is found must from now on survive too.
     fn check(&mut self) -> Outcome {
-        let reader = self.core.reader();
+        let reader = self.bookie.reader();
         for (id, model) in &mut self.ledgers {
             let ledger = LedgerId(*id);
             if model.deleted == TookEffect::Yes
@@ -340,20 +343,20 @@ impl History {
     }
 
     fn check_fences(&mut self) -> Outcome {
-        let known = self.core.reader().ledgers();
+        let known = self.bookie.reader().ledgers();
         for (id, model) in &mut self.ledgers {
             if model.deleted == TookEffect::Yes || !known.contains(&LedgerId(*id)) {
                 continue;
             }
             let wrong_key = AddOp { key: OTHER_KEY, ..add_op(*id, model.next, 1) };
-            match common::add_all(&mut self.core, vec![wrong_key]).remove(0) {
+            match common::add_all(&mut self.bookie, vec![wrong_key]).remove(0) {
                 Err(BookieError::Unauthorized { .. }) => {}
                 other => return Err(format!("ledger {id} has lost its key: {other:?}")),
             }
             let entry = model.next;
             let op = add_op(*id, entry, 1);
             let bytes = op.bytes.to_bytes();
-            match (model.fenced, common::add_all(&mut self.core, vec![op]).remove(0)) {
+            match (model.fenced, common::add_all(&mut self.bookie, vec![op]).remove(0)) {
                 (TookEffect::Yes | TookEffect::Maybe, Err(BookieError::Fenced { .. })) => {
                     model.fenced = TookEffect::Yes
                 }
@@ -403,7 +406,7 @@ fn what_was_acknowledged_survives() {
         crashes += history.crashes;
         merges += history.compaction.merges;
         failures += history.compaction.failures;
-        freed += history.core.reader().stats().free_segments;
+        freed += history.bookie.reader().stats().free_segments;
     }
     assert!(crashes > 300, "only {crashes} crashes prove little");
     assert!(freed > 0, "no segment was ever freed");

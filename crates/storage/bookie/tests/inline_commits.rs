@@ -56,7 +56,7 @@ fn answers() -> (Arc<dyn AddSink>, Receiver<AddDone>) {
 }
 
 #[test]
-fn what_a_caller_commits_is_durable_when_it_is_answered() {
+fn an_inline_commit_is_durable_when_it_is_answered() {
     let disk = SimDisk::new(1);
     let (bookie, to_cut) = (open(&disk), disk.clone());
     let entries = until_borrowed(&bookie, 100, 100_000, move || to_cut.crash_now()).unwrap();

@@ -12,7 +12,9 @@ use bookkeeper_proto::LedgerId;
 use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode};
 
-use crate::common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes, fence, write_lac};
+use crate::common::{
+    add_all, add_op, at, compact, config, delete, entry_bytes, fence, with_aggressive_compaction, write_lac,
+};
 
 const FOLDER: &str = "log";
 
@@ -23,14 +25,14 @@ fn small() -> BookieConfig {
 /// Writes a log with sealed segments and an active one. Ledgers 1 and 2 have ten entries each.
 fn log() -> SimDisk {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
     for entry in 0..10 {
-        add_all(&mut core, vec![add_op(1, entry, 2000), add_op(2, entry, 300)]).into_iter().for_each(|done| {
+        add_all(&mut bookie, vec![add_op(1, entry, 2000), add_op(2, entry, 300)]).into_iter().for_each(|done| {
             done.unwrap();
         });
     }
-    fence(&mut core, 1).unwrap();
-    write_lac(&mut core, 2, 5).unwrap();
+    fence(&mut bookie, 1).unwrap();
+    write_lac(&mut bookie, 2, 5).unwrap();
     disk
 }
 
@@ -72,8 +74,8 @@ fn everything_in_a_log_is_found() {
 #[test]
 fn deleted_ledgers_are_marked_and_pooled_files_are_left_out() {
     let disk = log();
-    let (mut core, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
-    delete(&mut core, 1).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(small(), Arc::new(disk.clone())).unwrap();
+    delete(&mut bookie, 1).unwrap();
     let states: Vec<_> = found(&disk).iter().flat_map(|segment| segment.read().unwrap().states).collect();
     assert!(states.iter().any(|state| state.ledger == LedgerId(1) && state.is_deleted));
     disk.create(Path::new("log/99.free"), OpenMode::Write).unwrap();
@@ -85,14 +87,15 @@ fn deleted_ledgers_are_marked_and_pooled_files_are_left_out() {
 #[test]
 fn sorted_segments_hold_what_they_were_made_from() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieStateMachine::open(eager(config()), Arc::new(disk.clone())).unwrap();
-    let mut compactor = core.compactor();
+    let (mut bookie, _) =
+        BookieStateMachine::open(with_aggressive_compaction(config()), Arc::new(disk.clone())).unwrap();
+    let mut compactor = bookie.compactor();
     assert!(!compactor.step(at(0)).is_zero(), "nothing is due at the start");
     for entry in 0..40 {
-        add_all(&mut core, (1..=6).map(|ledger| add_op(ledger, entry, 700)).collect());
+        add_all(&mut bookie, (1..=6).map(|ledger| add_op(ledger, entry, 700)).collect());
     }
-    (3..=6).for_each(|ledger| delete(&mut core, ledger).unwrap());
-    compact(&mut core, &mut compactor, 2);
+    (3..=6).for_each(|ledger| delete(&mut bookie, ledger).unwrap());
+    compact(&mut bookie, &mut compactor, 2);
     let sorted = segments(&disk, Path::new("sorted")).unwrap();
     let [segment] = &sorted[..] else { panic!("{sorted:?}") };
     let content = segment.read().unwrap();

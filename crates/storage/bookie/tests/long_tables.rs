@@ -28,10 +28,10 @@ fn written() -> SimDisk {
     disk
 }
 
-fn check(core: &BookieStateMachine, entry: i64) {
-    assert_eq!(read(core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0));
-    assert_eq!(read(core, 2, 3 * entry).unwrap(), entry_bytes(2, 3 * entry, 3 * entry - 1, 1, 0));
-    assert!(matches!(read(core, 2, 3 * entry + 1), Err(BookieError::NoEntry { .. })), "{entry}");
+fn check(bookie: &BookieStateMachine, entry: i64) {
+    assert_eq!(read(bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0));
+    assert_eq!(read(bookie, 2, 3 * entry).unwrap(), entry_bytes(2, 3 * entry, 3 * entry - 1, 1, 0));
+    assert!(matches!(read(bookie, 2, 3 * entry + 1), Err(BookieError::NoEntry { .. })), "{entry}");
 }
 
 fn scattered_entries() -> impl Iterator<Item = i64> {
@@ -41,14 +41,14 @@ fn scattered_entries() -> impl Iterator<Item = i64> {
 #[test]
 fn a_read_anywhere_takes_one_page_of_the_index() {
     let disk = written();
-    let core = open(&disk);
-    scattered_entries().for_each(|entry| check(&core, entry));
+    let bookie = open(&disk);
+    scattered_entries().for_each(|entry| check(&bookie, entry));
     for entry in scattered_entries() {
         let before = disk.read_bytes();
-        read(&core, 1, entry).unwrap();
+        read(&bookie, 1, entry).unwrap();
         assert!(disk.read_bytes() - before < 9 << 10, "{} bytes for entry {entry}", disk.read_bytes() - before);
     }
-    let in_a_row = core.reader().read_many(LedgerId(1), EntryId(0), EntryId(ENTRIES - 1), usize::MAX).unwrap();
+    let in_a_row = bookie.reader().read_many(LedgerId(1), EntryId(0), EntryId(ENTRIES - 1), usize::MAX).unwrap();
     assert!(in_a_row.into_iter().eq((0..ENTRIES).map(|entry| entry_bytes(1, entry, entry - 1, 1, 0))));
 }
 
@@ -71,26 +71,26 @@ fn a_corrupt_index_page_hides_no_entry_with_a_warm_or_cold_cache() {
 fn a_ledger_spread_over_many_segments_is_read_once() {
     let disk = SimDisk::new(0);
     let config = BookieConfig { segment_bytes: 64 << 10, index_cache_bytes: 1 << 10, ..config() };
-    let mut core = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap().0;
+    let mut bookie = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap().0;
     // Ledger 1's entries are too far apart to be read together.
     let ops = (0..200).flat_map(|entry| [add_op(1, entry, 1), add_op(2, entry, 10 << 10)]);
-    assert!(add_all(&mut core, ops.collect()).iter().all(Result::is_ok));
-    assert!(core.reader().stats().segments > 30);
+    assert!(add_all(&mut bookie, ops.collect()).iter().all(Result::is_ok));
+    assert!(bookie.reader().stats().segments > 30);
     let before = disk.read_bytes();
-    (0..200).for_each(|entry| assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0)));
+    (0..200).for_each(|entry| assert_eq!(read(&bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1, 0)));
     assert!(disk.read_bytes() - before < 200 * 100, "{} bytes", disk.read_bytes() - before);
 }
 
 #[test]
 fn segments_that_die_together_are_freed_in_rounds() {
     let config = BookieConfig { segment_bytes: 32 << 10, ..config() };
-    let mut core = BookieStateMachine::open(config, Arc::new(SimDisk::new(0))).unwrap().0;
-    (0..700).for_each(|entry| drop(add(&mut core, 1, entry, 3 << 10).unwrap()));
-    let segments = |core: &BookieStateMachine| core.reader().stats().segments;
-    let before = segments(&core);
+    let mut bookie = BookieStateMachine::open(config, Arc::new(SimDisk::new(0))).unwrap().0;
+    (0..700).for_each(|entry| drop(add(&mut bookie, 1, entry, 3 << 10).unwrap()));
+    let segments = |bookie: &BookieStateMachine| bookie.reader().stats().segments;
+    let before = segments(&bookie);
     assert!(before > 110, "{before}");
-    delete(&mut core, 1).unwrap();
-    assert!((before - 100..before - 50).contains(&segments(&core)), "{} of {before} are left", segments(&core));
-    let ticks = (0..100).take_while(|_| core.tick() == NextTick::Soon).count();
-    assert_eq!(segments(&core), 1, "after {ticks} ticks");
+    delete(&mut bookie, 1).unwrap();
+    assert!((before - 100..before - 50).contains(&segments(&bookie)), "{} of {before} are left", segments(&bookie));
+    let ticks = (0..100).take_while(|_| bookie.tick() == NextTick::Soon).count();
+    assert_eq!(segments(&bookie), 1, "after {ticks} ticks");
 }

@@ -1,10 +1,10 @@
 //! The integration tests of the `bookie` crate. They form one program, so that they are linked once.
 
-mod borrowing;
 mod common;
 mod compaction;
 mod corruption;
 mod crashes;
+mod inline_commits;
 mod inspect;
 mod long_tables;
 mod rules;

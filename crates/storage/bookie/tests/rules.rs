@@ -16,9 +16,9 @@ use crate::common::{
 };
 
 fn open(disk: &SimDisk) -> BookieStateMachine {
-    let (core, recovered) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
+    let (bookie, recovered) = BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap();
     assert!(recovered.corruption.is_empty(), "{recovered:?}");
-    core
+    bookie
 }
 
 /// A short name for a result.
@@ -49,44 +49,44 @@ fn name<T>(result: &Result<T, BookieError>) -> &'static str {
 /// last entry and the LAC.
 fn check(requests: &str, expected: &str) {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
+    let mut bookie = open(&disk);
     let mut answers = Vec::new();
     let id = LedgerId(1);
     for request in requests.split(", ") {
         let (kind, number) = request.split_once(' ').unwrap_or((request, "0"));
         let entry: i64 = number.parse().unwrap();
         let answer = match kind {
-            "a" => name(&add(&mut core, 1, entry, 10)).to_owned(),
+            "a" => name(&add(&mut bookie, 1, entry, 10)).to_owned(),
             "A" => {
                 let op = AddOp { key: OTHER_KEY, ..add_op(1, entry, 10) };
-                name(&add_all(&mut core, vec![op])[0]).to_owned()
+                name(&add_all(&mut bookie, vec![op])[0]).to_owned()
             }
             "r" => {
                 let op = AddOp { recovery: true, ..add_op(1, entry, 10) };
-                name(&add_all(&mut core, vec![op])[0]).to_owned()
+                name(&add_all(&mut bookie, vec![op])[0]).to_owned()
             }
-            "big" => name(&add(&mut core, 1, entry, 1 << 20)).to_owned(),
+            "big" => name(&add(&mut bookie, 1, entry, 1 << 20)).to_owned(),
             "liar" => {
                 let bytes = EntryBuf::verbatim(entry_bytes(2, entry, -1, 10, 0)).unwrap();
-                name(&add_all(&mut core, vec![AddOp { bytes, ..add_op(1, entry, 10) }])[0]).to_owned()
+                name(&add_all(&mut bookie, vec![AddOp { bytes, ..add_op(1, entry, 10) }])[0]).to_owned()
             }
-            "f" => name(&fence(&mut core, 1)).to_owned(),
-            "F" => name(&ask(&mut core, |done| Request::Fence { ledger: id, key: OTHER_KEY, done })).to_owned(),
-            "d" => name(&delete(&mut core, 1)).to_owned(),
-            "l" => name(&write_lac(&mut core, 1, entry)).to_owned(),
+            "f" => name(&fence(&mut bookie, 1)).to_owned(),
+            "F" => name(&ask(&mut bookie, |done| Request::Fence { ledger: id, key: OTHER_KEY, done })).to_owned(),
+            "d" => name(&delete(&mut bookie, 1)).to_owned(),
+            "l" => name(&write_lac(&mut bookie, 1, entry)).to_owned(),
             "l-short" => {
                 let blob = lac_blob(1, 1).slice(..8);
-                name(&ask(&mut core, |done| Request::WriteLac { ledger: id, key: KEY, blob, done })).to_owned()
+                name(&ask(&mut bookie, |done| Request::WriteLac { ledger: id, key: KEY, blob, done })).to_owned()
             }
-            "?" => name(&read(&core, 1, entry)).to_owned(),
-            "last" => core.reader().last_entry(id).map_or_else(|e| name::<()>(&Err(e)).to_owned(), |e| e.to_string()),
+            "?" => name(&read(&bookie, 1, entry)).to_owned(),
+            "last" => bookie.reader().last_entry(id).map_or_else(|e| name::<()>(&Err(e)).to_owned(), |e| e.to_string()),
             "lac" => {
-                let lac = core.reader().read_lac(id).map(|lac| lac.last_add_confirmed);
+                let lac = bookie.reader().read_lac(id).map(|lac| lac.last_add_confirmed);
                 lac.map_or_else(|e| name::<()>(&Err(e)).to_owned(), |e| e.to_string())
             }
-            "ledgers" => core.reader().ledgers().len().to_string(),
+            "ledgers" => bookie.reader().ledgers().len().to_string(),
             "restart" => {
-                core = open(&disk);
+                bookie = open(&disk);
                 continue;
             }
             other => panic!("unknown request {other}"),
@@ -130,7 +130,7 @@ fn responses_to_request_sequences() {
 
 #[test]
 fn a_commit_answers_each_sink_once_and_in_order() {
-    let mut core = open(&SimDisk::new(1));
+    let mut bookie = open(&SimDisk::new(1));
     let (a, b) = (Arc::new(Collected::default()), Arc::new(Collected::default()));
     let sinks: [Arc<dyn AddSink>; 2] = [a.clone(), b.clone()];
     let requests = (0..20).map(|i| Request::Add {
@@ -138,7 +138,7 @@ fn a_commit_answers_each_sink_once_and_in_order() {
         priority: Priority::Normal,
         sink: sinks[i as usize % 2].clone(),
     });
-    core.commit(requests);
+    bookie.commit(requests);
     for (collected, first) in [(a, 0), (b, 1)] {
         let calls = collected.take_calls();
         assert_eq!(calls.len(), 1);
@@ -146,56 +146,56 @@ fn a_commit_answers_each_sink_once_and_in_order() {
         assert_eq!(entries, (first..20).step_by(2).collect::<Vec<i64>>());
         assert!(calls[0].iter().all(|done| done.owner == 42 && done.result.is_ok()));
     }
-    assert_eq!(core.reader().stats().commits, 1);
+    assert_eq!(bookie.reader().stats().commits, 1);
 }
 
 #[test]
 fn the_order_between_a_fence_and_adds_of_one_commit_holds() {
-    let mut core = open(&SimDisk::new(1));
+    let mut bookie = open(&SimDisk::new(1));
     let collected = Arc::new(Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
     let add = |entry| Request::Add { op: add_op(1, entry, 10), priority: Priority::Normal, sink: sink.clone() };
-    core.commit([add(0), Request::Fence { ledger: LedgerId(1), key: KEY, done: Box::new(|_| {}) }, add(1)]);
+    bookie.commit([add(0), Request::Fence { ledger: LedgerId(1), key: KEY, done: Box::new(|_| {}) }, add(1)]);
     let answers: Vec<&str> = collected.take().iter().map(|done| name(&done.result)).collect();
     assert_eq!(answers, ["ok", "fenced"]);
 }
 
 /// Adds large entries to one ledger, to fill a few segments.
-fn fill(core: &mut BookieStateMachine, ledger: i64, entries: std::ops::Range<i64>) {
+fn fill(bookie: &mut BookieStateMachine, ledger: i64, entries: std::ops::Range<i64>) {
     for entry in entries {
-        add(core, ledger, entry, 3000).unwrap();
+        add(bookie, ledger, entry, 3000).unwrap();
     }
 }
 
 #[test]
 fn old_entries_are_read_from_sealed_segments_and_after_a_restart() {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
+    let mut bookie = open(&disk);
     for entry in 0..100 {
         let len = |ledger: i64| 200 + (entry * ledger % 7) as usize * 300;
-        add_all(&mut core, vec![add_op(1, entry, len(1)), add_op(2, entry * 3, len(2))]);
+        add_all(&mut bookie, vec![add_op(1, entry, len(1)), add_op(2, entry * 3, len(2))]);
     }
-    assert!(core.reader().stats().segments > 4);
+    assert!(bookie.reader().stats().segments > 4);
     for _ in 0..2 {
         for entry in 0..100 {
             let len = |ledger: i64| 200 + (entry * ledger % 7) as usize * 300;
-            assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, len(1), 0));
+            assert_eq!(read(&bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, len(1), 0));
             let bytes = entry_bytes(2, entry * 3, entry * 3 - 1, len(2), 0);
-            assert_eq!(read(&core, 2, entry * 3).unwrap(), bytes);
-            assert_eq!(name(&read(&core, 2, entry * 3 + 1)), "no entry");
+            assert_eq!(read(&bookie, 2, entry * 3).unwrap(), bytes);
+            assert_eq!(name(&read(&bookie, 2, entry * 3 + 1)), "no entry");
         }
-        core = open(&disk);
+        bookie = open(&disk);
     }
 }
 
 #[test]
 fn many_entries_are_read_together() {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
+    let mut bookie = open(&disk);
     for _ in 0..1 {
-        add_all(&mut core, (0..60).map(|entry| add_op(1, entry, 500)).collect());
+        add_all(&mut bookie, (0..60).map(|entry| add_op(1, entry, 500)).collect());
     }
-    let reader = core.reader();
+    let reader = bookie.reader();
     let range = |first, last, max| reader.read_many(LedgerId(1), EntryId(first), EntryId(last), max).unwrap();
     let before = reader.stats().reads_from_disk;
     let all = range(0, 59, usize::MAX);
@@ -210,17 +210,17 @@ fn many_entries_are_read_together() {
 #[test]
 fn dead_segments_are_recycled_and_their_ledger_states_survive() {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
+    let mut bookie = open(&disk);
     // Ledger 1 keeps its key and its fence in the first segment only, and holds no entries.
-    fence(&mut core, 1).unwrap();
-    write_lac(&mut core, 1, 5).unwrap();
+    fence(&mut bookie, 1).unwrap();
+    write_lac(&mut bookie, 1, 5).unwrap();
     for round in 0..12 {
         let ledger = 10 + round;
-        fill(&mut core, ledger, 0..30);
-        delete(&mut core, ledger).unwrap();
+        fill(&mut bookie, ledger, 0..30);
+        delete(&mut bookie, ledger).unwrap();
     }
-    core.tick();
-    let stats = core.reader().stats();
+    bookie.tick();
+    let stats = bookie.reader().stats();
     assert!(stats.segments <= 4, "{stats:?}");
     assert!(disk.files().len() <= 6, "{:?}", disk.files());
     let renames = |disk: &SimDisk| {
@@ -231,22 +231,22 @@ fn dead_segments_are_recycled_and_their_ledger_states_survive() {
     };
     assert!(renames(&disk) > 5);
     for _ in 0..2 {
-        core = open(&disk);
-        assert_eq!(core.reader().ledgers(), [LedgerId(1)]);
-        assert_eq!(core.reader().read_lac(LedgerId(1)).unwrap().last_add_confirmed, EntryId(5));
-        assert_eq!(name(&add(&mut core, 1, 0, 10)), "fenced");
+        bookie = open(&disk);
+        assert_eq!(bookie.reader().ledgers(), [LedgerId(1)]);
+        assert_eq!(bookie.reader().read_lac(LedgerId(1)).unwrap().last_add_confirmed, EntryId(5));
+        assert_eq!(name(&add(&mut bookie, 1, 0, 10)), "fenced");
     }
 }
 
 #[test]
 fn a_full_disk_refuses_entries_and_takes_them_again() {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
-    fill(&mut core, 1, 0..20);
+    let mut bookie = open(&disk);
+    fill(&mut bookie, 1, 0..20);
     disk.set_capacity_bytes(Some(disk.used_bytes() + (160 << 10)));
     let mut refused = None;
     for entry in 0..200 {
-        match add(&mut core, 2, entry, 3000) {
+        match add(&mut bookie, 2, entry, 3000) {
             Ok(_) => {}
             Err(BookieError::ReadOnly { .. }) => {
                 refused = Some(entry);
@@ -256,32 +256,32 @@ fn a_full_disk_refuses_entries_and_takes_them_again() {
         }
     }
     let refused = refused.expect("the disk is full at some time");
-    assert!(core.is_read_only() && core.reader().stats().read_only);
+    assert!(bookie.is_read_only() && bookie.reader().stats().read_only);
     // Reads, fences and deletions still work.
-    assert_eq!(read(&core, 2, refused - 1).unwrap().len(), 3032);
-    assert_eq!(name(&read(&core, 2, refused)), "no entry");
-    fence(&mut core, 2).unwrap();
-    delete(&mut core, 1).unwrap();
+    assert_eq!(read(&bookie, 2, refused - 1).unwrap().len(), 3032);
+    assert_eq!(name(&read(&bookie, 2, refused)), "no entry");
+    fence(&mut bookie, 2).unwrap();
+    delete(&mut bookie, 1).unwrap();
     // Reusing the dead segments provides enough space.
-    core.tick();
-    add(&mut core, 3, 0, 3000).unwrap();
-    assert!(!core.is_read_only());
-    let core = open(&disk);
-    assert_eq!(read(&core, 2, 0).unwrap().len(), 3032);
-    assert_eq!(read(&core, 3, 0).unwrap().len(), 3032);
+    bookie.tick();
+    add(&mut bookie, 3, 0, 3000).unwrap();
+    assert!(!bookie.is_read_only());
+    let bookie = open(&disk);
+    assert_eq!(read(&bookie, 2, 0).unwrap().len(), 3032);
+    assert_eq!(read(&bookie, 3, 0).unwrap().len(), 3032);
 }
 
 #[test]
 fn a_write_that_hits_the_end_of_the_disk_is_not_acknowledged_and_may_be_repeated() {
     let disk = SimDisk::new(1);
-    let mut core = open(&disk);
-    add(&mut core, 1, 0, 100).unwrap();
+    let mut bookie = open(&disk);
+    add(&mut bookie, 1, 0, 100).unwrap();
     disk.fail_op(disk.op_count(), Fault::NoSpace);
-    assert_eq!(name(&add(&mut core, 1, 1, 100)), "read-only");
-    core.tick();
-    add(&mut core, 1, 1, 100).unwrap();
-    let core = open(&disk);
-    assert!(read(&core, 1, 1).is_ok());
+    assert_eq!(name(&add(&mut bookie, 1, 1, 100)), "read-only");
+    bookie.tick();
+    add(&mut bookie, 1, 1, 100).unwrap();
+    let bookie = open(&disk);
+    assert!(read(&bookie, 1, 1).is_ok());
 }
 
 #[test]
@@ -289,13 +289,13 @@ fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_
     // Operation 0 is the commit's write, and operation 1 its fsync.
     for failing in [0, 1] {
         let disk = SimDisk::new(1);
-        let mut core = open(&disk);
-        add(&mut core, 1, 0, 100).unwrap();
+        let mut bookie = open(&disk);
+        add(&mut bookie, 1, 0, 100).unwrap();
         disk.fail_op(disk.op_count() + failing, Fault::Io);
-        let failed = add_all(&mut core, vec![add_op(1, 1, 100), add_op(2, 0, 100)]);
+        let failed = add_all(&mut bookie, vec![add_op(1, 1, 100), add_op(2, 0, 100)]);
         assert!(failed.iter().all(|result| result.as_ref().unwrap_err().remedy() == Remedy::OutcomeUnknown));
         let before = disk.op_count();
-        add_all(&mut core, vec![add_op(1, 2, 100), add_op(2, 1, 100)]).into_iter().for_each(|result| {
+        add_all(&mut bookie, vec![add_op(1, 2, 100), add_op(2, 1, 100)]).into_iter().for_each(|result| {
             result.unwrap();
         });
         let written: Vec<Op> = disk.ops()[before as usize..].to_vec();
@@ -304,11 +304,11 @@ fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_
             "{written:?}"
         );
         for seed in 0..20 {
-            let mut core = open(&disk.after_crash(seed));
-            assert!(read(&core, 1, 0).is_ok() && read(&core, 1, 2).is_ok() && read(&core, 2, 1).is_ok());
+            let mut bookie = open(&disk.after_crash(seed));
+            assert!(read(&bookie, 1, 0).is_ok() && read(&bookie, 1, 2).is_ok() && read(&bookie, 2, 1).is_ok());
             // The master key of ledger 2 was first written in the failed commit.
             let op = AddOp { key: OTHER_KEY, ..add_op(2, 5, 1) };
-            assert_eq!(name(&add_all(&mut core, vec![op])[0]), "unauthorized");
+            assert_eq!(name(&add_all(&mut bookie, vec![op])[0]), "unauthorized");
         }
     }
 }
@@ -317,29 +317,29 @@ fn after_a_failed_write_or_sync_the_outcome_is_unknown_and_the_segment_takes_no_
 fn a_disk_that_fails_for_good_makes_the_bookie_read_only() {
     let disk = SimDisk::new(1);
     let process = Process::new(disk.clone());
-    let (mut core, _) = BookieStateMachine::open(config(), Arc::new(process.clone())).unwrap();
-    add(&mut core, 1, 0, 100).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(config(), Arc::new(process.clone())).unwrap();
+    add(&mut bookie, 1, 0, 100).unwrap();
     process.kill_after(0);
-    assert_eq!(name(&add(&mut core, 1, 1, 100)), "unknown outcome");
-    assert_eq!(name(&add(&mut core, 1, 2, 100)), "read-only");
-    assert_eq!(name(&fence(&mut core, 1)), "read-only");
-    assert!(read(&core, 1, 0).is_ok());
-    core.tick();
-    assert!(core.is_read_only());
+    assert_eq!(name(&add(&mut bookie, 1, 1, 100)), "unknown outcome");
+    assert_eq!(name(&add(&mut bookie, 1, 2, 100)), "read-only");
+    assert_eq!(name(&fence(&mut bookie, 1)), "read-only");
+    assert!(read(&bookie, 1, 0).is_ok());
+    bookie.tick();
+    assert!(bookie.is_read_only());
     process.kill_after(i64::MAX);
-    core.tick();
-    add(&mut core, 1, 3, 100).unwrap();
+    bookie.tick();
+    add(&mut bookie, 1, 3, 100).unwrap();
 }
 
 #[test]
 fn at_full_load_few_bytes_are_written_beside_the_entries() {
     let disk = SimDisk::new(1);
     let config = BookieConfig { segment_bytes: 8 << 20, commit_bytes: 1 << 20, ..config() };
-    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(config, Arc::new(disk.clone())).unwrap();
     for batch in 0..20 {
-        add_all(&mut core, (0..1000).map(|i| add_op(1, batch * 1000 + i, 1024)).collect());
+        add_all(&mut bookie, (0..1000).map(|i| add_op(1, batch * 1000 + i, 1024)).collect());
     }
-    let stats = core.reader().stats();
+    let stats = bookie.reader().stats();
     let ratio = disk.written_bytes() as f64 / stats.entry_bytes as f64;
     assert!(ratio < 1.03, "{ratio} {stats:?}");
     assert!(stats.commits < 60, "{stats:?}");
@@ -424,11 +424,11 @@ fn the_stored_counter_survives_and_is_not_listed_as_a_ledger() {
 fn a_backlog_is_read_in_large_pieces() {
     let config = BookieConfig { segment_bytes: 4 << 20, commit_bytes: 1 << 20, ..config() };
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieStateMachine::open(config, Arc::new(disk)).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(config, Arc::new(disk)).unwrap();
     for entry in 0..300 {
-        add(&mut core, 1, entry, 5000 + entry as usize).unwrap();
+        add(&mut bookie, 1, entry, 5000 + entry as usize).unwrap();
     }
-    let reader = core.reader();
+    let reader = bookie.reader();
     for first in [0, 1, 150, 299] {
         let found = reader.read_many(LedgerId(1), EntryId(first), EntryId(299), 600 << 10).unwrap();
         assert!(found.len() as i64 >= (300 - first).min(100), "{first}: {}", found.len());
@@ -445,15 +445,15 @@ fn a_backlog_is_read_in_large_pieces() {
 #[test]
 fn sequential_reads_use_read_ahead() {
     let config = BookieConfig { segment_bytes: 4 << 20, commit_bytes: 1 << 20, ..config() };
-    let (mut core, _) = BookieStateMachine::open(config, Arc::new(SimDisk::new(1))).unwrap();
+    let (mut bookie, _) = BookieStateMachine::open(config, Arc::new(SimDisk::new(1))).unwrap();
     for batch in 0..4 {
-        add_all(&mut core, (0..500).map(|entry| add_op(1, batch * 500 + entry, 1000)).collect());
+        add_all(&mut bookie, (0..500).map(|entry| add_op(1, batch * 500 + entry, 1000)).collect());
     }
-    let reader = core.reader();
+    let reader = bookie.reader();
     for round in 0..2 {
         let before = reader.stats().reads_from_disk;
         for entry in 0..2000 {
-            assert_eq!(read(&core, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1000, 0));
+            assert_eq!(read(&bookie, 1, entry).unwrap(), entry_bytes(1, entry, entry - 1, 1000, 0));
         }
         let reads = reader.stats().reads_from_disk - before;
         assert!(reads < 20, "round {round}: {reads}");
@@ -461,13 +461,13 @@ fn sequential_reads_use_read_ahead() {
     // Random reads cause no read-ahead. The cache never serves an entry that was overwritten since, or one of a deleted
     // ledger.
     for entry in [5, 900, 30, 31, 32] {
-        read(&core, 1, entry).unwrap();
+        read(&bookie, 1, entry).unwrap();
     }
     let bytes = EntryBuf::verbatim(entry_bytes(1, 33, 32, 1000, 9)).unwrap();
-    add_all(&mut core, vec![AddOp { bytes, ..add_op(1, 33, 0) }]);
-    assert_eq!(read(&core, 1, 33).unwrap(), entry_bytes(1, 33, 32, 1000, 9));
-    assert_eq!(read(&core, 1, 34).unwrap(), entry_bytes(1, 34, 33, 1000, 0));
-    delete(&mut core, 1).unwrap();
-    assert_eq!(name(&read(&core, 1, 35)), "no ledger");
+    add_all(&mut bookie, vec![AddOp { bytes, ..add_op(1, 33, 0) }]);
+    assert_eq!(read(&bookie, 1, 33).unwrap(), entry_bytes(1, 33, 32, 1000, 9));
+    assert_eq!(read(&bookie, 1, 34).unwrap(), entry_bytes(1, 34, 33, 1000, 0));
+    delete(&mut bookie, 1).unwrap();
+    assert_eq!(name(&read(&bookie, 1, 35)), "no ledger");
     assert!(reader.read_cached(LedgerId(1), EntryId(35)).is_some_and(|found| found.is_err()));
 }

@@ -12,7 +12,7 @@ use disk::simulated::SimDisk;
 use disk::{BLOCK, Disk, OpenMode, SyncPoint};
 use parking_lot::Mutex;
 
-use crate::common::{add_all, add_op, at, compact, config, delete, eager, entry_bytes};
+use crate::common::{add_all, add_op, at, compact, config, delete, entry_bytes, with_aggressive_compaction};
 
 const SEGMENT: &str = "log/1.seg";
 const SEGMENT_BYTES: u64 = 32 << 10;
@@ -26,15 +26,15 @@ fn log() -> BookieConfig {
 /// the sealed one.
 fn written() -> (SimDisk, BTreeMap<(i64, i64), usize>) {
     let disk = SimDisk::new(1);
-    let mut core = BookieStateMachine::open(log(), Arc::new(disk.clone())).unwrap().0;
+    let mut bookie = BookieStateMachine::open(log(), Arc::new(disk.clone())).unwrap().0;
     let mut entries = BTreeMap::new();
     for entry in 0..5 {
         let all = [(1, entry, 1500), (2, entry * 2, 400), (3, entry, 300)];
         let ops = all.iter().map(|(ledger, entry, len)| add_op(*ledger, *entry, *len)).collect();
-        assert!(add_all(&mut core, ops).iter().all(Result::is_ok));
+        assert!(add_all(&mut bookie, ops).iter().all(Result::is_ok));
         entries.extend(all.map(|(ledger, entry, len)| ((ledger, entry), len)));
     }
-    delete(&mut core, 3).unwrap();
+    delete(&mut bookie, 3).unwrap();
     for path in disk.files().keys() {
         disk.open(path, OpenMode::Write).unwrap().sync(SyncPoint("test")).unwrap();
     }
@@ -146,20 +146,20 @@ fn the_pass_in_the_background_keeps_its_rate_and_stops_with_the_storage() {
 #[test]
 fn sorted_segments_are_verified_like_those_of_the_log() {
     let disk = SimDisk::new(1);
-    let (mut core, _) = BookieStateMachine::open(eager(log()), Arc::new(disk.clone())).unwrap();
-    let mut compactor = core.compactor();
+    let (mut bookie, _) = BookieStateMachine::open(with_aggressive_compaction(log()), Arc::new(disk.clone())).unwrap();
+    let mut compactor = bookie.compactor();
     compactor.step(at(0));
     let mut entries = BTreeMap::new();
     for entry in 0..30 {
         let ops = (1..=10).map(|ledger| add_op(ledger, entry, 700)).collect();
-        assert!(add_all(&mut core, ops).iter().all(Result::is_ok));
+        assert!(add_all(&mut bookie, ops).iter().all(Result::is_ok));
         entries.insert((1, entry), 700);
     }
     for ledger in 2..=10 {
-        delete(&mut core, ledger).unwrap();
+        delete(&mut bookie, ledger).unwrap();
     }
-    compact(&mut core, &mut compactor, 100);
-    drop((compactor, core));
+    compact(&mut bookie, &mut compactor, 100);
+    drop((compactor, bookie));
     for path in disk.files().keys() {
         disk.open(path, OpenMode::Write).unwrap().sync(SyncPoint("test")).unwrap();
     }

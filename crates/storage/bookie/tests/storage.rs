@@ -268,8 +268,8 @@ fn lost(found: &[FoundFolder]) -> Vec<(&str, &LostFolder)> {
 #[test]
 fn a_lost_directory_leaves_the_others_usable_and_its_ledgers_are_not_reported_absent() {
     let io: Arc<str> = "input/output error".into();
-    type Losing = fn(&mut Vec<LogFolder>);
-    let cases: [(LostFolder, Losing); 3] = [
+    type LoseFolder = fn(&mut Vec<LogFolder>);
+    let cases: [(LostFolder, LoseFolder); 3] = [
         (LostFolder::Unusable(io.clone()), |folders| folders[1].disk = Err("input/output error".into())),
         (LostFolder::Empty, |folders| folders[1].disk = Ok(Arc::new(SimDisk::new(5)))),
         (LostFolder::NotConfigured, |folders| drop(folders.pop())),
@@ -349,8 +349,8 @@ fn a_storage_without_any_usable_folder_does_not_start() {
 fn a_log_without_a_members_file_is_adopted() {
     let disk = SimDisk::new(1);
     {
-        let mut core = bookie::BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap().0;
-        common::add(&mut core, 3, 0, 100).unwrap();
+        let mut state_machine = bookie::BookieStateMachine::open(config(), Arc::new(disk.clone())).unwrap().0;
+        common::add(&mut state_machine, 3, 0, 100).unwrap();
     }
     let disks = [disk, SimDisk::new(2)];
     let storage = open(&disks);

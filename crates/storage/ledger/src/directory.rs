@@ -114,7 +114,7 @@ impl Drop for RegisteredBookies {
 #[async_trait]
 impl Bookies for RegisteredBookies {
     async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
-        self.remote.reach(bookie).await
+        self.remote.access_to(bookie).await
     }
 
     fn choose(&self, quorums: Quorums) -> Result<Vec<BookieId>, NotEnoughBookies> {
@@ -145,10 +145,10 @@ impl Bookies for RegisteredBookies {
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies> {
         let wanted = PlacementRequest { quorums, groups };
-        let successors = self
+        let replacements = self
             .directory
             .place(|State { known, rng, .. }, now| known.replace(now, wanted, ensemble, position, avoided, rng))?;
-        Ok(successors.into_iter().next().expect("one position was to be filled"))
+        Ok(replacements.into_iter().next().expect("one position was to be filled"))
     }
 
     /// Always `true`, because another bookie may register at any time.

@@ -65,7 +65,7 @@ impl Ledgers {
                     return None;
                 }
             };
-            match self.reach(ledger, &bookie).await {
+            match self.access_to(ledger, &bookie).await {
                 Ok(access) => return Some(ReplacementBookie { position, bookie, access }),
                 Err(_) => assert!(avoided.insert(bookie), "a bookie to be avoided is chosen"),
             }

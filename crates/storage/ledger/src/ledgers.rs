@@ -116,7 +116,7 @@ pub(crate) struct Versioned {
 }
 
 /// A ledger that is about to be created.
-struct Draft {
+struct LedgerDraft {
     quorums: Quorums,
     ensemble: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     metadata: LedgerMetadata,
@@ -333,7 +333,11 @@ impl Ledgers {
     }
 
     /// Returns access to one of the ledger's bookies.
-    pub(crate) async fn reach(&self, ledger: LedgerId, id: &BookieId) -> Result<Arc<dyn BookieAccess>, LedgerError> {
+    pub(crate) async fn access_to(
+        &self,
+        ledger: LedgerId,
+        id: &BookieId,
+    ) -> Result<Arc<dyn BookieAccess>, LedgerError> {
         self.bookies.reach(id).await.ok_or_else(|| LedgerError::UnknownBookie { ledger, bookie: id.clone() })
     }
 
@@ -352,7 +356,7 @@ impl Ledgers {
         quorums: Quorums,
         digest: DigestType,
         custom: Vec<(String, Bytes)>,
-    ) -> Result<Draft, LedgerError> {
+    ) -> Result<LedgerDraft, LedgerError> {
         let ensemble = self.choose_ensemble(quorums, Groups::of(&custom)).await?;
         let metadata = LedgerMetadata {
             ensemble_size: quorums.ensemble() as u32,
@@ -369,10 +373,14 @@ impl Ledgers {
             custom,
             creator_token: Some(self.tokens.lock().random_range(0..=i64::MAX)),
         };
-        Ok(Draft { quorums, ensemble, metadata })
+        Ok(LedgerDraft { quorums, ensemble, metadata })
     }
 
-    fn begin(&self, ledger: LedgerId, Draft { quorums, ensemble, metadata }: Draft) -> Result<NewLedger, LedgerError> {
+    fn begin(
+        &self,
+        ledger: LedgerId,
+        LedgerDraft { quorums, ensemble, metadata }: LedgerDraft,
+    ) -> Result<NewLedger, LedgerError> {
         let layout = self.cache_layout(ledger, &metadata)?;
         let on_failure = match self.bookies.can_replace() {
             false => OnFailure::Seal,
@@ -537,7 +545,7 @@ impl Ledgers {
         let mut highest = segment.first_entry.previous();
         let mut failed = None;
         for id in &segment.bookies {
-            let bookie = match self.reach(ledger, id).await {
+            let bookie = match self.access_to(ledger, id).await {
                 Ok(bookie) => bookie,
                 Err(error) => {
                     failed = Some(error);

@@ -114,8 +114,8 @@ impl<'a> OpenLedger<'a> {
     /// pending.
     pub async fn progress(&mut self) {
         let event = match &self.failed_slots {
-            Some(vacancies) => {
-                let outcome = self.ledgers.replace_bookies(vacancies).await;
+            Some(failed_slots) => {
+                let outcome = self.ledgers.replace_bookies(failed_slots).await;
                 self.failed_slots = None;
                 self.slots.apply_change(outcome)
             }

@@ -133,8 +133,9 @@ impl Placement<'_> {
         let placement = Placement { excluded, ..*self };
         let sites: Vec<_> = at.iter().map(|at| self.policy.admits(at).then(|| self.policy.site(at))).collect();
         let minimum = self.policy.goals(self.quorums.write()).minimum;
-        let mut options: Vec<_> =
-            (0..at.len()).map(|start| Ring::to_change(&sites, self.quorums.write(), minimum, start)).collect();
+        let mut options: Vec<_> = (0..at.len())
+            .map(|start| Ring::positions_to_change(&sites, self.quorums.write(), minimum, start))
+            .collect();
         options.sort_by_key(Vec::len);
         let improved = options.into_iter().find_map(|positions| {
             let placed = placement.replacements(ensemble, &positions, rng).ok().filter(|placed| placed.adheres)?;

@@ -90,7 +90,7 @@ pub(crate) async fn find_end(
 }
 
 async fn find(ledgers: &Ledgers, ledger: LedgerId, id: &BookieId) -> Result<Arc<dyn BookieAccess>, BookieError> {
-    ledgers.reach(ledger, id).await.map_err(|_| BookieError::Gone { ledger })
+    ledgers.access_to(ledger, id).await.map_err(|_| BookieError::Gone { ledger })
 }
 
 async fn fence_one(ledgers: &Ledgers, id: &BookieId, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {

@@ -471,7 +471,7 @@ impl LedgerWriter {
     /// first one.
     fn pending_index(&self, entry: EntryId) -> Option<usize> {
         let index = usize::try_from(entry.0 - self.last_confirmed.next().0).ok();
-        index.filter(|place| *place < self.pending.len())
+        index.filter(|position| *position < self.pending.len())
     }
 
     /// Returns the positions that failed `add` if it cannot reach its ack quorum without them, and otherwise 0.

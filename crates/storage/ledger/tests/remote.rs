@@ -414,7 +414,7 @@ async fn each_new_connection_uses_the_current_address() {
     let named = BookieId("named".into());
     register(&store, &named, old.address).await;
 
-    let kept = bookies.reach(&named).await.unwrap();
+    let kept = bookies.access_to(&named).await.unwrap();
     let read = async |access: &Arc<dyn BookieAccess>, id| {
         let found = access.read(LEDGER, EntryId(id), EntryId(id), 1).await;
         found.map(|entries| assert_eq!(entries, [entry(id)])).is_ok()
@@ -432,7 +432,7 @@ async fn each_new_connection_uses_the_current_address() {
     assert!(!read(&kept, 21).await);
 
     // A bookie whose id is its address can be reached without the metadata store.
-    let addressed = bookies.reach(&new.address.to_string().as_str().into()).await.unwrap();
+    let addressed = bookies.access_to(&new.address.to_string().as_str().into()).await.unwrap();
     store.lose_session();
     assert!(read(&addressed, 1).await);
 }

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn every_other_of_a_million_takes_about_a_bit_each() {
+    fn a_million_alternating_acks_take_about_one_bit_each() {
         let mut set = EntrySet::default();
         (0..1_000_000).step_by(2).for_each(|entry| assert_eq!(set.insert(entry, entry), 1));
         assert_eq!((set.len(), set.chunks.len()), (500_000, 977));

@@ -384,7 +384,7 @@ impl Cursor {
     }
 
     /// Returns whether a write to the cursor's node is in flight.
-    pub(crate) fn is_changing_its_node(&self) -> bool {
+    pub(crate) fn is_writing_node(&self) -> bool {
         let next = self.store.as_ref().map(|store| &store.next);
         matches!(
             next,
@@ -684,7 +684,7 @@ impl Persistence {
 }
 
 /// Returns the initial content of a new cursor's node.
-pub(crate) fn first_info(cursor: &NewCursor, mark_delete: Position, now: Now) -> ManagedCursorInfo {
+pub(crate) fn initial_info(cursor: &NewCursor, mark_delete: Position, now: Now) -> ManagedCursorInfo {
     let long = |(name, value): &(String, i64)| LongProperty { name: name.clone(), value: *value };
     let string = |(name, value): &(String, String)| StringProperty { name: name.clone(), value: value.clone() };
     ManagedCursorInfo {

@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_what_counting_finds(mut times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
+        fn search_agrees_with_a_linear_scan(mut times in prop::collection::vec(0u64..60, 0..200), time in 0u64..61) {
             times.sort_unstable();
             let (found, probes) = count_before(&times, time);
             prop_assert_eq!(found as usize, times.iter().filter(|other| **other < time).count());

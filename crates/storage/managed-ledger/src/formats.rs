@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn our_delta_field_is_skipped_by_a_reader_that_does_not_know_it() {
         #[derive(Clone, PartialEq, Message)]
-        struct Original {
+        struct PulsarView {
             #[prost(int64, required, tag = "1")]
             ledger_id: i64,
             #[prost(int64, required, tag = "2")]
@@ -329,7 +329,7 @@ mod tests {
         let delta = CursorDelta { snapshot: 3, acked: vec![7, 1, 2], partial: vec![] };
         let ours = PositionInfo { ledger_id: 7, entry_id: 0, delta: Some(delta), ..Default::default() };
         let bytes = ours.encode_to_vec();
-        assert_eq!(Original::decode(&bytes[..]).unwrap(), Original { ledger_id: 7, entry_id: 0 });
+        assert_eq!(PulsarView::decode(&bytes[..]).unwrap(), PulsarView { ledger_id: 7, entry_id: 0 });
         assert_eq!(PositionInfo::decode(&bytes[..]).unwrap(), ours);
     }
 

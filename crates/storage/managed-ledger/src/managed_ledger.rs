@@ -590,7 +590,7 @@ impl ManagedLedger {
             (Purpose::Info, Outcome::Put(result)) => self.info_was_put(now, result, out),
             (Purpose::CloseLedger, Outcome::Closed(result)) => self.ledger_was_closed(result, out),
             (Purpose::Read { first }, Outcome::Read(result)) => self.read_finished(first, result, out),
-            (Purpose::Search { token }, Outcome::Found(found)) => self.found(token, found, out),
+            (Purpose::Search { token }, Outcome::Found(found)) => self.on_search_result(token, found, out),
             (Purpose::Search { token }, Outcome::Scanned(scanned)) => self.scanned(token, scanned, out),
             (Purpose::CursorLedger(cursor), Outcome::Created(created)) => {
                 self.cursor_ledger_created(now, cursor, created, out)
@@ -695,7 +695,7 @@ impl ManagedLedger {
         }
         self.fail_queued(&AddError::Fenced { reason: reason.clone() }, out);
         self.writing = Writing::Fenced { reason: reason.clone() };
-        self.give_up_info(&CursorError::Fenced { reason: reason.clone() }, out);
+        self.abandon_info_writes(&CursorError::Fenced { reason: reason.clone() }, out);
         self.fail_cursors(&reason, out);
         self.fail_closing(&reason, out);
         out.push(Effect::Fenced { reason });

@@ -173,8 +173,8 @@ impl Task {
                     Some(error) => Err(error),
                 })
             }
-            Work::ReplaceBookies(vacancies) => {
-                Outcome::EnsembleChanged(context.ledgers.replace_bookies(&vacancies).await)
+            Work::ReplaceBookies(failed_slots) => {
+                Outcome::EnsembleChanged(context.ledgers.replace_bookies(&failed_slots).await)
             }
             Work::SendExplicitLac(news) => {
                 news.send().await;

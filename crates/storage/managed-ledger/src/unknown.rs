@@ -199,7 +199,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn everything_unknown_comes_back_where_it_was(unknown_fields in prop::collection::vec(unknown_field(), 10)) {
+        fn unknown_fields_are_restored_in_their_messages(unknown_fields in prop::collection::vec(unknown_field(), 10)) {
             let mut node = Vec::new();
             for id in 1..=3 {
                 put_message(1, &[&ledger(id, &unknown_fields[id as usize], &unknown_fields[id as usize + 3])], &mut node);
@@ -227,14 +227,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..200), written in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), written in prop::collection::vec(any::<u8>(), 0..200)) {
             let unknown = MANAGED_LEDGER_INFO.unknown(&bytes);
             prop_assert!(MANAGED_LEDGER_INFO.with_unknown(written, &unknown).len() <= 10_000);
         }
     }
 
     #[test]
-    fn what_is_known_leaves_nothing() {
+    fn known_fields_are_not_kept_as_unknown() {
         let info = ManagedLedgerInfo {
             ledger_info: vec![LedgerInfo { ledger_id: 5, ..Default::default() }],
             ..Default::default()

@@ -86,7 +86,7 @@ fn corrupt_entries_at_the_end_keep_their_positions() {
 
 #[test]
 fn corruption_in_a_cursor_ledger_redelivers_messages_and_skips_none() {
-    for (damaged, expected) in [
+    for (corrupt, expected) in [
         (&[][..], [true, false, true, true, true]),
         (&[3], [true, false, true, true, false]),
         (&[2, 3], [true, false, true, false, false]),
@@ -100,11 +100,11 @@ fn corruption_in_a_cursor_ledger_redelivers_messages_and_skips_none() {
         drop(ml);
         let node = block_on(fixture.store.get(&format!("/managed-ledgers/{NAME}/s"))).unwrap().unwrap();
         let ledger = LedgerId(decode_node::<ManagedCursorInfo>(&node.value).unwrap().cursors_ledger_id);
-        damaged.iter().for_each(|entry| fixture.bookie.corrupt(ledger, EntryId(*entry)));
+        corrupt.iter().for_each(|entry| fixture.bookie.corrupt(ledger, EntryId(*entry)));
         let ml = fixture.open();
         let id = ml.cursor_named("s").unwrap();
         let acked = [0, 1, 2, 3, 4].map(|entry| ml.is_acked(id, Position::new(0, entry)));
-        assert_eq!(acked, expected, "{damaged:?}");
+        assert_eq!(acked, expected, "{corrupt:?}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! The integration tests of the `managed-ledger` crate. They form one program, so that they are linked once.
 
-mod damage;
+mod corruption;
 mod fixture;
 mod handover;
 mod hostile;

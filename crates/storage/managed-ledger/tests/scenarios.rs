@@ -705,7 +705,7 @@ fn cursor_properties_are_durable_before_later_acknowledgements() {
 }
 
 #[test]
-fn new_ledgers_lie_on_as_many_bookies_as_the_policy_says() {
+fn new_ledgers_use_the_ensemble_size_of_the_policy() {
     let quorums = |ensemble, write, ack| Quorums::new(ensemble, write, ack);
     let config = |quorums| Arc::new(ManagedLedgerConfig { quorums, ..small() });
     let mut fixture = Fixture::with_bookies(4, 1, small());

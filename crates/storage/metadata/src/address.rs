@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_urls_say_what_would_be_right() {
+    fn errors_for_invalid_urls_show_the_expected_form() {
         for (text, expected) in [
             ("", "`host:port`"),
             ("zk:", "`host:port`"),
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_service_uris_say_what_would_be_right() {
+    fn errors_for_invalid_service_uris_show_the_expected_form() {
         for (text, expected) in [
             ("a:2181", "`zk+hierarchical://host:port;host:port/ledgers`"),
             ("zk://a:2181", "`/ledgers`"),

@@ -196,10 +196,10 @@ pub enum MetadataError {
     /// The path is invalid, so the same call will always fail.
     #[error("cannot use metadata path `{path}`: {reason}")]
     InvalidPath { path: String, reason: &'static str },
-    /// The value exceeds [`MAX_VALUE_BYTES`] or the server's limit. `way_out` says how to raise the limit, if that is
+    /// The value exceeds [`MAX_VALUE_BYTES`] or the server's limit. `hint` says how to raise the limit, if that is
     /// possible.
-    #[error("value for metadata node `{path}` has {size} bytes: this store takes at most {limit}{way_out}")]
-    TooLarge { path: String, size: usize, limit: usize, way_out: &'static str },
+    #[error("value for metadata node `{path}` has {size} bytes: this store takes at most {limit}{hint}")]
+    TooLarge { path: String, size: usize, limit: usize, hint: &'static str },
     /// Another writer changed or created the node first. The caller should read the node again before it retries.
     #[error("metadata node `{path}` is not as expected: wanted {expected:?}, found version {found:?}")]
     BadVersion { path: String, expected: Expected, found: Option<i64> },

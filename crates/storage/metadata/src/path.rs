@@ -62,7 +62,7 @@ pub(crate) fn check_created(path: &str, mode: CreateMode) -> Result<(), Metadata
 /// Checks that a value has at most `limit` bytes.
 pub(crate) fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), MetadataError> {
     if value.len() > limit {
-        return Err(MetadataError::TooLarge { path: path.into(), size: value.len(), limit, way_out: "" });
+        return Err(MetadataError::TooLarge { path: path.into(), size: value.len(), limit, hint: "" });
     }
     Ok(())
 }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_children_lie_in_the_children_range() {
+    fn the_children_range_contains_only_children() {
         let (first, end) = keys_below("/a", 1);
         for (path, inside) in
             [("/a/b", true), ("/a/b-c", true), ("/a/b/c", false), ("/a", false), ("/ab", false), ("/a-b/c", false)]

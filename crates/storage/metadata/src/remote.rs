@@ -148,7 +148,7 @@ impl Attempts {
     }
 
     /// Returns whether there was exactly one attempt, so that a node of this session at `path` must stem from it.
-    pub(crate) fn was_only_one(&self, path: &str) -> bool {
+    pub(crate) fn was_single_attempt(&self, path: &str) -> bool {
         self.by_path.lock().get(path) == Some(&1)
     }
 
@@ -205,7 +205,7 @@ mod tests {
                     _ => attempts.forget("/a"),
                 }
             }
-            assert_eq!(attempts.was_only_one("/a"), proves, "{history}");
+            assert_eq!(attempts.was_single_attempt("/a"), proves, "{history}");
         }
     }
 }

@@ -74,8 +74,8 @@ mod tests {
             for _ in 0..2000 {
                 let mut bytes = file.as_bytes().to_vec();
                 bytes[random.random_range(0..file.len())] = random.random();
-                let said = refusals(&bytes).concat();
-                assert!(!said.is_empty() && !said.contains("hush"), "{said}");
+                let messages = refusals(&bytes).concat();
+                assert!(!messages.is_empty() && !messages.contains("hush"), "{messages}");
             }
         }
     }

@@ -127,9 +127,9 @@ fn a_changed_byte_is_never_served_and_never_hides_what_is_missing() {
                 used[rng.random_range(0..used.len())] * BLOCK + rng.random_range(0..BLOCK)
             };
             println!("{how}, seed {seed}: byte {at}");
-            let damaged = disk.after_kill(0);
-            change(&damaged, at, rng.random_range(1..=255));
-            *fates.entry(acknowledged.outcome_of(&damaged)).or_insert(0) += 1;
+            let corrupt = disk.after_kill(0);
+            change(&corrupt, at, rng.random_range(1..=255));
+            *fates.entry(acknowledged.outcome_of(&corrupt)).or_insert(0) += 1;
         }
         println!("{how}: {fates:?}");
         assert!(fates.contains_key(&Outcome::Refused) && fates.contains_key(&Outcome::Whole), "{fates:?}");
@@ -179,15 +179,15 @@ fn a_witness_is_notified_of_every_commit_but_its_own() {
     let disk = SimDisk::new(0);
     let store = open(&disk).unwrap();
     now(store.put("/before", Bytes::new(), Expected::Any)).unwrap();
-    let told = Arc::default();
-    store.set_witness(witness(&told));
-    let told = || told.load(Ordering::Relaxed);
+    let notified = Arc::default();
+    store.set_witness(witness(&notified));
+    let notified = || notified.load(Ordering::Relaxed);
     now(store.put("/own", "1".into(), Expected::Any)).unwrap();
-    assert_eq!((told(), store.commits().unwrap()), (0, 0));
+    assert_eq!((notified(), store.commits().unwrap()), (0, 0));
     now(store.put("/a", Bytes::new(), Expected::Any)).unwrap();
     now(store.create("/b", Bytes::new(), CreateMode::Ephemeral)).unwrap();
     now(store.delete("/c", Expected::Any)).unwrap_err();
-    assert_eq!((told(), store.commits().unwrap()), (2, 2));
+    assert_eq!((notified(), store.commits().unwrap()), (2, 2));
     drop(store);
     let store = open(&disk).unwrap();
     assert_eq!(store.commits().unwrap(), 2, "removing the ephemeral node is not counted as a commit");

@@ -63,7 +63,7 @@ fn a_newer_format_is_refused_and_left_alone() {
 }
 
 #[test]
-fn a_damaged_file_is_an_error_and_not_an_empty_store() {
+fn a_corrupt_file_is_an_error_and_not_an_empty_store() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path(), Mode::Inline).unwrap();
     now(store.put("/a", vec![7; 100_000].into(), Expected::Any)).unwrap();
@@ -71,8 +71,8 @@ fn a_damaged_file_is_an_error_and_not_an_empty_store() {
     let file = folder.path().join("metadata/metadata.db");
     let whole = fs::read(&file).unwrap();
     let header_gone = [&whole[..4096], &[0; 4096], &whole[8192..]].concat();
-    for damaged in [&whole[..4096 + 100], &whole[..whole.len() / 2], &header_gone] {
-        fs::write(&file, damaged).unwrap();
+    for corrupt in [&whole[..4096 + 100], &whole[..whole.len() / 2], &header_gone] {
+        fs::write(&file, corrupt).unwrap();
         let error = open(folder.path(), Mode::Inline).err().unwrap();
         assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     }

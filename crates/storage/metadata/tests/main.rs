@@ -2,7 +2,7 @@
 
 mod common;
 mod conformance;
+mod corruption;
 mod crash;
-mod damage;
 mod embedded;
 mod remote;

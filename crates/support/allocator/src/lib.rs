@@ -22,7 +22,7 @@ const TRIM_THRESHOLD: libc::c_int = 8 << 20;
 /// blocks between them fragment the heap: with 5 MB messages and a 128 MB limit, the process held 160 MB and used 100
 /// MB of it. The cost is that the kernel zeroes each new block, about 0.2 s per GB. Other C libraries need no such
 /// call.
-pub fn give_back_large_blocks() {
+pub fn release_large_blocks() {
     #[cfg(target_env = "gnu")]
     {
         #[expect(unsafe_code, reason = "the allocator can only be configured through this C function")]
@@ -39,7 +39,7 @@ pub fn give_back_large_blocks() {
 
 /// Returns all completely free pages to the operating system. Call it when the process is idle: it takes some ten
 /// milliseconds for a large heap, and other threads may wait for memory meanwhile. Other C libraries need no such call.
-pub fn give_back_free_pages() {
+pub fn release_free_pages() {
     #[cfg(target_env = "gnu")]
     {
         #[expect(unsafe_code, reason = "free pages can only be released through this C function")]
@@ -64,7 +64,7 @@ mod tests {
         let count = blocks.len();
         let kept: Vec<Vec<u8>> = blocks.into_iter().step_by(100).collect();
         let before = resident();
-        super::give_back_free_pages();
+        super::release_free_pages();
         if let (Some(before), Some(after), true) = (before, resident(), cfg!(target_env = "gnu")) {
             assert!(after + count * BLOCK / 2 < before, "{before} bytes before, {after} after");
         }

@@ -30,7 +30,7 @@ fn freed_large_blocks_are_returned_to_the_operating_system() {
     // call and one after it: the call must both lower the threshold and keep it from rising again.
     let allocated_before = block(16 * LARGE_BYTES);
     drop(block(8 * LARGE_BYTES));
-    allocator::give_back_large_blocks();
+    allocator::release_large_blocks();
     drop(allocated_before);
 
     // If the large blocks came from the heap, the small block behind each would keep the heap from shrinking.

@@ -44,7 +44,7 @@ impl<C> Table<C> {
         // An address that has reached its own limit can only evict its own connections.
         let victim = if is_reached(self.limits.per_address, from_here) {
             let mut waiting = self.idle.values();
-            let own = waiting.find(|id| self.connections.get(id).is_some_and(|seated| seated.address == address));
+            let own = waiting.find(|id| self.connections.get(id).is_some_and(|entry| entry.address == address));
             Some(*own.ok_or(LimitReached::PerAddress(address))?)
         } else if is_reached(self.limits.total, self.connections.len()) {
             Some(*self.idle.values().next().ok_or(LimitReached::Total)?)
@@ -73,10 +73,10 @@ impl<C> Table<C> {
     /// Marks a connection as idle again.
     pub(crate) fn mark_idle(&mut self, id: u64) {
         let since = self.number();
-        if let Some(seated) = self.connections.get_mut(&id)
-            && seated.idle_since.is_none()
+        if let Some(entry) = self.connections.get_mut(&id)
+            && entry.idle_since.is_none()
         {
-            seated.idle_since = Some(since);
+            entry.idle_since = Some(since);
             self.idle.insert(since, id);
         }
     }

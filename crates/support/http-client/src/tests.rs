@@ -138,8 +138,8 @@ async fn over_tls_the_host_name_is_verified() {
 #[test]
 fn addresses() {
     let check = |url: &str, expected: Option<(&str, u16, &str)>| {
-        let place = Target::parse(url);
-        let got = place.as_ref().map(|place| (&*place.host, place.port, place.path.path()));
+        let target = Target::parse(url);
+        let got = target.as_ref().map(|target| (&*target.host, target.port, target.path.path()));
         assert_eq!(got, expected, "{url}");
     };
     check("http://a", Some(("a", 80, "/")));

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_who_from_where_what_and_with_which_result() {
+    fn an_audit_line_has_role_address_request_and_status() {
         let change = AuditEvent {
             role: Some("ops"),
             original: None,

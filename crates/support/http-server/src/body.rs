@@ -89,7 +89,7 @@ pub(crate) async fn receive(
         let count = u32::try_from(shared).map_err(|_| BodyError::TooLarge)?;
         let more = Arc::clone(memory).try_acquire_many_owned(count).map_err(|_| BodyError::NoMemory)?;
         match &mut permit {
-            Some(place) => place.merge(more),
+            Some(held) => held.merge(more),
             None => permit = Some(more),
         }
         // Copy the data, because a slice of a few bytes would pin the whole buffer that it was read into.

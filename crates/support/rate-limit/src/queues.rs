@@ -61,7 +61,7 @@ impl<T> ThrottledQueues<T> {
     }
 
     /// Returns the number of queued items.
-    pub fn held(&self) -> usize {
+    pub fn queued_count(&self) -> usize {
         self.held
     }
 
@@ -250,13 +250,16 @@ mod tests {
         }
         // A message may be sent even if the remaining allowance does not cover it; it creates debt.
         assert_eq!(passed, "1a1b2a2b2c3a3b");
-        assert_eq!((lines.held(), lines.held_bytes(), lines.due()), (4, 40, Some(now + Duration::from_millis(500))));
+        assert_eq!(
+            (lines.queued_count(), lines.held_bytes(), lines.due()),
+            (4, 40, Some(now + Duration::from_millis(500)))
+        );
         assert_eq!((lines.throttled_until(now), lines.holds(2), lines.holds(3)), (Some(seconds(1)), true, false));
         assert_eq!(released(&mut lines, now), "");
         assert_eq!(released(&mut lines, now + Duration::from_millis(500)), "2d");
         assert_eq!(released(&mut lines, seconds(1)), "1c2e");
         assert_eq!(released(&mut lines, seconds(2)), "1d");
-        assert_eq!((lines.held(), lines.held_bytes(), lines.due()), (0, 0, None));
+        assert_eq!((lines.queued_count(), lines.held_bytes(), lines.due()), (0, 0, None));
         assert_eq!((lines.throttled_until(seconds(2)), lines.throttled_until(seconds(3))), (Some(seconds(3)), None));
     }
 
@@ -305,7 +308,7 @@ mod tests {
         }
         assert_eq!(lines.drain_sender(now, 1), ['c']);
         assert_eq!(limits[0].paid_at(), seconds(3));
-        assert_eq!((lines.discard_sender(2), lines.held(), lines.held_bytes()), ((2, 20), 0, 0));
+        assert_eq!((lines.discard_sender(2), lines.queued_count(), lines.held_bytes()), ((2, 20), 0, 0));
         assert_eq!((limits[0].paid_at(), limits[0].waits()), (seconds(3), 2));
         assert_eq!((released(&mut lines, seconds(100)), lines.is_empty()), (String::new(), true));
         assert!(lines.drain_sender(now, 1).is_empty() && send(&mut lines, now, 1, 'd'));
@@ -337,7 +340,7 @@ mod tests {
                     passed[sender as usize] += 1;
                 }
                 let held = sent.iter().sum::<i32>() - passed.iter().sum::<i32>();
-                prop_assert_eq!((lines.held(), lines.held_bytes()), (held as usize, held as usize));
+                prop_assert_eq!((lines.queued_count(), lines.held_bytes()), (held as usize, held as usize));
                 prop_assert!(held == 0 || lines.due().is_some_and(|due| due > now));
             }
             while let Some(due) = lines.due() {

@@ -65,7 +65,7 @@ fn debt_is_capped_at_one_hour() {
 }
 
 #[test]
-fn another_rate_keeps_what_is_left_and_what_is_owed() {
+fn a_rate_change_keeps_the_remaining_tokens_and_the_debt() {
     // Columns: the old rate, the messages charged at 10 s, the new rate, and the end of throttling after one more
     // message at 10 s.
     for (before, charged, after, until) in [

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_listed_with_its_last_whole_window_until_it_ends() {
+    fn each_counter_reports_its_last_complete_window_until_it_ends() {
         let tallies = TrafficCounters::default();
         let [_, tally] = ["gone", "here"].map(|whose| tallies.register(whose));
         for (second, amount, total, recent) in

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_allocated_from_the_first_change_until_it_is_empty_and_shrunk() {
+    fn allocates_on_the_first_change_and_frees_when_empty_and_shrunk() {
         let mut list = OnDemand::from(Vec::new());
         assert!(list.is_empty() && list.if_used().is_none());
         list.push(7);

@@ -34,18 +34,18 @@ const PROGRESS: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.mistakes {
-        for planted in InjectedBug::ALL {
-            let found = (args.seed..args.seed + args.seeds).find_map(|seed| explore(seed, Some(planted)).err());
+        for bug in InjectedBug::ALL {
+            let found = (args.seed..args.seed + args.seeds).find_map(|seed| explore(seed, Some(bug)).err());
             match found {
-                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.error),
-                None => println!("{planted:?}: not found"),
+                Some(violation) => println!("{bug:?}: seed {}: {}", violation.seed, violation.error),
+                None => println!("{bug:?}: not found"),
             }
         }
-        for planted in brokers::InjectedBug::ALL {
-            let explore = |seed| brokers::explore(seed, Some(planted)).err();
+        for bug in brokers::InjectedBug::ALL {
+            let explore = |seed| brokers::explore(seed, Some(bug)).err();
             match (args.seed..args.seed + args.seeds).find_map(explore) {
-                Some(violation) => println!("{planted:?}: seed {}: {}", violation.seed, violation.error),
-                None => println!("{planted:?}: not found"),
+                Some(violation) => println!("{bug:?}: seed {}: {}", violation.seed, violation.error),
+                None => println!("{bug:?}: not found"),
             }
         }
         return ExitCode::SUCCESS;

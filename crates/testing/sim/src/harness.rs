@@ -27,7 +27,7 @@ pub trait Subject {
     /// Runs one life on a disk: opens or recovers the component, checks it against the model, and performs `steps`
     /// steps of work. Returns early if the disk has crashed. A failure that is caused neither by the crash nor by
     /// [`Record::disk_fault`] is an invariant violation.
-    fn run_life(
+    fn run_incarnation(
         disk: &SimDisk,
         model: &mut Self::Model,
         rng: &mut SmallRng,
@@ -82,7 +82,7 @@ impl Record {
     }
 
     /// Records that the disk has free space again, so that all operations must succeed from now on.
-    pub fn space_is_back(&mut self) {
+    pub fn space_restored(&mut self) {
         self.disk_fault = DiskFault::None;
     }
 
@@ -120,7 +120,7 @@ pub struct Plan {
 
 /// The result of a history that violated no invariant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Played {
+pub struct HistoryResult {
     /// The disk operations of the first life.
     pub ops: Vec<Op>,
     /// Number of lives that crashed in the middle of a disk operation.
@@ -157,13 +157,13 @@ impl fmt::Display for Violation {
 /// Number of steps in each life after the first. Each life follows a crash or, sometimes, a kill. The lives with 0
 /// steps only recover and check, so that data which was visible after a kill meets a crash before any other write makes
 /// it durable.
-const LATER_LIVES: [u32; 4] = [6, 0, 12, 0];
+const LATER_INCARNATIONS: [u32; 4] = [6, 0, 12, 0];
 
 /// Runs one history. The first life crashes as planned, and the second often crashes during its recovery.
-pub fn play<S: Subject>(plan: Plan) -> Result<Played, Box<Violation>> {
+pub fn play<S: Subject>(plan: Plan) -> Result<HistoryResult, Box<Violation>> {
     let mut record = Record::default();
     play_recorded::<S>(plan, &mut record)
-        .map_err(|(life, error)| Box::new(Violation { plan, life, error, log: Vec::new() }))
+        .map_err(|(incarnation, error)| Box::new(Violation { plan, life: incarnation, error, log: Vec::new() }))
 }
 
 /// Runs a failing history again to record its event log.
@@ -174,13 +174,13 @@ pub fn explain<S: Subject>(mut violation: Box<Violation>) -> Box<Violation> {
     violation
 }
 
-fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, (usize, InvariantError)> {
+fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<HistoryResult, (usize, InvariantError)> {
     let (mut work, mut faults) = (stream(plan.seed, "work"), stream(plan.seed, "faults"));
     // Mix the cut into the seed, so that each cut of the same history gets different crash outcomes.
     let mut crash_rng = SmallRng::seed_from_u64(faults.random::<u64>() ^ plan.cut.unwrap_or(u64::MAX));
 
     let mut model = S::Model::default();
-    let mut played = Played::default();
+    let mut played = HistoryResult::default();
     let mut trace = DefaultHasher::new();
     let mut disk = SimDisk::new(plan.seed);
     if let Some(point) = plan.skip {
@@ -198,22 +198,22 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
         (None, Some(_)) => DiskFault::Full,
         (None, None) => DiskFault::None,
     };
-    for (life, steps) in [plan.steps].into_iter().chain(LATER_LIVES).enumerate() {
-        if life == 1 && crash_rng.random_bool(0.5) {
+    for (incarnation, steps) in [plan.steps].into_iter().chain(LATER_INCARNATIONS).enumerate() {
+        if incarnation == 1 && crash_rng.random_bool(0.5) {
             disk.crash_at(crash_rng.random_range(0..40));
         }
-        let lived = quietly(|| S::run_life(&disk, &mut model, &mut work, steps, record));
+        let lived = quietly(|| S::run_incarnation(&disk, &mut model, &mut work, steps, record));
         record.log(|| {
-            format!("life {life} ends after {} operations; the last: {:?}", disk.op_count(), disk.ops().last())
+            format!("life {incarnation} ends after {} operations; the last: {:?}", disk.op_count(), disk.ops().last())
         });
         if let Err(broken) = lived {
-            return Err((life, broken));
+            return Err((incarnation, broken));
         }
-        if life == 0 {
+        if incarnation == 0 {
             played.ops = disk.ops();
         }
         played.cuts += u64::from(disk.reached_crash_point());
-        played.recoveries += u64::from(life > 0);
+        played.recoveries += u64::from(incarnation > 0);
         disk.trace().hash(&mut trace);
         for (point, times) in disk.syncs() {
             *played.syncs.entry(point).or_default() += times;
@@ -228,14 +228,14 @@ fn play_recorded<S: Subject>(plan: Plan, record: &mut Record) -> Result<Played, 
             disk.after_crash(crash_seed)
         };
         disk.set_capacity_bytes(None);
-        if life == 0 {
+        if incarnation == 0 {
             let files = S::corruptible_files(&disk);
             for _ in 0..if files.is_empty() { 0 } else { plan.flips } {
                 let (path, len) = &files[crash_rng.random_range(0..files.len())];
                 let (offset, bit) = (crash_rng.random_range(0..*len), crash_rng.random_range(0..8));
                 record.log(|| format!("bit {bit} at offset {offset} of {} is flipped", path.display()));
                 disk.flip_bit(path, offset, bit)
-                    .map_err(|error| (life, InvariantError(format!("cannot corrupt the disk: {error}"))))?;
+                    .map_err(|error| (incarnation, InvariantError(format!("cannot corrupt the disk: {error}"))))?;
             }
         }
     }
@@ -279,7 +279,7 @@ pub struct Tally {
 
 impl Tally {
     /// Adds one history.
-    pub fn add(&mut self, played: &Played) {
+    pub fn add(&mut self, played: &HistoryResult) {
         self.histories += 1;
         self.cuts += played.cuts;
         self.recoveries += played.recoveries;
@@ -293,7 +293,7 @@ impl Tally {
 }
 
 /// Runs the history of one seed once without a cut, and once with a crash at each of its disk operations.
-pub fn cut_everywhere<S: Subject>(plan: Plan, tally: &mut Tally) -> Result<(), Box<Violation>> {
+pub fn crash_at_every_operation<S: Subject>(plan: Plan, tally: &mut Tally) -> Result<(), Box<Violation>> {
     let whole = play::<S>(Plan { cut: None, ..plan })?;
     tally.add(&whole);
     for cut in 0..whole.ops.len() as u64 {

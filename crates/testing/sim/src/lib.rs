@@ -43,8 +43,8 @@ mod streams;
 
 pub use executor::{Executor, run};
 pub use harness::{
-    Counts, DiskFault, Plan, Played, Record, Subject, Tally, Violation, cut_everywhere, explain, find_missing_sync,
-    play,
+    Counts, DiskFault, HistoryResult, Plan, Record, Subject, Tally, Violation, crash_at_every_operation, explain,
+    find_missing_sync, play,
 };
 pub use invariant::InvariantError;
 pub use metadata_store::MetadataHistory;

@@ -32,14 +32,14 @@ pub(crate) struct Machine {
     pub(crate) store: Arc<EmbeddedStore>,
     pub(crate) bookie: Arc<InlineBookie>,
     pub(crate) context: Context,
-    pub(crate) arrivals: Arc<Arrivals>,
+    pub(crate) arrivals: Arc<PendingResponses>,
     pub(crate) sink: Arc<dyn AddSink>,
 }
 
 /// The bookie's state machine and the requests waiting for its next commit. Only [`InlineBookie::commit`] commits, and
 /// only [`InlineBookie::compact`] compacts.
 pub(crate) struct InlineBookie {
-    core: Mutex<BookieStateMachine>,
+    state_machine: Mutex<BookieStateMachine>,
     compactor: Mutex<Compactor>,
     reader: BookieReader,
     waiting: Mutex<Vec<Request>>,
@@ -47,7 +47,7 @@ pub(crate) struct InlineBookie {
 
 /// The bookie's responses that have not been delivered to the topics yet.
 #[derive(Default)]
-pub(crate) struct Arrivals(Mutex<Vec<AddDone>>);
+pub(crate) struct PendingResponses(Mutex<Vec<AddDone>>);
 
 /// Number of iterations that a future may stay pending before it counts as stuck.
 pub(crate) const MAX_POLLS: usize = 10_000;
@@ -76,7 +76,7 @@ impl Machine {
         let initialized = executor::run(ledger::initialize(&*store, "sim"), 1, || ());
         started!("the cluster", initialized.expect("an inline store answers at once"));
 
-        let (core, recovered) =
+        let (state_machine, recovered) =
             started!("the bookie", BookieStateMachine::open(bookie_config(rng.random_bool(0.2)), plain));
         if record.disk_fault() == DiskFault::Corrupt {
             record.log(|| format!("corruption found: {:?}", recovered.corruption));
@@ -86,14 +86,14 @@ impl Machine {
         } else if !recovered.corruption.is_empty() {
             return Err(InvariantError(format!("the log is corrupt after a crash: {:?}", recovered.corruption)));
         }
-        let reader = core.reader();
+        let reader = state_machine.reader();
         let bookie = Arc::new(InlineBookie {
-            compactor: Mutex::new(core.compactor()),
-            core: Mutex::new(core),
+            compactor: Mutex::new(state_machine.compactor()),
+            state_machine: Mutex::new(state_machine),
             reader,
             waiting: Mutex::default(),
         });
-        let arrivals = Arc::new(Arrivals::default());
+        let arrivals = Arc::new(PendingResponses::default());
         let ledgers = Ledgers::new(
             store.clone(),
             vec![(BookieId::from("sim:3181"), bookie.clone() as Arc<dyn BookieAccess>)],
@@ -154,13 +154,13 @@ impl InlineBookie {
     pub(crate) fn commit(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         if !waiting.is_empty() {
-            self.core.lock().commit(waiting);
+            self.state_machine.lock().commit(waiting);
         }
     }
 
     /// Runs the housekeeping of an idle bookie.
     pub(crate) fn tick(&self) {
-        self.core.lock().tick();
+        self.state_machine.lock().tick();
     }
 
     /// Runs one step of compaction at virtual time `ms`.
@@ -198,7 +198,7 @@ impl BookieAccess for InlineBookie {
     }
 
     fn is_read_only(&self) -> bool {
-        self.core.lock().is_read_only()
+        self.state_machine.lock().is_read_only()
     }
 
     async fn read(
@@ -225,13 +225,13 @@ impl BookieAccess for InlineBookie {
     }
 }
 
-impl AddSink for Arrivals {
+impl AddSink for PendingResponses {
     fn added(&self, done: Vec<AddDone>) {
         self.0.lock().extend(done);
     }
 }
 
-impl Arrivals {
+impl PendingResponses {
     pub(crate) fn take(&self) -> Vec<AddDone> {
         std::mem::take(&mut *self.0.lock())
     }

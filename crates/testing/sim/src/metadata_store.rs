@@ -35,7 +35,7 @@ const FOLDER: &str = "data/metadata";
 impl Subject for MetadataHistory {
     type Model = MetadataModel;
 
-    fn run_life(
+    fn run_incarnation(
         disk: &SimDisk,
         model: &mut MetadataModel,
         rng: &mut SmallRng,
@@ -53,7 +53,7 @@ impl Subject for MetadataHistory {
             Err(_) if disk.has_crashed() => return Ok(()),
             Err(error) => return Err(InvariantError(format!("the metadata store does not open: {error}"))),
         };
-        let lived = run_life(&store, disk, model, rng, steps, record);
+        let lived = run_incarnation(&store, disk, model, rng, steps, record);
         if rng.random_bool(0.5) {
             // Crash now, because dropping the store would close it cleanly.
             disk.crash_now();
@@ -62,7 +62,7 @@ impl Subject for MetadataHistory {
     }
 }
 
-fn run_life(
+fn run_incarnation(
     store: &EmbeddedStore,
     disk: &SimDisk,
     model: &mut MetadataModel,

@@ -75,7 +75,7 @@ enum Existence {
 
 /// An entry as a reader saw it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ObservedEntry {
     pub position: Position,
     pub payload: Bytes,
     /// Index of the entry's last message.
@@ -226,7 +226,7 @@ impl Model {
     }
 
     /// Records that a seek was confirmed, so that exactly the entries up to add `to` are acknowledged.
-    pub fn sought(&mut self, cursor: &str, to: u64) {
+    pub fn seek_confirmed(&mut self, cursor: &str, to: u64) {
         if let Some(cursor) = self.cursors.get_mut(cursor) {
             cursor.asked.clear();
         }
@@ -272,10 +272,10 @@ impl Model {
     /// whether they were read.
     ///
     /// Returns the number of confirmed entries that were trimmed since the previous check.
-    pub fn check_entries(&mut self, seen: &[Seen]) -> Result<u64, InvariantError> {
+    pub fn check_entries(&mut self, seen: &[ObservedEntry]) -> Result<u64, InvariantError> {
         let mut trimmed = 0;
         let mut found = BTreeMap::new();
-        let mut last: Option<(u64, &Seen)> = None;
+        let mut last: Option<(u64, &ObservedEntry)> = None;
         for entry in seen {
             let token = self.recognise(entry)?;
             if let Some((last_token, last)) = last {
@@ -317,7 +317,7 @@ impl Model {
         Ok(trimmed)
     }
 
-    fn recognise(&self, entry: &Seen) -> Result<u64, InvariantError> {
+    fn recognise(&self, entry: &ObservedEntry) -> Result<u64, InvariantError> {
         let position = entry.position;
         ensure_invariant!(
             entry.payload.len() >= 12,
@@ -335,7 +335,7 @@ impl Model {
 
     /// Checks that a missing confirmed entry was trimmed: it must precede all entries read, and every cursor must have
     /// acknowledged it.
-    fn may_be_trimmed(&self, token: u64, position: Position, seen: &[Seen]) -> Result<(), InvariantError> {
+    fn may_be_trimmed(&self, token: u64, position: Position, seen: &[ObservedEntry]) -> Result<(), InvariantError> {
         if let Some(first) = seen.first() {
             ensure_invariant!(position.ledger < first.position.ledger, "confirmed add {token} at {position} is lost");
         }
@@ -357,7 +357,7 @@ impl Model {
     pub fn check_cursors(
         &mut self,
         seen: &BTreeMap<String, SeenCursor>,
-        entries: &[Seen],
+        entries: &[ObservedEntry],
         is_corrupt: bool,
     ) -> Result<(), InvariantError> {
         for name in seen.keys() {

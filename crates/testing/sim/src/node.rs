@@ -18,7 +18,7 @@ use crate::executor::Executor;
 use crate::harness::{DiskFault, Record, Subject};
 use crate::invariant::InvariantError;
 use crate::machine::{MAX_POLLS, Machine};
-use crate::model::{AckedBits, Model, Seen, SeenCursor};
+use crate::model::{AckedBits, Model, ObservedEntry, SeenCursor};
 
 mod copying;
 mod work;
@@ -51,7 +51,7 @@ struct Node<'a> {
     /// Requests that have no response yet, by topic and token.
     open: BTreeMap<(u32, u64), Request>,
     /// Results of reads, by reader.
-    read: BTreeMap<u64, Vec<Seen>>,
+    read: BTreeMap<u64, Vec<ObservedEntry>>,
     last_ledger: BTreeMap<u32, Position>,
     copying: Option<Copying>,
     is_copied: bool,
@@ -70,14 +70,14 @@ enum Request {
 impl Subject for NodeHistory {
     type Model = NodeModel;
 
-    fn run_life(
+    fn run_incarnation(
         disk: &SimDisk,
         model: &mut NodeModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
     ) -> Result<(), InvariantError> {
-        NodeHistory::run_life_with_copies(disk, model, rng, steps, record, false)
+        NodeHistory::run_incarnation_with_copies(disk, model, rng, steps, record, false)
     }
 
     /// Returns all segments, including sorted ones, except the newest of the log, whose last commit cannot be
@@ -94,8 +94,8 @@ impl Subject for NodeHistory {
 }
 
 impl NodeHistory {
-    /// Works like [`Subject::run_life`]. With `is_copied`, backups are taken during the life.
-    fn run_life_with_copies(
+    /// Works like [`Subject::run_incarnation`]. With `is_copied`, backups are taken during the life.
+    fn run_incarnation_with_copies(
         disk: &SimDisk,
         model: &mut NodeModel,
         rng: &mut SmallRng,
@@ -217,7 +217,7 @@ impl Node<'_> {
             self.tick_all(2000)?;
             self.run_until(rng, Node::is_idle)?;
         }
-        self.record.space_is_back();
+        self.record.space_restored();
         for topic in 0..TOPICS {
             self.add(topic, rng)?;
         }
@@ -342,7 +342,7 @@ impl Node<'_> {
         mut from: Position,
         max_entries: usize,
         rng: &mut SmallRng,
-    ) -> Result<Vec<Seen>, Failed> {
+    ) -> Result<Vec<ObservedEntry>, Failed> {
         let mut all = Vec::new();
         self.next_token += 1;
         let reader = self.next_token;
@@ -533,7 +533,7 @@ impl Node<'_> {
                 self.topic_model(topic).acked(&cursor, &ack);
                 self.count("acked");
             }
-            Some(Request::Seek { cursor, to }) => self.topic_model(topic).sought(&cursor, to),
+            Some(Request::Seek { cursor, to }) => self.topic_model(topic).seek_confirmed(&cursor, to),
             Some(Request::DeleteCursor { cursor }) => {
                 self.topic_model(topic).deleted_cursor(&cursor);
                 self.count("cursor deleted");
@@ -555,8 +555,8 @@ impl Request {
     }
 }
 
-fn seen(entry: &managed_ledger::Entry) -> Seen {
-    Seen {
+fn seen(entry: &managed_ledger::Entry) -> ObservedEntry {
+    ObservedEntry {
         position: entry.position,
         payload: entry.payload(),
         index: entry.broker_metadata().and_then(|metadata| metadata.index),

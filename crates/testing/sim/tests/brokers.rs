@@ -23,10 +23,10 @@ fn the_same_seed_gives_the_same_history() {
 
 #[test]
 fn injected_bugs_are_found() {
-    for planted in InjectedBug::ALL {
-        let fails = |seed| play(&Plan::draw(seed).with(Some(planted)), false).0.err();
+    for bug in InjectedBug::ALL {
+        let fails = |seed| play(&Plan::draw(seed).with(Some(bug)), false).0.err();
         let found = (0..300).find_map(|seed| Some((seed, fails(seed)?)));
-        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));
-        println!("{planted:?}: seed {seed}: {broken}");
+        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {bug:?}"));
+        println!("{bug:?}: seed {seed}: {broken}");
     }
 }

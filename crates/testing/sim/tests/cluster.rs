@@ -15,12 +15,12 @@ fn invariants_hold_under_all_faults() {
 /// `cargo xtask sim --mistakes` also covers the remaining bugs, which show up once in thousands of histories.
 #[test]
 fn injected_bugs_are_found() {
-    let soon = InjectedBug::ALL.into_iter().filter(|planted| planted.is_found_quickly());
-    for planted in soon {
-        let fails = |seed| play(&Plan { injected_bug: Some(planted), ..Plan::draw(seed) }, false).0.err();
+    let soon = InjectedBug::ALL.into_iter().filter(|bug| bug.is_found_quickly());
+    for bug in soon {
+        let fails = |seed| play(&Plan { injected_bug: Some(bug), ..Plan::draw(seed) }, false).0.err();
         let found = (0..1_000).find_map(|seed| Some((seed, fails(seed)?)));
-        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {planted:?}"));
-        println!("{planted:?}: seed {seed}: {broken}");
+        let (seed, broken) = found.unwrap_or_else(|| panic!("no history detects {bug:?}"));
+        println!("{bug:?}: seed {seed}: {broken}");
     }
 }
 

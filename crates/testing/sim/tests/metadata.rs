@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use disk::SyncPoint;
 use metadata::sync_points;
-use sim::{MetadataHistory, Plan, Tally, cut_everywhere, find_missing_sync, play};
+use sim::{MetadataHistory, Plan, Tally, crash_at_every_operation, find_missing_sync, play};
 
 #[test]
 fn invariants_hold_after_a_crash_at_any_point() {
     let mut tally = Tally::default();
     for seed in 0..3 {
         let plan = Plan { seed, steps: 25, ..Plan::default() };
-        cut_everywhere::<MetadataHistory>(plan, &mut tally)
+        crash_at_every_operation::<MetadataHistory>(plan, &mut tally)
             .unwrap_or_else(|violation| panic!("{}", sim::explain::<MetadataHistory>(violation)));
     }
     println!("metadata: {} played, {} cuts, {:?}", tally.histories, tally.cuts, tally.counts);

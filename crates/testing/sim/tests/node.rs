@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use disk::SyncPoint;
 use disk::simulated::Fault;
 use sim::{
-    CopiedHistory, NodeHistory, Plan, Played, Tally, Violation, cut_everywhere, explain, find_missing_sync, play,
+    CopiedHistory, HistoryResult, NodeHistory, Plan, Tally, Violation, crash_at_every_operation, explain,
+    find_missing_sync, play,
 };
 
 /// The events that must all happen in the histories for the test to be meaningful.
@@ -29,7 +30,7 @@ const INTERESTING: [&str; 16] = [
     "trimmed",
 ];
 
-fn expect_no_violation(result: Result<Played, Box<Violation>>) -> Played {
+fn expect_no_violation(result: Result<HistoryResult, Box<Violation>>) -> HistoryResult {
     result.unwrap_or_else(|violation| panic!("{}", explain::<NodeHistory>(violation)))
 }
 
@@ -38,7 +39,7 @@ fn invariants_hold_after_a_crash_at_any_point_of_a_short_history() {
     let mut tally = Tally::default();
     for seed in 0..4 {
         let plan = Plan { seed, steps: 40, ..Plan::default() };
-        cut_everywhere::<NodeHistory>(plan, &mut tally)
+        crash_at_every_operation::<NodeHistory>(plan, &mut tally)
             .unwrap_or_else(|violation| panic!("{}", explain::<NodeHistory>(violation)));
     }
     println!("short histories: {} played, {} cuts, {} recoveries", tally.histories, tally.cuts, tally.recoveries);

@@ -314,8 +314,8 @@ impl Simulation {
                 client.messages[index] += 1;
             }
             Role::Marker(id, _) => {
-                let commands = topic.asked.extract_if(.., |told| told.id == id);
-                self.answers.extend(commands.map(|told| (told.id, told.participant, true)));
+                let commands = topic.asked.extract_if(.., |command| command.id == id);
+                self.answers.extend(commands.map(|command| (command.id, command.participant, true)));
             }
         }
         self.abort_orphaned(index);
@@ -347,8 +347,8 @@ impl Simulation {
                     self.subscription.apply(id, &released);
                     self.subscription.acks.applied(id);
                 }
-                let commands = self.subscription.asked.extract_if(.., |told| told.id == id);
-                self.answers.extend(commands.map(|told| (told.id, told.participant, true)));
+                let commands = self.subscription.asked.extract_if(.., |command| command.id == id);
+                self.answers.extend(commands.map(|command| (command.id, command.participant, true)));
             }
         }
     }
@@ -397,7 +397,7 @@ impl Simulation {
                     topic.buffer.stored(role, at);
                 }
                 let asked = std::mem::take(&mut topic.asked);
-                self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
+                self.answers.extend(asked.into_iter().map(|command| (command.id, command.participant, false)));
                 for role in lost {
                     if let Role::Message(id) = role {
                         self.fail_call(id);
@@ -417,7 +417,7 @@ impl Simulation {
                     subscription.acks.applied(id);
                 }
                 let asked = std::mem::take(&mut subscription.asked);
-                self.answers.extend(asked.into_iter().map(|told| (told.id, told.participant, false)));
+                self.answers.extend(asked.into_iter().map(|command| (command.id, command.participant, false)));
                 for record in lost {
                     if let pending_acks::Record::Ack { id, .. } = record {
                         self.fail_call(id);

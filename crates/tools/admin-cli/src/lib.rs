@@ -94,7 +94,7 @@ async fn execute<S: Server>(
     out: &mut String,
     format: Format,
 ) -> Result<(), Failure> {
-    match order.act()? {
+    match order.action()? {
         Action::Refuse(reason) => Err(Failure::Usage((*reason).to_owned())),
         Action::Special(name) => special::run(name, &mut VerbContext { order, server, out, format }).await,
         Action::Send(templates) => {

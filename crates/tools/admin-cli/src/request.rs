@@ -31,7 +31,7 @@ impl Request {
 
 impl Invocation {
     /// Returns the action of the first step whose guards match the given values.
-    pub(crate) fn act(&self) -> Result<&Action, Failure> {
+    pub(crate) fn action(&self) -> Result<&Action, Failure> {
         let holds = |guard: &Guard| match guard {
             Guard::Given(name) => self.values.get(name).is_some_and(|value| *value != Value::Bool(false)),
             Guard::Missing(name) => !self.values.contains_key(name),
@@ -77,8 +77,9 @@ impl Invocation {
 
     /// Expands one query parameter. A list value repeats the parameter for each item.
     fn query(&self, template: &str) -> Vec<String> {
-        let place = template.split_once("={").and_then(|(name, place)| Some((name, place.strip_suffix('}')?)));
-        match place.and_then(|(name, place)| Some((name, self.values.get(place)?.as_array()?))) {
+        let placeholder =
+            template.split_once("={").and_then(|(name, placeholder)| Some((name, placeholder.strip_suffix('}')?)));
+        match placeholder.and_then(|(name, placeholder)| Some((name, self.values.get(placeholder)?.as_array()?))) {
             Some((name, items)) => {
                 items.iter().map(|item| format!("{name}={}", http_client::escaped(&plain(item)))).collect()
             }
@@ -147,9 +148,9 @@ impl Invocation {
                     let partition = self.topic().ok()?.partition_index();
                     Some(partition.map_or(Value::from(-1), Value::from))
                 }
-                Some(place) => match place.split_once('.') {
+                Some(placeholder) => match placeholder.split_once('.') {
                     Some((name, field)) => self.values.get(name)?.get(field).cloned(),
-                    None => self.values.get(place).cloned(),
+                    None => self.values.get(placeholder).cloned(),
                 },
                 None => Some(Value::String(text)),
             },

@@ -88,13 +88,13 @@ impl HttpServer {
         let mut url = format!("{base_url}{}", request.path);
         for _ in 0..=MAX_REDIRECTS {
             let answer = self.send(request, &url).await?;
-            let place = answer.headers.get(header::LOCATION).and_then(|place| place.to_str().ok());
-            match place.filter(|_| answer.status.is_redirection()) {
+            let location = answer.headers.get(header::LOCATION).and_then(|location| location.to_str().ok());
+            match location.filter(|_| answer.status.is_redirection()) {
                 // Never follow a redirect from TLS to plaintext, which would expose the credentials.
-                Some(place) if url.starts_with("https:") && !place.starts_with("https:") => {
-                    return Err(Failure::Answer(format!("it redirects to {place}, which does not use TLS")));
+                Some(location) if url.starts_with("https:") && !location.starts_with("https:") => {
+                    return Err(Failure::Answer(format!("it redirects to {location}, which does not use TLS")));
                 }
-                Some(place) => url = place.to_owned(),
+                Some(location) => url = location.to_owned(),
                 None if answer.status.is_success() => return Ok(Reply { headers: answer.headers, body: answer.body }),
                 None => return Err(refusal(&answer)),
             }

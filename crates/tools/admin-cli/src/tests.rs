@@ -87,17 +87,17 @@ fn parts(request: &str) -> (String, BTreeSet<&str>, Value) {
 
 /// Compares two bodies. A field with its default value may be missing on one side, because Pulsar's client always sends
 /// all fields.
-fn is_same_body(ours: &Value, original: &Value) -> bool {
-    match (ours, original) {
-        (Value::Object(ours), Value::Object(original)) => {
-            let names: BTreeSet<&String> = ours.keys().chain(original.keys()).collect();
-            names.into_iter().all(|name| match (ours.get(name), original.get(name)) {
-                (Some(ours), Some(original)) => is_same_body(ours, original),
+fn is_same_body(ours: &Value, pulsars: &Value) -> bool {
+    match (ours, pulsars) {
+        (Value::Object(ours), Value::Object(pulsars)) => {
+            let names: BTreeSet<&String> = ours.keys().chain(pulsars.keys()).collect();
+            names.into_iter().all(|name| match (ours.get(name), pulsars.get(name)) {
+                (Some(ours), Some(pulsars)) => is_same_body(ours, pulsars),
                 (one, other) => one.or(other).is_some_and(|value| is_default(name, value)),
             })
         }
-        (Value::Number(ours), Value::Number(original)) => ours.as_f64() == original.as_f64(),
-        _ => ours == original,
+        (Value::Number(ours), Value::Number(pulsars)) => ours.as_f64() == pulsars.as_f64(),
+        _ => ours == pulsars,
     }
 }
 
@@ -118,17 +118,17 @@ fn verbs_send_the_same_requests_as_pulsars_client() {
     let mut wrong = Vec::new();
     for line in REQUESTS.lines().filter(|line| !line.starts_with('#')) {
         let columns: Vec<&str> = line.split('\t').collect();
-        let (command, original) = (columns[0], columns[2]);
+        let (command, pulsars) = (columns[0], columns[2]);
         let ours = requests(command);
         // Concurrent requests may be recorded in any order.
-        let mut left: Vec<_> = original.split(" ; ").map(parts).collect();
+        let mut left: Vec<_> = pulsars.split(" ; ").map(parts).collect();
         let mut right: Vec<_> = ours.split(" ; ").map(parts).collect();
         left.sort_by(|a, b| a.0.cmp(&b.0));
         right.sort_by(|a, b| a.0.cmp(&b.0));
         let same = left.len() == right.len()
             && left.iter().zip(&right).all(|(a, b)| a.0 == b.0 && a.1 == b.1 && is_same_body(&b.2, &a.2));
         if !same {
-            wrong.push(format!("{command}\n  original: {original}\n  ours:     {ours}"));
+            wrong.push(format!("{command}\n  original: {pulsars}\n  ours:     {ours}"));
         }
     }
     assert!(wrong.is_empty(), "{}\n{} differ", wrong.join("\n"), wrong.len());

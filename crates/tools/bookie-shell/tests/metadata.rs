@@ -245,8 +245,8 @@ async fn auto_recovery() {
     cluster.check("lostbookierecoverydelay -get", "LostBookieRecoveryDelay value in ZK: 60\n").await;
 
     cluster.check("whoisauditor", "! No auditor elected\n").await;
-    let nobody = "No auditor is elected: the next one will check for lost bookies when it starts\n";
-    cluster.check("triggeraudit", nobody).await;
+    let no_auditor = "No auditor is elected: the next one will check for lost bookies when it starts\n";
+    cluster.check("triggeraudit", no_auditor).await;
     let delay = "/ledgers/underreplication/lostBookieRecoveryDelay";
     assert_eq!(cluster.0.get(delay).await.unwrap().unwrap().stat.version, 1);
     let election = "/ledgers/underreplication/auditorelection";

@@ -222,8 +222,8 @@ fn recover_copies_entries_to_another_bookie() {
     assert_eq!(cluster.run(&format!("readledger -l 7 -b {new}")), there);
 
     // When two of the three bookies are excluded, no replacement bookie is left.
-    let nobody = cluster.run(&format!("recover -f {new},{leaving}"));
-    assert_eq!(nobody, "! ledger 7 cannot be recovered\n");
+    let no_replacement = cluster.run(&format!("recover -f {new},{leaving}"));
+    assert_eq!(no_replacement, "! ledger 7 cannot be recovered\n");
     let left = cluster.run(&format!("recover -f -sku {new},{leaving}"));
     assert!(left.starts_with("Ledger 7 is not recovered: too few bookies are free for segment 0"), "{left}");
     assert!(left.ends_with("Recovered ledgers: 0\n! 1 ledgers are not recovered\n"), "{left}");

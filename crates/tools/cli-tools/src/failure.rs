@@ -40,9 +40,9 @@ impl Failure {
     /// Formats the error with its causes and, if there is one, a hint on how to fix it.
     pub(crate) fn explain(&self) -> String {
         let mut text = chain(self);
-        if let Some(way_out) = hint_for(self) {
+        if let Some(hint) = hint_for(self) {
             text.push('\n');
-            text.push_str(&way_out);
+            text.push_str(&hint);
         }
         text
     }
@@ -172,12 +172,12 @@ mod tests {
 
     #[test]
     fn errors_include_causes_and_hints() {
-        let check = |source: RequestError, line: &str, way_out: &str| {
+        let check = |source: RequestError, line: &str, hint: &str| {
             let failure: Failure = OpenError::Request { doing: "find topic", topic: "t".to_owned(), source }.into();
             let text = failure.explain();
             let (first, second) = text.split_once('\n').unwrap();
             assert_eq!(first, line);
-            assert!(second.contains(way_out), "{second}");
+            assert!(second.contains(hint), "{second}");
         };
         let refused = Arc::new(std::io::Error::from(std::io::ErrorKind::ConnectionRefused));
         check(
@@ -185,7 +185,7 @@ mod tests {
             "cannot find topic t: cannot connect to localhost:1: connection refused",
             "hulse standalone",
         );
-        for (code, message, way_out) in [
+        for (code, message, hint) in [
             (
                 ServerError::TopicNotFound,
                 "no such topic",
@@ -202,7 +202,7 @@ mod tests {
             (ServerError::ConsumerBusy, "Exclusive consumer is already connected", "choose another subscription"),
         ] {
             let line = format!("cannot find topic t: {message} ({code:?})");
-            check(RequestError::Refused { code, message: message.to_owned() }, &line, way_out);
+            check(RequestError::Refused { code, message: message.to_owned() }, &line, hint);
         }
     }
 }

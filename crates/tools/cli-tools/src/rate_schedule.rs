@@ -40,10 +40,10 @@ mod tests {
     #[test]
     fn due_times_do_not_drift() {
         let start = Instant::now();
-        let pace = RateSchedule::new(start, 200.0).unwrap();
+        let schedule = RateSchedule::new(start, 200.0).unwrap();
         let ms = |ms| start + Duration::from_millis(ms);
-        assert_eq!((pace.due(0), pace.due(1), pace.due(200)), (ms(0), ms(5), ms(1000)));
-        assert_eq!([0, 4, 5, 1000].map(|at| pace.due_by(ms(at))), [1, 1, 2, 201]);
+        assert_eq!((schedule.due(0), schedule.due(1), schedule.due(200)), (ms(0), ms(5), ms(1000)));
+        assert_eq!([0, 4, 5, 1000].map(|at| schedule.due_by(ms(at))), [1, 1, 2, 201]);
         assert!(RateSchedule::new(start, 0.0).is_none());
     }
 }

@@ -174,7 +174,7 @@ fn create(arguments: &Create) -> Result<(), Failure> {
         }
     };
     let key = match &arguments.signature_algorithm {
-        Some(algorithm) => key.using(algorithm)?,
+        Some(algorithm) => key.with_algorithm(algorithm)?,
         None => key,
     };
     let expires = match arguments.expiry_time {

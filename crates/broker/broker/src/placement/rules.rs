@@ -84,7 +84,7 @@ impl Patterns {
 
     /// Returns the namespaces to unload when a policy is set. Invalid patterns of the old policy are skipped, because
     /// they never placed a bundle.
-    pub(super) fn moved_by(old: Option<&IsolationPolicy>, new: &IsolationPolicy) -> Patterns {
+    pub(super) fn namespaces_to_unload(old: Option<&IsolationPolicy>, new: &IsolationPolicy) -> Patterns {
         let before: BTreeSet<&String> = old.iter().flat_map(|old| &old.namespaces).collect();
         let now: BTreeSet<&String> = new.namespaces.iter().collect();
         let keeps_brokers =
@@ -170,7 +170,7 @@ mod tests {
         for (primary, scope, expected) in
             [("p", "changed", "ac"), ("q", "changed", "abc"), ("p", "all_matching", "abc"), ("q", "none", "")]
         {
-            let moved = Patterns::moved_by(Some(&old), &policy(&["b", "c"], primary, scope));
+            let moved = Patterns::namespaces_to_unload(Some(&old), &policy(&["b", "c"], primary, scope));
             assert_eq!(["a", "b", "c", "d"].into_iter().filter(|name| moved.has(name)).collect::<String>(), expected);
         }
     }

@@ -53,7 +53,7 @@ impl Broker {
         let url = url.parse().map_err(|error: client::UrlError| {
             BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
         })?;
-        let ours = peers.map(|neighbours| neighbours.client_options()).unwrap_or_default();
+        let ours = peers.map(|peer_brokers| peer_brokers.client_options()).unwrap_or_default();
         Ok(client::Client::new(url, client::ClientOptions { operation_timeout: super::READ_BACK_TIMEOUT, ..ours }))
     }
 }

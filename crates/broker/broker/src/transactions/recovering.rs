@@ -43,9 +43,9 @@ pub(super) async fn recover(
         }
         records.extend(of_entry.into_iter().map(|record| (entry.position, record)));
     }
-    let (mut core, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
+    let (mut state_machine, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
     if is_batched {
-        let restated = core.restate();
+        let restated = state_machine.snapshot_records();
         tracing::info!(
             coordinator = id,
             records = restated.len(),
@@ -56,10 +56,10 @@ pub(super) async fn recover(
         for record in restated {
             records.push((log.next().await?, record));
         }
-        (core, forgotten) = replayed(Coordinator::new(id, max_active, core.newest()), &records);
+        (state_machine, forgotten) = replayed(Coordinator::new(id, max_active, state_machine.newest()), &records);
         forgotten.splice(..0, needed.iter().map(|old| old.entry.position));
     }
-    Ok((log, core, forgotten))
+    Ok((log, state_machine, forgotten))
 }
 
 /// Replays records into a coordinator. Returns it with the positions of the records that it does not need.

@@ -81,12 +81,12 @@ async fn an_exclusive_producer_is_alone_and_has_a_durable_epoch() {
 
 /// Starts a producer that waits for exclusive access, and returns once the broker has queued it.
 async fn wait_in_line(client: &mut Client) -> tokio::task::JoinHandle<Created> {
-    let (queued, told) = oneshot::channel();
+    let (queued, on_queued) = oneshot::channel();
     let mut request = request(client, TOPIC, AccessMode::WaitForExclusive, None);
     request.queued = Some(queued);
     let broker = client.broker.clone();
     let waiting = tokio::spawn(async move { broker.create_producer(request).await });
-    assert!(told.await.unwrap().starts_with("standalone-"));
+    assert!(on_queued.await.unwrap().starts_with("standalone-"));
     waiting
 }
 

@@ -102,7 +102,7 @@ async fn read(client: &mut Client, start: Position) -> ConsumerHandle {
 }
 
 #[tokio::test]
-async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
+async fn consumers_get_the_newest_message_of_each_key_and_then_all_later_ones() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
@@ -143,7 +143,7 @@ async fn consumers_get_the_newest_of_each_key_and_then_all_that_comes() {
 }
 
 #[tokio::test]
-async fn what_is_trimmed_is_still_there_compacted() {
+async fn trimmed_messages_remain_in_the_compacted_ledger() {
     let env = small_ledgers();
     let broker = env.start().await;
     broker.create_topic(&topic(TOPIC)).await.unwrap();
@@ -302,7 +302,7 @@ async fn the_last_message_is_the_last_that_a_reader_gets() {
 }
 
 #[tokio::test]
-async fn a_threshold_compacts_by_itself() {
+async fn reaching_the_threshold_triggers_compaction() {
     let env = TestEnv::new();
     let compaction = TopicCompaction { check_interval: Duration::from_secs(1), ..TopicCompaction::default() };
     let broker = env.start_with(BrokerConfig { compaction, ..config() }).await;

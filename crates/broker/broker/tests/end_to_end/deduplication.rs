@@ -85,7 +85,7 @@ async fn until_status(broker: &Broker, status: &str) {
 }
 
 #[tokio::test]
-async fn what_is_stored_is_not_stored_again_whoever_owns_the_topic() {
+async fn duplicates_are_detected_across_ownership_changes() {
     let env = TestEnv::new();
     let mut next = 0;
     for round in 0..4 {
@@ -235,7 +235,7 @@ async fn duplicates_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn it_is_switched_while_the_topic_is_open() {
+async fn deduplication_can_be_toggled_while_the_topic_is_open() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);

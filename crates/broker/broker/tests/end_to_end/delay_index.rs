@@ -168,7 +168,7 @@ async fn indexed_messages_are_not_read_again_whatever_users_do_to_properties() {
 }
 
 #[tokio::test]
-async fn what_is_overdue_comes_in_order_until_it_is_acknowledged() {
+async fn overdue_messages_are_delivered_in_order_until_acknowledged() {
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
         let mut fixture = Fixture::new().await;
         fixture.publish(1..=12).await;

@@ -44,7 +44,7 @@ async fn publish(client: &mut Client, at: &[(&str, i64)]) {
 }
 
 #[tokio::test]
-async fn shared_consumers_get_messages_at_their_time_and_in_its_order() {
+async fn shared_consumers_get_delayed_messages_when_due_and_in_time_order() {
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
         let env = TestEnv::new();
         let broker = env.start_with(config(STRICT)).await;

@@ -81,7 +81,7 @@ async fn what_is_sent_is_received_in_order_and_survives_the_broker() {
 }
 
 #[tokio::test]
-async fn shared_consumers_take_turns_and_what_is_not_acknowledged_comes_again() {
+async fn shared_consumers_take_turns_and_unacked_messages_are_redelivered() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let (mut one, mut two, mut sender) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
@@ -120,7 +120,7 @@ async fn shared_consumers_take_turns_and_what_is_not_acknowledged_comes_again() 
 }
 
 #[tokio::test]
-async fn a_consumer_that_goes_leaves_its_messages_to_the_others() {
+async fn messages_of_a_closed_consumer_go_to_the_others() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let (mut one, mut two) = (Client::new(&broker), Client::new(&broker));
@@ -312,7 +312,7 @@ async fn producer_names_are_unique() {
 }
 
 #[tokio::test]
-async fn readers_and_seeks_begin_where_they_are_told() {
+async fn readers_and_seeks_start_at_the_requested_position() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
@@ -408,7 +408,7 @@ async fn a_producer_can_create_an_initial_subscription() {
 }
 
 #[tokio::test]
-async fn a_stopped_broker_refuses() {
+async fn a_stopped_broker_refuses_requests() {
     let env = TestEnv::new();
     let broker: Broker = env.start().await;
     broker.shutdown().await;

@@ -83,7 +83,7 @@ async fn shared_and_failover_consumers_share_and_take_over() {
 }
 
 #[tokio::test]
-async fn a_subscription_goes_with_its_last_consumer_and_a_topic_with_its_broker() {
+async fn a_subscription_ends_with_its_last_consumer_and_a_topic_with_its_broker() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);

@@ -81,7 +81,7 @@ async fn a_seek_by_time_goes_to_the_first_message_published_then_or_later() {
 }
 
 #[tokio::test]
-async fn seeks_land_somewhere_wherever_they_point_and_survive_the_broker() {
+async fn seeks_to_any_position_succeed_and_survive_a_restart() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
@@ -188,7 +188,7 @@ async fn readers_begin_at_ends_and_beyond_them() {
 }
 
 #[tokio::test]
-async fn a_reader_that_seeks_comes_back_to_where_it_went() {
+async fn a_reader_reconnects_at_its_seek_position() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);
@@ -583,7 +583,7 @@ async fn internal_stats_report_the_actual_state() {
 }
 
 #[tokio::test]
-async fn operations_on_a_partitioned_topic_reach_each_partition_or_want_one() {
+async fn operations_on_a_partitioned_topic_apply_to_all_partitions_or_require_one() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);

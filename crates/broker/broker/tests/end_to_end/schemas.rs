@@ -150,7 +150,7 @@ async fn a_consumer_registers_a_schema_only_on_an_unused_topic() {
 }
 
 #[tokio::test]
-async fn strategies_and_switches_decide() {
+async fn compatibility_strategies_and_policies_decide_which_schemas_are_accepted() {
     let config = || BrokerConfig { shards: Some(1), ..BrokerConfig::default() };
     let (one, two) = (avro(&[("a", "int")]), avro(&[("a", "int"), ("b", "int")]));
     for (config, may_follow, may_be_untyped) in [
@@ -193,8 +193,11 @@ async fn concurrent_registrations_of_one_schema_get_the_same_version() {
     assert_eq!(found.len(), 2, "{found:?}");
     assert_eq!(numbers(&broker, TOPIC).await.len(), 2);
     // Requests that lost the race left no ledger behind: there are two schema ledgers.
-    let places = broker.schema_locations(&name).await.unwrap();
-    assert_eq!(places.iter().map(|place| (place.version, place.entry)).collect::<Vec<_>>(), [(0, 0), (1, 0)]);
+    let locations = broker.schema_locations(&name).await.unwrap();
+    assert_eq!(
+        locations.iter().map(|location| (location.version, location.entry)).collect::<Vec<_>>(),
+        [(0, 0), (1, 0)]
+    );
     broker.shutdown().await;
 }
 

@@ -99,7 +99,7 @@ async fn a_backlog_counts_unacknowledged_entries_after_the_mark_delete_position(
 }
 
 #[tokio::test]
-async fn as_much_detail_as_is_asked_for() {
+async fn stats_have_the_requested_level_of_detail() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut client = Client::new(&broker);

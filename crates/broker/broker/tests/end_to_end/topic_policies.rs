@@ -210,7 +210,7 @@ async fn connected_clients_stay_connected() {
 }
 
 #[tokio::test]
-async fn a_reader_of_policies_that_comes_back_takes_no_bundle_of_a_namespace_that_is_being_deleted() {
+async fn a_reconnecting_policy_reader_acquires_no_bundle_of_a_namespace_being_deleted() {
     let broker = TestEnv::new().start().await;
     let mark = |policies: &mut Policies| {
         policies.deleted = true;

@@ -110,7 +110,7 @@ async fn committed_messages_are_seen_and_aborted_ones_are_not() {
 }
 
 #[tokio::test]
-async fn readers_wait_for_the_end_of_what_is_open() {
+async fn readers_wait_for_open_transactions_to_end() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let mut writer = Client::new(&broker);

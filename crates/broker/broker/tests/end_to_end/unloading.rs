@@ -80,7 +80,7 @@ async fn only_the_topics_of_the_bundle_are_closed() {
 }
 
 #[tokio::test]
-async fn clients_that_come_while_a_bundle_is_unloaded_wait_for_what_follows() {
+async fn clients_that_connect_during_an_unload_wait_until_it_ends() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let namespace = topic(TOPIC).namespace();

@@ -151,9 +151,9 @@ impl CompactionJob {
         }
         if let Some(open) = buffer.first_open().map(from_txn_position) {
             self.end = Position { entry: open.entry.previous(), ..open };
-            self.ranges.retain(|stretch| Position { ledger: stretch.ledger, entry: stretch.first } < open);
-            if let Some(stretch) = self.ranges.last_mut().filter(|stretch| stretch.ledger == open.ledger) {
-                stretch.last = self.end.entry;
+            self.ranges.retain(|range| Position { ledger: range.ledger, entry: range.first } < open);
+            if let Some(range) = self.ranges.last_mut().filter(|range| range.ledger == open.ledger) {
+                range.last = self.end.entry;
             }
         }
         self.transactions = Some(buffer);

@@ -94,7 +94,7 @@ impl OutboundBudget {
     }
 
     /// Wakes every shard except `awake`.
-    pub(crate) fn wake_shards_but(&self, awake: usize) {
+    pub(crate) fn wake_shards_except(&self, awake: usize) {
         self.shards.iter().enumerate().filter(|(shard, _)| *shard != awake).for_each(|(_, mailbox)| mailbox.wake());
     }
 

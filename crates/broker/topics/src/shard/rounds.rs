@@ -20,7 +20,7 @@ const VISITS_PER_ITERATION: usize = 128;
 const IDLE_TOPICS_PER_TICK: usize = 1024;
 
 /// The operation that a round performs on each topic.
-pub(super) enum Visit {
+pub(super) enum RoundOperation {
     Tick,
     DeleteIfInactive,
     CloseIfUnused,
@@ -30,7 +30,7 @@ pub(super) enum Visit {
 }
 
 struct Round {
-    visit: Visit,
+    visit: RoundOperation,
     left: std::vec::IntoIter<u64>,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    pub(super) fn is_under_way(&self) -> bool {
+    pub(super) fn is_in_progress(&self) -> bool {
         !self.queue.is_empty()
     }
 
@@ -58,7 +58,7 @@ impl Rounds {
         shrink(&mut self.unused);
     }
 
-    fn begin(&mut self, visit: Visit, topics: Vec<u64>) {
+    fn begin(&mut self, visit: RoundOperation, topics: Vec<u64>) {
         self.queue.push_back(Round { visit, left: topics.into_iter() });
     }
 
@@ -83,14 +83,14 @@ impl Rounds {
 }
 
 impl<G: ShardRuntime> Shard<G> {
-    pub(super) fn visit_all(&mut self, visit: Visit) {
+    pub(super) fn visit_all(&mut self, visit: RoundOperation) {
         self.rounds.begin(visit, self.topics.keys().copied().collect());
     }
 
     pub(super) fn begin_ticks(&mut self) {
-        if !self.rounds.queue.iter().any(|round| matches!(round.visit, Visit::Tick)) {
+        if !self.rounds.queue.iter().any(|round| matches!(round.visit, RoundOperation::Tick)) {
             let due = self.rounds.next_to_tick(self.topics.keys().copied());
-            self.rounds.begin(Visit::Tick, due);
+            self.rounds.begin(RoundOperation::Tick, due);
         }
     }
 
@@ -102,21 +102,25 @@ impl<G: ShardRuntime> Shard<G> {
             for key in round.left.by_ref().take(visits) {
                 visits -= 1;
                 match &round.visit {
-                    Visit::Tick => self.tick_topic(key, now),
-                    Visit::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
-                    Visit::CloseIfUnused => self.with_topic(key, now, Topic::close_if_unused),
-                    Visit::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
-                    Visit::OldestTransactions(oldest) => {
+                    RoundOperation::Tick => self.tick_topic(key, now),
+                    RoundOperation::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
+                    RoundOperation::CloseIfUnused => self.with_topic(key, now, Topic::close_if_unused),
+                    RoundOperation::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
+                    RoundOperation::OldestTransactions(oldest) => {
                         self.visit(key, now, |topic, turn| topic.end_transactions_before(oldest, turn));
                     }
                 }
             }
             match round.visit {
                 _ if round.left.len() > 0 => return self.rounds.queue.push_front(round),
-                Visit::Tick => self.rounds.begin(Visit::CloseIfUnused, self.rounds.surplus(self.max_unused_topics)),
+                RoundOperation::Tick => {
+                    self.rounds.begin(RoundOperation::CloseIfUnused, self.rounds.surplus(self.max_unused_topics))
+                }
                 // The caller may have stopped waiting.
-                Visit::CheckQuotas(reply) => _ = reply.send(()),
-                Visit::DeleteIfInactive | Visit::CloseIfUnused | Visit::OldestTransactions(_) => {}
+                RoundOperation::CheckQuotas(reply) => _ = reply.send(()),
+                RoundOperation::DeleteIfInactive
+                | RoundOperation::CloseIfUnused
+                | RoundOperation::OldestTransactions(_) => {}
             }
         }
     }

@@ -58,7 +58,7 @@ impl Subscription {
         let is_shared = self.is_shared();
         // During the failover delay the active consumer has received nothing, and afterwards it receives everything
         // anyway.
-        let rewinds = self.is_in_charge(key) && self.due_ms().is_none();
+        let rewinds = self.may_control_subscription(key) && self.due_ms().is_none();
         if self.consumers.change(key, |consumer| consumer.epoch = consumer.epoch.max(epoch)).is_none() {
             return;
         }

@@ -194,7 +194,7 @@ impl Subscription {
             match self.consumers.get(key) {
                 Some(consumer) if consumer.can_receive(0, self.topic, out) => return Some(position),
                 Some(consumer) if consumer.is_ready() => {}
-                Some(_) | None => self.replay.let_sleep(position),
+                Some(_) | None => self.replay.suspend(position),
             }
             from = position.next_entry();
         }

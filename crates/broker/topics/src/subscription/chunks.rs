@@ -22,10 +22,10 @@ impl Chunks {
     }
 
     pub(super) fn sent(&mut self, chunk: Chunk, consumer: u64) {
-        let place = self.incomplete.iter().position(|(message, _)| *message == chunk.message);
-        match (place, chunk.is_last) {
-            (Some(place), true) => _ = self.incomplete.remove(place),
-            (Some(place), false) => self.incomplete[place].1 = consumer,
+        let index = self.incomplete.iter().position(|(message, _)| *message == chunk.message);
+        match (index, chunk.is_last) {
+            (Some(index), true) => _ = self.incomplete.remove(index),
+            (Some(index), false) => self.incomplete[index].1 = consumer,
             // The last chunk of a message whose earlier chunks are not tracked.
             (None, true) => {}
             (None, false) => {

@@ -122,7 +122,7 @@ impl Consumer {
     /// that did not fit.
     pub(super) fn can_receive(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
         #[cfg(test)]
-        super::tests::CONSUMER_CHECKS.with(|looks| looks.set(looks.get() + 1));
+        super::tests::CONSUMER_CHECKS.with(|checks| checks.set(checks.get() + 1));
         self.is_ready() && out.admits(self.slot, weight.max(self.refused), topic)
     }
 }

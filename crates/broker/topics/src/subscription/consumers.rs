@@ -73,7 +73,7 @@ impl Consumers {
     }
 
     /// The keys of the consumers with the highest priority.
-    pub(super) fn best(&self) -> &[u64] {
+    pub(super) fn highest_priority(&self) -> &[u64] {
         let best = self.iter().next().map(|first| first.priority);
         &self.order[..self.order.partition_point(|key| Some(self.by_key[key].priority) == best)]
     }

@@ -174,7 +174,7 @@ impl Subscription {
 
     /// Returns the positions to replay from `from` on if they are better read concurrently: entries released from
     /// buckets are scattered over the log.
-    pub(crate) fn scattered(&mut self, from: Position, out: &mut Outboxes) -> Option<Vec<Position>> {
+    pub(crate) fn scattered_positions(&mut self, from: Position, out: &mut Outboxes) -> Option<Vec<Position>> {
         let delayed = self.delays.as_mut()?;
         if !delayed.index.has_buckets() || std::mem::take(&mut delayed.gathering_failed) {
             return None;

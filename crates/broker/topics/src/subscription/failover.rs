@@ -100,7 +100,7 @@ impl Subscription {
     pub(super) fn choose_active(&mut self, now_ms: u64, newcomer: Option<u64>, out: &mut Outboxes) -> bool {
         let Some(Mode::Failover(failover)) = &mut self.mode else { return false };
         let partition = u32::try_from(self.partition).ok().filter(|_| !self.limits.failover_by_hash);
-        let chosen = failover.choose(self.consumers.best(), partition);
+        let chosen = failover.choose(self.consumers.highest_priority(), partition);
         let before = std::mem::replace(&mut failover.active, chosen);
         if before == chosen {
             return false;

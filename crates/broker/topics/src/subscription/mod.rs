@@ -333,7 +333,7 @@ impl Subscription {
     }
 
     /// Whether the consumer may request redelivery or unsubscribe.
-    pub(crate) fn is_in_charge(&self, key: u64) -> bool {
+    pub(crate) fn may_control_subscription(&self, key: u64) -> bool {
         self.active_consumer().is_none_or(|active| active.key == key)
     }
 

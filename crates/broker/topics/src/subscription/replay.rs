@@ -104,7 +104,7 @@ impl Replay {
     }
 
     /// Skips the consumer whose first offer is `first` until [`Self::wake`] is called for it.
-    pub(super) fn let_sleep(&mut self, first: Position) {
+    pub(super) fn suspend(&mut self, first: Position) {
         self.offers.awake.remove(&first);
     }
 

@@ -126,8 +126,8 @@ impl Fixture {
                 other => panic!("no such key: {other}"),
             }),
             "c" => {
-                let (uuid, place) = rest.split_at(1);
-                let (index, count) = place.split_once('/').unwrap();
+                let (uuid, numbering) = rest.split_at(1);
+                let (index, count) = numbering.split_once('/').unwrap();
                 let chunk = Chunk::new(uuid, number(index) as i32, number(count) as i32);
                 self.chunks.insert(self.entries.len() as i64, chunk);
                 self.entries.push(0);
@@ -145,11 +145,11 @@ impl Fixture {
             "d" => self.dispatch(),
             "w" => {
                 if self.waiting.is_none()
-                    && let Some(wish) = self.subscription.next_read(&mut self.out)
-                    && let Some(entries) = self.read(wish)
+                    && let Some(request) = self.subscription.next_read(&mut self.out)
+                    && let Some(entries) = self.read(request)
                 {
-                    self.subscription.reading = Some((wish.from, wish.kind));
-                    self.waiting = Some((wish, entries));
+                    self.subscription.reading = Some((request.from, request.kind));
+                    self.waiting = Some((request, entries));
                 }
             }
             other => panic!("no such word: {other}"),
@@ -157,14 +157,14 @@ impl Fixture {
     }
 
     /// The entries that a read returns; `None` at the end of the log.
-    fn read(&self, wish: ReadRequest) -> Option<std::ops::Range<i64>> {
+    fn read(&self, request: ReadRequest) -> Option<std::ops::Range<i64>> {
         let end = self.entries.len() as i64;
-        let mut first = wish.from.entry.0.max(0);
+        let mut first = request.from.entry.0.max(0);
         // The managed ledger starts at the first unacknowledged entry.
-        while wish.kind == ReadKind::Next && self.acked.contains(&first) {
+        while request.kind == ReadKind::Next && self.acked.contains(&first) {
             first += 1;
         }
-        (first < end).then_some(first..end.min(first + wish.entries as i64))
+        (first < end).then_some(first..end.min(first + request.entries as i64))
     }
 
     /// Delivers entries. Returns false if no consumer could take one.
@@ -191,15 +191,15 @@ impl Fixture {
     }
 
     fn dispatch(&mut self) {
-        if let Some((wish, entries)) = self.waiting.take()
-            && self.subscription.reading == Some((wish.from, wish.kind))
+        if let Some((request, entries)) = self.waiting.take()
+            && self.subscription.reading == Some((request.from, request.kind))
         {
             self.subscription.reading = None;
-            self.deliver(wish.kind, entries);
+            self.deliver(request.kind, entries);
         }
-        while let Some(wish) = self.subscription.next_read(&mut self.out) {
-            let Some(entries) = self.read(wish) else { return };
-            if !self.deliver(wish.kind, entries) {
+        while let Some(request) = self.subscription.next_read(&mut self.out) {
+            let Some(entries) = self.read(request) else { return };
+            if !self.deliver(request.kind, entries) {
                 return;
             }
         }
@@ -314,7 +314,7 @@ fn messages_of_a_leaving_consumer_go_to_the_others() {
 }
 
 #[test]
-fn too_much_unacknowledged_blocks_until_half_of_it_is() {
+fn too_many_unacked_messages_block_a_consumer_until_half_are_acknowledged() {
     let few = DispatchLimits { unacked_per_consumer: 4, ..limits() };
     let check = |input, expected| check_with(SubscriptionType::Shared, few, input, expected);
     check("+1 f1*99 e e e e e e d", "1=0 1=1 1=2 1=3");

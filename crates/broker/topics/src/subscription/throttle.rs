@@ -11,9 +11,9 @@ use super::Subscription;
 /// A subscription's dispatch rate limiter. Entries are charged after they are sent, so a batch is sent whole and the
 /// pause follows it.
 pub(crate) struct Throttle {
-    /// The subscription's own limit. The other limits in `pace` are shared.
+    /// The subscription's own limit. The other limits in `sender_throttle` are shared.
     own: Arc<Limit>,
-    pace: SenderThrottle,
+    sender_throttle: SenderThrottle,
     /// The number of messages in the last entry sent.
     messages_per_entry: u64,
     /// Throttling is suspended because the subscription has no backlog and only subscriptions with a backlog are
@@ -24,7 +24,7 @@ pub(crate) struct Throttle {
 impl Throttle {
     /// The time until which nothing may be sent, or `None` if the subscription is not throttled.
     pub(crate) fn throttled_until(&self, now: Duration) -> Option<Duration> {
-        self.pace.throttled_until(now).filter(|_| !self.is_off)
+        self.sender_throttle.throttled_until(now).filter(|_| !self.is_off)
     }
 
     /// Caps a read at what may be sent before the next pause, because any excess would have to be read again.
@@ -32,7 +32,7 @@ impl Throttle {
         if self.is_off {
             return limit;
         }
-        let (messages, bytes) = self.pace.capacity(now);
+        let (messages, bytes) = self.sender_throttle.capacity(now);
         let least = |most: usize, allowance: u64| most.min(usize::try_from(allowance).unwrap_or(usize::MAX)).max(1);
         let max_entries = least(limit.max_entries, messages / self.messages_per_entry);
         ReadLimit { max_entries, max_bytes: least(limit.max_bytes, bytes) }
@@ -42,7 +42,7 @@ impl Throttle {
     pub(crate) fn charge(&mut self, now: Duration, shard: usize, counted: u64, bytes: u64) {
         if !self.is_off {
             self.messages_per_entry = counted.max(1);
-            self.pace.charge(now, shard, counted, bytes);
+            self.sender_throttle.charge(now, shard, counted, bytes);
         }
     }
 }
@@ -56,10 +56,15 @@ impl Subscription {
         }
         let throttle = self.throttle.get_or_insert_with(|| {
             let own = Arc::new(Limit::new(own));
-            Box::new(Throttle { own, pace: SenderThrottle::new([].into()), messages_per_entry: 1, is_off: false })
+            Box::new(Throttle {
+                own,
+                sender_throttle: SenderThrottle::new([].into()),
+                messages_per_entry: 1,
+                is_off: false,
+            })
         });
         throttle.own.set(now, own);
         let own = own.is_limited().then_some(&throttle.own);
-        throttle.pace.set_limits(own.into_iter().chain(shared).cloned().collect());
+        throttle.sender_throttle.set_limits(own.into_iter().chain(shared).cloned().collect());
     }
 }

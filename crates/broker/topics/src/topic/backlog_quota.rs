@@ -33,12 +33,12 @@ pub(super) struct Backlog<'a> {
     pub ledgers: &'a [LedgerStats],
     /// The mark-delete position after which the backlog begins; `None` if there is no durable subscription.
     pub mark_delete: Option<Position>,
-    pub since: Option<Since>,
+    pub since: Option<AgeReference>,
 }
 
 /// The time from which the age of a backlog's first message is measured, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Since {
+pub(super) enum AgeReference {
     Published(u64),
     /// The message has not been read. Its ledger was closed at this time, so the message is at least that old.
     LedgerClosed(u64),
@@ -54,10 +54,10 @@ pub(super) enum QuotaAction {
     EvictOlderThan(Duration),
 }
 
-impl Since {
+impl AgeReference {
     pub(super) fn unix_ms(self) -> u64 {
         match self {
-            Since::Published(since_ms) | Since::LedgerClosed(since_ms) => since_ms,
+            AgeReference::Published(since_ms) | AgeReference::LedgerClosed(since_ms) => since_ms,
         }
     }
 }
@@ -69,7 +69,7 @@ impl Quotas {
     }
 
     /// Whether a size limit or an age limit is set.
-    pub(super) fn limit_anything(&self) -> bool {
+    pub(super) fn has_any_limit(&self) -> bool {
         self.size.limit_bytes >= 0 || self.limit_age()
     }
 
@@ -113,10 +113,10 @@ impl Quotas {
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Size, _) => {
                 QuotaAction::EvictThrough(backlog.end_of_surplus((self.size.limit_bytes as f64 * TARGET) as u64)?)
             }
-            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(Since::Published(_))) => {
+            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::Published(_))) => {
                 QuotaAction::EvictOlderThan(Duration::from_secs(self.age.limit_seconds.unsigned_abs()).mul_f64(TARGET))
             }
-            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(Since::LedgerClosed(_)) | None) => {
+            (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Age, Some(AgeReference::LedgerClosed(_)) | None) => {
                 let limit_ms = self.age.limit_seconds.unsigned_abs().saturating_mul(1000);
                 QuotaAction::EvictThrough(backlog.end_of_ledgers_closed_before(unix_ms.saturating_sub(limit_ms))?)
             }
@@ -231,8 +231,8 @@ mod tests {
         let limits = Quotas { size: quota(size), age: quota(age) };
         let mark_delete = at(behind);
         let since = match published {
-            Some(seconds) => Some(Since::Published(NOW_MS - seconds * 1000)),
-            None => mark_delete.and_then(|behind| closed_ms_after(&parts, behind)).map(Since::LedgerClosed),
+            Some(seconds) => Some(AgeReference::Published(NOW_MS - seconds * 1000)),
+            None => mark_delete.and_then(|behind| closed_ms_after(&parts, behind)).map(AgeReference::LedgerClosed),
         };
         let backlog = Backlog { ledgers: &parts, mark_delete, since };
         let found = match limits.remedy(&backlog, NOW_MS) {

@@ -320,7 +320,7 @@ impl Topic {
                 self.dirty = true;
             }
             ConsumerCommand::Unsubscribe { force, reply } => {
-                if !force && (subscription.consumers().len() > 1 || !subscription.is_in_charge(key)) {
+                if !force && (subscription.consumers().len() > 1 || !subscription.may_control_subscription(key)) {
                     let message = "Unconnected or shared consumer attempting to unsubscribe";
                     return drop(reply.send(refused(BrokerErrorKind::Metadata, message)));
                 }

@@ -139,7 +139,7 @@ fn dispatch(
         }
         let (from, scattered) = match request.kind {
             ReadKind::Next => (ledger.next_unacked(subscription.cursor, request.from), None),
-            ReadKind::Replay => (request.from, subscription.scattered(request.from, ctx.out)),
+            ReadKind::Replay => (request.from, subscription.scattered_positions(request.from, ctx.out)),
         };
         let mut limit = ReadLimit { max_entries: scattered.as_ref().map_or(request.entries, Vec::len), max_bytes };
         if let Some(throttle) = &subscription.throttle {
@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_commands_stay_one_word() {
+    fn names_in_suggested_commands_are_shell_quoted() {
         for (name, word) in [
             ("persistent://public/default/a-b_c", "persistent://public/default/a-b_c"),
             ("", "''"),

@@ -76,7 +76,7 @@ impl NonPersistentLog {
 
 impl TopicLog {
     /// The message id that consumers see instead of an entry's position, if any.
-    pub(super) fn shown_as(&self) -> Option<Position> {
+    pub(super) fn visible_position(&self) -> Option<Position> {
         match self {
             TopicLog::Managed(_) => None,
             TopicLog::NonPersistent(_) => Some(NON_PERSISTENT_ID),
@@ -328,7 +328,7 @@ impl TopicLog {
         }
     }
 
-    pub(super) fn order_trim(&mut self, now: Now, kept: TrimKeeps, token: u64, out: &mut Effects) {
+    pub(super) fn request_trim(&mut self, now: Now, kept: TrimKeeps, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.request_trim(now, kept, token, out),
             TopicLog::NonPersistent(_) => out.push(Effect::AckDone { token, result: Ok(()) }),

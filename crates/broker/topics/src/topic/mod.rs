@@ -360,7 +360,7 @@ impl Topic {
             TopicRequest::SkipUncompacted { reply } => self.skip_uncompacted(reply, ctx),
             TopicRequest::Trim { kept, reply } => {
                 let token = self.token(PendingOperation::Moved { reply });
-                self.ledger.order_trim(ctx.now, kept, token, ctx.effects);
+                self.ledger.request_trim(ctx.now, kept, token, ctx.effects);
             }
             TopicRequest::Compact { reply } => self.compact(reply, ctx),
             TopicRequest::EndTransaction { id, outcome, oldest, reply } => {
@@ -441,7 +441,7 @@ impl Topic {
                 self.disconnect_all(ctx);
                 self.finish_close(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, reason)));
             }
-            Effect::Found { token, result } => self.found(token, result, ctx),
+            Effect::Found { token, result } => self.on_search_result(token, result, ctx),
             Effect::Scanned { token, result } => self.scanned(token, result),
             Effect::Terminated { token, result } => self.terminated(token, result, ctx),
             Effect::Closed { result, .. } => {
@@ -501,7 +501,7 @@ impl Topic {
             self.disconnect_producers(ctx);
             // A dropped `AckReceipt` tells the client that the outcome is unknown.
             self.waiting.retain(|_, waiting| !matches!(waiting, PendingOperation::Ack(_)));
-            self.give_up_ack_logs();
+            self.abandon_ack_logs();
             self.after_publish(ctx);
         }
         self.ledger.tick(ctx.now, ctx.effects);

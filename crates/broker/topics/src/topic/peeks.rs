@@ -277,7 +277,7 @@ impl Topic {
         drop(reply.send(result.map_err(|error| read_error(&error))));
     }
 
-    pub(super) fn found(
+    pub(super) fn on_search_result(
         &mut self,
         token: u64,
         result: Result<Option<Position>, ReadError>,

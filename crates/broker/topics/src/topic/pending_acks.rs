@@ -567,7 +567,7 @@ impl Topic {
     }
 
     /// Stops the log tasks without closing the logs, which are recovered when they are next opened.
-    pub(super) fn give_up_ack_logs(&mut self) {
+    pub(super) fn abandon_ack_logs(&mut self) {
         self.all_pending_acks().for_each(|holds| holds.log = None);
     }
 

@@ -6,7 +6,7 @@ use broker_types::{BrokerConfig, BrokerError, is_system};
 use managed_ledger::{Entry, Now, Position, Stats};
 use tokio::sync::oneshot;
 
-use super::backlog_quota::{Backlog, QuotaAction, Quotas, Since, closed_ms_after};
+use super::backlog_quota::{AgeReference, Backlog, QuotaAction, Quotas, closed_ms_after};
 use super::peeks::Peek;
 use super::subscriptions::{PendingJoin, refused};
 use super::{ShardContext, State, Topic};
@@ -73,8 +73,8 @@ impl Topic {
             Some(mark_delete) if mark_delete >= self.ledger.last_confirmed() => None,
             Some(mark_delete) => {
                 match self.maintenance.quota.first.as_ref().filter(|first| first.applies_to(mark_delete)) {
-                    Some(first) => first.published_ms.map(Since::Published),
-                    None => closed_ms_after(&storage.ledgers, mark_delete).map(Since::LedgerClosed),
+                    Some(first) => first.published_ms.map(AgeReference::Published),
+                    None => closed_ms_after(&storage.ledgers, mark_delete).map(AgeReference::LedgerClosed),
                 }
             }
             None => None,
@@ -86,7 +86,7 @@ impl Topic {
     /// queued for exclusive access is admitted anyway, because its predecessor is already fenced; the next check
     /// disconnects it.
     pub(super) fn check_backlog(&self, now: Now) -> Result<(), BrokerError> {
-        if !self.maintenance.quota.quotas.limit_anything() {
+        if !self.maintenance.quota.quotas.has_any_limit() {
             return Ok(());
         }
         match self.maintenance.quota.quotas.refusal(&self.backlog(&self.ledger.stats()), now.unix_ms) {

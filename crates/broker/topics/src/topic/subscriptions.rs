@@ -152,7 +152,7 @@ impl Topic {
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
         subscription.load_properties(properties);
-        subscription.shown_as = self.ledger.shown_as();
+        subscription.shown_as = self.ledger.visible_position();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
         self.set_dispatch_rates_of(Some(&name), ctx);
     }

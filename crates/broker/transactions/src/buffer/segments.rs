@@ -80,8 +80,8 @@ impl Segments {
         let Some(at) = self.unwritten.iter().position(|segment| segment.sequence == sequence) else { return };
         let segment = self.unwritten.remove(at);
         let listed = WrittenSegment { sequence, last_marker: segment.last_marker, record };
-        let place = self.listed.partition_point(|other| other.sequence < sequence);
-        self.listed.insert(place, listed);
+        let index = self.listed.partition_point(|other| other.sequence < sequence);
+        self.listed.insert(index, listed);
     }
 
     /// Returns the full segments that no index lists yet.

@@ -56,12 +56,12 @@ fn readers_stop_before_what_is_open_and_never_see_what_is_aborted() {
 }
 
 #[test]
-fn ends_are_written_once_and_never_reversed() {
+fn end_markers_are_written_once_and_never_reversed() {
     use EndAction::{Contradicts, Done, Wait, Write};
     use Outcome::{Aborted, Committed};
     // Each row has the log, an end that is in progress, and the results of a commit and of an abort request for
     // transaction 1.
-    for (log, under_way, on_commit, on_abort) in [
+    for (log, in_flight, on_commit, on_abort) in [
         ("", None, Write, Write),
         ("m1", None, Write, Write),
         ("m1", Some(Committed), Wait, Contradicts),
@@ -71,14 +71,14 @@ fn ends_are_written_once_and_never_reversed() {
     ] {
         let buffer = || {
             let mut buffer = read(log);
-            if let Some(outcome) = under_way {
+            if let Some(outcome) = in_flight {
                 assert_eq!(buffer.end(id(1), outcome, None), Write);
-                assert_eq!(buffer.admit(id(1)), Err(HasEnded(id(1))), "behind the marker it would be too late");
+                assert_eq!(buffer.admit(id(1)), Err(TransactionEnded(id(1))), "behind the marker it would be too late");
             }
             buffer
         };
-        assert_eq!(buffer().end(id(1), Committed, None), on_commit, "{log}, {under_way:?}: commit");
-        assert_eq!(buffer().end(id(1), Aborted, None), on_abort, "{log}, {under_way:?}: abort");
+        assert_eq!(buffer().end(id(1), Committed, None), on_commit, "{log}, {in_flight:?}: commit");
+        assert_eq!(buffer().end(id(1), Aborted, None), on_abort, "{log}, {in_flight:?}: abort");
     }
     let mut failed = read("m1");
     failed.end(id(1), Committed, None);
@@ -94,13 +94,13 @@ fn a_transaction_that_its_coordinator_no_longer_has_is_to_be_aborted() {
     assert_eq!(buffer.next_orphan(), Some(id(1)));
     assert_eq!(buffer.end(id(1), Outcome::Aborted, None), EndAction::Write);
     assert_eq!(buffer.next_orphan(), None, "it is under way");
-    assert_eq!(buffer.admit(id(2)), Err(HasEnded(id(2))), "any transaction below the low-water mark has ended");
+    assert_eq!(buffer.admit(id(2)), Err(TransactionEnded(id(2))), "any transaction below the low-water mark has ended");
     assert_eq!(buffer.end(id(2), Outcome::Committed, Some(1)), EndAction::Done, "a late command");
     assert_eq!(buffer.admit(TxnId::new(1, 2)), Ok(()), "another coordinator's");
 }
 
 #[test]
-fn aborted_ones_are_known_as_long_as_the_log_has_something_of_them() {
+fn aborted_transactions_are_remembered_while_the_log_has_their_entries() {
     // The marker of 1 is in ledger 0; a late message of 2 and the marker of 3 are in ledger 1.
     let mut buffer = read("m1 m2 a1 a2 m3 m3 m3 m3 m3 m3 m2 a3");
     buffer.trimmed(1);
@@ -139,7 +139,7 @@ enum Step {
 struct Topic {
     buffer: Buffer,
     log: Vec<Role>,
-    under_way: Vec<Role>,
+    in_flight: Vec<Role>,
     /// The snapshot, and the number of log entries that it covers.
     snapshot: (Vec<(TxnId, Position)>, usize),
     /// The transactions whose end the client has requested.
@@ -157,7 +157,7 @@ impl Topic {
                 // A client sends nothing after it has committed, but it may send while its coordinator aborts.
                 let is_over = self.ended.contains(sequence) && outcome(*sequence) == Outcome::Committed;
                 if !is_over && self.buffer.admit(id(*sequence)).is_ok() {
-                    self.under_way.push(Role::Message(id(*sequence)));
+                    self.in_flight.push(Role::Message(id(*sequence)));
                 }
             }
             Step::End(sequence) => self.end(*sequence, None),
@@ -173,7 +173,7 @@ impl Topic {
             }
             Step::Crash(count) => {
                 self.arrive(*count);
-                self.under_way.clear();
+                self.in_flight.clear();
                 self.buffer = Buffer::restore(self.snapshot.0.clone());
                 for (at, role) in self.log.iter().enumerate().skip(self.snapshot.1) {
                     self.buffer.stored(*role, position_at(at));
@@ -185,16 +185,16 @@ impl Topic {
     fn end(&mut self, sequence: u64, oldest: Option<u64>) {
         self.ended.insert(sequence);
         match self.buffer.end(id(sequence), outcome(sequence), oldest) {
-            EndAction::Write => self.under_way.push(Role::Marker(id(sequence), outcome(sequence))),
+            EndAction::Write => self.in_flight.push(Role::Marker(id(sequence), outcome(sequence))),
             EndAction::Wait | EndAction::Done => {}
             EndAction::Contradicts => panic!("nobody asked for another end of {sequence}"),
         }
     }
 
     fn arrive(&mut self, count: usize) -> Vec<(Role, Position)> {
-        let count = count.min(self.under_way.len());
+        let count = count.min(self.in_flight.len());
         let from = self.log.len();
-        self.log.extend(self.under_way.drain(..count));
+        self.log.extend(self.in_flight.drain(..count));
         self.log[from..].iter().enumerate().map(|(at, role)| (*role, position_at(from + at))).collect()
     }
 

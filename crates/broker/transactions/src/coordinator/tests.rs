@@ -176,7 +176,7 @@ fn only_open_transactions_time_out() {
 }
 
 #[test]
-fn a_transaction_is_there_for_its_owner_only() {
+fn a_transaction_is_visible_only_to_its_owner() {
     check(&[
         ("begin alice", "write 0 NEW"),
         ("durable", "#1 ok 0"),
@@ -265,7 +265,7 @@ fn a_full_coordinator_has_capacity_again_when_transactions_end() {
 }
 
 #[test]
-fn restated_records_say_the_same_wherever_their_writing_is_cut() {
+fn partly_written_snapshot_records_replay_to_the_same_state() {
     let begin = || Step::Begin { opened_ms: 1, ttl_ms: 2, owner: None };
     let join = || Step::JoinTopics(vec!["t".into()]);
     let decide = || Step::Move { from: Status::Open, to: Status::Committing };
@@ -294,7 +294,7 @@ fn restated_records_say_the_same_wherever_their_writing_is_cut() {
             .for_each(|(record, entry)| drop(coordinator.replay(record.clone(), Position::new(1, entry))));
         coordinator
     };
-    let new = replayed(&old).restate();
+    let new = replayed(&old).snapshot_records();
     let cut = (0..=new.len()).map(|written| [&old, &new[..written]].concat());
     for log in cut.chain([new.clone()]) {
         let coordinator = replayed(&log);
@@ -302,7 +302,7 @@ fn restated_records_say_the_same_wherever_their_writing_is_cut() {
             coordinator.active().map(|one| (one.id.sequence, one.status, one.participants.len())).collect();
         assert_eq!(active, [(0, Status::Open, 1), (1, Status::Committing, 1)], "{log:?}");
         assert_eq!(log.last().unwrap().newest, 2, "{log:?}");
-        assert_eq!(coordinator.restate(), new, "the next attempt writes no more");
+        assert_eq!(coordinator.snapshot_records(), new, "the next attempt writes no more");
     }
 }
 

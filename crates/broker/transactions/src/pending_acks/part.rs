@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_message_tells_the_size_of_its_batch() {
+    fn a_single_message_carries_the_size_of_its_batch() {
         for size in [1, 2, 3, 64, 65, 129] {
             for index in 0..size {
                 let one = part(&(0..size).map(|at| at == index).collect::<Vec<_>>()).unwrap();

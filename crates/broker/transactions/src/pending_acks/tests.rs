@@ -74,7 +74,7 @@ fn conflicting_acknowledgements_are_refused() {
 }
 
 #[test]
-fn an_end_gives_back_what_was_held_and_is_recorded_first() {
+fn ending_a_transaction_is_recorded_before_its_acks_are_released() {
     for outcome in [Outcome::Committed, Outcome::Aborted] {
         let mut acks = PendingAcks::default();
         assert_eq!(acks.end(id(3), outcome, None), EndAction::Done, "it holds nothing");
@@ -135,7 +135,7 @@ struct Subscription {
     acks: PendingAcks,
     log: BTreeMap<i64, Record>,
     next_record: i64,
-    under_way: Vec<Record>,
+    in_flight: Vec<Record>,
     /// The acknowledged messages of each entry as bits: `stored` is durable, and `cursor` is in memory.
     stored: [u8; 4],
     cursor: [u8; 4],
@@ -172,21 +172,21 @@ impl Subscription {
                 let result =
                     self.acks.acknowledge(id(*sequence), acks, |position| acked(cursor[position.entry as usize]));
                 assert!(is_free || result.is_err(), "{step:?} takes what is not free");
-                self.under_way.extend(result);
+                self.in_flight.extend(result);
             }
             Step::End(sequence) => {
                 self.over.insert(*sequence);
                 match self.acks.end(id(*sequence), outcome(*sequence), None) {
-                    EndAction::Write(records) => self.under_way.extend(records),
+                    EndAction::Write(records) => self.in_flight.extend(records),
                     EndAction::Wait | EndAction::Done => {}
                     EndAction::Contradicts => panic!("nobody asked for another end of {sequence}"),
                 }
             }
             Step::Write(count) => {
-                for (place, record) in self.arrive(*count) {
+                for (entry_id, record) in self.arrive(*count) {
                     match record {
                         Record::Ack { id, acks: Acks::Individual(all) } => {
-                            self.acks.recorded(id, place);
+                            self.acks.recorded(id, entry_id);
                             let confirmed =
                                 |(at, part): &(Position, EntryPart)| (id.sequence, at.entry as u8, bits(part));
                             self.confirmed.extend(all.iter().map(confirmed));
@@ -212,10 +212,10 @@ impl Subscription {
                         self.committed.push(id.sequence);
                     }
                 }
-                self.under_way.clear();
+                self.in_flight.clear();
                 (self.acks, self.cursor) = (PendingAcks::default(), self.stored);
-                for (place, record) in self.log.clone() {
-                    let released = self.acks.replay(record, Position::new(1, place));
+                for (entry_id, record) in self.log.clone() {
+                    let released = self.acks.replay(record, Position::new(1, entry_id));
                     self.take(&released);
                 }
             }
@@ -237,13 +237,13 @@ impl Subscription {
     }
 
     fn arrive(&mut self, count: usize) -> Vec<(Position, Record)> {
-        let records: Vec<_> = self.under_way.drain(..count.min(self.under_way.len())).collect();
-        let place = |record: Record| {
+        let records: Vec<_> = self.in_flight.drain(..count.min(self.in_flight.len())).collect();
+        let append = |record: Record| {
             self.log.insert(self.next_record, record.clone());
             self.next_record += 1;
             (Position::new(1, self.next_record - 1), record)
         };
-        records.into_iter().map(place).collect()
+        records.into_iter().map(append).collect()
     }
 }
 

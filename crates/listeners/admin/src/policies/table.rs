@@ -141,7 +141,7 @@ pub(super) const POLICIES: &[Policy] = &[
     Policy {
         verb: Verb::Put,
         ..policy("compactionThreshold", Of::Compaction, "compaction_threshold", |body| {
-            values::bytes_from_0(body, "compactionThreshold must be 0 or more")
+            values::non_negative_bytes(body, "compactionThreshold must be 0 or more")
         })
     },
     policy("autoTopicCreation", Of::AutoTopicCreation, "autoTopicCreationOverride", values::auto_topic_creation),

@@ -63,7 +63,7 @@ pub(crate) fn any_number(body: Option<Value>) -> Accepted {
 }
 
 /// Accepts a non-negative 64-bit integer. A negative one gets 412 with the message `refusal`.
-pub(crate) fn bytes_from_0(body: Option<Value>, refusal: &str) -> Accepted {
+pub(crate) fn non_negative_bytes(body: Option<Value>, refusal: &str) -> Accepted {
     let Some(value) = body else { return Err(bad("The request entity cannot be empty.")) };
     match whole_number(&value) {
         None => Err(Refusal::malformed(format!("`{value}` is not a whole number of 64 bits"))),

@@ -49,7 +49,9 @@ in Pulsar when they are disabled. `{parts}` is a partitioned topic, `{new}` a ne
 
 /// Sends the request in `line` and returns the status, and the body if it is JSON.
 async fn request(router: &Router, line: &str, names: &[(&str, String)]) -> (u16, Option<Value>) {
-    let line = names.iter().fold(line.to_owned(), |line, (place, name)| line.replace(&format!("{{{place}}}"), name));
+    let line = names
+        .iter()
+        .fold(line.to_owned(), |line, (placeholder, name)| line.replace(&format!("{{{placeholder}}}"), name));
     let mut words = line.splitn(3, ' ');
     let (method, path, body) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or_default());
     let path: Vec<&str> = path.split('/').map(|part| if part.starts_with('{') { "1" } else { part }).collect();
@@ -76,7 +78,8 @@ fn the_endpoints_page_is_current() {
         fixture.admin.broker.follow_settings(changing).await.unwrap();
         let router = router(fixture.admin.clone());
         for (index, line) in lines.iter().enumerate() {
-            let own = ["tenant", "new", "spare", "resourcegroup"].map(|place| (place, format!("{place}{index}")));
+            let own = ["tenant", "new", "spare", "resourcegroup"]
+                .map(|placeholder| (placeholder, format!("{placeholder}{index}")));
             let fixed = [
                 ("domain", if line.contains("/non-persistent/") { "non-persistent" } else { "persistent" }),
                 ("cluster", "standalone"),
@@ -91,7 +94,7 @@ fn the_endpoints_page_is_current() {
                 ("version", "0"),
                 ("group", "g"),
             ];
-            let mut names = [&own[..], &fixed.map(|(place, name)| (place, name.to_owned()))].concat();
+            let mut names = [&own[..], &fixed.map(|(placeholder, name)| (placeholder, name.to_owned()))].concat();
             for (_, step) in
                 SETUP_REQUESTS.lines().filter_map(|step| step.split_once(' ')).filter(|step| line.contains(step.0))
             {

@@ -15,7 +15,7 @@ use tower::util::MapRequestLayer;
 use tower::{Layer, ServiceExt};
 
 use super::fixture::{Fixture, with_fixture};
-use crate::permission_checks::Declared;
+use crate::permission_checks::RouteDeclaration;
 use crate::{Settings, routes, trim_trailing_slash, v1_paths};
 
 const ROLES: [&str; 6] = ["nobody", "producer", "consumer", "other-admin", "admin", "root"];
@@ -45,7 +45,7 @@ fn with_authorization(test: impl AsyncFnOnce(TestService)) {
 }
 
 /// Creates tenant `t` with the admin `admin` and tenant `o` with the admin `other-admin`, each with a namespace `n` and
-/// a topic `x`. In `t/n`, the role `producer` may produce and the role `consumer` may consume. Existing objects are
+/// a topic `x`. In `t/n`, the role `producer` is_allowed produce and the role `consumer` may consume. Existing objects are
 /// kept.
 async fn create_tenants(api: &TestService) {
     let broker = &api.fixture.admin.broker;
@@ -126,7 +126,7 @@ fn fill_path(path: &str) -> String {
         ("{bundle}", "0x00000000_0xffffffff"),
         ("{*rest}", "a/b"),
     ];
-    let mut path = names.iter().fold(path.to_owned(), |path, (place, name)| path.replace(place, name));
+    let mut path = names.iter().fold(path.to_owned(), |path, (placeholder, name)| path.replace(placeholder, name));
     while let (Some(start), Some(end)) = (path.find('{'), path.find('}')) {
         path.replace_range(start..=end, "other");
     }
@@ -140,16 +140,17 @@ fn every_route_is_allowed_only_with_its_permission() {
         let (non_persistent, declared): (Vec<_>, Vec<_>) =
             declared.into_iter().partition(|one| one.path.starts_with("/admin/v2/non-persistent"));
         assert!(declared.len() > 250, "{} routes", declared.len());
-        for Declared { method, path, permission, .. } in non_persistent {
+        for RouteDeclaration { method, path, permission, .. } in non_persistent {
             let path = path.replace("non-persistent", "persistent");
-            let same = |one: &&Declared| one.method == method && one.path == path && one.permission == permission;
+            let same =
+                |one: &&RouteDeclaration| one.method == method && one.path == path && one.permission == permission;
             assert!(
                 declared.iter().any(|one| same(&one)),
                 "{method} {path} requires a different permission for non-persistent topics"
             );
         }
         let (mut wrong, mut is_whole) = (Vec::new(), false);
-        for Declared { method, path, permission, .. } in declared {
+        for RouteDeclaration { method, path, permission, .. } in declared {
             let methods: &[&str] = if method == "*" { &["GET", "PUT", "POST", "DELETE"] } else { &[method] };
             for (method, role) in methods.iter().flat_map(|method| ROLES.map(|role| (*method, role))) {
                 if !is_whole {
@@ -157,9 +158,9 @@ fn every_route_is_allowed_only_with_its_permission() {
                 }
                 let path = fill_path(&path);
                 let (status, reason) = request_as(&api, Some(role), method, &path, "").await;
-                let may = allowed_roles(permission).split(' ').any(|one| one == role);
-                is_whole = !may || method != "DELETE";
-                if is_refused(status, &reason) == may {
+                let is_allowed = allowed_roles(permission).split(' ').any(|one| one == role);
+                is_whole = !is_allowed || method != "DELETE";
+                if is_refused(status, &reason) == is_allowed {
                     wrong.push(format!("{role}: {method} {path} ({permission}): {status} {reason}"));
                 }
             }
@@ -283,7 +284,7 @@ fn the_permissions_page_is_current() {
     declared.retain(|one| !one.path.starts_with("/admin/v2/non-persistent"));
     declared.sort_by(|a, b| (&a.path, a.method).cmp(&(&b.path, b.method)));
     let mut table = "| Method | Path | Required permission |\n|--|--|--|\n".to_owned();
-    for Declared { method, path, permission, .. } in &declared {
+    for RouteDeclaration { method, path, permission, .. } in &declared {
         table += &format!("| {} | `{path}` | {permission} |\n", if *method == "*" { "any" } else { method });
     }
     let page = std::fs::read_to_string(PAGE).unwrap();

@@ -52,7 +52,7 @@ fn names_that_are_also_paths() {
 }
 
 #[test]
-fn partitioned_topics_and_others_are_told_apart() {
+fn partitioned_and_non_partitioned_topics_are_distinguished() {
     with_fixture(BrokerConfig::default(), Settings::default(), async |fixture| {
         let table = r#"
             PUT {t}/t => 204

@@ -247,7 +247,7 @@ pub(super) const POLICIES: &[Policy] = &[
     Policy {
         applied: Some(|all| json!(all.compaction_threshold_bytes.unwrap_or(0))),
         ..policy("compactionThreshold", Of::Compaction, "compactionThreshold", |_, body| {
-            values::bytes_from_0(body, "Invalid value for compactionThreshold")
+            values::non_negative_bytes(body, "Invalid value for compactionThreshold")
         })
     },
     Policy {

@@ -204,7 +204,7 @@ fn announced_frames_that_never_arrive_block_no_producer() {
 /// Peers that stall after most of a frame hold the memory for what they sent, and are disconnected when other
 /// connections need it.
 #[test]
-fn half_frames_are_given_up_when_others_wait_for_their_memory() {
+fn partial_frames_are_dropped_when_others_wait_for_their_memory() {
     let config =
         BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
     with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
@@ -228,7 +228,7 @@ fn half_frames_are_given_up_when_others_wait_for_their_memory() {
 }
 
 #[test]
-fn a_lost_connection_gives_back_what_it_held() {
+fn a_lost_connection_releases_its_resources() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
@@ -392,7 +392,7 @@ fn short_keepalive() -> BrokerConfig {
 }
 
 #[test]
-fn silent_peers_are_given_up() {
+fn silent_peers_are_disconnected() {
     with_fixture(short_keepalive(), PulsarListenerConfig::default(), async |fixture| {
         let mut mute = Client::connect(fixture.address).await;
         assert_eq!(mute.next().await, Next::Closed);
@@ -464,7 +464,7 @@ fn a_coordinator_lookup_is_refused_when_transactions_are_disabled() {
 }
 
 #[test]
-fn what_is_stored_when_the_broker_stops_has_its_receipt() {
+fn messages_stored_during_shutdown_get_their_receipts() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let mut client = Client::handshake(fixture.address).await;
         client.open_producer(1, "t").await;
@@ -554,7 +554,7 @@ fn active_consumer_changes_are_sent_only_to_clients_that_support_them() {
 }
 
 #[test]
-fn after_a_seek_only_the_cpp_client_is_told_to_reconnect_immediately() {
+fn after_a_seek_only_the_cpp_client_is_asked_to_reconnect_immediately() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         for (client_version, at_once) in
             [("Pulsar-CPP-v4.2.0", true), ("Pulsar-Java-v4.0.1", false), ("Pulsar Go 0.14.0", false)]

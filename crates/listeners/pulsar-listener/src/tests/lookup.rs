@@ -49,7 +49,7 @@ async fn check(client: &mut Client, command: Command, expected: &str) {
 }
 
 #[test]
-fn topics_are_found_where_they_are() {
+fn lookups_return_the_owner_of_the_topic() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let mut client = Client::handshake(fixture.address).await;
         let here = "Connect(true) pulsar://localhost:6650 authoritative=true through=true";

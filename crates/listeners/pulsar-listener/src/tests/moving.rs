@@ -12,7 +12,7 @@ use super::client::{Client, flow};
 use super::fixture::with_fixture;
 
 #[test]
-fn a_producer_is_told_the_new_owner_once_the_topic_is_served_again() {
+fn a_producer_is_redirected_to_the_new_owner_once_the_topic_is_served_again() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         for round in 0..10 {
             let mut client = Client::handshake(fixture.address).await;
@@ -47,7 +47,7 @@ fn a_producer_is_told_the_new_owner_once_the_topic_is_served_again() {
 }
 
 #[test]
-fn non_persistent_producers_are_not_told_the_new_owner() {
+fn non_persistent_producers_are_not_redirected_to_the_new_owner() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         let (mut client, topic) = (Client::handshake(fixture.address).await, "non-persistent://public/default/t");
         client.open_producer(1, topic).await;

@@ -26,7 +26,7 @@ fn commands() -> impl Iterator<Item = (Type, Permission)> {
 }
 
 /// Runs `test` with authorization enabled. Tenant `t` is administered by `admin` and tenant `o` by `other-admin`. In
-/// `t/n`, the role `producer` may produce and the role `consumer` may consume. `consumer` may also use transactions.
+/// `t/n`, the role `producer` is_allowed produce and the role `consumer` may consume. `consumer` may also use transactions.
 fn with_authorization(test: impl AsyncFnOnce(Fixture)) {
     let authorization =
         Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards: false };
@@ -146,7 +146,9 @@ async fn ask(fixture: &Fixture, role: &str, command: Command) -> Option<String> 
 #[test]
 fn every_command_is_allowed_only_with_its_permission() {
     with_authorization(async |fixture| {
-        for (kind, right) in commands().filter(|(_, right)| !matches!(right, Permission::Open | Permission::Public)) {
+        for (kind, permission) in
+            commands().filter(|(_, permission)| !matches!(permission, Permission::Open | Permission::Public))
+        {
             let command = sample(kind, TOPIC);
             let (who, what) = match kind {
                 Type::Lookup => ("producer consumer admin root", "Lookup"),
@@ -161,8 +163,8 @@ fn every_command_is_allowed_only_with_its_permission() {
             };
             for role in ["nobody", "producer", "consumer", "other-admin", "admin", "root"] {
                 let refused = ask(&fixture, role, command.clone()).await;
-                let may = who.split(' ').any(|one| one == role);
-                assert_eq!(refused.is_none(), may, "{role}: {kind:?} ({right}): {refused:?}");
+                let is_allowed = who.split(' ').any(|one| one == role);
+                assert_eq!(refused.is_none(), is_allowed, "{role}: {kind:?} ({permission}): {refused:?}");
                 if let Some(message) = refused {
                     assert!(message.starts_with(&format!("Client is not authorized to {what}")), "{message}");
                 }
@@ -277,8 +279,8 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/rights.md
 #[test]
 fn the_permissions_page_is_current() {
     let mut table = "| Command | Required permission |\n|--|--|\n".to_owned();
-    for (kind, right) in commands() {
-        table += &format!("| {} | {right} |\n", kind.as_str_name());
+    for (kind, permission) in commands() {
+        table += &format!("| {} | {permission} |\n", kind.as_str_name());
     }
     let page = std::fs::read_to_string(PAGE).unwrap();
     let (before, rest) = page.split_once("<!-- commands -->\n").unwrap();

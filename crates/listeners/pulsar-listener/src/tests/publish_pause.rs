@@ -84,7 +84,7 @@ fn other_producers_continue_and_a_raised_limit_applies_immediately() {
 }
 
 #[test]
-fn little_waits_in_memory_and_the_rest_in_the_socket() {
+fn throttled_publishes_take_bounded_memory_and_the_rest_stay_in_the_socket() {
     with_fixture(BrokerConfig::default(), PulsarListenerConfig::default(), async |fixture| {
         for (count, size) in [(1500, 10), (40, 20_000), (4, 1_000_000)] {
             let mut client = fixture.throttled_client(&format!("{SLOW}-{size}")).await;

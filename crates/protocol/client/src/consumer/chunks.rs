@@ -64,8 +64,8 @@ impl Chunks {
     pub(super) fn add(&mut self, chunk: Chunk<'_>, payload: &[u8], copies: &mut Vec<Id>) -> ChunkOutcome {
         if chunk.index == 0 {
             // The message restarts from its first chunk, because it was redelivered or resent.
-            if let Some(place) = self.index_of(chunk.uuid) {
-                let ids = self.joining.remove(place).map(|joining| joining.ids).unwrap_or_default();
+            if let Some(position) = self.index_of(chunk.uuid) {
+                let ids = self.joining.remove(position).map(|joining| joining.ids).unwrap_or_default();
                 if !ids.contains(&chunk.id) {
                     copies.extend(ids);
                 }
@@ -76,8 +76,8 @@ impl Chunks {
             let uuid = chunk.uuid.to_owned();
             self.joining.push_back(PartialMessage { uuid, payload: BytesMut::new(), ids: Vec::new() });
         }
-        let Some(place) = self.index_of(chunk.uuid) else { return ChunkOutcome::OutOfOrder };
-        let joining = &mut self.joining[place];
+        let Some(position) = self.index_of(chunk.uuid) else { return ChunkOutcome::OutOfOrder };
+        let joining = &mut self.joining[position];
         if usize::try_from(chunk.index) != Ok(joining.ids.len()) {
             let is_known = usize::try_from(chunk.index).is_ok_and(|index| index < joining.ids.len());
             if is_known && !joining.ids.contains(&chunk.id) {
@@ -86,7 +86,7 @@ impl Chunks {
             return ChunkOutcome::OutOfOrder;
         }
         if joining.payload.len().saturating_add(payload.len()) > self.limit_bytes {
-            self.joining.remove(place);
+            self.joining.remove(position);
             return ChunkOutcome::TooLarge;
         }
         joining.payload.extend_from_slice(payload);
@@ -94,7 +94,7 @@ impl Chunks {
             joining.ids.push(chunk.id);
             return ChunkOutcome::More;
         }
-        match self.joining.remove(place) {
+        match self.joining.remove(position) {
             None => ChunkOutcome::OutOfOrder,
             Some(PartialMessage { payload, ids, .. }) => {
                 self.whole.insert((chunk.id.ledger_id, chunk.id.entry_id), ids);
@@ -134,7 +134,7 @@ mod tests {
     /// `.` for more to arrived, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
     fn check(chunks: &str, expected: &str) {
         let mut joiner = Chunks::new(8);
-        let told: Vec<String> = chunks
+        let outcomes: Vec<String> = chunks
             .split(' ')
             .zip(0..)
             .map(|(chunk, entry)| {
@@ -147,16 +147,16 @@ mod tests {
                     id: Id::new(5, entry, -1),
                 };
                 let mut copies = Vec::new();
-                let told = match joiner.add(chunk, name.as_bytes(), &mut copies) {
+                let outcome = match joiner.add(chunk, name.as_bytes(), &mut copies) {
                     ChunkOutcome::Whole(payload) => format!("={}", String::from_utf8(payload.to_vec()).unwrap()),
                     ChunkOutcome::More => ".".to_owned(),
                     ChunkOutcome::OutOfOrder => "?".to_owned(),
                     ChunkOutcome::TooLarge => "!".to_owned(),
                 };
-                copies.iter().fold(told, |told, copy| format!("{told}-{}", copy.entry_id))
+                copies.iter().fold(outcome, |outcome, copy| format!("{outcome}-{}", copy.entry_id))
             })
             .collect();
-        assert_eq!(told.join(" "), expected, "{chunks}");
+        assert_eq!(outcomes.join(" "), expected, "{chunks}");
     }
 
     #[test]

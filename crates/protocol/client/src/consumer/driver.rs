@@ -160,11 +160,11 @@ impl PartitionConsumer {
     }
 
     pub(super) async fn acknowledge_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
-        self.confirmed(|core| core.acknowledge_now(id, || now().instant)).await
+        self.confirmed(|state_machine| state_machine.acknowledge_now(id, || now().instant)).await
     }
 
     pub(super) async fn acknowledge_cumulative_confirmed(&self, id: MessageId) -> Result<Acknowledged, AckError> {
-        self.confirmed(|core| core.acknowledge_cumulative_now(id, || now().instant)).await
+        self.confirmed(|state_machine| state_machine.acknowledge_cumulative_now(id, || now().instant)).await
     }
 
     async fn confirmed(

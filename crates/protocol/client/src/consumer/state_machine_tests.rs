@@ -159,8 +159,8 @@ impl Fixture {
             // response (`^`).
             "s" => self.sent_consumer_epoch = Some(self.machine.consumer_epoch()),
             "^" => {
-                let told = self.sent_consumer_epoch.take().unwrap_or_else(|| self.machine.consumer_epoch());
-                self.machine.connected(number(), told, &mut out);
+                let epoch = self.sent_consumer_epoch.take().unwrap_or_else(|| self.machine.consumer_epoch());
+                self.machine.connected(number(), epoch, &mut out);
             }
             "v" => self.machine.disconnected(number(), &mut out),
             "R" => self.machine.redeliver_all(&mut out),
@@ -251,7 +251,7 @@ fn a_confirmed_acknowledgement_flushes_all_pending_ones() {
 }
 
 #[test]
-fn after_a_reconnection_acknowledgements_go_first_and_the_rest_comes_again() {
+fn after_a_reconnection_acks_are_sent_first_and_the_rest_is_redelivered() {
     check("^0 m1 m2 m3 ? a0 v0 ^1 m2 m3 ?", "flow4 1 2 3 flow2 reconnect i1 flow4 2 3 flow2");
     check("^0 m1 m2 v0 ? ^1 m1 ?", "flow4 reconnect 1 2 flow4 1");
     // On an exclusive subscription, batch messages that were acknowledged locally are not delivered again.

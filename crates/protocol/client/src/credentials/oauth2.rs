@@ -82,8 +82,8 @@ impl OAuth2 {
         };
         let path = |name: &str| value(name).map(PathBuf::from);
         if let Some(name) = ["connectTimeout", "readTimeout"].into_iter().find(|name| params.contains_key(*name)) {
-            let way_out = "remove it, the timeout for requests to the issuer is fixed at 30 seconds";
-            return Err(PluginError::Parameter { plugin: PLUGIN, name: name.to_owned(), way_out });
+            let hint = "remove it, the timeout for requests to the issuer is fixed at 30 seconds";
+            return Err(PluginError::Parameter { plugin: PLUGIN, name: name.to_owned(), hint });
         }
         if value("type").is_some_and(|kind| kind != "client_credentials") {
             return Err(PluginError::Value { plugin: PLUGIN, name: "type", expected: "client_credentials" });
@@ -124,10 +124,10 @@ impl OAuth2 {
         }
         let asked_at = Instant::now();
         let TokenResponse { access_token: token, expires_in } = self.fetch().await?;
-        let life =
+        let lifetime =
             expires_in.map_or(DEFAULT_TOKEN_LIFETIME, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
         // Stop using a token in the last tenth of its lifetime, when it could expire in transit.
-        *kept = Some(CachedToken { token: token.clone(), until: asked_at + life * 9 / 10 });
+        *kept = Some(CachedToken { token: token.clone(), until: asked_at + lifetime * 9 / 10 });
         Ok(token)
     }
 

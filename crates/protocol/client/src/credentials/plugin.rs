@@ -18,12 +18,12 @@ use super::{AuthMethod, Credentials, TokenSource};
 pub enum PluginError {
     #[error("unknown authentication plugin `{plugin}`: expected token, basic, tls or oauth2, or their classes")]
     Unknown { plugin: String },
-    #[error("{plugin} uses Java key stores, which are not supported: {way_out}")]
-    KeyStore { plugin: String, way_out: &'static str },
+    #[error("{plugin} uses Java key stores, which are not supported: {hint}")]
+    KeyStore { plugin: String, hint: &'static str },
     #[error("the parameters of `{plugin}` lack {missing}: expected {expected}")]
     Missing { plugin: &'static str, missing: &'static str, expected: &'static str },
-    #[error("the parameter {name} of `{plugin}` is not supported: {way_out}")]
-    Parameter { plugin: &'static str, name: String, way_out: &'static str },
+    #[error("the parameter {name} of `{plugin}` is not supported: {hint}")]
+    Parameter { plugin: &'static str, name: String, hint: &'static str },
     #[error("the parameter {name} of `{plugin}` is wrong: expected {expected}")]
     Value { plugin: &'static str, name: &'static str, expected: &'static str },
     #[error("cannot set up TLS for the OAuth2 issuer")]
@@ -65,8 +65,8 @@ impl Credentials {
             }
             "oauth2" | "authenticationoauth2" => AuthMethod::OAuth2(Box::new(OAuth2::new(&pairs(params))?)),
             "authenticationkeystoretls" => {
-                let way_out = "convert the certificate and key to PEM (`keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`), and use the `tls` authentication plugin";
-                return Err(PluginError::KeyStore { plugin: plugin.to_owned(), way_out });
+                let hint = "convert the certificate and key to PEM (`keytool -importkeystore … -deststoretype PKCS12`, then `openssl pkcs12 -nodes`), and use the `tls` authentication plugin";
+                return Err(PluginError::KeyStore { plugin: plugin.to_owned(), hint });
             }
             _ => return Err(PluginError::Unknown { plugin: plugin.to_owned() }),
         };

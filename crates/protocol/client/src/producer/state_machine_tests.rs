@@ -111,11 +111,11 @@ impl Fixture {
 
     fn perform(&mut self, out: Vec<Effect<u32>>) {
         for effect in out {
-            let told = match effect {
+            let description = match effect {
                 Effect::Send { head, payload } => {
-                    let told = format!("S{}", sent(&head, &payload).0);
+                    let description = format!("S{}", sent(&head, &payload).0);
                     self.frames.push((head, payload));
-                    told
+                    description
                 }
                 Effect::Done(Completion { first_sequence_id, messages, outcome, attachments, .. }) => {
                     let expected: Vec<(u32, u32)> = (0..messages).map(|i| (i, first_sequence_id as u32 + i)).collect();
@@ -125,7 +125,7 @@ impl Fixture {
                 Effect::WakeAt(_) => continue,
                 Effect::Reconnect => "R".to_owned(),
             };
-            self.seen.push(told);
+            self.seen.push(description);
         }
     }
 }
@@ -238,13 +238,13 @@ fn closing_fails_all_pending_messages() {
 
 #[test]
 fn sequence_ids_continue_from_the_servers_last_one() {
-    let mut core: ProducerStateMachine<u32> = ProducerStateMachine::new(rules());
+    let mut state_machine: ProducerStateMachine<u32> = ProducerStateMachine::new(rules());
     let mut out = Vec::new();
-    core.connected(0, "p".to_owned(), 41, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
-    assert_eq!(core.next_sequence_id(), 42);
-    core.disconnected(0, &mut out);
-    core.connected(1, "other".to_owned(), 99, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
-    assert_eq!((core.next_sequence_id(), core.name()), (42, "p"));
+    state_machine.connected(0, "p".to_owned(), 41, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
+    assert_eq!(state_machine.next_sequence_id(), 42);
+    state_machine.disconnected(0, &mut out);
+    state_machine.connected(1, "other".to_owned(), 99, DEFAULT_MAX_MESSAGE_BYTES, &mut out);
+    assert_eq!((state_machine.next_sequence_id(), state_machine.name()), (42, "p"));
 }
 
 #[test]
@@ -318,13 +318,13 @@ proptest! {
                 prop_assert_eq!(bodies, ids);
                 stored.push_back(first);
             }
-            for told in fixture.seen.drain(..) {
-                if let Some(done) = told.strip_prefix('D') {
+            for description in fixture.seen.drain(..) {
+                if let Some(done) = description.strip_prefix('D') {
                     let (first, messages) = done.split_once('*').unwrap();
                     prop_assert_eq!(first.parse::<u64>().unwrap(), acked);
                     acked += messages.parse::<u64>().unwrap();
                 }
-                prop_assert!(!told.starts_with('!') && !told.starts_with("full"));
+                prop_assert!(!description.starts_with('!') && !description.starts_with("full"));
             }
         }
         // After reconnecting, every message completes.

@@ -107,7 +107,7 @@ fn a_requested_algorithm_must_fit_the_key() {
                     VerifyingKey::public(pulsar_fixture("public", kind)),
                 ),
             };
-            let (signing, checking) = (signing.unwrap().using(algorithm), checking.unwrap());
+            let (signing, checking) = (signing.unwrap().with_algorithm(algorithm), checking.unwrap());
             assert_eq!(
                 [signing.is_ok(), checking.fits(algorithm)],
                 [fitting.contains(algorithm); 2],

@@ -72,8 +72,8 @@ fn check(permission: Permission, topic: &str, yes: &str) {
 #[test]
 fn permissions_follow_grants() {
     use Permission::{Namespace, Tenant, Topic};
-    let everybody = "nobody producer consumer of-one admin root";
-    check(Permission::Open, "x", everybody);
+    let all_roles = "nobody producer consumer of-one admin root";
+    check(Permission::Open, "x", all_roles);
     check(Permission::SuperUser, "x", "root");
     check(Permission::Broker(crate::BrokerOperation::ListBrokers), "x", "root");
     check(Permission::TenantAdmin, "x", "admin root");
@@ -127,7 +127,7 @@ fn a_partition_has_its_own_grants_and_those_of_its_topic() {
 
 #[test]
 fn wildcards_match_only_when_enabled() {
-    for (who, right, topic, is_allowed) in [
+    for (who, permission, topic, is_allowed) in [
         ("team-a", TopicOperation::Produce, "x", true),
         ("team-", TopicOperation::Produce, "x", true),
         ("team", TopicOperation::Produce, "x", false),
@@ -137,9 +137,13 @@ fn wildcards_match_only_when_enabled() {
         ("one-a", TopicOperation::Consume, "one-partition-0", true),
         ("one-a", TopicOperation::Consume, "x", false),
     ] {
-        let right = Permission::Topic(right);
-        assert_eq!(decide(who, right, topic, "", true, false).is_ok(), is_allowed, "{who}: {right} on {topic}");
-        assert!(decide(who, right, topic, "", false, false).is_err(), "{who}: patterns are off");
+        let permission = Permission::Topic(permission);
+        assert_eq!(
+            decide(who, permission, topic, "", true, false).is_ok(),
+            is_allowed,
+            "{who}: {permission} on {topic}"
+        );
+        assert!(decide(who, permission, topic, "", false, false).is_err(), "{who}: patterns are off");
     }
 }
 

@@ -41,7 +41,7 @@ fn what_a_bookie_should_hold() {
         let (metadata, fragment) = (ledger(text), Fragment { segment, position });
         let entries: Vec<i64> = entries_at(&metadata, fragment).map(|entry| entry.0).collect();
         assert_eq!(entries, expected, "{text} {fragment:?}");
-        let edges = edges_at(&metadata, fragment).map(|(first, last)| (first.0, last.0));
+        let edges = first_and_last_entry(&metadata, fragment).map(|(first, last)| (first.0, last.0));
         assert_eq!(edges, expected.first().map(|first| (*first, *expected.last().unwrap())));
     };
     check("2/2/2 closed@3 0=ab", 0, 1, &[0, 1, 2, 3]);

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_listed_only_when_nothing_else_is_known() {
+    fn markers_are_listed_only_when_no_candidate_is_known() {
         check("t L1,2,3 t t t t", "L 1 2 3 -");
         check("t L m5 M5 m4 t t t", "L 4 5 -");
         check("t L1 l1 d1 t t u1 t t", "L 1 - 1 -");

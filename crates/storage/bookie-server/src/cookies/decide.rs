@@ -34,8 +34,8 @@ pub enum Decision {
 /// Why the bookie must not start, and what an operator can do.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CookieRefusal {
-    #[error("the cookie {place} does not match this configuration: {}", DifferenceList(differences))]
-    Differs { place: String, differences: Vec<Difference> },
+    #[error("the cookie {location} does not match this configuration: {}", DifferenceList(differences))]
+    Differs { location: String, differences: Vec<Difference> },
     #[error(
         "{} without a cookie, although this bookie is registered ({registered}): a disk is not mounted, or was wiped. Mount it and \
          start again. If its data is lost, let the other bookies take over its ledgers (`decommissionbookie`, which also \
@@ -169,12 +169,12 @@ fn compare(
     wanted: &Cookie,
     found: &Cookie,
     allow_expansion: bool,
-    place: impl FnOnce() -> String,
+    location: impl FnOnce() -> String,
 ) -> Result<(), CookieRefusal> {
     let grown = |now: &[String], then: &[String]| allow_expansion && then.iter().all(|folder| now.contains(folder));
     let mut differences = Vec::new();
-    let mut differ = |key, configured: String, found: String, way_out: &str| {
-        let remedy = way_out.replace("{}", &found);
+    let mut differ = |key, configured: String, found: String, hint: &str| {
+        let remedy = hint.replace("{}", &found);
         differences.push(Difference { key, configured, found, remedy });
     };
     let joined = |folders: &[String]| folders.join(",");
@@ -201,11 +201,11 @@ fn compare(
     }
     if wanted.instance_id != found.instance_id {
         let text = |id: &Option<String>| id.clone().unwrap_or_else(|| "none".to_owned());
-        let way_out = "this data belongs to a different cluster than metadataServiceUri names; if that cluster's metadata is lost for \
+        let hint = "this data belongs to a different cluster than metadataServiceUri names; if that cluster's metadata is lost for \
                        good, start with empty directories";
-        differ("INSTANCEID", text(&wanted.instance_id), text(&found.instance_id), way_out);
+        differ("INSTANCEID", text(&wanted.instance_id), text(&found.instance_id), hint);
     }
-    if differences.is_empty() { Ok(()) } else { Err(CookieRefusal::Differs { place: place(), differences }) }
+    if differences.is_empty() { Ok(()) } else { Err(CookieRefusal::Differs { location: location(), differences }) }
 }
 
 struct DifferenceList<'a>(&'a [Difference]);

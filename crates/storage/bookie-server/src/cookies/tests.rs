@@ -86,7 +86,7 @@ fn refusal(result: Result<Decision, CookieError>) -> String {
 }
 
 #[tokio::test]
-async fn a_new_bookie_is_stamped_and_known_from_then_on() {
+async fn a_new_bookie_writes_its_cookie_and_is_recognized_afterwards() {
     let site = Fixture::new();
     fs::write(site.folders[0].home.join("LOCK"), "").unwrap();
     assert_eq!(site.check(false).await.unwrap(), Decision::New);
@@ -166,7 +166,7 @@ async fn folders_are_added_when_that_is_allowed() {
 }
 
 #[tokio::test]
-async fn what_differs_is_named() {
+async fn a_cookie_mismatch_names_the_differences() {
     type Change = fn(&mut Cookie);
     let changes: [(Change, &[&str]); 5] = [
         (
@@ -204,7 +204,7 @@ async fn a_changed_address_is_noticed_under_the_old_one() {
 }
 
 #[tokio::test]
-async fn files_of_others_are_refused() {
+async fn foreign_files_are_refused() {
     let site = Fixture::new();
     fs::write(site.folders[1].home.join("thesis.tex"), "x").unwrap();
     assert!(refusal(site.check(false).await).contains("but with files"));

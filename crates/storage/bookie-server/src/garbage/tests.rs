@@ -36,7 +36,7 @@ impl LocalLedgers for MemoryLedgers {
 type Failure = Box<dyn Fn(&str, &str) -> bool + Send + Sync>;
 
 /// A metadata store that fails or hides nodes as a test specifies.
-struct Unreliable {
+struct UnreliableStore {
     inner: MemoryStore,
     /// Selects the calls that fail, by operation and path.
     fails: Mutex<Failure>,
@@ -45,7 +45,7 @@ struct Unreliable {
     loses: Mutex<Failure>,
 }
 
-impl Unreliable {
+impl UnreliableStore {
     fn check(&self, operation: &str, path: &str) -> Result<(), MetadataError> {
         if (self.fails.lock())(operation, path) { Err(MetadataError::SessionLost) } else { Ok(()) }
     }
@@ -59,7 +59,7 @@ impl Unreliable {
 }
 
 #[async_trait]
-impl MetadataStore for Unreliable {
+impl MetadataStore for UnreliableStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         self.check("get", path)?;
         if (self.hides.lock())("get", path) { Ok(None) } else { self.inner.get(path).await }
@@ -96,7 +96,7 @@ impl MetadataStore for Unreliable {
 }
 
 struct Fixture {
-    store: Arc<Unreliable>,
+    store: Arc<UnreliableStore>,
     held: Arc<MemoryLedgers>,
     collector: Collector,
 }
@@ -109,7 +109,7 @@ impl Fixture {
         let never = || -> Failure { Box::new(|_, _| false) };
         let inner = MemoryStore::new();
         let [fails, hides, loses] = [never(), never(), never()].map(Mutex::new);
-        let store = Arc::new(Unreliable { inner, fails, hides, loses });
+        let store = Arc::new(UnreliableStore { inner, fails, hides, loses });
         let root = LedgersRoot::default();
         crate::cluster::initialize(&*store, &root, INSTANCE).await.unwrap();
         let held = Arc::new(MemoryLedgers::default());
@@ -146,7 +146,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_ledger_goes_when_it_was_missing_twice() {
+async fn a_ledger_is_deleted_after_it_was_missing_twice() {
     let mut fixture = Fixture::new().await;
     fixture.remove(2).await;
     assert_eq!(fixture.collector.pass().await.unwrap(), 0);
@@ -366,7 +366,7 @@ async fn no_lock_outlives_its_pass() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn passes_come_by_themselves_and_when_asked_for() {
+async fn passes_run_periodically_and_on_request() {
     let fixture = Fixture::new().await;
     fixture.remove(2).await;
     let (store, held) = (fixture.store.clone(), fixture.held.clone());

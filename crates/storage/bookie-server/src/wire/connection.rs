@@ -464,10 +464,10 @@ impl Connection {
             let Shared { requests, answers, config, .. } = &*self.shared;
             // If the peer's next bytes have arrived, the peer is waiting for the server and is not stalled.
             let waits_for_memory = self.is_blocked && self.stream.has_unread(cx);
-            let is_in_the_way = (self.reserved > 0 && requests.is_contended() && !waits_for_memory)
+            let blocks_others = (self.reserved > 0 && requests.is_contended() && !waits_for_memory)
                 || (self.answer_bytes > 0 && answers.is_contended())
                 || self.is_stopping;
-            if is_in_the_way && now.duration_since(self.moved_at) >= config.stall {
+            if blocks_others && now.duration_since(self.moved_at) >= config.stall {
                 return Poll::Ready(CloseReason::Stalled);
             }
         }

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_grow_with_traffic_and_go_when_it_ends() {
+    fn blocks_grow_with_traffic_and_are_freed_when_it_ends() {
         let mut input = Input::new();
         for _ in 0..10 {
             read(&mut input, usize::MAX);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_frame_costs_nothing_before_it_comes() {
+    fn an_announced_frame_takes_no_memory_before_it_arrives() {
         let frame = 5 << 20;
         let mut input = Input::new();
         input.prepare(0);

@@ -28,7 +28,7 @@ fn waiting(fixture: &Fixture, count: u64) {
 }
 
 #[test]
-fn an_add_that_moves_the_lac_wakes() {
+fn an_add_that_advances_the_lac_wakes_a_long_poll() {
     let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     // The LAC is 1, so the entry after 0 is returned immediately.
     let behind = reader.ask(long_poll(1, 0, LONG, true));
@@ -44,7 +44,7 @@ fn an_add_that_moves_the_lac_wakes() {
 }
 
 #[test]
-fn without_piggyback_the_entry_that_was_asked_for_comes() {
+fn without_piggyback_the_requested_entry_is_returned() {
     let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     reader.send(long_poll(1, 1, LONG, false));
     waiting(&fixture, 1);
@@ -54,7 +54,7 @@ fn without_piggyback_the_entry_that_was_asked_for_comes() {
 }
 
 #[test]
-fn explicit_lacs_and_fences_wake() {
+fn explicit_lacs_and_fences_wake_long_polls() {
     let (fixture, mut writer, mut reader) = fixture_with_entries(3);
     reader.send(long_poll(1, 1, LONG, true));
     waiting(&fixture, 1);

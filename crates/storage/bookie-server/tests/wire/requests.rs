@@ -132,7 +132,7 @@ fn a_fence_that_cannot_be_written_fails() {
 }
 
 #[test]
-fn batch_reads_end_where_they_must() {
+fn batch_reads_stop_at_their_limits() {
     let fixture = Fixture::new();
     let mut client = fixture.connect();
     for id in (0..10).filter(|id| *id != 7) {
@@ -243,7 +243,7 @@ fn uncached_entries_are_read_from_disk() {
 }
 
 #[test]
-fn any_plugin_is_told_that_there_is_no_authentication() {
+fn any_auth_plugin_is_answered_with_authentication_disabled() {
     let fixture = Fixture::new();
     let mut client = fixture.connect();
     let message = AuthMessage { plugin: "sasl".to_owned(), payload: Bytes::from_static(b"token") };

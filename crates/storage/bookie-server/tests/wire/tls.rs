@@ -84,7 +84,7 @@ fn upgrade(
 }
 
 #[test]
-fn both_versions_travel_in_tls() {
+fn both_protocol_versions_work_over_tls() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));
@@ -101,7 +101,7 @@ fn both_versions_travel_in_tls() {
 }
 
 #[test]
-fn clients_show_their_certificates() {
+fn clients_authenticate_with_certificates() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));
@@ -160,7 +160,7 @@ fn replace(path: &Path, bytes: &[u8]) {
 
 /// Otherwise a man in the middle could inject requests ahead of the client's own.
 #[test]
-fn nothing_in_clear_follows_start_tls() {
+fn plaintext_after_start_tls_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     authority.write(&folder.path().join("authority.pem"));

@@ -29,7 +29,7 @@ pub(super) enum Selection<'a> {
     Below(f64),
     /// Nearly empty log segments: their live fraction is below this threshold, which is so low that they need not wait
     /// for a periodic compaction.
-    Crumbs(f64),
+    NearlyEmpty(f64),
     /// All log segments.
     Log,
     /// Exactly these log segments.
@@ -71,7 +71,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limit
     all.retain(|candidate| candidate.live_bytes > 0);
     let is_wanted = |candidate: &Candidate| match want {
         Selection::Below(threshold) => candidate.usage() < threshold,
-        Selection::Crumbs(threshold) => {
+        Selection::NearlyEmpty(threshold) => {
             candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
         }
         Selection::Log => candidate.tier == Tier::Log,
@@ -79,7 +79,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limit
     };
     let (mut wanted, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
     match want {
-        Selection::Below(_) | Selection::Crumbs(_) => {
+        Selection::Below(_) | Selection::NearlyEmpty(_) => {
             wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id)))
         }
         Selection::Log | Selection::These(_) => wanted.sort_by_key(|candidate| candidate.id),
@@ -104,18 +104,18 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limit
     }
     // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
     // rewritten is kept in proportion to the data that is rewritten anyway.
-    if !chosen.is_empty() && matches!(want, Selection::Below(_) | Selection::Crumbs(_)) {
+    if !chosen.is_empty() && matches!(want, Selection::Below(_) | Selection::NearlyEmpty(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
         for candidate in &others {
-            let goes_along = match want {
+            let is_included = match want {
                 // These merges are frequent. Combining their outputs like the digits of a counter makes them grow in
                 // size rather than in number.
-                Selection::Crumbs(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
+                Selection::NearlyEmpty(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),
                 _ => small_bytes + candidate.live_bytes <= taken_bytes,
             };
-            if !goes_along {
+            if !is_included {
                 break;
             }
             small_bytes += candidate.live_bytes;
@@ -175,7 +175,7 @@ mod tests {
         check("1:30 s2:20 s3:5 s4:10 s9:90", below, limits, &[1, 3, 4]);
         check("1:60 s2:20 s3:5", below, limits, &[]);
         check("1:30 s3:5", Selection::Log, limits, &[1]);
-        check("1:1 2:5 s3:2 s4:6 s5:19", Selection::Crumbs(0.02), limits, &[1, 3, 4]);
-        check("2:5 s3:2", Selection::Crumbs(0.02), limits, &[]);
+        check("1:1 2:5 s3:2 s4:6 s5:19", Selection::NearlyEmpty(0.02), limits, &[1, 3, 4]);
+        check("2:5 s3:2", Selection::NearlyEmpty(0.02), limits, &[]);
     }
 }

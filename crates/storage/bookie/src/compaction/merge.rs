@@ -18,7 +18,7 @@ use super::{SYNC_SORTED_CONTENT, SYNC_SORTED_FOLDER, SYNC_SORTED_NAME, WINDOW_EN
 use crate::block::{Block, BlockPool};
 use crate::commit::CommitBuffer;
 use crate::corruption::Trail;
-use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, Stamp, round_up};
+use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, round_up};
 use crate::index::{self, Location, OpenRun, SealedRun, Table};
 use crate::open::read_index;
 use crate::reader::{BookieReader, Shared, is_record_of};
@@ -58,7 +58,7 @@ pub(super) struct Merge {
     shared: Arc<Shared>,
     reader: BookieReader,
     pool: Arc<BlockPool>,
-    stamp: Stamp,
+    stamp: SegmentStamp,
     unfinished: PathBuf,
     /// The source segments, oldest first.
     sources: Vec<Source>,
@@ -85,7 +85,7 @@ enum Stage {
 }
 
 struct Source {
-    stamp: Stamp,
+    stamp: SegmentStamp,
     age: (SegmentId, SegmentId),
     oldest: SegmentId,
     file: Option<Arc<dyn DiskFile>>,
@@ -167,7 +167,7 @@ impl Merge {
             reader: BookieReader { shared: shared.clone() },
             shared,
             pool: Arc::default(),
-            stamp: Stamp::new(log, id),
+            stamp: SegmentStamp::new(log, id),
             unfinished,
             ids: sources.iter().map(|source| source.stamp.generation).collect(),
             sources,
@@ -375,8 +375,8 @@ impl Merge {
         let table = self.reader.load_table(ledger, &source.stamp, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
         // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
-        let damaged = self.shared.state.read().segments.get(&id).and_then(|segment| segment.corrupt.first().cloned());
-        match damaged {
+        let corrupt = self.shared.state.read().segments.get(&id).and_then(|segment| segment.corrupt.first().cloned());
+        match corrupt {
             Some(range) => Err(source.failed(range.offset, io::ErrorKind::InvalidData.into())),
             None => Ok(table),
         }
@@ -560,7 +560,7 @@ impl Merge {
     }
 }
 
-fn output_failed(shared: &Shared, stamp: Stamp, source: io::Error) -> MergeError {
+fn output_failed(shared: &Shared, stamp: SegmentStamp, source: io::Error) -> MergeError {
     let path = shared.tier(Tier::Sorted).1.join(sorted_name(stamp.generation));
     MergeError::Output { file: path.display().to_string(), source }
 }

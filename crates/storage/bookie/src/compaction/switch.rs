@@ -29,7 +29,7 @@ enum Stage {
 
 impl Switch {
     pub(super) fn new(merged: Merged) -> Switch {
-        let held = merged.segment.as_ref().map_or_else(Vec::new, Segment::mentioned);
+        let held = merged.segment.as_ref().map_or_else(Vec::new, Segment::ledgers_with_records);
         let id = merged.segment.as_ref().map_or(SegmentId(0), |segment| segment.stamp.generation);
         let new_bytes = merged.segment.as_ref().map_or(0, |segment| segment.file_bytes);
         Switch { merged, id, new_bytes, stage: Stage::Holding(held) }

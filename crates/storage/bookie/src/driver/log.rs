@@ -29,7 +29,7 @@ const MAX_INLINE_REQUESTS: usize = 32;
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// Which thread owns the log, as recorded in the queue.
-pub(super) enum LogLoan {
+pub(super) enum LogOwnership {
     /// The log thread owns the log.
     None,
     /// The log thread is asleep, and a caller may borrow the log.
@@ -44,7 +44,7 @@ pub(super) enum LogLoan {
 
 /// The state machine, together with the timers and load estimates that schedule its deferred work.
 pub(super) struct Log {
-    core: BookieStateMachine,
+    state_machine: BookieStateMachine,
     reader: BookieReader,
     next_tick: NextTick,
     ticked: Instant,
@@ -55,10 +55,10 @@ pub(super) struct Log {
 }
 
 /// The log thread.
-pub(super) fn run(core: BookieStateMachine, queue: &Queue) {
-    let reader = core.reader();
+pub(super) fn run(state_machine: BookieStateMachine, queue: &Queue) {
+    let reader = state_machine.reader();
     let _guard = PanicGuard { queue, reader: &reader };
-    let mut log = Box::new(Log::new(core));
+    let mut log = Box::new(Log::new(state_machine));
     loop {
         log.run_timers();
         let mut waiting = queue.lock();
@@ -69,14 +69,14 @@ pub(super) fn run(core: BookieStateMachine, queue: &Queue) {
             // and no request is delayed when the load is low.
             let batch = log.take(&mut waiting);
             drop(waiting);
-            log.commit(batch, |core, requests| core.commit(requests));
+            log.commit(batch, |state_machine, requests| state_machine.commit(requests));
         } else if waiting.is_closed {
             drop(waiting);
-            return log.core.mark_end();
+            return log.state_machine.mark_end();
         } else if std::mem::take(&mut waiting.wants_tick) || log.next_tick == NextTick::Soon {
             drop(waiting);
-            log.next_tick = log.core.tick();
-        } else if !log.core.wants_end_marked() {
+            log.next_tick = log.state_machine.tick();
+        } else if !log.state_machine.wants_end_marked() {
             waiting.is_idle = true;
             if log.next_tick == NextTick::None {
                 queue.arrived.wait(&mut waiting);
@@ -89,7 +89,7 @@ pub(super) fn run(core: BookieStateMachine, queue: &Queue) {
             log = back;
         } else {
             drop(waiting);
-            log.core.mark_end();
+            log.state_machine.mark_end();
         }
     }
 }
@@ -98,14 +98,14 @@ pub(super) fn run(core: BookieStateMachine, queue: &Queue) {
 /// panicked.
 fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, QueueState>, log: Box<Log>) -> Option<Box<Log>> {
     let until = log.committed + MARK_AFTER;
-    (waiting.loan, waiting.is_idle) = (LogLoan::Offered(log), true);
+    (waiting.loan, waiting.is_idle) = (LogOwnership::Offered(log), true);
     queue.arrived.wait_until(waiting, until);
     waiting.is_idle = false;
     loop {
-        match std::mem::replace(&mut waiting.loan, LogLoan::None) {
-            LogLoan::Offered(log) => return Some(log),
-            LogLoan::Taken | LogLoan::Recalled => waiting.loan = LogLoan::Recalled,
-            LogLoan::Lost | LogLoan::None => return None,
+        match std::mem::replace(&mut waiting.loan, LogOwnership::None) {
+            LogOwnership::Offered(log) => return Some(log),
+            LogOwnership::Taken | LogOwnership::Recalled => waiting.loan = LogOwnership::Recalled,
+            LogOwnership::Lost | LogOwnership::None => return None,
         }
         queue.arrived.wait(waiting);
     }
@@ -117,8 +117,8 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
     // If this is false, the log thread has been woken for other requests, which may be of any kind.
     let is_alone = waiting.is_idle && !waiting.has_work();
     let refused = waiting.push(adds);
-    match std::mem::replace(&mut waiting.loan, LogLoan::Taken) {
-        LogLoan::Offered(mut log) if is_alone && log.can_commit_inline(&waiting) => {
+    match std::mem::replace(&mut waiting.loan, LogOwnership::Taken) {
+        LogOwnership::Offered(mut log) if is_alone && log.can_commit_inline(&waiting) => {
             // Requests posted meanwhile must not wake the log thread, which could only wait for the log.
             waiting.is_idle = false;
             let (batch, reader) = (log.take(&mut waiting), log.reader.clone());
@@ -126,7 +126,8 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
                 let _guard = PanicGuard { queue, reader: &reader };
                 log.commit(batch, BookieStateMachine::commit_only);
             });
-            let is_recalled = matches!(std::mem::replace(&mut waiting.loan, LogLoan::Offered(log)), LogLoan::Recalled);
+            let is_recalled =
+                matches!(std::mem::replace(&mut waiting.loan, LogOwnership::Offered(log)), LogOwnership::Recalled);
             waiting.is_idle = true;
             if is_recalled || waiting.has_work() {
                 queue.wake(&mut waiting);
@@ -142,12 +143,12 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
 }
 
 impl Log {
-    fn new(mut core: BookieStateMachine) -> Log {
+    fn new(mut state_machine: BookieStateMachine) -> Log {
         let started = now();
-        core.clock = Some(Box::new(move || started.elapsed()));
+        state_machine.clock = Some(Box::new(move || started.elapsed()));
         Log {
-            reader: core.reader(),
-            core,
+            reader: state_machine.reader(),
+            state_machine,
             next_tick: NextTick::Later,
             ticked: started,
             committed: started,
@@ -163,16 +164,16 @@ impl Log {
             self.next_tick = NextTick::Later;
         }
         match self.idle_detector.check(now) {
-            Some(LoadForecast::Idle) => self.core.release_idle_resources(),
-            Some(LoadForecast::Bytes(bytes)) => self.core.set_expected_bytes(bytes),
+            Some(LoadForecast::Idle) => self.state_machine.release_idle_resources(),
+            Some(LoadForecast::Bytes(bytes)) => self.state_machine.set_expected_bytes(bytes),
             None => {}
         }
         if self.next_tick == NextTick::None && !self.idle_detector.is_idle {
             self.next_tick = NextTick::Later;
         }
         // Clients that keep retrying must not prevent a full disk from being checked again.
-        if self.core.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
-            self.next_tick = self.core.tick();
+        if self.state_machine.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
+            self.next_tick = self.state_machine.tick();
             self.ticked = now;
         }
     }
@@ -183,7 +184,7 @@ impl Log {
             && (1..=MAX_INLINE_REQUESTS).contains(&waiting.requests.len())
             && waiting.bytes <= MAX_INLINE_BYTES
             && self.fast_commits.is_fast()
-            && self.core.fits_in_one_commit(&waiting.requests)
+            && self.state_machine.fits_in_one_commit(&waiting.requests)
     }
 
     /// Takes at most one commit's worth of requests.
@@ -197,11 +198,11 @@ impl Log {
         record(&batch.arrivals, began, &times.queue_us);
         self.write_rate.note(batch.bytes as u64);
         self.idle_detector.note(batch.bytes as u64, began);
-        commit(&mut self.core, batch.requests);
+        commit(&mut self.state_machine, batch.requests);
         self.committed = now();
         record(&batch.arrivals, self.committed, &times.answer_us);
         self.fast_commits.note(self.committed - began);
-        self.next_tick = if self.core.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
+        self.next_tick = if self.state_machine.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bookkeeper_proto::BookieError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::log::LogLoan;
+use super::log::LogOwnership;
 use crate::{BookieConfig, Request};
 
 pub(super) struct Queue {
@@ -28,7 +28,7 @@ pub(super) struct QueueState {
     pub(super) is_idle: bool,
     /// Whether the log should tick although no request was posted.
     pub(super) wants_tick: bool,
-    pub(super) loan: LogLoan,
+    pub(super) loan: LogOwnership,
 }
 
 /// Requests that have left the queue together.
@@ -51,7 +51,7 @@ impl Queue {
             is_closed: false,
             is_idle: false,
             wants_tick: false,
-            loan: LogLoan::None,
+            loan: LogOwnership::None,
         };
         Queue { waiting: Mutex::new(waiting), arrived: Condvar::new() }
     }
@@ -86,7 +86,7 @@ impl Queue {
     pub(super) fn abandon(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
-        waiting.loan = LogLoan::Lost;
+        waiting.loan = LogOwnership::Lost;
         let left = waiting.take(usize::MAX);
         self.arrived.notify_one();
         drop(waiting);

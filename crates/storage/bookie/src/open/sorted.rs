@@ -9,7 +9,7 @@ use disk::{AlignedBuf, BLOCK, Disk, DiskFile, OpenMode};
 
 use super::{BeforeWrite, SYNC_FOUND_SORTED_NAMES, apply, read_index};
 use crate::corruption::{CorruptRange, SuspectLedgers};
-use crate::format::{FORMAT_VERSION, HeaderError, SegmentId, Stamp};
+use crate::format::{FORMAT_VERSION, HeaderError, SegmentId, SegmentStamp};
 use crate::index::Summary;
 use crate::scan::{Scanned, scan};
 use crate::sorted::SortedHeader;
@@ -100,17 +100,21 @@ pub(crate) fn read_header(file: &Arc<dyn DiskFile>) -> io::Result<(Result<Sorted
 
 /// Reads the index of each sorted segment, or its commits if the index is corrupt.
 pub(super) fn load_sorted(
-    core: &BookieStateMachine,
+    state_machine: &BookieStateMachine,
     found: Vec<FoundSorted>,
     recovered: &mut Recovered,
 ) -> Result<Vec<LoadedSorted>, OpenError> {
-    found.into_iter().map(|found| load(core, found, recovered)).collect()
+    found.into_iter().map(|found| load(state_machine, found, recovered)).collect()
 }
 
-fn load(core: &BookieStateMachine, found: FoundSorted, recovered: &mut Recovered) -> Result<LoadedSorted, OpenError> {
+fn load(
+    state_machine: &BookieStateMachine,
+    found: FoundSorted,
+    recovered: &mut Recovered,
+) -> Result<LoadedSorted, OpenError> {
     let FoundSorted { id, path, file, header, is_copy } = found;
     let header = match header {
-        Ok(header) if (header.log, header.generation) == (core.log, id) => header,
+        Ok(header) if (header.log, header.generation) == (state_machine.log, id) => header,
         Err(HeaderError::OtherVersion { version }) => {
             return Err(OpenError::OtherVersion { path, version, known: FORMAT_VERSION });
         }
@@ -120,7 +124,7 @@ fn load(core: &BookieStateMachine, found: FoundSorted, recovered: &mut Recovered
     if is_copy {
         recovered.corruption.push(Corruption { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
-    let stamp = Stamp::new(core.log, id);
+    let stamp = SegmentStamp::new(state_machine.log, id);
     if let Some((footer, summary)) = read_index(&file, &stamp, header.file_bytes).map_err(failed)? {
         let segment = Segment::sorted(stamp, &header, footer.end, footer.last_sequence);
         return Ok(LoadedSorted { segment, supersedes: header.sources, summary: Some(summary), scanned: None });
@@ -136,7 +140,7 @@ fn load(core: &BookieStateMachine, found: FoundSorted, recovered: &mut Recovered
     }
     for range in &mut segment.corrupt {
         recovered.corruption.push(Corruption { path: path.clone(), offset: range.offset, len: range.len });
-        if core.shared.config.accept_corruption {
+        if state_machine.shared.config.accept_corruption {
             range.suspects = SuspectLedgers::NONE;
         }
     }
@@ -146,10 +150,10 @@ fn load(core: &BookieStateMachine, found: FoundSorted, recovered: &mut Recovered
 
 impl LoadedSorted {
     /// Applies the segment to the state; see [`apply`].
-    pub(super) fn apply(mut self, core: &BookieStateMachine, superseded: &BTreeSet<SegmentId>) {
+    pub(super) fn apply(mut self, state_machine: &BookieStateMachine, superseded: &BTreeSet<SegmentId>) {
         if superseded.contains(&self.segment.stamp.generation) {
             self.segment.role = CompactionRole::Superseded;
         }
-        apply(core, self.segment, self.summary, self.scanned);
+        apply(state_machine, self.segment, self.summary, self.scanned);
     }
 }

@@ -16,7 +16,7 @@ use crate::commit_stats::micros;
 use crate::compaction::reclaimable_bytes;
 use crate::corruption::Trail;
 use crate::format::{
-    COMMIT_HEADER_LEN, FORMAT_VERSION, Header, MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, Stamp,
+    COMMIT_HEADER_LEN, FORMAT_VERSION, Header, MAX_LAC_BLOB_LEN, RECORD_HEAD_LEN, STATE_LEN, SegmentId, SegmentStamp,
     StateRecord, round_up,
 };
 use crate::index::{self, index_bound, state_bound};
@@ -203,7 +203,7 @@ impl BookieStateMachine {
 
     /// Creates or recycles a file and makes it the active segment.
     pub(super) fn open_segment(&mut self, for_entries: bool) -> io::Result<()> {
-        let now = |core: &BookieStateMachine| core.clock.as_ref().map(|clock| clock());
+        let now = |state_machine: &BookieStateMachine| state_machine.clock.as_ref().map(|clock| clock());
         let began = now(self);
         self.begin_segment(for_entries)?;
         if let (Some(began), Some(begun)) = (began, now(self)) {
@@ -270,7 +270,7 @@ impl BookieStateMachine {
         Counters::add(&self.shared.counters.syncs, 1);
         Counters::add(&self.shared.counters.written_bytes, BLOCK as u64);
 
-        let stamp = Stamp::new(self.log, id);
+        let stamp = SegmentStamp::new(self.log, id);
         let end = BLOCK as u64;
         let segment = Segment::new(stamp, segment_bytes, end, self.next_sequence - 1);
         self.shared.state.write().segments.insert(id, segment);
@@ -415,7 +415,7 @@ impl BookieStateMachine {
         }
         // A freed file counts as a holder until the directory is fsynced, because until then a crash could bring the
         // segment back.
-        let mentioned = gone.mentioned();
+        let mentioned = gone.ledgers_with_records();
         if to_pool {
             let is_allocated = matches!(gone.index, Index::Sealed(_));
             self.free.push_back(FreeFile { name, is_allocated, former_ledgers: Some(mentioned) });

@@ -252,8 +252,8 @@ impl Folder {
     }
 
     fn while_read_only(&self, config: &DiskUseConfig) -> Admission {
-        let has_room = self.space.is_some_and(|space| space.usable >= config.min_usable_for_high_priority_bytes);
-        if has_room { Admission::HighPriority } else { Admission::Nobody }
+        let has_space = self.space.is_some_and(|space| space.usable >= config.min_usable_for_high_priority_bytes);
+        if has_space { Admission::HighPriority } else { Admission::Nobody }
     }
 }
 

@@ -77,22 +77,22 @@ pub(super) fn open(
     // A joining directory gets its members file before its log is created, because a log without that file would look
     // like another storage's.
     let mut decisions = settled.decisions;
-    for (fate, folder) in decisions.iter_mut().zip(&folders) {
-        let (FolderDecision::Join(number), Ok(disk)) = (&*fate, &folder.disk) else { continue };
+    for (decision, folder) in decisions.iter_mut().zip(&folders) {
+        let (FolderDecision::Join(number), Ok(disk)) = (&*decision, &folder.disk) else { continue };
         let number = *number;
         let at = members.members.iter().position(|member| member.number == number).unwrap_or(0);
         members.revision += 1;
         let all = Members { members: members.members[..=at].to_vec(), ..members.clone() };
         if let Err(error) = members::write(&**disk, &MembersFile { own: number, all }) {
             members.members.remove(at);
-            *fate = FolderDecision::Lost(LostFolder::Unusable(chain(&error)));
+            *decision = FolderDecision::Lost(LostFolder::Unusable(chain(&error)));
         }
     }
 
     let sorted = sorted.into_iter().chain(std::iter::repeat(None));
     let of_folder = folders.iter().zip(&decisions).zip(sorted);
-    let to_open: Vec<_> = of_folder.map(|((folder, fate), sorted)| (folder, fate, sorted)).collect();
-    let opened = map_in_parallel(&to_open, |(folder, fate, sorted)| match (&folder.disk, fate) {
+    let to_open: Vec<_> = of_folder.map(|((folder, decision), sorted)| (folder, decision, sorted)).collect();
+    let opened = map_in_parallel(&to_open, |(folder, decision, sorted)| match (&folder.disk, decision) {
         (Ok(disk), FolderDecision::Use(number) | FolderDecision::Join(number)) => {
             let log = BookieConfig { log_number: Some(*number), ..log.clone() };
             let log = match sorted {
@@ -117,9 +117,9 @@ pub(super) fn open(
 
     let mut used = Vec::new();
     let mut found = Vec::new();
-    for ((folder, fate), opened) in folders.into_iter().zip(decisions).zip(opened) {
+    for ((folder, decision), opened) in folders.into_iter().zip(decisions).zip(opened) {
         let LogFolder { path, disk, .. } = folder;
-        let outcome: Result<Recovered, LostFolder> = match (fate, opened, disk) {
+        let outcome: Result<Recovered, LostFolder> = match (decision, opened, disk) {
             (FolderDecision::Use(number) | FolderDecision::Join(number), Some(Ok((bookie, recovered))), Ok(disk)) => {
                 used.push(OpenedFolder { number, path: path.clone(), disk, bookie, refuses_new_ledgers: false });
                 Ok(recovered)

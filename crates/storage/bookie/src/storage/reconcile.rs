@@ -129,7 +129,7 @@ pub(super) fn reconcile(
     for finding in findings {
         let decision = match identify(finding, &members, is_new_storage) {
             FolderIdentity::Member(number) => {
-                match decisions.iter().position(|fate| *fate == FolderDecision::Use(number)) {
+                match decisions.iter().position(|earlier| *earlier == FolderDecision::Use(number)) {
                     Some(first) => FolderDecision::Lost(LostFolder::Copy(findings[first].path.as_str().into())),
                     None => FolderDecision::Use(number),
                 }
@@ -170,8 +170,8 @@ pub(super) fn reconcile(
             member.lost_below = Some(was_lost_below.unwrap_or(ids_below));
         }
     }
-    for (fate, finding) in decisions.iter_mut().zip(findings) {
-        match fate {
+    for (folder_decision, finding) in decisions.iter_mut().zip(findings) {
+        match folder_decision {
             FolderDecision::Use(number) => {
                 if let Some(member) = members.get_mut(*number) {
                     member.path.clone_from(&finding.path);
@@ -181,7 +181,7 @@ pub(super) fn reconcile(
             FolderDecision::Join(_)
                 if members.members.iter().any(|member| is_lost(member.number) && member.path == finding.path) =>
             {
-                *fate = FolderDecision::Lost(LostFolder::Empty);
+                *folder_decision = FolderDecision::Lost(LostFolder::Empty);
             }
             FolderDecision::Join(number) => members.join(*number, &finding.path),
             FolderDecision::Lost(_) => {}

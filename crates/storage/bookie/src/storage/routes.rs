@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn route(routes: &Routes, ledger: i64, choice: Result<FolderIndex, ()>) -> Result<(FolderIndex, u32), ()> {
-        routes.lock_route(LedgerId(ledger), || choice).map(|way| (way.folder, way.posted))
+        routes.lock_route(LedgerId(ledger), || choice).map(|guard| (guard.folder, guard.posted))
     }
 
     #[test]

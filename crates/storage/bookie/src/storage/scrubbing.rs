@@ -18,9 +18,9 @@ pub struct ScrubStats {
     pub passes: u64,
     pub read_bytes: u64,
     /// Corrupt ranges found in commits. Only these can mean data loss.
-    pub damaged_commits: u64,
+    pub corrupt_commits: u64,
     /// Corrupt headers and indexes found. These cause no data loss.
-    pub damaged_indexes: u64,
+    pub corrupt_indexes: u64,
     /// Segments that could not be read at all.
     pub unreadable: u64,
     /// The number of segments in the current pass; `pass_done` counts those already verified. Both are 0 between
@@ -135,8 +135,8 @@ impl Scrubbing {
         for finding in found {
             let ScrubFinding { file, offset, len, part, entries } = finding;
             match part {
-                CorruptPart::Commits => self.stats.lock().damaged_commits += 1,
-                CorruptPart::Header | CorruptPart::Index => self.stats.lock().damaged_indexes += 1,
+                CorruptPart::Commits => self.stats.lock().corrupt_commits += 1,
+                CorruptPart::Header | CorruptPart::Index => self.stats.lock().corrupt_indexes += 1,
             }
             if !entries.is_empty() {
                 let ledgers = finding.ledgers();

@@ -82,48 +82,48 @@ pub fn add_op(ledger: i64, entry: i64, len: usize) -> AddOp {
 }
 
 /// Commits the adds in one call and returns their results in order.
-pub fn add_all(core: &mut BookieStateMachine, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
+pub fn add_all(bookie: &mut BookieStateMachine, ops: Vec<AddOp>) -> Vec<Result<Bytes, BookieError>> {
     let collected = Arc::new(Collected::default());
     let sink: Arc<dyn AddSink> = collected.clone();
-    core.commit(ops.into_iter().map(|op| Request::Add { op, priority: Priority::Normal, sink: sink.clone() }));
+    bookie.commit(ops.into_iter().map(|op| Request::Add { op, priority: Priority::Normal, sink: sink.clone() }));
     collected.take().into_iter().map(|done| done.result).collect()
 }
 
-pub fn add(core: &mut BookieStateMachine, ledger: i64, entry: i64, len: usize) -> Result<Bytes, BookieError> {
-    add_all(core, vec![add_op(ledger, entry, len)]).remove(0)
+pub fn add(bookie: &mut BookieStateMachine, ledger: i64, entry: i64, len: usize) -> Result<Bytes, BookieError> {
+    add_all(bookie, vec![add_op(ledger, entry, len)]).remove(0)
 }
 
 /// Commits a request whose result carries no data, and returns that result.
 pub fn ask(
-    core: &mut BookieStateMachine,
+    bookie: &mut BookieStateMachine,
     request: impl FnOnce(Box<dyn FnOnce(Result<(), BookieError>) + Send>) -> Request,
 ) -> Result<(), BookieError> {
     let answer = Arc::new(Mutex::new(None));
     let to = answer.clone();
-    core.commit([request(Box::new(move |result| *to.lock() = Some(result)))]);
+    bookie.commit([request(Box::new(move |result| *to.lock() = Some(result)))]);
     let answer = answer.lock().take();
     answer.expect("every request is answered before commit returns")
 }
 
-pub fn fence(core: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
-    ask(core, |done| Request::Fence { ledger: LedgerId(ledger), key: KEY, done })
+pub fn fence(bookie: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
+    ask(bookie, |done| Request::Fence { ledger: LedgerId(ledger), key: KEY, done })
 }
 
-pub fn delete(core: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
-    ask(core, |done| Request::Delete { ledger: LedgerId(ledger), done })
+pub fn delete(bookie: &mut BookieStateMachine, ledger: i64) -> Result<(), BookieError> {
+    ask(bookie, |done| Request::Delete { ledger: LedgerId(ledger), done })
 }
 
 pub fn lac_blob(ledger: i64, lac: i64) -> Bytes {
     [ledger.to_be_bytes(), lac.to_be_bytes()].concat().into()
 }
 
-pub fn write_lac(core: &mut BookieStateMachine, ledger: i64, lac: i64) -> Result<(), BookieError> {
+pub fn write_lac(bookie: &mut BookieStateMachine, ledger: i64, lac: i64) -> Result<(), BookieError> {
     let blob = lac_blob(ledger, lac);
-    ask(core, |done| Request::WriteLac { ledger: LedgerId(ledger), key: KEY, blob, done })
+    ask(bookie, |done| Request::WriteLac { ledger: LedgerId(ledger), key: KEY, blob, done })
 }
 
-pub fn read(core: &BookieStateMachine, ledger: i64, entry: i64) -> Result<Bytes, BookieError> {
-    core.reader().read(LedgerId(ledger), EntryId(entry))
+pub fn read(bookie: &BookieStateMachine, ledger: i64, entry: i64) -> Result<Bytes, BookieError> {
+    bookie.reader().read(LedgerId(ledger), EntryId(entry))
 }
 
 /// A process that can be killed between two disk operations. None of its later operations takes effect, while its
@@ -265,7 +265,7 @@ impl DiskFile for ProcessFile {
 }
 
 /// Adds aggressive compaction settings, so that even small logs are compacted.
-pub fn eager(config: BookieConfig) -> BookieConfig {
+pub fn with_aggressive_compaction(config: BookieConfig) -> BookieConfig {
     let often = |threshold| PeriodicCompaction { threshold, interval: Duration::from_secs(1), max_run_time: None };
     let compaction = CompactionConfig {
         minor: Some(often(0.3)),
@@ -283,12 +283,12 @@ pub fn at(seconds: u64) -> CompactionNow {
 }
 
 /// Steps the compactor at this time until it is idle, ticking the log in between. Returns the number of steps.
-pub fn compact(core: &mut BookieStateMachine, compactor: &mut Compactor, seconds: u64) -> u64 {
+pub fn compact(bookie: &mut BookieStateMachine, compactor: &mut Compactor, seconds: u64) -> u64 {
     for step in 0..100_000 {
         let wait = compactor.step(at(seconds));
-        let before = core.reader().stats().segments;
-        core.tick();
-        if !wait.is_zero() && core.reader().stats().segments == before {
+        let before = bookie.reader().stats().segments;
+        bookie.tick();
+        if !wait.is_zero() && bookie.reader().stats().segments == before {
             return step;
         }
     }

@@ -101,23 +101,23 @@ impl FileContent {
     /// Simulates a failed fsync. As on Linux, the dirty blocks count as clean afterwards: some of them reached the
     /// storage medium, readers still see all of them, and no later fsync writes the rest.
     pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
-        let fate = CrashModel::draw(rng);
+        let crash_model = CrashModel::draw(rng);
         for index in std::mem::take(&mut self.dirty) {
             if let Some(versions) = self.blocks.get_mut(&index) {
-                versions.durable = versions.survivor(&fate, rng);
+                versions.durable = versions.survivor(&crash_model, rng);
                 versions.unsynced.clear();
             }
         }
-        self.durable_len = self.surviving_len(&fate, rng);
+        self.durable_len = self.surviving_len(&crash_model, rng);
         self.unsynced_lens.clear();
     }
 
     /// Returns the content that survives a crash.
-    pub(super) fn after_crash(&self, fate: &CrashModel, rng: &mut SmallRng) -> FileContent {
-        let len = self.surviving_len(fate, rng);
+    pub(super) fn after_crash(&self, crash_model: &CrashModel, rng: &mut SmallRng) -> FileContent {
+        let len = self.surviving_len(crash_model, rng);
         let mut found = FileContent { len, durable_len: len, ..FileContent::default() };
         for (index, versions) in &self.blocks {
-            if let Some(block) = versions.survivor(fate, rng) {
+            if let Some(block) = versions.survivor(crash_model, rng) {
                 let versions = BlockVersions { current: block.clone(), durable: Some(block), unsynced: Vec::new() };
                 found.blocks.insert(*index, versions);
             }
@@ -148,8 +148,8 @@ impl FileContent {
         self.dirty.insert(index);
     }
 
-    fn surviving_len(&self, fate: &CrashModel, rng: &mut SmallRng) -> u64 {
-        match fate.pick(self.unsynced_lens.len(), rng) {
+    fn surviving_len(&self, crash_model: &CrashModel, rng: &mut SmallRng) -> u64 {
+        match crash_model.pick(self.unsynced_lens.len(), rng) {
             0 => self.durable_len,
             n => self.unsynced_lens[n - 1],
         }
@@ -158,16 +158,16 @@ impl FileContent {
 
 impl BlockVersions {
     /// Picks a state that the block may have on the storage medium: any of its versions, or a sector-wise mix of two.
-    fn survivor(&self, fate: &CrashModel, rng: &mut SmallRng) -> Option<Arc<Block>> {
+    fn survivor(&self, crash_model: &CrashModel, rng: &mut SmallRng) -> Option<Arc<Block>> {
         let version = |n: usize| match n {
             0 => self.durable.clone(),
             n => Some(self.unsynced[n - 1].clone()),
         };
-        let one = version(fate.pick(self.unsynced.len(), rng));
-        if self.unsynced.is_empty() || !fate.tears(rng) {
+        let one = version(crash_model.pick(self.unsynced.len(), rng));
+        if self.unsynced.is_empty() || !crash_model.tears(rng) {
             return one;
         }
-        let other = version(fate.pick(self.unsynced.len(), rng));
+        let other = version(crash_model.pick(self.unsynced.len(), rng));
         let mut mixed = one.map_or([0; BLOCK], |block| *block);
         let other = other.map_or([0; BLOCK], |block| *block);
         for sector in (0..BLOCK).step_by(SECTOR) {

@@ -55,11 +55,11 @@ impl Folder {
     }
 
     /// Returns the directory as it survives a crash: with any subset of the changes that were not fsynced.
-    pub(super) fn after_crash(&self, fate: &CrashModel, rng: &mut SmallRng) -> Folder {
+    pub(super) fn after_crash(&self, crash_model: &CrashModel, rng: &mut SmallRng) -> Folder {
         let mut entries = self.durable.clone();
-        let prefix = fate.pick(self.unsynced.len(), rng);
+        let prefix = crash_model.pick(self.unsynced.len(), rng);
         for (n, change) in self.unsynced.iter().enumerate() {
-            if fate.keeps(n < prefix, rng) {
+            if crash_model.keeps(n < prefix, rng) {
                 apply(&mut entries, change);
             }
         }

@@ -158,15 +158,15 @@ impl SimDisk {
     pub fn after_crash(&self, seed: u64) -> SimDisk {
         let old = self.0.lock();
         let mut rng = SmallRng::seed_from_u64(seed);
-        let fate = CrashModel::draw(&mut rng);
+        let crash_model = CrashModel::draw(&mut rng);
         let mut nodes = BTreeMap::new();
         let mut reached = vec![ROOT];
         while let Some(inode) = reached.pop() {
             // The lookup cannot fail: an inode is dropped only by being unreachable in this traversal.
             let found = match &old.nodes[&inode] {
-                Node::File(content) => Node::File(content.after_crash(&fate, &mut rng)),
+                Node::File(content) => Node::File(content.after_crash(&crash_model, &mut rng)),
                 Node::Folder(folder) => {
-                    let found = folder.after_crash(&fate, &mut rng);
+                    let found = folder.after_crash(&crash_model, &mut rng);
                     reached.extend(found.entries.values().filter(|child| !nodes.contains_key(*child)));
                     Node::Folder(found)
                 }

@@ -50,13 +50,13 @@ impl RemoteBookies {
         RemoteBookies { store, root, config, runtime, cache: Mutex::new(found) }
     }
 
-    /// Like [`Bookies::reach`](crate::Bookies::reach). The metadata store is read only after registrations have changed
+    /// Like [`Bookies::access_to`](crate::Bookies::reach). The metadata store is read only after registrations have changed
     /// and before each connection attempt, so a handle that the caller keeps follows a bookie to its new address.
-    pub async fn reach(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
+    pub async fn access_to(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
         Some(self.find(bookie).await?)
     }
 
-    /// Like [`Self::reach`], but returns the concrete type, which has the requests that only remote bookies support.
+    /// Like [`Self::access_to`], but returns the concrete type, which has the requests that only remote bookies support.
     pub async fn find(&self, bookie: &BookieId) -> Option<Arc<RemoteBookie>> {
         Some(self.lookup(bookie).await?.access)
     }
@@ -66,7 +66,7 @@ impl RemoteBookies {
             let mut cache = self.cache.lock();
             cache.drain_changes();
             match cache.bookies.get(bookie) {
-                Some(way) if way.as_of == cache.change_count => return Some(way.clone()),
+                Some(route) if route.as_of == cache.change_count => return Some(route.clone()),
                 _ => cache.change_count,
             }
         };
@@ -77,7 +77,7 @@ impl RemoteBookies {
             Ok((host, port)) => {
                 let address = format!("{host}:{port}");
                 // If the address changed, new connections are used: those to the old address may hang for a long time.
-                let same = known.filter(|way| way.address == address).map(|way| way.access);
+                let same = known.filter(|route| route.address == address).map(|route| route.access);
                 let access = same.unwrap_or_else(|| Arc::new(self.connect(bookie, &address)));
                 let target = ResolvedBookie { access, address, as_of };
                 cache.bookies.insert(bookie.clone(), target.clone());

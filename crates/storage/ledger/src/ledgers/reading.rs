@@ -140,7 +140,7 @@ impl Ledgers {
         (first, last): (EntryId, EntryId),
         max_bytes: usize,
     ) -> Result<Vec<EntryView>, LedgerError> {
-        let bookie = self.reach(ledger, id).await?;
+        let bookie = self.access_to(ledger, id).await?;
         let failed = |source| {
             if matches!(source, BookieError::Gone { .. }) {
                 self.bookies.note_failure(id);
@@ -223,7 +223,7 @@ mod tests {
     /// `.`: the bookie has no such entry; `x`: the entry is corrupt; `?`: the ledger's state on the bookie is unknown;
     /// `-`: the bookie is unreachable.
     #[test]
-    fn an_entry_is_lost_only_when_every_replica_says_so() {
+    fn an_entry_is_lost_only_when_every_replica_reports_it_missing() {
         let (ledger, entry) = (LedgerId(1), EntryId(0));
         let error = |answer| {
             let source = match answer {

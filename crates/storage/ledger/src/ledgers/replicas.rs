@@ -108,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn the_next_is_asked_after_a_failure() {
+    fn the_next_replica_is_asked_after_a_failure() {
         check(None, "2", "2");
         check(None, "x2 0", "2 0");
         check(None, "x2 x0 x1", "2 0 1");
     }
 
     #[test]
-    fn the_next_is_asked_after_a_speculative_timeout() {
+    fn the_next_replica_is_asked_after_a_speculative_timeout() {
         let ms = Duration::from_millis;
         let growing = Some(Speculation { first_wait: ms(100), growth: 1.5, longest_wait: ms(1000) });
         check(growing, "2", "2:100");

@@ -51,7 +51,12 @@ impl<'a> Ring<'a> {
     /// Returns the positions that must change for the ensemble to reach `goal`. Positions are visited in order from
     /// `start`, and each is kept unless it makes the goal unreachable. A position that is `None` in `sites` always
     /// changes.
-    pub(super) fn to_change(sites: &[Option<Site<'a>>], write_quorum: usize, goal: Spread, start: usize) -> Vec<usize> {
+    pub(super) fn positions_to_change(
+        sites: &[Option<Site<'a>>],
+        write_quorum: usize,
+        goal: Spread,
+        start: usize,
+    ) -> Vec<usize> {
         let mut ring = Ring::new(vec![None; sites.len()], write_quorum);
         let mut changing = Vec::new();
         for position in (start..start + sites.len()).map(|position| position % sites.len()) {

@@ -17,14 +17,14 @@ struct TestBookie {
     is_quarantined: bool,
 }
 
-fn parse_bookies(places: &str, policy: &Policy) -> Vec<TestBookie> {
+fn parse_bookies(locations: &str, policy: &Policy) -> Vec<TestBookie> {
     let standing = |(number, text): (usize, &str)| {
-        let place = text.trim_end_matches('!');
-        let path: String = place.chars().flat_map(|part| ['/', part]).collect();
-        let at = if place == "-" { policy.default_location().clone() } else { Location::parse(&path).unwrap() };
-        TestBookie { bookie: BookieId(format!("{text}:{number}")), at, is_quarantined: text != place }
+        let location = text.trim_end_matches('!');
+        let path: String = location.chars().flat_map(|part| ['/', part]).collect();
+        let at = if location == "-" { policy.default_location().clone() } else { Location::parse(&path).unwrap() };
+        TestBookie { bookie: BookieId(format!("{text}:{number}")), at, is_quarantined: text != location }
     };
-    places.split_whitespace().enumerate().map(standing).collect()
+    locations.split_whitespace().enumerate().map(standing).collect()
 }
 
 fn candidates(standing: &[TestBookie]) -> Vec<Candidate<'_>> {
@@ -49,8 +49,8 @@ fn quorums(ensemble: usize, write: usize) -> Quorums {
 fn outcomes(choose: impl Fn(&mut StdRng) -> Result<Placed, NotEnoughBookies>) -> String {
     let outcome = |seed| match choose(&mut StdRng::seed_from_u64(seed)) {
         Ok(placed) => {
-            let places: Vec<_> = placed.bookies.iter().map(|bookie| bookie.0.split(':').next().unwrap()).collect();
-            places.join(" ") + if placed.adheres { "" } else { "*" }
+            let locations: Vec<_> = placed.bookies.iter().map(|bookie| bookie.0.split(':').next().unwrap()).collect();
+            locations.join(" ") + if placed.adheres { "" } else { "*" }
         }
         Err(NotEnoughBookies { wanted, available }) => format!("{available} of {wanted}"),
     };
@@ -266,7 +266,7 @@ fn how_well_an_ensemble_is_spread() {
 /// A cluster in which each bookie is in one of four racks of two regions, and the placement requirements.
 #[derive(Clone, Debug)]
 struct Case {
-    places: Vec<Location>,
+    locations: Vec<Location>,
     size: usize,
     write: usize,
     regions: usize,
@@ -277,11 +277,11 @@ struct Case {
 
 impl Case {
     fn any() -> impl Strategy<Value = Case> {
-        let place = (0..2, 0..2).prop_map(|(region, rack)| Location::parse(&format!("/{region}/{rack}")).unwrap());
-        let places = proptest::collection::vec(place, 1..=6);
+        let location = (0..2, 0..2).prop_map(|(region, rack)| Location::parse(&format!("/{region}/{rack}")).unwrap());
+        let locations = proptest::collection::vec(location, 1..=6);
         let sizes = (1..=5_usize).prop_flat_map(|size| (Just(size), 1..=size));
-        let case = |(places, (size, write), regions, racks, is_enforced, seed)| Case {
-            places,
+        let case = |(locations, (size, write), regions, racks, is_enforced, seed)| Case {
+            locations,
             size,
             write,
             regions,
@@ -289,7 +289,7 @@ impl Case {
             is_enforced,
             seed,
         };
-        (places, sizes, 1..=2_usize, 1..=4_usize, any::<bool>(), any::<u64>()).prop_map(case)
+        (locations, sizes, 1..=2_usize, 1..=4_usize, any::<bool>(), any::<u64>()).prop_map(case)
     }
 
     fn policy(&self) -> Policy {
@@ -330,7 +330,7 @@ impl Case {
     /// `members` is the current ensemble, empty for a new one. `open` lists the positions that need a bookie.
     fn check(&self, members: &[Location], open: &[usize]) {
         let named = |at: &Location, name: &str, number| (BookieId(format!("{name}:{number}")), at.clone());
-        let free: Vec<_> = self.places.iter().enumerate().map(|(number, at)| named(at, "free", number)).collect();
+        let free: Vec<_> = self.locations.iter().enumerate().map(|(number, at)| named(at, "free", number)).collect();
         let members: Vec<_> = members.iter().enumerate().map(|(number, at)| named(at, "member", number)).collect();
         let members: Vec<_> = members.iter().map(|(bookie, at)| (bookie, at)).collect();
         let known = free.iter().map(|(bookie, at)| (bookie, at)).chain(members.iter().copied());
@@ -351,11 +351,11 @@ impl Case {
             placement.replacement(&members, open[0], rng)
         };
 
-        let anywhere = &self.places[0];
+        let anywhere = &self.locations[0];
         let mut ensemble: Vec<_> = (0..self.size).map(|i| members.get(i).map_or(anywhere, |(_, at)| at)).collect();
-        let places: Vec<_> = self.places.iter().collect();
-        let is_enough = places.len() >= open.len();
-        let can_adhere = is_enough && self.is_possible(&mut ensemble, &places, open, open);
+        let locations: Vec<_> = self.locations.iter().collect();
+        let is_enough = locations.len() >= open.len();
+        let can_adhere = is_enough && self.is_possible(&mut ensemble, &locations, open, open);
         assert_eq!(result.is_ok(), is_enough && (can_adhere || !self.is_enforced), "{result:?}");
         let Ok(placed) = result else { return };
         assert_eq!(placed.bookies.len(), open.len());

@@ -45,7 +45,7 @@ fn one_bookie() {
 }
 
 #[test]
-fn only_proof_of_absence_is_an_end() {
+fn only_a_proven_missing_entry_ends_the_ledger() {
     let check = |bookie, expected| check((1, 1, 1), 0, [bookie], expected);
     check("0 1 2B 3", "bad a");
     check("0X 1 2 3 L2", "end 3 40");

@@ -95,8 +95,8 @@ impl Pending {
     pub(super) fn insert(&mut self, key: Key, request: InFlight) {
         self.add_bytes += bytes_of(&request);
         match self.first.entry(key) {
-            Entry::Vacant(place) => {
-                place.insert(request);
+            Entry::Vacant(vacant) => {
+                vacant.insert(request);
             }
             Entry::Occupied(_) => self.duplicates.entry(key).or_default().push_back(request),
         }

@@ -169,7 +169,8 @@ fn event(word: &str) -> WriterEvent {
         (_, "L") => return WriterEvent::SendLac,
         (_, "M") => return WriterEvent::Superseded,
         ([position, b'=', slot @ ..], _) => {
-            let replacements = slot.iter().map(|seat| (index_of(*position) as usize, EnsembleSlotId(index_of(*seat))));
+            let replacements =
+                slot.iter().map(|slot_name| (index_of(*position) as usize, EnsembleSlotId(index_of(*slot_name))));
             return WriterEvent::EnsembleChanged { replacements: replacements.collect() };
         }
         _ => {}

@@ -121,7 +121,7 @@ impl ManagedLedger {
     }
 
     fn is_changing_nodes(&self) -> bool {
-        let is_busy = |slot: &cursors::Slot| slot.phase != cursors::Phase::Live || slot.cursor.is_changing_its_node();
+        let is_busy = |slot: &cursors::Slot| slot.phase != cursors::Phase::Live || slot.cursor.is_writing_node();
         self.info_put.as_deref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))
     }
 
@@ -142,7 +142,7 @@ impl ManagedLedger {
         let Some(Closing { token, .. }) = self.closing.take() else { return };
         self.writing = Writing::Closed;
         self.fail_terminating(&CloseError::Closed, out);
-        self.give_up_info(&CursorError::Closed, out);
+        self.abandon_info_writes(&CursorError::Closed, out);
         for slot in self.cursors.values_mut() {
             let error = crate::effect::CursorError::Closed;
             let tokens = slot.cursor.take_tokens();

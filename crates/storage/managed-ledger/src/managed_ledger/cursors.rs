@@ -7,7 +7,7 @@ use pulsar_proto::topic_name::encode_form;
 
 use super::*;
 use crate::acks::Acks;
-use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, first_info};
+use crate::cursor::{Ack, Cursor, CursorStats, CursorWork, InitialPosition, NewCursor, Persistence, initial_info};
 use crate::effect::CursorError;
 use crate::formats::{LongProperty, StringProperty};
 use crate::task::PutError;
@@ -78,9 +78,9 @@ impl ManagedLedger {
             return;
         }
         let mark_delete = match new.initial {
-            InitialPosition::Earliest => self.kept_start(),
+            InitialPosition::Earliest => self.first_retained_position(),
             InitialPosition::Latest => self.last_confirmed(),
-            InitialPosition::After(position) => position.clamp(self.kept_start(), self.last_confirmed()),
+            InitialPosition::After(position) => position.clamp(self.first_retained_position(), self.last_confirmed()),
         };
         self.last_cursor += 1;
         let id = CursorId(self.last_cursor);
@@ -91,7 +91,7 @@ impl ManagedLedger {
             out.push(Effect::CursorCreated { token, result: Ok(id) });
             return;
         }
-        let info = first_info(&new, mark_delete, now);
+        let info = initial_info(&new, mark_delete, now);
         let work = Work::Put {
             close: None,
             path: self.cursor_path(&new.name),
@@ -154,7 +154,7 @@ impl ManagedLedger {
     /// Starts deleting the cursor's node, unless a write to it is in flight. A cursor of the same name created after
     /// the deletion starts at the same version, so a late write would overwrite its node.
     fn delete_cursor_node(&self, id: CursorId, out: &mut Effects) {
-        let Some(slot) = self.cursors.get(&id).filter(|slot| !slot.cursor.is_changing_its_node()) else { return };
+        let Some(slot) = self.cursors.get(&id).filter(|slot| !slot.cursor.is_writing_node()) else { return };
         let path = self.cursor_path(&slot.cursor.name);
         run(out, Purpose::DeleteCursor(id), Work::DeleteNode { path });
     }
@@ -279,7 +279,7 @@ impl ManagedLedger {
         token: Option<u64>,
         out: &mut Effects,
     ) {
-        let mark_delete = mark_delete.clamp(self.kept_start(), self.last_confirmed());
+        let mark_delete = mark_delete.clamp(self.first_retained_position(), self.last_confirmed());
         if !self.is_usable(id, None, token, out) {
             return;
         }

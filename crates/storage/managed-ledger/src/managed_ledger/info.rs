@@ -175,7 +175,7 @@ impl ManagedLedger {
     }
 
     /// Abandons all node writes, and fails the requests that are waiting for them.
-    pub(super) fn give_up_info(&mut self, error: &CursorError, out: &mut Effects) {
+    pub(super) fn abandon_info_writes(&mut self, error: &CursorError, out: &mut Effects) {
         let mut tokens: Vec<u64> = self.trim_requests.take_all().into_iter().map(|(_, token)| token).collect();
         match self.info_put.take().map(|put| put.then) {
             Some(InfoChange::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
@@ -187,7 +187,7 @@ impl ManagedLedger {
 
     /// Returns the position before the first entry that is not being trimmed. No cursor may be created at or reset to
     /// an earlier position.
-    pub(super) fn kept_start(&self) -> Position {
+    pub(super) fn first_retained_position(&self) -> Position {
         let trimming = match self.info_put.as_deref() {
             Some(InfoPut { then: InfoChange::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],

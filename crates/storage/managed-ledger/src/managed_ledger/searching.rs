@@ -47,7 +47,7 @@ impl ManagedLedger {
         run(out, Purpose::Search { token }, work);
     }
 
-    pub(super) fn found(
+    pub(super) fn on_search_result(
         &mut self,
         token: u64,
         found: Result<Option<Position>, (Position, ledger::LedgerError)>,

@@ -66,8 +66,8 @@ impl Checksums {
         }
         let (blocks, _) = bytes.as_chunks::<BLOCK>();
         let expected = self.blocks.get(offset as usize / BLOCK..)?;
-        let damaged = blocks.iter().zip(expected).position(|(block, expected)| crc32c::crc32c(block) != *expected)?;
-        Some(offset + (damaged * BLOCK) as u64)
+        let corrupt = blocks.iter().zip(expected).position(|(block, expected)| crc32c::crc32c(block) != *expected)?;
+        Some(offset + (corrupt * BLOCK) as u64)
     }
 
     /// Returns a checksum of the whole file. It changes with any single-byte change and is never all zeros.

@@ -289,11 +289,11 @@ impl Queue {
     }
 
     /// Main loop of the commit thread. Returns when the queue is closed and empty.
-    pub(super) fn run(&self, core: &Committer) {
+    pub(super) fn run(&self, committer: &Committer) {
         while let Some(batch) = self.take() {
             let (ops, answers): (Vec<Op>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.op, (waiting.answer, waiting._permit))).unzip();
-            for ((sender, permit), answer) in answers.into_iter().zip(core.commit(&ops)) {
+            for ((sender, permit), answer) in answers.into_iter().zip(committer.commit(&ops)) {
                 // Sending fails only if the caller dropped its future and no longer needs the result.
                 let _ = sender.send(answer);
                 drop(permit);

@@ -38,9 +38,9 @@ impl EmbeddedStore {
     /// # Errors
     /// [`MetadataError::Closed`], [`MetadataError::Stopped`], [`MetadataError::Io`].
     pub fn copy<T>(&self, while_paused: impl FnOnce() -> T) -> Result<(StoreCopy, T), MetadataError> {
-        let _committing = self.core.committing.lock();
-        self.core.check_running()?;
-        let snapshot = self.core.database.read().as_ref().ok_or(MetadataError::Closed)?.begin_read();
+        let _committing = self.committer.committing.lock();
+        self.committer.check_running()?;
+        let snapshot = self.committer.database.read().as_ref().ok_or(MetadataError::Closed)?.begin_read();
         let io = |error| MetadataError::Io(Arc::new(tables::into_io(tables::from_transaction_error(error))));
         let snapshot = snapshot.map_err(io)?;
         Ok((StoreCopy { snapshot }, while_paused()))

@@ -96,7 +96,7 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker
     // The process that created the file may have crashed before the directory entry was durable.
     disk.sync_dir(dir, sync_points::APPEAR).map_err(io("fsync the directory of"))?;
     match database(backend.clone(), &shown) {
-        Err(damaged @ OpenError::Corrupt { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(damaged),
+        Err(corrupt @ OpenError::Corrupt { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(corrupt),
         result => result,
     }
 }
@@ -231,7 +231,7 @@ fn database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), Op
         checksums: backend.checksums.clone(),
         failed: backend.failed.clone(),
     };
-    let damaged = |reason: String| OpenError::Corrupt { path: path.to_owned(), reason };
+    let corrupt = |reason: String| OpenError::Corrupt { path: path.to_owned(), reason };
     let open = || {
         let mut builder = redb::Builder::new();
         builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
@@ -247,10 +247,10 @@ fn database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), Op
             Err(OpenError::Io { doing: "open", path: path.to_owned(), source })
         }
         Ok(Err(DatabaseError::Storage(redb::StorageError::Corrupted(_)))) => {
-            Err(damaged("its content does not match its checksums".into()))
+            Err(corrupt("its content does not match its checksums".into()))
         }
-        Ok(Err(error)) => Err(damaged(error.to_string())),
-        Err(panic) => Err(damaged(format!("its content is inconsistent: {}", panic_text(&*panic)))),
+        Ok(Err(error)) => Err(corrupt(error.to_string())),
+        Err(panic) => Err(corrupt(format!("its content is inconsistent: {}", panic_text(&*panic)))),
     }
 }
 
@@ -296,8 +296,8 @@ impl StorageBackend for Backend {
         if read < len {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "metadata file is shorter than it should be"));
         }
-        if let Some(damaged) = self.checksums.read().find_corruption(offset, &bytes) {
-            let offset = HEADER_BYTES + damaged;
+        if let Some(corrupt) = self.checksums.read().find_corruption(offset, &bytes) {
+            let offset = HEADER_BYTES + corrupt;
             let reason =
                 format!("metadata file is corrupt at offset {offset}: the data read differs from the data written");
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));

@@ -131,7 +131,7 @@ pub enum OpenError {
 /// disk that is filling up is detected earlier: writes that add data fail with [`MetadataError::Full`] while a few MiB
 /// are still free.
 pub struct EmbeddedStore {
-    core: Arc<Committer>,
+    committer: Arc<Committer>,
     close_marker: CloseMarker,
     /// Queue of the commit thread. `None` in inline mode.
     queue: Option<Arc<Queue>>,
@@ -144,18 +144,21 @@ impl EmbeddedStore {
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, clock: Clock, mode: Mode) -> Result<EmbeddedStore, OpenError> {
         let (database, close_marker) = file::open(&*disk, dir)?;
         let path = file::path_in(&*disk, dir);
-        let core = Arc::new(Committer::new(disk, clock, database));
-        core.remove_orphans().map_err(|error| OpenError::Io {
+        let committer = Arc::new(Committer::new(disk, clock, database));
+        committer.remove_orphans().map_err(|error| OpenError::Io {
             doing: "remove the ephemeral nodes of an earlier process from",
             path,
             source: tables::into_io(error),
         })?;
         let queue = (mode == Mode::Threaded).then(|| Arc::new(Queue::new()));
         let thread = queue.clone().map(|queue| {
-            let core = core.clone();
-            thread::Builder::new().name("metadata".into()).spawn(move || queue.run(&core)).map_err(OpenError::Thread)
+            let committer = committer.clone();
+            thread::Builder::new()
+                .name("metadata".into())
+                .spawn(move || queue.run(&committer))
+                .map_err(OpenError::Thread)
         });
-        Ok(EmbeddedStore { core, close_marker, queue, thread: Mutex::new(thread.transpose()?) })
+        Ok(EmbeddedStore { committer, close_marker, queue, thread: Mutex::new(thread.transpose()?) })
     }
 
     /// Commits what is queued and closes the file, so that it opens without a check; later calls fail with
@@ -168,10 +171,10 @@ impl EmbeddedStore {
             // `Committer::commit` has already logged a panic of the thread and failed the affected writes.
             let _ = thread.join();
         }
-        let result = self.core.check_running();
-        let database = self.core.database.write().take();
+        let result = self.committer.check_running();
+        let database = self.committer.database.write().take();
         let Some(database) = database else { return result };
-        self.core.end();
+        self.committer.end();
         // A database that has already failed may panic again when dropped; no more data can be lost by that.
         let closed = catch_unwind(AssertUnwindSafe(|| drop(database)));
         if result.is_ok() && closed.is_ok() {
@@ -182,7 +185,7 @@ impl EmbeddedStore {
 
     /// Ends the session and immediately starts a new one. For tests and simulations.
     pub async fn expire_session(&self) -> Result<(), MetadataError> {
-        let session = self.core.session.get().generation;
+        let session = self.committer.session.get().generation;
         self.submit(Op::EndSession { session }).await.map(drop)
     }
 
@@ -199,16 +202,16 @@ impl EmbeddedStore {
     /// # Panics
     /// Panics if the store already has a witness.
     pub fn set_witness(&self, witness: Witness) {
-        let is_first = self.core.witness.set(witness).is_ok();
+        let is_first = self.committer.witness.set(witness).is_ok();
         assert!(is_first, "a store has one witness");
     }
 
     /// Waits until the store stops because of a disk failure, and returns the reason. Closing the store does not end
     /// the wait.
     pub async fn stopped(&self) -> Arc<str> {
-        let mut session = self.core.session.watch();
+        let mut session = self.committer.session.watch();
         loop {
-            if let Some(reason) = self.core.stopped.get() {
+            if let Some(reason) = self.committer.stopped.get() {
                 return reason.clone();
             }
             session.changed().await;
@@ -216,13 +219,13 @@ impl EmbeddedStore {
     }
 
     pub fn stats(&self) -> StoreStats {
-        self.core.stats()
+        self.committer.stats()
     }
 
     async fn submit(&self, op: Op) -> Result<Reply, MetadataError> {
         match &self.queue {
             Some(queue) => queue.submit(op).await,
-            None => self.core.commit(&[op]).pop().expect("one operation has one answer"),
+            None => self.committer.commit(&[op]).pop().expect("one operation has one answer"),
         }
     }
 
@@ -231,13 +234,13 @@ impl EmbeddedStore {
     }
 
     fn read_database<T>(&self, read: impl FnOnce(&Database) -> Result<T, StorageError>) -> Result<T, MetadataError> {
-        self.core.check_running()?;
-        let guard = self.core.database.read();
+        self.committer.check_running()?;
+        let guard = self.committer.database.read();
         let database = guard.as_ref().ok_or(MetadataError::Closed)?;
         read(database).map_err(|error| {
             // The database is unusable after any failure, even that of a read.
             let error = tables::into_io(error);
-            self.core.stop(&error.to_string());
+            self.committer.stop(&error.to_string());
             MetadataError::Io(Arc::new(error))
         })
     }
@@ -254,7 +257,7 @@ impl Drop for EmbeddedStore {
 impl MetadataStore for EmbeddedStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         path::check(path)?;
-        let session = self.core.session.get().generation;
+        let session = self.committer.session.get().generation;
         Ok(self.read(|snapshot| snapshot.get(path))?.map(|record| record.into_node(session)))
     }
 
@@ -263,7 +266,7 @@ impl MetadataStore for EmbeddedStore {
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
-        let session = self.core.session.get().generation;
+        let session = self.committer.session.get().generation;
         self.submit(Op::create(path, value, mode, session)?).await.map(Reply::into_created)
     }
 
@@ -286,11 +289,11 @@ impl MetadataStore for EmbeddedStore {
     }
 
     fn watch(&self, prefix: &str) -> Watch {
-        self.core.watchers.watch(prefix)
+        self.committer.watchers.watch(prefix)
     }
 
     fn session(&self) -> SessionWatch {
-        self.core.session.watch()
+        self.committer.session.watch()
     }
 
     async fn close(&self) {

@@ -11,13 +11,13 @@ use crate::remote::Backoff;
 use crate::{Event, parent_of};
 
 /// Background task that runs the watch for the lifetime of the store. `next` is the first revision to receive.
-pub(super) async fn follow(keeper: Arc<EtcdSession>, mut next: i64) {
+pub(super) async fn follow(session: Arc<EtcdSession>, mut next: i64) {
     let mut backoff = Backoff::new();
     loop {
-        match keeper.etcd.watch(next).await {
+        match session.etcd.watch(next).await {
             Ok(changes) => {
                 let began = next;
-                publish_changes(&keeper, changes, &mut next).await;
+                publish_changes(&session, changes, &mut next).await;
                 if next > began {
                     backoff = Backoff::new();
                 }
@@ -29,14 +29,14 @@ pub(super) async fn follow(keeper: Arc<EtcdSession>, mut next: i64) {
 }
 
 /// Publishes events until the stream ends, and advances `next` past the last published revision.
-async fn publish_changes(keeper: &EtcdSession, mut changes: Streaming<WatchResponse>, next: &mut i64) {
+async fn publish_changes(session: &EtcdSession, mut changes: Streaming<WatchResponse>, next: &mut i64) {
     while let Ok(Some(response)) = changes.message().await {
         let now = response.header.map_or(0, |header| header.revision);
         if response.canceled {
             if response.compact_revision > 0 {
                 // etcd has compacted the earlier revisions, including changes that this watch missed.
                 *next = response.compact_revision.max(*next);
-                keeper.watchers.publish(&[Event::Resync]);
+                session.watchers.publish(&[Event::Resync]);
             }
             return;
         }
@@ -45,7 +45,7 @@ async fn publish_changes(keeper: &EtcdSession, mut changes: Streaming<WatchRespo
             let revision = revision(first);
             let (together, later) =
                 rest.split_at(rest.iter().take_while(|one| self::revision(one) == revision).count());
-            keeper.watchers.publish_at(revision, &translate(together));
+            session.watchers.publish_at(revision, &translate(together));
             *next = revision + 1;
             rest = later;
         }

@@ -42,7 +42,7 @@ use crate::{
 
 /// A store backed by an etcd session (a lease), which is replaced when it is lost.
 pub(crate) struct EtcdStore {
-    keeper: Arc<EtcdSession>,
+    session: Arc<EtcdSession>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -50,24 +50,26 @@ pub(crate) struct EtcdStore {
 impl EtcdStore {
     /// Connects to `endpoints`, each of which is `http://host:port` or `https://host:port`.
     pub(crate) async fn connect(endpoints: &[String], options: &ConnectOptions) -> Result<EtcdStore, ConnectError> {
-        let (keeper, revision) = EtcdSession::connect(endpoints, options).await?;
-        let keeper = Arc::new(keeper);
-        let tasks =
-            vec![tokio::spawn(keeper.clone().maintain()), tokio::spawn(changes::follow(keeper.clone(), revision + 1))];
-        Ok(EtcdStore { keeper, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
+        let (session, revision) = EtcdSession::connect(endpoints, options).await?;
+        let session = Arc::new(session);
+        let tasks = vec![
+            tokio::spawn(session.clone().maintain()),
+            tokio::spawn(changes::follow(session.clone(), revision + 1)),
+        ];
+        Ok(EtcdStore { session, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
     }
 
     fn stop(&self) -> Option<i64> {
         self.tasks.lock().drain(..).for_each(|task| task.abort());
-        self.keeper.end()
+        self.session.end()
     }
 }
 
 impl Drop for EtcdStore {
     fn drop(&mut self) {
         if let Some(lease) = self.stop() {
-            let keeper = self.keeper.clone();
-            self.runtime.spawn(async move { keeper.release(lease).await });
+            let session = self.session.clone();
+            self.runtime.spawn(async move { session.release(lease).await });
         }
     }
 }
@@ -76,53 +78,53 @@ impl Drop for EtcdStore {
 impl MetadataStore for EtcdStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.get(path).await
+        Request::begin(&self.session, 0).await?.get(path).await
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
         path::check_writable(path)?;
         // The server enforces and reports its own limit.
         path::check_size(path, &value, MAX_VALUE_BYTES)?;
-        Request::begin(&self.keeper, value.len()).await?.put(path, &value, expected).await
+        Request::begin(&self.session, value.len()).await?.put(path, &value, expected).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
         path::check_created(path, mode)?;
         path::check_size(path, &value, MAX_VALUE_BYTES)?;
-        Request::begin(&self.keeper, value.len()).await?.create(path, &value, mode).await
+        Request::begin(&self.session, value.len()).await?.create(path, &value, mode).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
         path::check_writable(path)?;
-        Request::begin(&self.keeper, 0).await?.delete(path, expected).await
+        Request::begin(&self.session, 0).await?.delete(path, expected).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError> {
         path::check_writable(path)?;
-        Request::begin(&self.keeper, 0).await?.delete_recursive(path).await
+        Request::begin(&self.session, 0).await?.delete_recursive(path).await
     }
 
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.children(path).await
+        Request::begin(&self.session, 0).await?.children(path).await
     }
 
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.exists(path).await
+        Request::begin(&self.session, 0).await?.exists(path).await
     }
 
     fn watch(&self, prefix: &str) -> Watch {
-        self.keeper.watch(prefix)
+        self.session.watch(prefix)
     }
 
     fn session(&self) -> SessionWatch {
-        self.keeper.session.watch()
+        self.session.session.watch()
     }
 
     async fn close(&self) {
         if let Some(lease) = self.stop() {
-            self.keeper.release(lease).await;
+            self.session.release(lease).await;
         }
     }
 }

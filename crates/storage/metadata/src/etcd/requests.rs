@@ -26,7 +26,7 @@ const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
-    keeper: &'a EtcdSession,
+    session: &'a EtcdSession,
     deadline: Instant,
     _permit: SemaphorePermit<'a>,
 }
@@ -54,13 +54,13 @@ enum Resend {
 
 impl<'a> Request<'a> {
     /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
-    pub(super) async fn begin(keeper: &'a EtcdSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
-        let deadline = Instant::now() + keeper.operation_timeout;
-        Ok(Request { keeper, deadline, _permit: keeper.in_flight.acquire(bytes, deadline).await? })
+    pub(super) async fn begin(session: &'a EtcdSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
+        let deadline = Instant::now() + session.operation_timeout;
+        Ok(Request { session, deadline, _permit: session.in_flight.acquire(bytes, deadline).await? })
     }
 
     pub(super) async fn get(self, path: &str) -> Result<Option<Node>, MetadataError> {
-        let lease = self.keeper.lease()?;
+        let lease = self.session.lease()?;
         let request = RangeRequest { key: key(path), ..RangeRequest::default() };
         let answer = self.read(&request).await.map_err(|fault| read_error(path, fault))?;
         let found = answer.kvs.into_iter().next().map(|kv| Node { stat: stat(&kv, lease), value: kv.value });
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn exists(self, path: &str) -> Result<bool, MetadataError> {
-        self.keeper.lease()?;
+        self.session.lease()?;
         let request = RangeRequest { key: key(path), count_only: true, ..RangeRequest::default() };
         let answer = self.read(&request).await.map_err(|fault| read_error(path, fault))?;
         Ok(answer.count > 0 || path == "/")
@@ -76,7 +76,7 @@ impl<'a> Request<'a> {
 
     /// Lists the children in pages that all read the same revision, skipping the descendants of each child.
     pub(super) async fn children(self, path: &str) -> Result<Vec<String>, MetadataError> {
-        self.keeper.lease()?;
+        self.session.lease()?;
         let (start, range_end) = wire::below(path);
         let skip = start.len();
         let mut names = BTreeSet::new();
@@ -109,13 +109,13 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn put(self, path: &str, value: &Bytes, expected: Expected) -> Result<Stat, MetadataError> {
-        self.keeper.lease()?;
+        self.session.lease()?;
         let failed = |fault| write_error(path, value, fault);
         match expected {
             // A single transaction for both cases would carry the value twice.
             Expected::Any => loop {
                 if let Ok(stat) =
-                    self.overwrite(path, value, wire::is_there(path), Resend::Never).await.map_err(failed)?
+                    self.overwrite(path, value, wire::exists(path), Resend::Never).await.map_err(failed)?
                 {
                     return Ok(stat);
                 }
@@ -143,7 +143,7 @@ impl<'a> Request<'a> {
         is_expected: Compare,
         resend: Resend,
     ) -> Result<Result<Stat, Option<i64>>, RequestError> {
-        let lease = self.keeper.lease().map_err(RequestError::Failed)?;
+        let lease = self.session.lease().map_err(RequestError::Failed)?;
         let txn =
             when(vec![is_expected], vec![wire::get_key(path), wire::overwrite(path, value)], vec![wire::get_key(path)]);
         let answer = self.write(resend, &txn).await?;
@@ -156,7 +156,7 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn create(self, path: &str, value: &Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
-        let lease = if mode.is_ephemeral() { self.keeper.lease()? } else { 0 };
+        let lease = if mode.is_ephemeral() { self.session.lease()? } else { 0 };
         if mode.is_sequential() {
             return self.create_numbered(path, value, lease).await;
         }
@@ -195,7 +195,7 @@ impl<'a> Request<'a> {
             when(vec![wire::is_not_ephemeral(parent)], vec![wire::get_key(parent), wire::touch(parent)], vec![]);
         let nothing = Bytes::new();
         let first = nested(self.add_txn(parent, &nothing, 0));
-        let txn = when(vec![wire::is_there(parent)], vec![nested(counted)], vec![first]);
+        let txn = when(vec![wire::exists(parent)], vec![nested(counted)], vec![first]);
         // Skipping a number is harmless, so this transaction may be repeated.
         let answer = self.repeat(&txn).await.map_err(|fault| write_error(parent, &nothing, fault))?;
         let answered = inner(answer.responses.first());
@@ -221,7 +221,7 @@ impl<'a> Request<'a> {
     }
 
     async fn add_ephemeral(&self, path: &str, value: &Bytes, lease: i64) -> Result<Stat, MetadataError> {
-        let attempts = &self.keeper.attempts;
+        let attempts = &self.session.attempts;
         attempts.begin(path);
         let fault = match self.add(path, value, lease).await {
             Ok(result) => {
@@ -234,11 +234,11 @@ impl<'a> Request<'a> {
         };
         match &fault {
             RequestError::Refused(_) | RequestError::NotSent(_) => attempts.refused(path),
-            RequestError::Unanswered(_) if attempts.was_only_one(path) => {
+            RequestError::Unanswered(_) if attempts.was_single_attempt(path) => {
                 let lookup = RangeRequest { key: key(path), keys_only: true, ..RangeRequest::default() };
                 if let Ok(found) = self.read(&lookup).await
                     && let Some(kv) = found.kvs.first().filter(|kv| kv.lease == lease)
-                    && attempts.was_only_one(path)
+                    && attempts.was_single_attempt(path)
                 {
                     return Ok(stat(kv, lease));
                 }
@@ -249,9 +249,9 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn delete(self, path: &str, expected: Expected) -> Result<(), MetadataError> {
-        self.keeper.lease()?;
+        self.session.lease()?;
         let is_expected = match expected {
-            Expected::Any => wire::is_there(path),
+            Expected::Any => wire::exists(path),
             Expected::Version(version) if version >= 0 => wire::version_is(path, version.saturating_add(1)),
             // No node has such a version.
             Expected::Absent | Expected::Version(_) => wire::version_is(path, -1),
@@ -259,7 +259,7 @@ impl<'a> Request<'a> {
         loop {
             // If the deletion takes effect late, it must not remove a node that another client has since created at
             // this path, such as the next holder's lock.
-            let known = self.keeper.revision();
+            let known = self.session.revision();
             let txn = when(
                 vec![is_expected.clone(), wire::is_not_newer(path, known), wire::has_nothing_below(path)],
                 vec![wire::remove(path)],
@@ -268,7 +268,7 @@ impl<'a> Request<'a> {
             let answer = self.write(Resend::Conditional, &txn).await;
             let answer = answer.map_err(|fault| write_error(path, &Bytes::new(), fault))?;
             if answer.succeeded {
-                self.keeper.attempts.forget(path);
+                self.session.attempts.forget(path);
                 return Ok(());
             }
             let Some(found) = answer.responses.first().and_then(found_key) else {
@@ -294,7 +294,7 @@ impl<'a> Request<'a> {
 
     /// Deletes the subtree in one transaction, which is safe to repeat.
     pub(super) async fn delete_recursive(self, path: &str) -> Result<(), MetadataError> {
-        self.keeper.lease()?;
+        self.session.lease()?;
         let txn = when(vec![], vec![wire::remove(path), wire::remove_below(path)], vec![]);
         self.repeat(&txn).await.map(drop).map_err(|fault| write_error(path, &Bytes::new(), fault))
     }
@@ -319,9 +319,9 @@ impl<'a> Request<'a> {
     /// Performs a linearizable read, retrying until there is a response or the deadline passes.
     async fn read(&self, request: &RangeRequest) -> Result<RangeResponse, RequestError> {
         loop {
-            match self.once(self.attempt_deadline(), self.keeper.etcd.range(request.clone())).await {
+            match self.once(self.attempt_deadline(), self.session.etcd.range(request.clone())).await {
                 Ok(answer) => {
-                    self.keeper.observe_revision(answer.header.map_or(0, |header| header.revision));
+                    self.session.observe_revision(answer.header.map_or(0, |header| header.revision));
                     return Ok(answer);
                 }
                 Err(RequestError::Unanswered(_) | RequestError::NotSent(_)) if !self.is_past_deadline() => {
@@ -365,8 +365,8 @@ impl<'a> Request<'a> {
     }
 
     async fn txn(&self, deadline: Instant, txn: &TxnRequest) -> Result<TxnResponse, RequestError> {
-        let answer = self.once(deadline, self.keeper.etcd.txn(txn.clone())).await?;
-        self.keeper.observe_revision(answer.header.map_or(0, |header| header.revision));
+        let answer = self.once(deadline, self.session.etcd.txn(txn.clone())).await?;
+        self.session.observe_revision(answer.header.map_or(0, |header| header.revision));
         Ok(answer)
     }
 
@@ -379,7 +379,7 @@ impl<'a> Request<'a> {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
             Err(_) => {
-                let within = self.keeper.operation_timeout;
+                let within = self.session.operation_timeout;
                 return Err(RequestError::Unanswered(
                     format!("etcd did not answer in time (at most {within:?})").into(),
                 ));
@@ -477,8 +477,8 @@ fn write_error(path: &str, value: &Bytes, fault: RequestError) -> MetadataError 
         RequestError::Unanswered(reason) => MetadataError::OutcomeUnknown { reason },
         RequestError::NotSent(reason) => MetadataError::Unreachable { reason },
         RequestError::Refused(status) if is_too_large(&status) => {
-            let way_out = "; raise `--max-request-bytes` of the etcd servers";
-            MetadataError::TooLarge { path: path.into(), size: value.len(), limit: DEFAULT_MAX_REQUEST_BYTES, way_out }
+            let hint = "; raise `--max-request-bytes` of the etcd servers";
+            MetadataError::TooLarge { path: path.into(), size: value.len(), limit: DEFAULT_MAX_REQUEST_BYTES, hint }
         }
         RequestError::Refused(status) => refused(path, &status),
     }
@@ -498,7 +498,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_passes_over_what_lies_below_a_child() {
+    fn a_listing_skips_the_descendants_of_a_child() {
         for (last, expected) in [("/a/b", "/a/b\0"), ("/a/b/c", "/a/b0"), ("/a/b/c/d", "/a/b0"), ("/a/b-c", "/a/b-c\0")]
         {
             assert_eq!(after(&key(last), "/a/".len()), expected, "{last}");

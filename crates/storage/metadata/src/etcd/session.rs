@@ -66,7 +66,7 @@ impl EtcdSession {
             }
             None => Etcd::new(endpoints).map_err(|error| ConnectError::Refused { reason: error.to_string() })?,
         };
-        let keeper = EtcdSession {
+        let etcd_session = EtcdSession {
             etcd: etcd.with_login(config.login),
             endpoints: endpoints.join(","),
             // etcd counts whole seconds.
@@ -81,7 +81,7 @@ impl EtcdSession {
             closed: AtomicBool::new(false),
         };
         let open = || async {
-            keeper.first_lease().await.map_err(|status| match status.code() {
+            etcd_session.first_lease().await.map_err(|status| match status.code() {
                 // etcd reports a wrong or missing password as `InvalidArgument`.
                 Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
                     NoSession::Permanent(ConnectError::Refused { reason: status.message().to_owned() })
@@ -89,12 +89,12 @@ impl EtcdSession {
                 _ => NoSession::Temporary(describe(&status)),
             })
         };
-        let first = first_session(&keeper.endpoints, options.connect_deadline, open).await?;
-        let session = keeper.session.get();
-        keeper.session.set(Session { timeout: first.ttl, ..session });
-        *keeper.lease.lock() = Some(first);
-        let revision = keeper.revision();
-        Ok((keeper, revision))
+        let first = first_session(&etcd_session.endpoints, options.connect_deadline, open).await?;
+        let session = etcd_session.session.get();
+        etcd_session.session.set(Session { timeout: first.ttl, ..session });
+        *etcd_session.lease.lock() = Some(first);
+        let revision = etcd_session.revision();
+        Ok((etcd_session, revision))
     }
 
     /// Reads a key and then gets a lease. etcd grants leases to unauthenticated clients too, so only the read shows

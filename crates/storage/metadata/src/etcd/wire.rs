@@ -290,7 +290,7 @@ pub(super) fn version_is(path: &str, version: i64) -> Compare {
     compare(path, Is::Equal, Target::Version, TargetUnion::Version(version))
 }
 
-pub(super) fn is_there(path: &str) -> Compare {
+pub(super) fn exists(path: &str) -> Compare {
     compare(path, Is::Greater, Target::Version, TargetUnion::Version(0))
 }
 

@@ -39,7 +39,7 @@ use crate::{
 
 /// A store backed by a ZooKeeper session, which is replaced when it is lost.
 pub(crate) struct ZooKeeperStore {
-    keeper: Arc<ZooKeeperSession>,
+    session: Arc<ZooKeeperSession>,
     task: JoinHandle<()>,
 }
 
@@ -50,16 +50,16 @@ impl ZooKeeperStore {
         chroot: Option<&str>,
         options: &ConnectOptions,
     ) -> Result<ZooKeeperStore, ConnectError> {
-        let keeper = Arc::new(ZooKeeperSession::connect(servers, chroot, options).await?);
-        let task = tokio::spawn(keeper.clone().maintain());
-        Ok(ZooKeeperStore { keeper, task })
+        let session = Arc::new(ZooKeeperSession::connect(servers, chroot, options).await?);
+        let task = tokio::spawn(session.clone().maintain());
+        Ok(ZooKeeperStore { session, task })
     }
 }
 
 impl Drop for ZooKeeperStore {
     fn drop(&mut self) {
         self.task.abort();
-        self.keeper.end();
+        self.session.end();
     }
 }
 
@@ -67,51 +67,51 @@ impl Drop for ZooKeeperStore {
 impl MetadataStore for ZooKeeperStore {
     async fn get(&self, path: &str) -> Result<Option<Node>, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.get(path).await
+        Request::begin(&self.session, 0).await?.get(path).await
     }
 
     async fn put(&self, path: &str, value: Bytes, expected: Expected) -> Result<Stat, MetadataError> {
         path::check_writable(path)?;
-        self.keeper.sizes.check(path, value.len()).await?;
-        Request::begin(&self.keeper, value.len()).await?.put(path, &value, expected).await
+        self.session.sizes.check(path, value.len()).await?;
+        Request::begin(&self.session, value.len()).await?.put(path, &value, expected).await
     }
 
     async fn create(&self, path: &str, value: Bytes, mode: CreateMode) -> Result<Created, MetadataError> {
         path::check_created(path, mode)?;
-        self.keeper.sizes.check(path, value.len()).await?;
-        Request::begin(&self.keeper, value.len()).await?.create(path, &value, mode).await
+        self.session.sizes.check(path, value.len()).await?;
+        Request::begin(&self.session, value.len()).await?.create(path, &value, mode).await
     }
 
     async fn delete(&self, path: &str, expected: Expected) -> Result<(), MetadataError> {
         path::check_writable(path)?;
-        Request::begin(&self.keeper, 0).await?.delete(path, expected).await
+        Request::begin(&self.session, 0).await?.delete(path, expected).await
     }
 
     async fn delete_recursive(&self, path: &str) -> Result<(), MetadataError> {
         path::check_writable(path)?;
-        Request::begin(&self.keeper, 0).await?.delete_recursive(path).await
+        Request::begin(&self.session, 0).await?.delete_recursive(path).await
     }
 
     async fn children(&self, path: &str) -> Result<Vec<String>, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.children(path).await
+        Request::begin(&self.session, 0).await?.children(path).await
     }
 
     async fn exists(&self, path: &str) -> Result<bool, MetadataError> {
         path::check(path)?;
-        Request::begin(&self.keeper, 0).await?.exists(path).await
+        Request::begin(&self.session, 0).await?.exists(path).await
     }
 
     fn watch(&self, prefix: &str) -> Watch {
-        self.keeper.watch(prefix)
+        self.session.watch(prefix)
     }
 
     fn session(&self) -> SessionWatch {
-        self.keeper.session.watch()
+        self.session.session.watch()
     }
 
     async fn close(&self) {
         self.task.abort();
-        self.keeper.close().await;
+        self.session.close().await;
     }
 }

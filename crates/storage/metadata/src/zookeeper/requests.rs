@@ -24,7 +24,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// One store operation with its deadline.
 pub(super) struct Request<'a> {
-    keeper: &'a ZooKeeperSession,
+    session: &'a ZooKeeperSession,
     deadline: Instant,
     /// Whether the value is so large that a server might close the connection. Such a value is not sent twice.
     is_large: bool,
@@ -43,13 +43,13 @@ enum RequestError {
 
 impl<'a> Request<'a> {
     /// Starts an operation, waiting for in-flight capacity for a value of `bytes` bytes.
-    pub(super) async fn begin(keeper: &'a ZooKeeperSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
-        let deadline = Instant::now() + keeper.operation_timeout;
+    pub(super) async fn begin(session: &'a ZooKeeperSession, bytes: usize) -> Result<Request<'a>, MetadataError> {
+        let deadline = Instant::now() + session.operation_timeout;
         Ok(Request {
-            keeper,
+            session,
             deadline,
             is_large: SizeLimits::exceeds_default_limit(bytes),
-            _permit: keeper.in_flight.acquire(bytes, deadline).await?,
+            _permit: session.in_flight.acquire(bytes, deadline).await?,
         })
     }
 
@@ -145,7 +145,7 @@ impl<'a> Request<'a> {
         let may_resend = version.is_some();
         match self.write(may_resend, |client: Client| async move { client.delete(path, version).await }).await {
             Ok(()) => {
-                self.keeper.attempts.forget(path);
+                self.session.attempts.forget(path);
                 Ok(())
             }
             Err(RequestError::Refused(ZkError::BadVersion)) => Err(self.mismatch_of_existing(path, expected).await),
@@ -183,7 +183,7 @@ impl<'a> Request<'a> {
     async fn delete_leaf(&self, path: &str) -> Result<bool, RequestError> {
         match self.repeat(|client: Client| async move { client.delete(path, None).await }).await {
             Ok(()) | Err(RequestError::Refused(ZkError::NoNode)) => {
-                self.keeper.attempts.forget(path);
+                self.session.attempts.forget(path);
                 Ok(true)
             }
             Err(RequestError::Refused(ZkError::NotEmpty)) => Ok(false),
@@ -213,7 +213,7 @@ impl<'a> Request<'a> {
                         None => parent_of(path).unwrap_or("/"),
                     };
                     self.repeat(|client: Client| async move {
-                        client.mkdir(parent, &self.keeper.connector.new_node(ZkMode::Persistent)).await
+                        client.mkdir(parent, &self.session.connector.new_node(ZkMode::Persistent)).await
                     })
                     .await?;
                 }
@@ -225,7 +225,7 @@ impl<'a> Request<'a> {
     async fn add_once(&self, path: &str, value: &Bytes, mode: ZkMode) -> Result<(String, Stat), RequestError> {
         let sequential = matches!(mode, ZkMode::PersistentSequential | ZkMode::EphemeralSequential);
         let create = |client: Client| async move {
-            let (stat, sequence) = client.create(path, value, &self.keeper.connector.new_node(mode)).await?;
+            let (stat, sequence) = client.create(path, value, &self.session.connector.new_node(mode)).await?;
             let path = if sequential { format!("{path}{sequence}") } else { path.to_owned() };
             Ok((path, convert(&stat, client.session_id().0)))
         };
@@ -233,17 +233,17 @@ impl<'a> Request<'a> {
     }
 
     async fn add_ephemeral(&self, path: &str, value: &Bytes) -> Result<(String, Stat), RequestError> {
-        self.keeper.attempts.begin(path);
+        self.session.attempts.begin(path);
         let added = self.add_once(path, value, ZkMode::Ephemeral).await;
         match &added {
-            Err(RequestError::Refused(_)) => self.keeper.attempts.refused(path),
-            Err(RequestError::Unanswered(_)) if self.keeper.attempts.was_only_one(path) => {
+            Err(RequestError::Refused(_)) => self.session.attempts.refused(path),
+            Err(RequestError::Unanswered(_)) if self.session.attempts.was_single_attempt(path) => {
                 let found = self.read(path, |client: Client| async move {
                     Ok(client.check_stat(path).await?.map(|stat| convert(&stat, client.session_id().0)))
                 });
                 if let Ok(Some(stat)) = found.await
                     && stat.mine
-                    && self.keeper.attempts.was_only_one(path)
+                    && self.session.attempts.was_single_attempt(path)
                 {
                     return Ok((path.to_owned(), stat));
                 }
@@ -312,7 +312,7 @@ impl<'a> Request<'a> {
         call: impl Fn(Client) -> F,
     ) -> Result<T, RequestError> {
         loop {
-            match self.once(call(self.keeper.client().map_err(RequestError::Failed)?)).await {
+            match self.once(call(self.session.client().map_err(RequestError::Failed)?)).await {
                 Err(RequestError::Unanswered(_)) if !self.is_past_deadline() => tokio::time::sleep(RETRY_AFTER).await,
                 result => return result,
             }
@@ -326,7 +326,7 @@ impl<'a> Request<'a> {
         may_resend: bool,
         call: impl Fn(Client) -> F,
     ) -> Result<T, RequestError> {
-        let client = self.keeper.client().map_err(RequestError::Failed)?;
+        let client = self.session.client().map_err(RequestError::Failed)?;
         let lost = match self.once(call(client.clone())).await {
             Err(RequestError::Unanswered(lost)) if may_resend && !self.is_large => lost,
             result => return result,
@@ -350,7 +350,7 @@ impl<'a> Request<'a> {
             Ok(Err(error)) if is_unanswered(&error) => Err(RequestError::Unanswered(error.to_string().into())),
             Ok(Err(error)) => Err(RequestError::Refused(error)),
             Err(_) => {
-                let within = self.keeper.operation_timeout;
+                let within = self.session.operation_timeout;
                 Err(RequestError::Unanswered(format!("ZooKeeper did not answer within {within:?}").into()))
             }
         }

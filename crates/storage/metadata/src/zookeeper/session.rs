@@ -68,7 +68,7 @@ impl ZooKeeperSession {
         options: &ConnectOptions,
     ) -> Result<ZooKeeperSession, ConnectError> {
         let connector = Arc::new(Connector::new(servers, options).await?);
-        let keeper = ZooKeeperSession {
+        let zk_session = ZooKeeperSession {
             sizes: SizeLimits::new(connector.clone(), options),
             connector,
             servers: servers.join(","),
@@ -83,7 +83,7 @@ impl ZooKeeperSession {
             closed: AtomicBool::new(false),
         };
         let open = || async {
-            keeper.open().await.map_err(|error| match error {
+            zk_session.open().await.map_err(|error| match error {
                 ZkError::Unimplemented => {
                     NoSession::Permanent(ConnectError::TooOld { service: "ZooKeeper", oldest: "3.6" })
                 }
@@ -93,15 +93,15 @@ impl ZooKeeperSession {
                 ZkError::NoAuth => NoSession::Permanent(ConnectError::Refused {
                     reason: "this client is not authorized to access its nodes".into(),
                 }),
-                ZkError::NoHosts => NoSession::Temporary(keeper.connector.failure_reason()),
+                ZkError::NoHosts => NoSession::Temporary(zk_session.connector.failure_reason()),
                 error => NoSession::Temporary(error.to_string()),
             })
         };
-        let first = first_session(&keeper.servers, options.connect_deadline, open).await?;
-        let session = keeper.session.get();
-        keeper.session.set(Session { timeout: first.client.session_timeout(), ..session });
-        *keeper.live.lock() = Some(first);
-        Ok(keeper)
+        let first = first_session(&zk_session.servers, options.connect_deadline, open).await?;
+        let session = zk_session.session.get();
+        zk_session.session.set(Session { timeout: first.client.session_timeout(), ..session });
+        *zk_session.live.lock() = Some(first);
+        Ok(zk_session)
     }
 
     /// Makes one attempt to get a session.

@@ -68,9 +68,9 @@ impl SizeLimits {
 
     /// Rejects a value that would make the server close the connection.
     pub(super) async fn check(&self, path: &str, size: usize) -> Result<(), MetadataError> {
-        let too_large = |packet: usize, way_out| {
+        let too_large = |packet: usize, hint| {
             let limit = packet.saturating_sub(PACKET_OVERHEAD);
-            Err(MetadataError::TooLarge { path: path.into(), size, limit, way_out })
+            Err(MetadataError::TooLarge { path: path.into(), size, limit, hint })
         };
         if size + PACKET_OVERHEAD > self.client_limit {
             return too_large(self.client_limit, "; raise `jute.maxbuffer` here and on the ZooKeeper servers");
@@ -90,8 +90,8 @@ impl SizeLimits {
         if !is_refused {
             *refused = Some((packet, Instant::now()));
         }
-        let way_out = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
-        too_large(self.largest_accepted.load(Ordering::Acquire), way_out)
+        let hint = "; the ZooKeeper servers close the connection on larger values: raise their `jute.maxbuffer` (Pulsar uses 10485760)";
+        too_large(self.largest_accepted.load(Ordering::Acquire), hint)
     }
 
     async fn probe(&self, packet: usize) -> Result<bool, MetadataError> {

@@ -89,11 +89,11 @@ fn reported_outcome(result: &Result<(), MetadataError>) -> &'static str {
     }
 }
 
-async fn check(kind: Kind, server: &Server, weather: NetworkCondition, round: &str) {
+async fn check(kind: Kind, server: &Server, condition: NetworkCondition, round: &str) {
     let remote = Remote::new(server, "unanswered").await;
     let witness = connect(&remote.direct(server), &options()).await.unwrap();
     for (write, without_answers, without_requests) in TABLE {
-        let expected = match weather {
+        let expected = match condition {
             // If the response with the sequence number is lost, another number can be taken.
             _ if write == Write::CreateNumbered && kind == Kind::Etcd => "done",
             // The deletion is conditional on the last revision seen, so it can be sent again.
@@ -103,10 +103,10 @@ async fn check(kind: Kind, server: &Server, weather: NetworkCondition, round: &s
         };
         write.prepare(&*remote.store(), round).await;
         remote.session_is(SessionState::Alive).await;
-        remote.proxy.set(weather);
+        remote.proxy.set(condition);
         let writing = write.perform(remote.store(), round);
         let breaking = async {
-            if weather == NetworkCondition::NoAnswers {
+            if condition == NetworkCondition::NoAnswers {
                 until(async || write.has_begun(&*witness, round).await).await;
             } else {
                 remote.proxy.wait_until_dropped(write.path(round).rsplit_once('/').unwrap().0).await;
@@ -115,9 +115,9 @@ async fn check(kind: Kind, server: &Server, weather: NetworkCondition, round: &s
             remote.proxy.set(NetworkCondition::Healthy);
         };
         let (result, ()) = within(async { tokio::join!(writing, breaking) }).await;
-        assert_eq!(reported_outcome(&result), expected, "{write:?} {weather:?}: {result:?}");
+        assert_eq!(reported_outcome(&result), expected, "{write:?} {condition:?}: {result:?}");
         if result.is_ok() {
-            assert!(write.has_happened(&*witness, round).await, "{write:?} {weather:?} is said to be done");
+            assert!(write.has_happened(&*witness, round).await, "{write:?} {condition:?} is said to be done");
         }
     }
 }
@@ -157,10 +157,10 @@ async fn check_appending(server: &Server) {
     }
     let list = witness.get("/list").await.unwrap().unwrap().value;
     let list: Vec<&str> = std::str::from_utf8(&list).unwrap().split_whitespace().collect();
-    assert!(outcomes.iter().filter(|(_, told)| *told == "done").count() > WORDS, "hardly anything was written");
-    for (word, told) in &outcomes {
+    assert!(outcomes.iter().filter(|(_, outcome)| *outcome == "done").count() > WORDS, "hardly anything was written");
+    for (word, outcome) in &outcomes {
         let found = list.iter().filter(|found| *found == word).count();
-        match *told {
+        match *outcome {
             "done" => assert_eq!(found, 1, "{word}"),
             "unknown" => assert!(found <= 1, "{word}"),
             _ => assert_eq!(found, 0, "{word}"),
@@ -195,7 +195,7 @@ async fn append(store: Arc<dyn MetadataStore>, writer: usize, words: usize) -> V
 /// When a delayed deletion arrives, the lock node may belong to another holder. Only etcd needs this test: ZooKeeper
 /// keeps the requests of a session in order, and drops those of a lost session.
 #[test]
-fn a_late_deletion_spares_what_came_after_the_node() {
+fn a_late_deletion_does_not_delete_a_recreated_node() {
     let Some(server) = Server::start(Kind::Etcd) else { return };
     run(within(async {
         let proxy = Proxy::to(server.port()).await;

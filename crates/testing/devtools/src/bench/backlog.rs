@@ -70,7 +70,7 @@ mod tests {
     use super::rate;
 
     #[test]
-    fn the_last_line_has_the_rate_of_the_whole() {
+    fn the_last_line_has_the_overall_rate() {
         assert_eq!(rate("5 sent, 1.0 a second\n9 sent, 2.5 a second, 3 ms\n", 1), Some(2.5));
         assert_eq!(rate("no such topic", 1), None);
     }

@@ -22,7 +22,7 @@ use crate::run::{Failed, block_on, failed};
 /// is a one-time cost and must not be measured.
 const CURSOR_LEDGER_WAIT: Duration = Duration::from_micros(300);
 
-pub(crate) fn run(plan: &Plan, pace: PublishMode, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
+pub(crate) fn run(plan: &Plan, mode: PublishMode, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
     if plan.target.kind.is_kafka() {
         block_on(with_timeout("creating the topic", kafka::create(plan)))?;
     }
@@ -33,11 +33,11 @@ pub(crate) fn run(plan: &Plan, pace: PublishMode, disturbance: Option<Disturbanc
         threads.spawn(|| {
             ending.run(async {
                 until(|| load.is_subscribed.load(Relaxed)).await;
-                load.produce(pace).await
+                load.produce(mode).await
             })
         });
         threads.spawn(|| {
-            while matches!(pace, PublishMode::Rate { .. }) && !*ending.is_over.borrow() {
+            while matches!(mode, PublishMode::Rate { .. }) && !*ending.is_over.borrow() {
                 load.sleep_until_tick();
             }
         });
@@ -45,7 +45,7 @@ pub(crate) fn run(plan: &Plan, pace: PublishMode, disturbance: Option<Disturbanc
             with_timeout("the first message of every topic", wait_until_delivered(&load, plan.shape.topics)).await?;
             sleep(CURSOR_LEDGER_WAIT.mul_f64(plan.shape.topics as f64)).await;
             match disturbance {
-                None => steady(&load, pace).await,
+                None => steady(&load, mode).await,
                 Some(disturbance) => disturbed(&load, disturbance).await,
             }
         })
@@ -76,7 +76,7 @@ impl Shutdown {
     }
 }
 
-async fn steady(load: &Load, pace: PublishMode) -> Result<Figures, Failed> {
+async fn steady(load: &Load, mode: PublishMode) -> Result<Figures, Failed> {
     let plan = &load.plan;
     sleep(plan.warmup).await;
     let (meter, published, consumed) =
@@ -91,11 +91,11 @@ async fn steady(load: &Load, pace: PublishMode) -> Result<Figures, Failed> {
     finish(load).await?;
 
     let mut figures = Figures::default();
-    match pace {
+    match mode {
         PublishMode::Rate { .. } => figures.show("msg/s in", rate),
         PublishMode::Full | PublishMode::Single => figures.compare("msg/s in", rate),
     }
-    if pace == PublishMode::Single {
+    if mode == PublishMode::Single {
         let syncs = baseline::syncs_per_second(ScratchDir::new()?.path()).map_err(failed)?;
         figures.show("disk syncs/s", syncs);
         figures.show("msg/s ÷ syncs/s", rate / syncs);

@@ -17,8 +17,8 @@ const OPENED: [&str; 7] =
 
 pub(crate) fn pulsar() -> Result<Server, Failed> {
     fetch("tests/e2e/broker", "broker")?;
-    let place = ServerResources::new()?;
-    let [port, web_port, bookie_port] = place.ports;
+    let resources = ServerResources::new()?;
+    let [port, web_port, bookie_port] = resources.ports;
     let settings = format!(
         "clusterName=standalone brokerServicePort={port} webServicePort={web_port}
          bindAddress=127.0.0.1 advertisedAddress=127.0.0.1 listeningInterface=lo allowLoopback=true
@@ -27,17 +27,17 @@ pub(crate) fn pulsar() -> Result<Server, Failed> {
          ledgerStorageClass=org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage journalSyncData=true journalMaxGroupWaitMSec=1
          journalMaxBackups=0 gcWaitTime=20000 diskUsageThreshold=0.999 diskUsageWarnThreshold=0.999"
     );
-    let mut command = java(&place, "broker", &settings)?;
+    let mut command = java(&resources, "broker", &settings)?;
     command.args(["org.apache.pulsar.PulsarStandaloneStarter", "--config", "settings", "-nfw", "-nss"]);
     command.args(["--bookkeeper-port", &bookie_port.to_string()]);
-    Server::launch(Kind::Pulsar, place, command)
+    Server::launch(Kind::Pulsar, resources, command)
 }
 
 /// Starts Kafka. Whether it calls fsync is configured per topic.
 pub(crate) fn kafka() -> Result<Server, Failed> {
     fetch("crates/testing/devtools/kafka", "kafka")?;
-    let place = ServerResources::new()?;
-    let [port, controller, _] = place.ports;
+    let resources = ServerResources::new()?;
+    let [port, controller, _] = resources.ports;
     let settings = format!(
         "node.id=1 process.roles=broker,controller log.dirs=data
          listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
@@ -47,12 +47,12 @@ pub(crate) fn kafka() -> Result<Server, Failed> {
          log.segment.delete.delay.ms=200 log.initial.task.delay.ms=200"
     );
     let format = "kafka.tools.StorageTool format --config settings --cluster-id benchbenchbenchbenchAA";
-    if !java(&place, "kafka", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
+    if !java(&resources, "kafka", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
         return Err(Failed(format!("cannot format Kafka's data directory: see {}", log("kafka").display())));
     }
-    let mut command = java(&place, "kafka", &settings)?;
+    let mut command = java(&resources, "kafka", &settings)?;
     command.args(["kafka.Kafka", "settings"]);
-    Server::launch(Kind::Kafka, place, command)
+    Server::launch(Kind::Kafka, resources, command)
 }
 
 /// Runs the Kafka tool class and arguments in `line`, and returns its output.
@@ -76,12 +76,12 @@ fn fetch(project: &str, name: &str) -> Result<(), Failed> {
 }
 
 /// Writes the file `settings` into the server's directory and returns a `java` command that runs there.
-fn java(place: &ServerResources, name: &str, settings: &str) -> Result<Command, Failed> {
+fn java(resources: &ServerResources, name: &str, settings: &str) -> Result<Command, Failed> {
     let lines: String = settings.split_whitespace().map(|setting| format!("{setting}\n")).collect();
-    fs::write(place.folder.path().join("settings"), lines).map_err(failed)?;
+    fs::write(resources.folder.path().join("settings"), lines).map_err(failed)?;
     let log = File::create(log(name)).map_err(failed)?;
     let mut java = Command::new("java");
-    java.current_dir(place.folder.path()).stdout(log.try_clone().map_err(failed)?).stderr(log);
+    java.current_dir(resources.folder.path()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     java.args(JAVA.split(' ')).args(OPENED.map(|package| format!("--add-opens=java.base/{package}=ALL-UNNAMED")));
     java.args(["-cp", &format!("{}/lib/*", built(name)?)]);
     Ok(java)

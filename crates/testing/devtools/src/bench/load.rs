@@ -76,7 +76,7 @@ pub(crate) struct Batch {
 /// not measured.
 pub(crate) struct Schedule<'a> {
     load: &'a Load,
-    pace: PublishMode,
+    mode: PublishMode,
     batches: u64,
     /// The last tick whose messages were sent.
     tick: Option<u64>,
@@ -137,8 +137,8 @@ impl Load {
     }
 
     /// Produces messages until an error occurs or the future is dropped.
-    pub(crate) async fn produce(self: &Arc<Self>, pace: PublishMode) -> Result<(), Failed> {
-        let schedule = Schedule { load: self, pace, batches: 0, tick: None };
+    pub(crate) async fn produce(self: &Arc<Self>, mode: PublishMode) -> Result<(), Failed> {
+        let schedule = Schedule { load: self, mode, batches: 0, tick: None };
         if self.plan.target.kind.is_kafka() {
             kafka::produce(self, schedule).await
         } else {
@@ -220,7 +220,7 @@ impl Schedule<'_> {
             load.wait(|| load.has_passed(offered)).await;
         }
         let most = MAX_IN_FLIGHT_BYTES / plan.size;
-        let (messages, due_us) = match self.pace {
+        let (messages, due_us) = match self.mode {
             _ if self.batches < plan.shape.topics => (1, None),
             PublishMode::Single => (1, None),
             PublishMode::Full => {
@@ -234,7 +234,7 @@ impl Schedule<'_> {
                 (messages, Some(tick * TICK_US))
             }
         };
-        let window = if self.pace == PublishMode::Single { 1 } else { plan.window.min(most).max(messages) };
+        let window = if self.mode == PublishMode::Single { 1 } else { plan.window.min(most).max(messages) };
         load.wait(|| offered + messages <= load.published.load(Relaxed) + window).await;
         let messages = messages.min(load.limit.load(Relaxed).saturating_sub(offered));
         load.wait(|| messages > 0).await;

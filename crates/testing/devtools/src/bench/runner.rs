@@ -175,7 +175,7 @@ fn measure_and_remove(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
 
 fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
     match case.work {
-        Workload::Flow(pace) => flow::run(plan, pace, case.disturbance),
+        Workload::Flow(mode) => flow::run(plan, mode, case.disturbance),
         Workload::Drain { megabytes } => backlog::drain(plan, megabytes),
         Workload::Tools { megabytes } => backlog::kafka_tools(plan, megabytes),
         Workload::Idle | Workload::Create { .. } => Err(Failed("only for Hulse".to_owned())),

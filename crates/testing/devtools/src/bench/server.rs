@@ -37,19 +37,20 @@ impl Server {
     /// Starts `hulse standalone`. `command` is the binary or a wrapper that runs it, and `settings` are `key=value`
     /// pairs.
     pub(crate) fn hulse(mut command: Command, settings: &[String]) -> Result<Self, Failed> {
-        let place = ServerResources::new()?;
-        let ports = [format!("brokerServicePort={}", place.ports[0]), format!("webServicePort={}", place.ports[1])];
-        command.args(["standalone", "--data-dir"]).arg(place.folder.path());
+        let resources = ServerResources::new()?;
+        let ports =
+            [format!("brokerServicePort={}", resources.ports[0]), format!("webServicePort={}", resources.ports[1])];
+        command.args(["standalone", "--data-dir"]).arg(resources.folder.path());
         command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
         command.env("HULSE_LOG", "warn").stdout(Stdio::null());
-        Server::launch(Kind::Hulse, place, command)
+        Server::launch(Kind::Hulse, resources, command)
     }
 
     pub(crate) fn baseline() -> Result<Self, Failed> {
         // Run the current executable, even if it has been rebuilt in the meantime.
-        let (place, mut command) = (ServerResources::new()?, Command::new("/proc/self/exe"));
-        command.arg("floor").arg(place.folder.path()).arg(place.ports[0].to_string());
-        Server::launch(Kind::Floor, place, command)
+        let (resources, mut command) = (ServerResources::new()?, Command::new("/proc/self/exe"));
+        command.arg("floor").arg(resources.folder.path()).arg(resources.ports[0].to_string());
+        Server::launch(Kind::Floor, resources, command)
     }
 
     pub(crate) fn launch(kind: Kind, resources: ServerResources, mut command: Command) -> Result<Self, Failed> {

@@ -82,12 +82,12 @@ pub(super) async fn run(
     uri: &ServiceUri,
     cases: &[Case],
     versions: &[Version],
-    keeper: &BookieControl,
+    bookie_control: &BookieControl,
 ) -> Result<(), Failed> {
     let cases = if cases.is_empty() { Case::value_variants() } else { cases };
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     for version in versions {
-        let cluster = Cluster::new(uri, *version, keeper);
+        let cluster = Cluster::new(uri, *version, bookie_control);
         for case in cases {
             let began = Instant::now();
             let ended = timeout(CASE_TIMEOUT, case.run(&cluster)).await;

@@ -48,8 +48,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(uri: &ServiceUri, version: Version, keeper: &BookieControl) -> Cluster {
-        Cluster { uri: uri.clone(), version, control: keeper.clone() }
+    pub(super) fn new(uri: &ServiceUri, version: Version, bookie_control: &BookieControl) -> Cluster {
+        Cluster { uri: uri.clone(), version, control: bookie_control.clone() }
     }
 
     /// Creates a client with its own session and connections, so that it shares only the bookies and the metadata with

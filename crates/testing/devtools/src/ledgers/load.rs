@@ -87,8 +87,8 @@ impl Load {
             LoadEvent::Added(done) => {
                 done.into_iter().for_each(|done| self.writer.on_event(done.into(), &mut self.effects));
             }
-            LoadEvent::EnsembleChanged(succession) => {
-                self.writer.on_event(self.slots.apply_change(succession), &mut self.effects);
+            LoadEvent::EnsembleChanged(outcome) => {
+                self.writer.on_event(self.slots.apply_change(outcome), &mut self.effects);
             }
         }
     }
@@ -100,10 +100,10 @@ impl Load {
                 WriterEffect::Confirmed { owner, .. } => self.stats.confirmed(Duration::from_micros(owner), self.began),
                 WriterEffect::Failed { error, .. } => return Err(error.into()),
                 WriterEffect::ChangeEnsemble(change) => {
-                    let (ledgers, vacancies) = (self.ledgers.clone(), self.slots.failed_slots(&change));
+                    let (ledgers, failed_slots) = (self.ledgers.clone(), self.slots.failed_slots(&change));
                     let sender = self.sender.clone();
                     tokio::spawn(async move {
-                        let _ = sender.send(LoadEvent::EnsembleChanged(ledgers.replace_bookies(&vacancies).await));
+                        let _ = sender.send(LoadEvent::EnsembleChanged(ledgers.replace_bookies(&failed_slots).await));
                     });
                 }
                 WriterEffect::SendLac(_) => unreachable!("the load never requests an explicit LAC"),

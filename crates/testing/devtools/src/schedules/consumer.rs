@@ -23,7 +23,7 @@ pub(crate) struct ConsumerHandle {
 
 /// The way in which a consumer leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leaving {
+pub(crate) enum LeaveMode {
     /// The consumer sends its pending acknowledgements and closes cleanly.
     Closing = 1,
     /// The consumer's connection is dropped.
@@ -39,7 +39,7 @@ impl ConsumerHandle {
     }
 
     /// Makes the consumer leave and waits until it has.
-    pub(crate) async fn leave(self, how: Leaving) {
+    pub(crate) async fn leave(self, how: LeaveMode) {
         self.leave.store(how as u8, Ordering::Relaxed);
         // If the task panicked, the panic has already been printed.
         let _ = self.task.await;
@@ -69,17 +69,17 @@ async fn run_consumer(
     }
     topic.with(subscription, |model| model.joins(id, connection));
     if let Some(consumer) = subscribe(&topic, subscription, id, connection, &mut random, &leave).await {
-        let mut life = ConsumerTask { topic: topic.clone(), subscription, id, consumer, random, held: Vec::new() };
+        let mut task = ConsumerTask { topic: topic.clone(), subscription, id, consumer, random, held: Vec::new() };
         while leave.load(Ordering::Relaxed) == 0 && topic.check().is_ok() {
-            life.step().await;
+            task.step().await;
         }
         topic.with(subscription, |model| model.leaves(id));
-        if leave.load(Ordering::Relaxed) == Leaving::Disconnecting as u8
+        if leave.load(Ordering::Relaxed) == LeaveMode::Disconnecting as u8
             && let Some(client) = &own
         {
             client.close().await;
         }
-        life.consumer.close().await;
+        task.consumer.close().await;
     }
     if let Some(client) = own {
         topic.remove_client(connection);
@@ -145,7 +145,7 @@ impl ConsumerTask {
             Err(error) => return self.topic.fails(&format!("consumer {}: {}", self.id, crate::run::failed(error).0)),
         };
         let id = message.id().id();
-        let place = MessagePosition {
+        let position = MessagePosition {
             partition: u32::try_from(id.partition).unwrap_or(0),
             ledger: id.ledger_id,
             entry: id.entry_id,
@@ -153,11 +153,11 @@ impl ConsumerTask {
         };
         let text = message.payload.split(|byte| *byte == b' ').next().and_then(|text| std::str::from_utf8(text).ok());
         let number: MessageNumber = text.and_then(|text| text.parse().ok()).unwrap_or(MessageNumber::MAX);
-        let delivered = self.topic.with(self.subscription, |model| model.delivered(self.id, number, place));
+        let delivered = self.topic.with(self.subscription, |model| model.delivered(self.id, number, position));
         if let Err(broken) = delivered {
             return self.topic.report_violation(self.subscription, &broken);
         }
-        self.held.push((message.id(), place));
+        self.held.push((message.id(), position));
         if self.subscription == Subscription::Audit {
             return self.acknowledge_through(false).await;
         }
@@ -194,40 +194,40 @@ impl ConsumerTask {
     }
 
     async fn acknowledge(&mut self, which: usize, with_receipt: bool) {
-        let (id, place) = self.held.remove(which);
-        self.topic.with(self.subscription, |model| model.acknowledged(self.id, place));
+        let (id, position) = self.held.remove(which);
+        self.topic.with(self.subscription, |model| model.acknowledged(self.id, position));
         if !with_receipt {
             return self.check_ack(self.consumer.acknowledge(id));
         }
         // After an error the outcome is unknown, and the message may be redelivered.
         if let Ok(Acknowledged::Stored) = self.consumer.acknowledge_confirmed(id).await {
             self.topic.with(self.subscription, |model| match self.topic.case.batch_index {
-                true => model.confirmed(self.id, place),
-                false => model.confirmed_entry(self.id, place),
+                true => model.confirmed(self.id, position),
+                false => model.confirmed_entry(self.id, position),
             });
         }
     }
 
     /// Acknowledges cumulatively up to the last received message.
     async fn acknowledge_through(&mut self, with_receipt: bool) {
-        let Some((id, place)) = self.held.pop() else { return };
-        self.held.retain(|(_, at)| at.partition != place.partition || *at > place);
-        self.topic.with(self.subscription, |model| model.acknowledged_through(self.id, place));
+        let Some((id, position)) = self.held.pop() else { return };
+        self.held.retain(|(_, at)| at.partition != position.partition || *at > position);
+        self.topic.with(self.subscription, |model| model.acknowledged_through(self.id, position));
         if !with_receipt {
             return self.check_ack(self.consumer.acknowledge_cumulative(id));
         }
         if let Ok(outcome) = self.consumer.acknowledge_cumulative_confirmed(id).await {
             let last = match outcome {
-                Acknowledged::Stored => place,
-                Acknowledged::WithItsBatch => MessagePosition { index: -1, ..place },
+                Acknowledged::Stored => position,
+                Acknowledged::WithItsBatch => MessagePosition { index: -1, ..position },
             };
             self.topic.with(self.subscription, |model| model.confirmed_through(self.id, last));
         }
     }
 
     fn negative_acknowledge(&mut self) {
-        let Some((id, place)) = self.held.pop() else { return };
-        self.topic.with(self.subscription, |model| model.nacked(self.id, place));
+        let Some((id, position)) = self.held.pop() else { return };
+        self.topic.with(self.subscription, |model| model.nacked(self.id, position));
         self.check_ack(self.consumer.negative_acknowledge(id));
     }
 

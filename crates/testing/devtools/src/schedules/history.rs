@@ -7,14 +7,14 @@ use super::model::{MessageNumber, MessagePosition};
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
     Sent { number: MessageNumber },
-    Stored { number: MessageNumber, place: MessagePosition },
+    Stored { number: MessageNumber, position: MessagePosition },
     Joins { consumer: u32, connection: u32 },
     Leaves { consumer: u32 },
     RedeliverAll { consumer: u32 },
     TakebackStarted { consumer: Option<u32>, why: &'static str },
     TakebackFinished { consumer: Option<u32> },
     Ended,
-    Delivered { consumer: u32, number: MessageNumber, place: MessagePosition },
+    Delivered { consumer: u32, number: MessageNumber, position: MessagePosition },
     Acknowledged { consumer: u32, number: MessageNumber },
     Confirmed { consumer: u32, number: MessageNumber },
     Nacked { consumer: u32, number: MessageNumber },
@@ -85,7 +85,7 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Event::Sent { number } => write!(f, "message {number} is sent"),
-            Event::Stored { number, place } => write!(f, "message {number} has a receipt: {place}"),
+            Event::Stored { number, position } => write!(f, "message {number} has a receipt: {position}"),
             Event::Joins { consumer, connection } => write!(f, "consumer {consumer} joins on connection {connection}"),
             Event::Leaves { consumer } => write!(f, "consumer {consumer} leaves"),
             Event::RedeliverAll { consumer } => write!(f, "consumer {consumer} requests redelivery of everything"),
@@ -96,8 +96,8 @@ impl fmt::Display for Event {
                 write!(f, "everything sent before that to consumer {consumer} has arrived")
             }
             Event::Ended => write!(f, "the server has ended"),
-            Event::Delivered { consumer, number, place } => {
-                write!(f, "consumer {consumer} receives message {number} ({place})")
+            Event::Delivered { consumer, number, position } => {
+                write!(f, "consumer {consumer} receives message {number} ({position})")
             }
             Event::Acknowledged { consumer, number } => write!(f, "consumer {consumer} acknowledges message {number}"),
             Event::Confirmed { consumer, number } => {

@@ -157,9 +157,9 @@ impl Model {
     }
 
     /// Records the receipt of a published message.
-    pub(crate) fn stored(&mut self, number: MessageNumber, place: MessagePosition) {
-        self.messages[number].stored_at = Some(place);
-        self.note(Event::Stored { number, place });
+    pub(crate) fn stored(&mut self, number: MessageNumber, position: MessagePosition) {
+        self.messages[number].stored_at = Some(position);
+        self.note(Event::Stored { number, position });
     }
 
     /// Records a new consumer. Call it before the consumer subscribes.
@@ -252,9 +252,9 @@ impl Model {
         &mut self,
         consumer: u32,
         number: MessageNumber,
-        place: MessagePosition,
+        position: MessagePosition,
     ) -> Result<(), Violation> {
-        let now = self.note(Event::Delivered { consumer, number, place });
+        let now = self.note(Event::Delivered { consumer, number, position });
         let broken = |what: String, messages: &[MessageNumber]| Err(Violation { what, messages: messages.to_vec() });
         if number >= self.messages.len() {
             return broken(format!("message {number} was never sent"), &[]);
@@ -262,32 +262,32 @@ impl Model {
         let Some(one) = self.consumers.get(&consumer) else {
             return broken(format!("consumer {consumer} is not there"), &[number]);
         };
-        let known = self.copies.get(&place);
+        let known = self.copies.get(&position);
         if let Some(other) = known.filter(|copy| copy.number != number) {
-            return broken(format!("two messages at {place}"), &[number, other.number]);
+            return broken(format!("two messages at {position}"), &[number, other.number]);
         }
         if let Some(confirmed) = known.and_then(|copy| copy.confirmed)
             && one.surely_sent_after(confirmed, self.restarted_at)
         {
             return broken(format!("message {number} came again after the receipt of its acknowledgement"), &[number]);
         }
-        let batch = MessagePosition { index: 0, ..place };
+        let batch = MessagePosition { index: 0, ..position };
         // The messages after a negatively acknowledged one in the same batch are still delivered, even if another
         // consumer now has the batch.
-        let is_left_over = one.nacked.range(batch..place).next().is_some() || one.nacked_again.contains(&batch);
+        let is_left_over = one.nacked.range(batch..position).next().is_some() || one.nacked_again.contains(&batch);
         // An earlier holder's acknowledgement may have reached the server after this copy was sent, which frees its key
         // for other consumers.
         let may_be_over = self.rules.one_holder && known.is_some_and(|copy| copy.acknowledged);
         let certain = one.empty_at > one.uncertain_until && !is_left_over && !may_be_over;
         if certain {
-            self.check_holders(consumer, number, place)?;
-            self.check_order(consumer, number, place)?;
+            self.check_holders(consumer, number, position)?;
+            self.check_order(consumer, number, position)?;
         }
-        let has_refused = one.nacked.range(batch..=MessagePosition { index: i32::MAX, ..place }).next().is_some();
+        let has_refused = one.nacked.range(batch..=MessagePosition { index: i32::MAX, ..position }).next().is_some();
         let holder = Holder { consumer, since: now, returning: !certain || has_refused };
-        let copy = self.copies.entry(place).or_insert_with(|| {
-            self.messages[number].copies.push(place);
-            self.unconfirmed.insert(place);
+        let copy = self.copies.entry(position).or_insert_with(|| {
+            self.messages[number].copies.push(position);
+            self.unconfirmed.insert(position);
             Copy { number, holders: Vec::new(), acknowledged: false, confirmed: None }
         });
         // A message that may have been queued since before an unload says nothing about which consumer holds it now.
@@ -304,8 +304,8 @@ impl Model {
         Ok(())
     }
 
-    fn check_holders(&self, consumer: u32, number: MessageNumber, place: MessagePosition) -> Result<(), Violation> {
-        let holder = self.copies.get(&place).and_then(|copy| copy.holders.iter().find(|holder| !holder.returning));
+    fn check_holders(&self, consumer: u32, number: MessageNumber, position: MessagePosition) -> Result<(), Violation> {
+        let holder = self.copies.get(&position).and_then(|copy| copy.holders.iter().find(|holder| !holder.returning));
         match holder.filter(|_| self.rules.one_holder) {
             Some(holder) => Err(Violation {
                 what: format!("consumer {consumer} was given message {number}, which {} still has", holder.consumer),
@@ -315,7 +315,7 @@ impl Model {
         }
     }
 
-    fn check_order(&self, consumer: u32, number: MessageNumber, place: MessagePosition) -> Result<(), Violation> {
+    fn check_order(&self, consumer: u32, number: MessageNumber, position: MessagePosition) -> Result<(), Violation> {
         let Some(chain) = &self.messages[number].order_scope else { return Ok(()) };
         for &other in self.open.get(chain).into_iter().flatten().filter(|other| **other != number) {
             let copies = self.messages[other].copies.iter().map(|at| (at, &self.copies[at]));
@@ -331,9 +331,9 @@ impl Model {
                     messages: vec![other, number],
                 });
             }
-            let came = copies.clone().any(|(at, _)| *at < place);
+            let came = copies.clone().any(|(at, _)| *at < position);
             let has = |copy: &Copy| copy.holders.iter().any(|one| one.consumer == consumer);
-            if other < number && (!came || unacknowledged.any(|(at, copy)| *at < place && !has(copy))) {
+            if other < number && (!came || unacknowledged.any(|(at, copy)| *at < position && !has(copy))) {
                 return Err(Violation {
                     what: format!("consumer {consumer} was given message {number} of {chain} before message {other}"),
                     messages: vec![other, number],
@@ -344,28 +344,28 @@ impl Model {
     }
 
     /// Records that a consumer has acknowledged a message.
-    pub(crate) fn acknowledged(&mut self, consumer: u32, place: MessagePosition) {
-        self.mark_acknowledged(place);
-        let number = self.copies.get(&place).map_or(MessageNumber::MAX, |copy| copy.number);
+    pub(crate) fn acknowledged(&mut self, consumer: u32, position: MessagePosition) {
+        self.mark_acknowledged(position);
+        let number = self.copies.get(&position).map_or(MessageNumber::MAX, |copy| copy.number);
         self.note(Event::Acknowledged { consumer, number });
     }
 
     /// Records that a consumer has acknowledged everything in the partition up to and including a message.
-    pub(crate) fn acknowledged_through(&mut self, consumer: u32, place: MessagePosition) {
-        for at in self.through(place) {
+    pub(crate) fn acknowledged_through(&mut self, consumer: u32, position: MessagePosition) {
+        for at in self.through(position) {
             if !self.copies[&at].acknowledged {
                 self.acknowledged(consumer, at);
             }
         }
     }
 
-    fn through(&self, place: MessagePosition) -> Vec<MessagePosition> {
-        let first = MessagePosition { ledger: i64::MIN, ..place };
-        self.unconfirmed.range(first..=place).copied().collect()
+    fn through(&self, position: MessagePosition) -> Vec<MessagePosition> {
+        let first = MessagePosition { ledger: i64::MIN, ..position };
+        self.unconfirmed.range(first..=position).copied().collect()
     }
 
-    fn mark_acknowledged(&mut self, place: MessagePosition) {
-        let Some(copy) = self.copies.get_mut(&place) else { return };
+    fn mark_acknowledged(&mut self, position: MessagePosition) {
+        let Some(copy) = self.copies.get_mut(&position) else { return };
         copy.acknowledged = true;
         let number = copy.number;
         let message = &self.messages[number];
@@ -378,47 +378,47 @@ impl Model {
     }
 
     /// Records the receipt for the acknowledgement of a message.
-    pub(crate) fn confirmed(&mut self, consumer: u32, place: MessagePosition) {
-        let Some(copy) = self.copies.get(&place) else { return };
+    pub(crate) fn confirmed(&mut self, consumer: u32, position: MessagePosition) {
+        let Some(copy) = self.copies.get(&position) else { return };
         let number = copy.number;
         let at = self.note(Event::Confirmed { consumer, number });
         let connection = self.consumers.get(&consumer).map_or(u32::MAX, |one| one.connection);
-        if let Some(copy) = self.copies.get_mut(&place)
+        if let Some(copy) = self.copies.get_mut(&position)
             && copy.confirmed.is_none()
         {
             copy.confirmed = Some(Confirmed { at, connection });
         }
-        self.unconfirmed.remove(&place);
+        self.unconfirmed.remove(&position);
     }
 
     /// Records the receipt for the acknowledgement of all messages of an entry.
-    pub(crate) fn confirmed_entry(&mut self, consumer: u32, place: MessagePosition) {
-        for at in self.through(MessagePosition { index: i32::MAX, ..place }) {
-            if (at.ledger, at.entry) == (place.ledger, place.entry) {
+    pub(crate) fn confirmed_entry(&mut self, consumer: u32, position: MessagePosition) {
+        for at in self.through(MessagePosition { index: i32::MAX, ..position }) {
+            if (at.ledger, at.entry) == (position.ledger, position.entry) {
                 self.confirmed(consumer, at);
             }
         }
     }
 
     /// Records the receipt for a cumulative acknowledgement up to and including a message.
-    pub(crate) fn confirmed_through(&mut self, consumer: u32, place: MessagePosition) {
-        for at in self.through(place) {
+    pub(crate) fn confirmed_through(&mut self, consumer: u32, position: MessagePosition) {
+        for at in self.through(position) {
             self.confirmed(consumer, at);
         }
     }
 
     /// Records that a consumer has negatively acknowledged a message, and thereby its whole batch.
-    pub(crate) fn nacked(&mut self, consumer: u32, place: MessagePosition) {
-        let number = self.copies.get(&place).map_or(MessageNumber::MAX, |copy| copy.number);
+    pub(crate) fn nacked(&mut self, consumer: u32, position: MessagePosition) {
+        let number = self.copies.get(&position).map_or(MessageNumber::MAX, |copy| copy.number);
         self.note(Event::Nacked { consumer, number });
         if let Some(one) = self.consumers.get_mut(&consumer) {
-            one.nacked.insert(place);
-            let mut holders = self.copies.get(&place).into_iter().flat_map(|copy| &copy.holders);
+            one.nacked.insert(position);
+            let mut holders = self.copies.get(&position).into_iter().flat_map(|copy| &copy.holders);
             if self.rules.one_holder && !holders.any(|holder| holder.consumer == consumer && !holder.returning) {
-                one.nacked_again.insert(MessagePosition { index: 0, ..place });
+                one.nacked_again.insert(MessagePosition { index: 0, ..position });
             }
         }
-        let entry = MessagePosition { index: i32::MIN, ..place }..=MessagePosition { index: i32::MAX, ..place };
+        let entry = MessagePosition { index: i32::MIN, ..position }..=MessagePosition { index: i32::MAX, ..position };
         for (_, copy) in self.copies.range_mut(entry) {
             let own = copy.holders.iter_mut().find(|holder| holder.consumer == consumer);
             own.into_iter().for_each(|holder| holder.returning = true);
@@ -428,7 +428,7 @@ impl Model {
     /// Returns the first few messages that were sent but are not yet acknowledged.
     pub(crate) fn unfinished(&self) -> Vec<MessageNumber> {
         let is_done = |message: &Message| {
-            !message.copies.is_empty() && message.copies.iter().all(|place| self.copies[place].acknowledged)
+            !message.copies.is_empty() && message.copies.iter().all(|position| self.copies[position].acknowledged)
         };
         let open = self.messages.iter().enumerate().filter(|(_, message)| !is_done(message));
         open.map(|(number, _)| number).take(5).collect()
@@ -439,17 +439,17 @@ impl Model {
     /// # Errors
     /// A [`Violation`] if a message was lost.
     pub(crate) fn check_complete(&self, other: &Model) -> Result<(), Violation> {
-        let lost = |number: MessageNumber, place: &MessagePosition| Violation {
-            what: format!("message {number}, stored at {place}, never came"),
+        let lost = |number: MessageNumber, position: &MessagePosition| Violation {
+            what: format!("message {number}, stored at {position}, never came"),
             messages: vec![number],
         };
         for (number, message) in self.messages.iter().enumerate() {
-            if let Some(place) = message.stored_at.filter(|place| !self.copies.contains_key(place)) {
-                return Err(lost(number, &place));
+            if let Some(position) = message.stored_at.filter(|position| !self.copies.contains_key(position)) {
+                return Err(lost(number, &position));
             }
         }
-        match other.copies.iter().find(|(place, _)| !self.copies.contains_key(place)) {
-            Some((place, copy)) => Err(lost(copy.number, place)),
+        match other.copies.iter().find(|(position, _)| !self.copies.contains_key(position)) {
+            Some((position, copy)) => Err(lost(copy.number, position)),
             None => Ok(()),
         }
     }

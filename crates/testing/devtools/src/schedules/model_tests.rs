@@ -60,15 +60,15 @@ fn played(rules: Rules, events: &str) -> String {
                 let is_mark = |c: char| !c.is_ascii_digit() && c != '@';
                 let (message, what) = rest.split_at(rest.find(is_mark).unwrap_or(rest.len()));
                 let (number, entry) = message.split_once('@').unwrap_or((message, message));
-                let (number, place) = (number.parse::<usize>().unwrap(), at(entry.parse().unwrap()));
+                let (number, position) = (number.parse::<usize>().unwrap(), at(entry.parse().unwrap()));
                 match what {
-                    "!" => model.acknowledged(consumer, place),
-                    "=" => model.confirmed(consumer, place),
-                    "~" => model.nacked(consumer, place),
-                    "<" => model.acknowledged_through(consumer, place),
-                    "<=" => model.confirmed_through(consumer, place),
+                    "!" => model.acknowledged(consumer, position),
+                    "=" => model.confirmed(consumer, position),
+                    "~" => model.nacked(consumer, position),
+                    "<" => model.acknowledged_through(consumer, position),
+                    "<=" => model.confirmed_through(consumer, position),
                     _ => {
-                        if let Err(broken) = model.delivered(consumer, number, place) {
+                        if let Err(broken) = model.delivered(consumer, number, position) {
                             return broken.what;
                         }
                     }

@@ -11,7 +11,7 @@ use tokio::sync::Mutex as Turns;
 use tokio::time::sleep;
 
 use super::case::{Case, Kind, stream};
-use super::consumer::{ConsumerHandle, Leaving};
+use super::consumer::{ConsumerHandle, LeaveMode};
 use super::model::Violation;
 use super::server::{Server, Termination};
 use super::topic::{self, Subscription, Topic};
@@ -143,7 +143,7 @@ async fn play_topic(topic: Arc<Topic>, mut cast: TopicClients) -> Result<TopicCl
     while !topic.is_draining() && topic.check().is_ok() {
         sleep(Duration::from_millis(random.random_range(5..400))).await;
         let member_index = random.random_range(0..cast.members.len().max(1));
-        let how = if random.random_range(0..2) == 0 { Leaving::Closing } else { Leaving::Disconnecting };
+        let how = if random.random_range(0..2) == 0 { LeaveMode::Closing } else { LeaveMode::Disconnecting };
         match random.random_range(0..10) {
             0 => topic.unload().await,
             1..5 if !cast.members.is_empty() => cast.members.swap_remove(member_index).leave(how).await,
@@ -207,7 +207,7 @@ async fn finish(topic: &Topic, TopicClients { producers, audit, members, .. }: T
     }
     drain(topic).await;
     for member in members.into_iter().chain([audit]) {
-        member.leave(Leaving::Closing).await;
+        member.leave(LeaveMode::Closing).await;
     }
     for producer in producers {
         producer.close().await;

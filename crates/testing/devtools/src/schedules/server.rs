@@ -48,8 +48,8 @@ impl Server {
     }
 
     /// Returns a client of the admin API, which stays valid across restarts.
-    pub(crate) fn rest(&self) -> Rest {
-        Rest { port: self.web_port }
+    pub(crate) fn admin_client(&self) -> AdminClient {
+        AdminClient { port: self.web_port }
     }
 
     /// Returns the directory that holds the server's data, its log and related files.
@@ -78,7 +78,7 @@ impl Server {
         command.args(settings.iter().flat_map(|setting| ["--set", setting]));
         command.env("HULSE_LOG", "warn").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = self.child.insert(command.spawn().map_err(cannot)?);
-        let rest = Rest { port: self.web_port };
+        let rest = AdminClient { port: self.web_port };
         // The loop ends early if the process exits. Its limit is generous, to allow for an overloaded machine.
         for _ in 0..12_000 {
             if let Ok((200, _)) = rest.call("GET", "/admin/v2/brokers/health", "").await {
@@ -145,11 +145,11 @@ fn free_ports() -> impl Iterator<Item = u16> {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Rest {
+pub(crate) struct AdminClient {
     port: u16,
 }
 
-impl Rest {
+impl AdminClient {
     /// Sends an HTTP request and returns the status and the body.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::case::{BATCH_DELAY, Case};
 use super::model::{MessageNumber, MessagePosition, Model, Order, Rules, Violation};
-use super::server::{Rest, Server};
+use super::server::{AdminClient, Server};
 use crate::bench::{locked, now};
 use crate::run::{Failed, failed};
 
@@ -35,7 +35,7 @@ impl Subscription {
 
 pub(crate) struct Topic {
     pub(crate) case: Case,
-    pub(crate) rest: Rest,
+    pub(crate) rest: AdminClient,
     /// The directory to which complete histories are written.
     folder: PathBuf,
     /// The clients, by the connection id that the models use.
@@ -62,7 +62,7 @@ impl Topic {
     ) -> Result<Arc<Self>, Failed> {
         let audit = Rules { order: Order::Partitions, one_holder: false };
         let model = |rules| std::sync::Mutex::new(Model::new(rules));
-        let rest = server.rest();
+        let rest = server.admin_client();
         let topic = Topic {
             case,
             rest,
@@ -289,8 +289,8 @@ impl Topic {
         match &receipt.outcome {
             Ok(id) => {
                 for ((number, _), index) in receipt.tags.iter().zip(0..) {
-                    let place = MessagePosition { partition, ledger: id.ledger_id, entry: id.entry_id, index };
-                    self.with_both(|model| model.stored(*number as MessageNumber, place));
+                    let position = MessagePosition { partition, ledger: id.ledger_id, entry: id.entry_id, index };
+                    self.with_both(|model| model.stored(*number as MessageNumber, position));
                 }
             }
             Err(error) => self.fails(&format!("message {:?} was not stored: {error}", receipt.tags)),

@@ -2,7 +2,7 @@
 
 use super::machine::{Crash, Machine};
 use super::network::{Direction, Network, Route};
-use super::plan::{Cut, Fault, PlannedFault};
+use super::plan::{Fault, PartitionDirection, PlannedFault};
 use crate::invariant::InvariantError;
 
 /// Injects a bookie or network fault. Client faults are ignored.
@@ -17,10 +17,10 @@ pub(super) fn inject_bookie_fault(planned: &PlannedFault, machines: &mut [Machin
             let routes = clients.iter().flat_map(|client| bookies.iter().map(|bookie| (*client, *bookie)));
             for (client, bookie) in routes {
                 let route = Route { client, bookie };
-                if *cut != Cut::ToClients {
+                if *cut != PartitionDirection::ToClients {
                     network.block(route, Direction::ToBookie, until);
                 }
-                if *cut != Cut::ToBookies {
+                if *cut != PartitionDirection::ToBookies {
                     network.block(route, Direction::ToClient, until);
                 }
             }

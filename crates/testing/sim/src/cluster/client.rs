@@ -98,7 +98,7 @@ fn ledgers(
     let access_to = |bookie: usize| -> Arc<dyn BookieAccess> {
         let access = connect(network, client, bookie);
         match injected_bug {
-            Some(planted) => Arc::new(BuggyAccess::new(access, planted)),
+            Some(bug) => Arc::new(BuggyAccess::new(access, bug)),
             None => access,
         }
     };

@@ -8,7 +8,7 @@ use rand::seq::IndexedRandom;
 
 use super::conditions::NetworkConditions;
 use super::machine::Crash;
-use super::plan::{Cut, Fault, Plan, PlannedFault, QuorumSizes, Step, Work};
+use super::plan::{Fault, PartitionDirection, Plan, PlannedFault, QuorumSizes, Step, Work};
 use crate::streams::stream;
 
 /// Length of the period in which steps and faults begin.
@@ -125,7 +125,9 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], clients: usize, bookies
                 3 => Fault::DiskIsFull { bookie },
                 4 => Fault::DiskIsSlow { bookie, commit: ms(1..500, rng) },
                 5 => {
-                    let cut = *[Cut::Both, Cut::ToBookies, Cut::ToClients].choose(rng).expect("a choice");
+                    let cut = *[PartitionDirection::Both, PartitionDirection::ToBookies, PartitionDirection::ToClients]
+                        .choose(rng)
+                        .expect("a choice");
                     Fault::Partition { clients: some_of(clients, rng), bookies: some_of(bookies, rng), cut }
                 }
                 6 => Fault::Disconnect { client, bookie },

@@ -137,7 +137,7 @@ impl Hash for Event {
     fn hash<H: Hasher>(&self, state: &mut H) {
         std::mem::discriminant(self).hash(state);
         match self {
-            Event::Step(place) | Event::Fault(place) | Event::FaultEnds(place) => place.hash(state),
+            Event::Step(index) | Event::Fault(index) | Event::FaultEnds(index) => index.hash(state),
             Event::Request { route, connection, about, .. } => (route, connection, about).hash(state),
             Event::Answer { route, .. } | Event::Deadline(route) | Event::ConnectionBroken(route) => route.hash(state),
             Event::Committed { bookie, incarnation } => (bookie, incarnation).hash(state),

@@ -88,7 +88,7 @@ enum TaskOutput {
     },
     EnsembleChanged {
         number: usize,
-        succession: EnsembleChangeOutcome,
+        outcome: EnsembleChangeOutcome,
     },
     /// It is time to look for replacement bookies again.
     Retry {
@@ -266,11 +266,11 @@ impl<'a> History<'a> {
                         let shared = (self.sim.clone(), &self.responses, self.plan.injected_bug);
                         self.writers.insert(number, WriterDriver::new((client, number), ledgers, *new, shared));
                     }
-                    TaskOutput::EnsembleChanged { number, succession } => {
-                        self.write(number, |writer| writer.on_ensemble_change(succession));
+                    TaskOutput::EnsembleChanged { number, outcome } => {
+                        self.write(number, |writer| writer.on_ensemble_change(outcome));
                         self.retry_later(number);
                     }
-                    TaskOutput::Retry { number } => self.write(number, |writer| writer.on_event(WriterEvent::Retry)),
+                    TaskOutput::Retry { number } => self.write(number, |writer| writer.feed(WriterEvent::Retry)),
                     TaskOutput::Nothing => {}
                 }
             } else {

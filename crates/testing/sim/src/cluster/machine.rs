@@ -50,7 +50,7 @@ enum Process {
 }
 
 struct Running {
-    core: BookieStateMachine,
+    state_machine: BookieStateMachine,
     /// The session that keeps the bookie registered.
     _session: MemoryStore,
     waiting: Vec<bookie::Request>,
@@ -113,7 +113,7 @@ impl Machine {
     /// Returns whether the bookie is running and reports that it definitely does not have the entry.
     pub(super) fn lacks(&self, ledger: LedgerId, entry: EntryId) -> bool {
         let Process::Runs(running) = &self.process else { return false };
-        running.core.reader().read(ledger, entry).is_err_and(|error| error.proves_absence())
+        running.state_machine.reader().read(ledger, entry).is_err_and(|error| error.proves_absence())
     }
 
     /// Starts the bookie from the content of its disk, unless it is running or permanently lost.
@@ -123,7 +123,7 @@ impl Machine {
         }
         let number = self.number;
         let opened = BookieStateMachine::open(config(number), Arc::new(self.disk.clone()));
-        let (core, recovered) =
+        let (state_machine, recovered) =
             opened.map_err(|error| InvariantError(format!("bookie {number} does not start: {error}")))?;
         ensure_invariant!(
             recovered.corruption.is_empty(),
@@ -136,7 +136,7 @@ impl Machine {
         let path = LedgersRoot::default().writable_bookie(&self.id);
         let registered = executor::run(session.create(&path, Bytes::new(), CreateMode::Ephemeral), 1, || ());
         ensure_invariant!(matches!(registered, Some(Ok(_))), "bookie {number} cannot register: {registered:?}");
-        let running = Running { core, _session: session, waiting: Vec::new(), committing: None };
+        let running = Running { state_machine, _session: session, waiting: Vec::new(), committing: None };
         self.process = Process::Runs(Box::new(running));
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Machine {
                 bookie::Request::Add { op, priority, sink }
             }
             Request::Fence { key, reply } => {
-                let (ledger, reader) = (reply.ledger(), running.core.reader());
+                let (ledger, reader) = (reply.ledger(), running.state_machine.reader());
                 let done = Box::new(move |result: Result<(), BookieError>| {
                     reply_path.answer(reply, result.and_then(|()| reader.fenced(ledger)));
                 });
@@ -167,11 +167,11 @@ impl Machine {
                 bookie::Request::Delete { ledger, done: Box::new(move |result| reply_path.answer(reply, result)) }
             }
             Request::Read { first, last, max_bytes, reply } => {
-                let found = running.core.reader().read_many(reply.ledger(), first, last, max_bytes);
+                let found = running.state_machine.reader().read_many(reply.ledger(), first, last, max_bytes);
                 return reply_path.answer(reply, found);
             }
             Request::ReadLac { reply } => {
-                let found = running.core.reader().read_lac(reply.ledger());
+                let found = running.state_machine.reader().read_lac(reply.ledger());
                 return reply_path.answer(reply, found.map(|lac| lac.last_add_confirmed));
             }
         };
@@ -198,12 +198,12 @@ impl Machine {
         if incarnation != self.incarnation {
             return;
         }
-        if running.core.is_read_only() {
+        if running.state_machine.is_read_only() {
             self.sim.count("commit while read-only");
             // There may be free space again. In production a timer checks that.
-            running.core.tick();
+            running.state_machine.tick();
         }
-        running.core.commit(running.committing.take().unwrap_or_default());
+        running.state_machine.commit(running.committing.take().unwrap_or_default());
         if self.disk.has_crashed() {
             self.lose_power();
         } else {

@@ -33,4 +33,4 @@ pub use explore::{Coverage, Violation, explore};
 pub use history::{Outcome, play};
 pub use injected_bug::InjectedBug;
 pub use machine::Crash;
-pub use plan::{Cut, Fault, Plan, PlannedFault, QuorumSizes, Step, Work};
+pub use plan::{Fault, PartitionDirection, Plan, PlannedFault, QuorumSizes, Step, Work};

@@ -156,19 +156,19 @@ impl Model {
         let Some(ledger) = self.ledgers.get(&id) else {
             return Err(InvariantError(format!("ledger {id} is unknown to the model")));
         };
-        let told = handle.last_confirmed;
+        let reported = handle.last_confirmed;
         if ledger.is_deleted {
             return Ok(());
         }
         match handle.metadata.state {
             LedgerState::Closed { last_entry, length } => ensure_invariant!(
-                told == last_entry && ledger.end == Some((last_entry, length)),
-                "a reader is told that ledger {id} ends at entry {told}, but its end is {:?}",
+                reported == last_entry && ledger.end == Some((last_entry, length)),
+                "a reader is told that ledger {id} ends at entry {reported}, but its end is {:?}",
                 ledger.end
             ),
             LedgerState::Open | LedgerState::InRecovery => ensure_invariant!(
-                told <= ledger.confirmed || ledger.end.is_some_and(|(last_entry, _)| told <= last_entry),
-                "a reader is allowed to read up to entry {told} of ledger {id}, but only entry {} is confirmed",
+                reported <= ledger.confirmed || ledger.end.is_some_and(|(last_entry, _)| reported <= last_entry),
+                "a reader is allowed to read up to entry {reported} of ledger {id}, but only entry {} is confirmed",
                 ledger.confirmed
             ),
         }

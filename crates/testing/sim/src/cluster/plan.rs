@@ -107,7 +107,7 @@ pub enum Fault {
     Partition {
         clients: Vec<usize>,
         bookies: Vec<usize>,
-        cut: Cut,
+        cut: PartitionDirection,
     },
     Disconnect {
         client: usize,
@@ -131,7 +131,7 @@ pub enum Fault {
 
 /// The directions that a network partition blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cut {
+pub enum PartitionDirection {
     Both,
     ToBookies,
     ToClients,

@@ -95,30 +95,31 @@ impl WriterDriver {
 
     pub(super) fn answered(&mut self, done: AddDone) -> Vec<WriterAction> {
         if let (Some(InjectedBug::ConfirmsTooEarly), Ok(_)) = (self.injected_bug, &done.result) {
-            let everybody = self.ensemble.ensemble().iter().map(|seat| AddDone { slot: *seat, ..done.clone() });
-            return everybody.collect::<Vec<_>>().into_iter().flat_map(|done| self.on_event(done.into())).collect();
+            let all_acks = self.ensemble.ensemble().iter().map(|slot| AddDone { slot: *slot, ..done.clone() });
+            return all_acks.collect::<Vec<_>>().into_iter().flat_map(|done| self.feed(done.into())).collect();
         }
-        self.on_event(done.into())
+        self.feed(done.into())
     }
 
-    pub(super) fn on_ensemble_change(&mut self, succession: EnsembleChangeOutcome) -> Vec<WriterAction> {
-        self.sim.log(|| {
-            format!("client {}: replacement bookies for ledger {}: {succession:?}", self.client, self.ledger())
-        });
-        match &succession {
+    pub(super) fn on_ensemble_change(&mut self, outcome: EnsembleChangeOutcome) -> Vec<WriterAction> {
+        self.sim
+            .log(|| format!("client {}: replacement bookies for ledger {}: {outcome:?}", self.client, self.ledger()));
+        match &outcome {
             EnsembleChangeOutcome::Superseded => self.sim.count("too late to replace a bookie"),
-            EnsembleChangeOutcome::Found(successors) if successors.is_empty() => self.sim.count("nobody takes over"),
-            EnsembleChangeOutcome::Found(successors) => {
+            EnsembleChangeOutcome::Found(replacements) if replacements.is_empty() => {
+                self.sim.count("nobody takes over")
+            }
+            EnsembleChangeOutcome::Found(replacements) => {
                 let before = self.ensemble.ensemble();
                 let is_back = |new: &ReplacementBookie| *self.ensemble.bookie(before[new.position]) == new.bookie;
-                self.sim.count(if successors.iter().any(is_back) { "bookie came back" } else { "bookie replaced" });
+                self.sim.count(if replacements.iter().any(is_back) { "bookie came back" } else { "bookie replaced" });
             }
         }
-        let event = self.ensemble.apply_change(succession);
-        self.on_event(event)
+        let event = self.ensemble.apply_change(outcome);
+        self.feed(event)
     }
 
-    pub(super) fn on_event(&mut self, event: WriterEvent) -> Vec<WriterAction> {
+    pub(super) fn feed(&mut self, event: WriterEvent) -> Vec<WriterAction> {
         let was_fenced = self.writer.is_fenced();
         let mut out = Vec::new();
         self.writer.on_event(event, &mut out);

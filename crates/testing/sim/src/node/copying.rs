@@ -27,14 +27,14 @@ pub(super) struct Copying {
 impl Subject for CopiedHistory {
     type Model = NodeModel;
 
-    fn run_life(
+    fn run_incarnation(
         disk: &SimDisk,
         model: &mut NodeModel,
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
     ) -> Result<(), InvariantError> {
-        NodeHistory::run_life_with_copies(disk, model, rng, steps, record, true)
+        NodeHistory::run_incarnation_with_copies(disk, model, rng, steps, record, true)
     }
 }
 
@@ -54,7 +54,7 @@ impl Node<'_> {
             None => {
                 let Copying { disk, mut model, .. } = copying;
                 let mut record = Record::default();
-                NodeHistory::run_life(&disk.after_crash(rng.random()), &mut model, rng, 0, &mut record)
+                NodeHistory::run_incarnation(&disk.after_crash(rng.random()), &mut model, rng, 0, &mut record)
                     .map_err(|InvariantError(why)| InvariantError(format!("in a backup: {why}")))?;
                 self.count("copied");
             }

@@ -134,11 +134,11 @@ async fn consume(cluster: &Cluster, arguments: &Arguments, consumed: &Cell<u64>)
         ..defaults
     };
     let consumer = client.subscribe(&topics, &arguments.subscription_name, options).await?;
-    let pace = RateSchedule::new(Instant::now(), arguments.rate);
+    let schedule = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || consumed.get() < arguments.num_messages {
-            if let Some(pace) = pace {
-                sleep_until(pace.due(consumed.get())).await;
+            if let Some(schedule) = schedule {
+                sleep_until(schedule.due(consumed.get())).await;
             }
             let message = consumer.receive().await?;
             consumed.set(consumed.get() + 1);

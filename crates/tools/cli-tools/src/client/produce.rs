@@ -69,11 +69,11 @@ async fn produce(
     let client = cluster.client();
     let batching = (!arguments.disable_batching).then(Batching::default);
     let producer = client.producer(&arguments.topic, ProducerOptions { batching, ..Default::default() }).await?;
-    let pace = RateSchedule::new(Instant::now(), arguments.rate);
+    let schedule = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         for message in (0..arguments.num_produce).flat_map(|_| messages) {
-            if let Some(pace) = pace {
-                sleep_until(pace.due(produced.get())).await;
+            if let Some(schedule) = schedule {
+                sleep_until(schedule.due(produced.get())).await;
             }
             producer.send(message.clone()).await?;
             produced.set(produced.get() + 1);

@@ -60,11 +60,11 @@ async fn read_messages(
     let defaults = ReaderOptions::default();
     let receiver_queue = if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue };
     let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue, ..Default::default() }).await?;
-    let pace = RateSchedule::new(Instant::now(), arguments.rate);
+    let schedule = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || read.get() < arguments.num_messages {
-            if let Some(pace) = pace {
-                sleep_until(pace.due(read.get())).await;
+            if let Some(schedule) = schedule {
+                sleep_until(schedule.due(read.get())).await;
             }
             let message = reader.next().await?;
             read.set(read.get() + 1);

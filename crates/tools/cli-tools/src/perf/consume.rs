@@ -121,9 +121,9 @@ async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     for consumer in consumers {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
-            let pace = RateSchedule::new(start, rate);
+            let schedule = RateSchedule::new(start, rate);
             let keep = |message: &client::Message| consumer.acknowledge(message.id()).is_ok();
-            let done = receive(&thread.control, &thread.meter, &plan.left, pace, || consumer.receive(), keep).await;
+            let done = receive(&thread.control, &thread.meter, &plan.left, schedule, || consumer.receive(), keep).await;
             consumer.close().await;
             done.inspect_err(|_| thread.control.end())
         });

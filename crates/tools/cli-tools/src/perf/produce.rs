@@ -177,15 +177,15 @@ async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let warm_at = start + Duration::from_secs_f64(plan.arguments.warmup_time.max(0.0));
     warm_at_us.store(micros(warm_at), Ordering::Relaxed);
     let messages = if num_messages == 0 { u64::MAX } else { share(num_messages, num_test_threads, thread.index) };
-    let pace = RateSchedule::new(start, rate / f64::from(num_test_threads));
+    let schedule = RateSchedule::new(start, rate / f64::from(num_test_threads));
     let mut random = SmallRng::seed_from_u64(u64::from(thread.index));
     let mut due = start;
     let mut index = 0;
     while index < messages && !thread.control.is_over() {
-        match pace {
-            Some(pace) => {
-                due = pace.due(index);
-                if index >= pace.due_by(Instant::now()) {
+        match schedule {
+            Some(schedule) => {
+                due = schedule.due(index);
+                if index >= schedule.due_by(Instant::now()) {
                     sleep_until(due).await;
                     continue;
                 }

@@ -81,8 +81,8 @@ async fn read(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     for reader in readers {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
-            let pace = RateSchedule::new(start, rate);
-            let done = receive(&thread.control, &thread.meter, &plan.left, pace, || reader.next(), |_| false).await;
+            let schedule = RateSchedule::new(start, rate);
+            let done = receive(&thread.control, &thread.meter, &plan.left, schedule, || reader.next(), |_| false).await;
             reader.close().await;
             done.inspect_err(|_| thread.control.end())
         });

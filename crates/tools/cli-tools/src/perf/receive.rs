@@ -45,15 +45,15 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     control: &Control,
     meter: &Meter,
     left: &MessageBudget,
-    pace: Option<RateSchedule>,
+    schedule: Option<RateSchedule>,
     mut next: impl FnMut() -> F,
     mut keep: impl FnMut(&Message) -> bool,
 ) -> Result<(), Failure> {
     let mut index = 0;
     let mut now_ms = wall_clock_ms();
     while !control.is_over() {
-        if let Some(pace) = pace {
-            let due = pace.due(index);
+        if let Some(schedule) = schedule {
+            let due = schedule.due(index);
             // Sleep in short steps, so that the end of the run is noticed.
             if due > Instant::now() {
                 sleep_until(due.min(Instant::now() + END_CHECK_INTERVAL)).await;

@@ -90,7 +90,7 @@ fn redelivered_entries_precede_later_ones() {
 }
 
 #[test]
-fn too_much_unacknowledged_holds_up_only_its_consumer() {
+fn too_many_unacked_messages_block_only_their_consumer() {
     let limits = DispatchLimits { unacked_per_consumer: 2, ..limits() };
     let check = |input, expected| check_with(SubscriptionType::KeyShared, limits, input, expected);
     check("+1 +2 f1*9 f2*9 ek ek ek em em d", "1=3 1=4 2=0 2=1");

@@ -29,8 +29,8 @@ fn a_message_takes_few_checks_however_many_consumers_have_permits() {
         for (first, permits) in [(1, 1), (1, 1000), (CONSUMERS, 1000)] {
             let mut fixture = with_many_consumers(sub_type);
             (first..=CONSUMERS).for_each(|key| fixture.run_step(&format!("f{key}*{permits}")));
-            let looks = checks_per_entry(&mut fixture, 200);
-            assert!(looks <= 10, "{looks} looks: {sub_type:?}, {permits} permits from consumer {first} on");
+            let checks = checks_per_entry(&mut fixture, 200);
+            assert!(checks <= 10, "{checks} looks: {sub_type:?}, {permits} permits from consumer {first} on");
             fixture.taken();
             (1..=CONSUMERS).for_each(|key| fixture.run_step(&format!("f{key}*200")));
             fixture.run_step("d");
@@ -59,9 +59,9 @@ fn failover_with_many_consumers_notifies_only_those_affected() {
     let mut fixture = with_many_consumers(SubscriptionType::Failover);
     let mut last_notified = BTreeMap::new();
     for round in 0..50 {
-        let told = fixture.taken();
-        assert!(round == 0 || told.len() <= 2, "{} were told", told.len());
-        for (_, item) in told {
+        let notified = fixture.taken();
+        assert!(round == 0 || notified.len() <= 2, "{} were told", notified.len());
+        for (_, item) in notified {
             let Outgoing::ActiveConsumerChange { consumer_id, is_active } = item else { panic!("{item:?}") };
             last_notified.insert(consumer_id, is_active);
         }

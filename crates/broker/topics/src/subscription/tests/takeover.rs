@@ -64,7 +64,9 @@ impl Model {
             }
             Step::Redeliver(consumer) if self.present.contains(&consumer) => {
                 self.fixture.run_step(&format!("r{consumer}"));
-                if self.fixture.subscription.is_in_charge(consumer) && self.fixture.subscription.due_ms().is_none() {
+                if self.fixture.subscription.may_control_subscription(consumer)
+                    && self.fixture.subscription.due_ms().is_none()
+                {
                     self.next = 0;
                 }
             }
@@ -87,7 +89,10 @@ impl Model {
                 }
                 Outgoing::Message(message) => {
                     let entry = message.position.entry.0;
-                    assert!(self.present.contains(&consumer) && self.fixture.subscription.is_in_charge(consumer));
+                    assert!(
+                        self.present.contains(&consumer)
+                            && self.fixture.subscription.may_control_subscription(consumer)
+                    );
                     assert!(!self.fixture.acked.contains(&entry), "{entry} came again although it was acknowledged");
                     let skipped = (self.next..entry).find(|entry| !self.fixture.acked.contains(entry));
                     // Going back is allowed only where `next` was reset.

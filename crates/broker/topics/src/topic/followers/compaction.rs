@@ -54,8 +54,8 @@ pub(in crate::topic) struct Compaction {
     step: Step,
     /// A compaction has been requested and has not finished.
     is_requested: bool,
-    latest: Latest,
-    obsolete: Vec<Obsolete>,
+    latest: CompactedLedgerState,
+    obsolete: Vec<ObsoleteLedger>,
     /// Last-message-id requests that wait for the compacted ledger to be opened.
     waiting_queries: Vec<LastMessageQuery>,
     outcome: CompactionStatus,
@@ -77,7 +77,7 @@ enum Step {
 }
 
 /// The state of the compacted ledger that the cursor references.
-enum Latest {
+enum CompactedLedgerState {
     None,
     Opening(LedgerId),
     Open(Arc<CompactedLedger>),
@@ -89,7 +89,7 @@ enum Latest {
 }
 
 /// A ledger that is to be deleted.
-struct Obsolete {
+struct ObsoleteLedger {
     ledger: LedgerId,
     /// Shared with the subscriptions that may still be reading the ledger.
     held: Option<Arc<CompactedLedger>>,
@@ -102,7 +102,7 @@ impl Default for Compaction {
             cursor: SystemCursor::new(CURSOR, TokenOwner::Compaction),
             step: Step::Idle,
             is_requested: false,
-            latest: Latest::None,
+            latest: CompactedLedgerState::None,
             obsolete: Vec::new(),
             waiting_queries: Vec::new(),
             outcome: CompactionStatus::NotRun,
@@ -128,16 +128,16 @@ impl Compaction {
 
     pub(in crate::topic) fn ledger_stats(&self) -> CompactedLedgerStats {
         match &self.latest {
-            Latest::Open(compacted) => CompactedLedgerStats {
+            CompactedLedgerState::Open(compacted) => CompactedLedgerStats {
                 ledger_id: compacted.ledger.0,
                 entries: compacted.last.0 + 1,
                 size: i64::try_from(compacted.bytes).unwrap_or(i64::MAX),
                 ..CompactedLedgerStats::default()
             },
-            Latest::Unreadable { ledger, .. } => {
+            CompactedLedgerState::Unreadable { ledger, .. } => {
                 CompactedLedgerStats { ledger_id: ledger.0, ..CompactedLedgerStats::default() }
             }
-            Latest::None | Latest::Opening(_) => CompactedLedgerStats::default(),
+            CompactedLedgerState::None | CompactedLedgerState::Opening(_) => CompactedLedgerStats::default(),
         }
     }
 
@@ -148,9 +148,9 @@ impl Compaction {
 
     fn latest_ledger(&self) -> Option<LedgerId> {
         match &self.latest {
-            Latest::Open(compacted) => Some(compacted.ledger),
-            Latest::Opening(ledger) | Latest::Unreadable { ledger, .. } => Some(*ledger),
-            Latest::None => None,
+            CompactedLedgerState::Open(compacted) => Some(compacted.ledger),
+            CompactedLedgerState::Opening(ledger) | CompactedLedgerState::Unreadable { ledger, .. } => Some(*ledger),
+            CompactedLedgerState::None => None,
         }
     }
 
@@ -163,8 +163,10 @@ impl Compaction {
     /// The last compacted position. Later entries exist only in the log.
     fn end(&self) -> Position {
         match &self.latest {
-            Latest::Open(compacted) => compacted.end,
-            Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => Position::EARLIEST,
+            CompactedLedgerState::Open(compacted) => compacted.end,
+            CompactedLedgerState::None | CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. } => {
+                Position::EARLIEST
+            }
         }
     }
 
@@ -192,7 +194,7 @@ impl Compaction {
             Step::Storing(compacted) => Some(compacted.ledger),
             Step::Idle | Step::AllocatingId => None,
         };
-        let is_free = |one: &&mut Obsolete| {
+        let is_free = |one: &&mut ObsoleteLedger| {
             let is_held = one.held.as_ref().is_some_and(|held| Arc::strong_count(held) > 1);
             !one.is_deleting && !is_held && being_written != Some(one.ledger)
         };
@@ -217,10 +219,10 @@ impl Topic {
             for (name, ledger) in stats.properties {
                 let ledger = LedgerId(ledger);
                 if name == LEDGER {
-                    compaction.latest = Latest::Opening(ledger);
+                    compaction.latest = CompactedLedgerState::Opening(ledger);
                     ctx.background_tasks.push(BackgroundTask::Open { ledger, mark_delete: stats.mark_delete });
                 } else if name.starts_with(OBSOLETE) {
-                    compaction.obsolete.push(Obsolete { ledger, held: None, is_deleting: false });
+                    compaction.obsolete.push(ObsoleteLedger { ledger, held: None, is_deleting: false });
                 }
             }
             compaction.delete_obsolete(ctx.background_tasks);
@@ -291,11 +293,11 @@ impl Topic {
             (None, _) if compaction.is_requested || is_automatic && compaction.backoff.is_due(ctx.now.monotonic_ms) => {
                 compaction.cursor.create(InitialPosition::Earliest, &mut self.ledger, &mut self.tokens, ctx);
             }
-            (Some(_), Latest::Unreadable { error, .. }) if compaction.is_requested => {
+            (Some(_), CompactedLedgerState::Unreadable { error, .. }) if compaction.is_requested => {
                 let error = error.clone();
                 compaction.failed(error, ctx.now);
             }
-            (Some(_), Latest::None | Latest::Open(_)) if compaction.is_requested => {
+            (Some(_), CompactedLedgerState::None | CompactedLedgerState::Open(_)) if compaction.is_requested => {
                 if self.ledger.managed().is_some_and(|log| ranges_after(log, compaction.end()).is_empty()) {
                     // There are no new entries since the last compaction.
                     return compaction.succeeded(ctx.now);
@@ -352,8 +354,10 @@ impl Topic {
         let config = &ctx.env.config;
         let compaction = &mut *self.followers.compaction;
         let previous = match &compaction.latest {
-            Latest::Open(compacted) => Some(compacted.clone()),
-            Latest::None | Latest::Opening(_) | Latest::Unreadable { .. } => None,
+            CompactedLedgerState::Open(compacted) => Some(compacted.clone()),
+            CompactedLedgerState::None | CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. } => {
+                None
+            }
         };
         let begin = compaction.end();
         let ranges: Vec<EntryRange> = self.ledger.managed().map(|log| ranges_after(log, begin)).unwrap_or_default();
@@ -381,7 +385,7 @@ impl Topic {
     fn compacted(&mut self, compacted: CompactedLedger, ctx: &mut ShardContext<'_>) {
         let compaction = &mut *self.followers.compaction;
         let (ledger, entries) = (compacted.ledger, compacted.last.0 + 1);
-        compaction.latest = Latest::Open(Arc::new(compacted));
+        compaction.latest = CompactedLedgerState::Open(Arc::new(compacted));
         compaction.succeeded(ctx.now);
         compaction.delete_obsolete(ctx.background_tasks);
         tracing::info!(topic = %self.name, %ledger, entries, "topic compacted");
@@ -424,16 +428,16 @@ impl Topic {
             (BackgroundTaskResult::Delays(_), _) => unreachable!("delay results are handled above"),
             (BackgroundTaskResult::LedgerIdAllocated(Ok(ledger)), Step::AllocatingId) => {
                 compaction.step = Step::RecordingId(ledger);
-                compaction.obsolete.push(Obsolete { ledger, held: None, is_deleting: false });
+                compaction.obsolete.push(ObsoleteLedger { ledger, held: None, is_deleting: false });
                 self.write_compaction_cursor(self.followers.compaction.latest_ledger(), ctx);
             }
             (BackgroundTaskResult::Compacted(Ok((new, removed))), Step::Writing(ledger, _))
                 if new.ledger == *ledger =>
             {
                 compaction.obsolete.retain(|one| one.ledger != new.ledger);
-                if let Latest::Open(old) = &compaction.latest {
+                if let CompactedLedgerState::Open(old) = &compaction.latest {
                     let held = Some(old.clone());
-                    compaction.obsolete.push(Obsolete { ledger: old.ledger, held, is_deleting: false });
+                    compaction.obsolete.push(ObsoleteLedger { ledger: old.ledger, held, is_deleting: false });
                 }
                 compaction.stats.last_compaction_removed_event_count = removed;
                 let ledger = new.ledger;
@@ -448,7 +452,7 @@ impl Topic {
             (BackgroundTaskResult::LedgerIdAllocated(_) | BackgroundTaskResult::Compacted(_), _) => {}
             (BackgroundTaskResult::Opened { ledger, result: Ok(compacted) }, _) => {
                 debug_assert_eq!(ledger, compacted.ledger);
-                compaction.latest = Latest::Open(Arc::new(compacted));
+                compaction.latest = CompactedLedgerState::Open(Arc::new(compacted));
                 // The previous owner may not have got as far as moving the cursor.
                 self.allow_trimming(ctx);
                 self.compaction_opened(ctx);
@@ -457,7 +461,7 @@ impl Topic {
                 let error = ErrorChain(&error).to_string();
                 tracing::error!(topic = %self.name, %ledger, error, "the compacted topic cannot be read, trying again");
                 compaction.backoff.failed(ctx.now.monotonic_ms);
-                compaction.latest = Latest::Unreadable { ledger, error };
+                compaction.latest = CompactedLedgerState::Unreadable { ledger, error };
                 self.compaction_opened(ctx);
             }
             (BackgroundTaskResult::Read { reader, from, result }, _) => self.compacted_read(reader, from, result, ctx),
@@ -510,11 +514,11 @@ impl Topic {
         let now_ms = ctx.now.monotonic_ms;
         let cursor = self.compaction_cursor();
         let compaction = &mut *self.followers.compaction;
-        if let Latest::Unreadable { ledger, .. } = compaction.latest
+        if let CompactedLedgerState::Unreadable { ledger, .. } = compaction.latest
             && compaction.backoff.is_due(now_ms)
             && let Some(mark_delete) = cursor.and_then(|cursor| self.ledger.mark_delete(cursor))
         {
-            compaction.latest = Latest::Opening(ledger);
+            compaction.latest = CompactedLedgerState::Opening(ledger);
             ctx.background_tasks.push(BackgroundTask::Open { ledger, mark_delete });
         }
         compaction.delete_obsolete(ctx.background_tasks);

@@ -95,7 +95,7 @@ impl Deduplication {
     }
 
     pub(in crate::topic) fn producer_left(&mut self, producer: &str, now_ms: u64) {
-        self.sequences.left(producer, now_ms);
+        self.sequences.producer_disconnected(producer, now_ms);
     }
 
     pub(in crate::topic) fn admits_producers(&self) -> bool {

@@ -104,7 +104,7 @@ impl Transactions {
         if position >= self.recent.from {
             return &mut self.recent;
         }
-        let new = || Box::new(BufferScan::new(position, self.recent.buffer.to_read_again()));
+        let new = || Box::new(BufferScan::new(position, self.recent.buffer.empty_for_replay()));
         let earlier = self.earlier.get_or_insert_with(new);
         if position < earlier.from {
             earlier.restart(position);
@@ -209,8 +209,8 @@ impl Topic {
         ctx: &mut ShardContext<'_>,
     ) {
         let Some(known) = &mut self.followers.transactions else { return };
-        let Some(stretch) = known.scans().find(|stretch| stretch.reader == Some(reader)) else { return };
-        stretch.on_read(&self.name, &self.ledger, from, result, ctx.now.monotonic_ms);
+        let Some(scan) = known.scans().find(|scan| scan.reader == Some(reader)) else { return };
+        scan.on_read(&self.name, &self.ledger, from, result, ctx.now.monotonic_ms);
         self.read_transactions(ctx);
     }
 
@@ -218,7 +218,7 @@ impl Topic {
     pub(in crate::topic) fn tick_transactions(&mut self, ctx: &mut ShardContext<'_>) {
         let now_ms = ctx.now.monotonic_ms;
         let Some(known) = &mut self.followers.transactions else { return };
-        known.scans().for_each(|stretch| stretch.tick(now_ms));
+        known.scans().for_each(|scan| scan.tick(now_ms));
         if self.catch_up_recent_scan(ctx)
             && let Some(known) = &mut self.followers.transactions
             && known.open_from.is_some_and(|(_, at_ms)| now_ms >= at_ms + OPEN_FROM_INTERVAL_MS)

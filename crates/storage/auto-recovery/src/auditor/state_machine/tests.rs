@@ -86,7 +86,7 @@ fn lost_bookies() {
 }
 
 #[test]
-fn bookies_that_went_while_there_was_no_auditor() {
+fn bookies_lost_while_there_was_no_auditor() {
     // The delay starts when the auditor notices the absence.
     check("=ab; index abc; @60; index abc; marked", "index, wake 60, index, mark c, wake 500");
     check("=a; index abc", "index, mark bc");

@@ -207,8 +207,8 @@ fn installed(kind: Kind) -> bool {
 pub(crate) fn free_port() -> u16 {
     static TRIED: AtomicU32 = AtomicU32::new(0);
     loop {
-        let place = std::process::id() % 220 * 100 + TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = 10_000 + (place % 22_000) as u16;
+        let offset = std::process::id() % 220 * 100 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = 10_000 + (offset % 22_000) as u16;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }

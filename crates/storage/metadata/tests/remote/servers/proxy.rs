@@ -120,7 +120,7 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: &Shared, 
     while let Ok(size @ 1..) = from.read(&mut buffer).await {
         let mut condition = shared.condition.subscribe();
         if direction == Direction::Requests
-            && condition.wait_for(|weather| *weather != NetworkCondition::LateRequests).await.is_err()
+            && condition.wait_for(|current| *current != NetworkCondition::LateRequests).await.is_err()
         {
             return;
         }

@@ -9,7 +9,7 @@ use topics::SubscriptionType;
 
 use super::super::conditions::NetworkConditions;
 use super::super::machine::Crash;
-use super::super::plan::{Cut, Fault, Plan as ClusterPlan, PlannedFault};
+use super::super::plan::{Fault, PartitionDirection, Plan as ClusterPlan, PlannedFault};
 use super::plan::{Acks, Plan, Step, SubscriptionPlan, TopicPlan, Work};
 use crate::streams::stream;
 
@@ -122,7 +122,9 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], brokers: usize, bookies
                 4 => Fault::Crash { bookie, crash: Crash::PowerLoss { after: rng.random_range(0..12) } },
                 5 => Fault::DiskFails { bookie, after: rng.random_range(0..12) },
                 6 => {
-                    let cut = *[Cut::Both, Cut::ToBookies, Cut::ToClients].choose(rng).expect("a choice");
+                    let cut = *[PartitionDirection::Both, PartitionDirection::ToBookies, PartitionDirection::ToClients]
+                        .choose(rng)
+                        .expect("a choice");
                     let cut_off = (0..bookies).filter(|_| rng.random_bool(0.6)).collect();
                     Fault::Partition { clients: vec![client], bookies: cut_off, cut }
                 }

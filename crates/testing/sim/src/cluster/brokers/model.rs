@@ -122,7 +122,7 @@ impl Model {
     pub(super) fn delivered(
         &mut self,
         (topic, subscription): (usize, usize),
-        (life, to): Holder,
+        (incarnation, to): Holder,
         position: Position,
         message: Message,
     ) -> Result<(), InvariantError> {
@@ -133,7 +133,7 @@ impl Model {
             !subscription.is_acked(position) || *overlaps,
             "{message} at {position} is redelivered, although its acknowledgement got a receipt"
         );
-        let held = subscription.held.entry(life).or_default();
+        let held = subscription.held.entry(incarnation).or_default();
         let is_bound = |other: &Message| match subscription.kind {
             SubscriptionType::Exclusive | SubscriptionType::Failover => true,
             SubscriptionType::Shared => false,
@@ -178,8 +178,8 @@ impl Model {
     }
 
     /// Records that a broker has removed a consumer.
-    pub(super) fn left(&mut self, (topic, subscription): (usize, usize), (life, who): Holder) {
-        if let Some(held) = self.topics[topic].subscriptions[subscription].held.get_mut(&life) {
+    pub(super) fn consumer_removed(&mut self, (topic, subscription): (usize, usize), (incarnation, who): Holder) {
+        if let Some(held) = self.topics[topic].subscriptions[subscription].held.get_mut(&incarnation) {
             held.retain(|_, holder| *holder != who);
         }
     }

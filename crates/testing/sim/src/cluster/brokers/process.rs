@@ -108,7 +108,7 @@ impl Process {
         let quorums = Quorums::new(quorums.0, quorums.1, quorums.2).expect("valid sizes");
         let misleads = |injected_bug: &LedgerBug| injected_bug.affects_recovery();
         let store: Arc<dyn MetadataStore> = match plan.injected_bug {
-            Some(planted) => Arc::new(BuggyStore::new(client.store.clone(), planted)),
+            Some(bug) => Arc::new(BuggyStore::new(client.store.clone(), bug)),
             None => client.store.clone(),
         };
         let context = Context {

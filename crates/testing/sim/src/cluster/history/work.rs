@@ -38,7 +38,7 @@ impl History<'_> {
             Work::Add { ledger, entries, bytes } => {
                 (0..entries).for_each(|_| self.write(ledger, |writer| writer.add(bytes)));
             }
-            Work::Close { ledger } => self.write(ledger, |writer| writer.on_event(WriterEvent::Close)),
+            Work::Close { ledger } => self.write(ledger, |writer| writer.feed(WriterEvent::Close)),
             Work::Recover { client, ledger } => {
                 if let Some(ledger) = self.reachable(client, ledger) {
                     self.recover(client, ledger, false);
@@ -75,10 +75,10 @@ impl History<'_> {
                     let operation = ClientOperation { ledgers: ledgers.clone(), ..self.operation(client, false) };
                     self.spawn(client, operation.close(ledger, last_entry, length));
                 }
-                WriterAction::Replace(vacancies) => {
+                WriterAction::Replace(failed_slots) => {
                     let ledgers = ledgers.clone();
                     self.tasks.spawn(client, async move {
-                        TaskOutput::EnsembleChanged { number, succession: ledgers.replace_bookies(&vacancies).await }
+                        TaskOutput::EnsembleChanged { number, outcome: ledgers.replace_bookies(&failed_slots).await }
                     });
                 }
             }

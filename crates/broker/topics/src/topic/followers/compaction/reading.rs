@@ -6,7 +6,7 @@ use bookkeeper_proto::EntryId;
 use ledger::ErrorChain;
 use managed_ledger::Position;
 
-use super::{Compaction, Latest};
+use super::{CompactedLedgerState, Compaction};
 use crate::background_tasks::BackgroundTask;
 use crate::background_tasks::compacted::{CompactedEntries, CompactedError, CompactedLedger, ReadCompacted};
 use crate::consuming::{InitialPosition, LastMessageId, NewConsumer};
@@ -93,15 +93,15 @@ impl Compaction {
         }
         let compacted = match (reads.compacted.take(), &self.latest) {
             (Some(compacted), _) => compacted,
-            (None, Latest::Open(compacted)) if from <= compacted.end => {
+            (None, CompactedLedgerState::Open(compacted)) if from <= compacted.end => {
                 reads.last_read = None;
                 compacted.clone()
             }
-            (None, Latest::None | Latest::Open(_)) => {
+            (None, CompactedLedgerState::None | CompactedLedgerState::Open(_)) => {
                 reads.in_log_from = reads.in_log_from.or(Some(from));
                 return Source::Log;
             }
-            (None, Latest::Opening(_) | Latest::Unreadable { .. }) => return Source::Later,
+            (None, CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. }) => return Source::Later,
         };
         ctx.background_tasks.push(BackgroundTask::Read(ReadCompacted {
             compacted: compacted.clone(),
@@ -178,12 +178,12 @@ impl Topic {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return Some(reply) };
         let Some(reads) = &subscription.compacted else { return Some(reply) };
         let compacted = match (&reads.compacted, &self.followers.compaction.latest) {
-            (Some(compacted), _) | (None, Latest::Open(compacted)) => compacted,
-            (None, Latest::Opening(_)) => {
+            (Some(compacted), _) | (None, CompactedLedgerState::Open(compacted)) => compacted,
+            (None, CompactedLedgerState::Opening(_)) => {
                 self.followers.compaction.waiting_queries.push(LastMessageQuery { subscription: name.clone(), reply });
                 return None;
             }
-            (None, Latest::None | Latest::Unreadable { .. }) => return Some(reply),
+            (None, CompactedLedgerState::None | CompactedLedgerState::Unreadable { .. }) => return Some(reply),
         };
         let is_in_log = last > compacted.end || reads.in_log_from.is_some_and(|from| from <= last);
         if is_in_log && self.ledger.contains(last) {

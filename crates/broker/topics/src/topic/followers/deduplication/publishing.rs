@@ -29,7 +29,7 @@ impl Topic {
         // Use the producer's registered name, because a message's metadata may claim another one.
         let judge = |message: &SequenceIds<'_>| {
             let message = SequenceIds { producer: &producer.name, ..*message };
-            deduplication.sequences.judge(&message, token, now_ms)
+            deduplication.sequences.classify(&message, token, now_ms)
         };
         let judged = with_sequence_ids(publish.payload.clone(), judge);
         let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);

@@ -100,7 +100,7 @@ impl Sequences {
         Self { producers: snapshot.into_iter().map(known).collect(), in_flight: VecDeque::new() }
     }
 
-    /// Applies an entry that was stored after the snapshot. Call this in log order, before any [`Self::judge`].
+    /// Applies an entry that was stored after the snapshot. Call this in log order, before any [`Self::classify`].
     pub(super) fn replay(&mut self, message: &SequenceIds<'_>, now_ms: u64) {
         // No producer can connect with such a name.
         if message.producer.len() > MAX_NAME_BYTES {
@@ -116,7 +116,7 @@ impl Sequences {
 
     /// Decides whether a message is a duplicate. A new message is tracked under `token`, which must exceed all earlier
     /// tokens.
-    pub(super) fn judge(&mut self, message: &SequenceIds<'_>, token: u64, now_ms: u64) -> Verdict {
+    pub(super) fn classify(&mut self, message: &SequenceIds<'_>, token: u64, now_ms: u64) -> Verdict {
         let known = self.producer_state(message.producer);
         known.used_ms = now_ms;
         if known.stored.is_some_and(|stored| message.last <= stored) {
@@ -132,7 +132,7 @@ impl Sequences {
         stored.map_or(Verdict::New, Verdict::NewAfter)
     }
 
-    /// Records a message as in flight, whether or not it went through [`Self::judge`].
+    /// Records a message as in flight, whether or not it went through [`Self::classify`].
     pub(super) fn sent(&mut self, producer: &str, last: i64, token: u64) {
         let known = self.producer_state(producer);
         known.sent = if known.in_flight > 0 { known.sent.max(last) } else { last };
@@ -175,7 +175,7 @@ impl Sequences {
     }
 
     /// Records that the producer has disconnected, which starts its inactivity timeout.
-    pub(super) fn left(&mut self, producer: &str, now_ms: u64) {
+    pub(super) fn producer_disconnected(&mut self, producer: &str, now_ms: u64) {
         if let Some(known) = self.producers.get_mut(producer) {
             known.used_ms = now_ms;
         }

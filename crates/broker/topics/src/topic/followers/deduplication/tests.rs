@@ -34,7 +34,7 @@ fn check(history: &str, expected: &str) {
                 let first = first.parse().unwrap();
                 let last = last.parse().unwrap_or(first);
                 let token = tokens.next().unwrap();
-                let verdict = sequences.judge(&SequenceIds { producer, first, last, is_continued }, token, 0);
+                let verdict = sequences.classify(&SequenceIds { producer, first, last, is_continued }, token, 0);
                 if matches!(verdict, Verdict::New | Verdict::NewAfter(_)) {
                     taken.push_back(token);
                 }
@@ -62,7 +62,7 @@ fn stored_messages_are_duplicates_and_in_flight_ones_are_undecided() {
 }
 
 #[test]
-fn of_a_batch_that_is_stored_in_part_the_rest_is_new() {
+fn the_rest_of_a_partly_stored_batch_is_not_a_duplicate() {
     check("a0-9 + a0-9 a5 a9 a10", "new dup dup dup new");
     check("a0-9 a0-9 a9 a10 + a0-9", "new ? ? new dup");
     check("a0-9 + a5-14 + a10-14 a15", "new new>9 dup new");
@@ -106,13 +106,13 @@ fn sequence_ids_are_read_from_the_metadata() {
 fn a_producer_continues_after_its_last_message() {
     let mut sequences = Sequences::default();
     assert_eq!(sequences.last("a"), -1);
-    sequences.judge(&single("a", 4), 1, 0);
+    sequences.classify(&single("a", 4), 1, 0);
     assert!(sequences.is_in_flight("a"));
     assert_eq!(sequences.last("a"), 4);
     sequences.failed(1);
     assert_eq!((sequences.last("a"), sequences.is_in_flight("a")), (-1, false));
-    sequences.judge(&single("a", 4), 2, 0);
-    sequences.judge(&single("a", 5), 3, 0);
+    sequences.classify(&single("a", 4), 2, 0);
+    sequences.classify(&single("a", 5), 3, 0);
     assert_eq!((sequences.stored(2).is_some(), sequences.stored(3).is_some()), (false, true));
     assert_eq!(sequences.last("a"), 5);
 }
@@ -121,10 +121,10 @@ fn a_producer_continues_after_its_last_message() {
 fn unused_producers_are_forgotten_and_may_restart_their_sequence() {
     let mut sequences = Sequences::default();
     for (token, producer, at_ms) in [(1, "old", 0), (2, "here", 0), (3, "left", 0), (4, "new", 50)] {
-        sequences.judge(&single(producer, 9), token, at_ms);
+        sequences.classify(&single(producer, 9), token, at_ms);
         sequences.stored(token);
     }
-    sequences.left("left", 60);
+    sequences.producer_disconnected("left", 60);
     assert!(sequences.forget_unused(120, 100, |name| name == "here"));
     assert!(!sequences.forget_unused(120, 100, |name| name == "here"));
     assert_eq!(["old", "here", "left", "new"].map(|name| sequences.last(name)), [-1, 9, 9, 9]);
@@ -138,10 +138,10 @@ fn unused_producers_are_forgotten_and_may_restart_their_sequence() {
 fn a_snapshot_keeps_the_most_recently_used_producers() {
     let mut sequences = Sequences::default();
     for (token, producer) in ["a", "b", "c", "d"].into_iter().enumerate() {
-        sequences.judge(&single(producer, 1), token as u64, token as u64);
+        sequences.classify(&single(producer, 1), token as u64, token as u64);
         sequences.stored(token as u64);
     }
-    sequences.judge(&single("a", 2), 9, 9);
+    sequences.classify(&single("a", 2), 9, 9);
     let mut names: Vec<String> = sequences.snapshot(2).into_iter().map(|(name, _)| name).collect();
     names.sort();
     assert_eq!(names, ["a", "d"]);
@@ -153,7 +153,7 @@ fn a_snapshot_fits_into_a_node_whatever_producers_are_called() {
     let name = |token: u64| format!("{token:01000}");
     let mut sequences = Sequences::default();
     for token in 0..2000 {
-        sequences.judge(&single(&name(token), 1), token, token);
+        sequences.classify(&single(&name(token), 1), token, token);
         if token < 1000 {
             sequences.stored(token);
         }
@@ -246,7 +246,7 @@ impl Fixture {
         let Some(part) = sender.unanswered.get(sender.sent).copied() else { return };
         sender.sent += 1;
         self.last_token += 1;
-        match self.sequences.judge(&part.numbered(), self.last_token, 0) {
+        match self.sequences.classify(&part.numbered(), self.last_token, 0) {
             Verdict::New => self.in_flight.push_back((self.last_token, sender.connection, part, part.first)),
             Verdict::NewAfter(stored) => {
                 self.in_flight.push_back((self.last_token, sender.connection, part, stored + 1));

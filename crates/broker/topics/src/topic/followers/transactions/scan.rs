@@ -55,7 +55,7 @@ impl BufferScan {
 
     /// Discards what was read and restarts at `from`. Waiting queries keep waiting.
     pub(super) fn restart(&mut self, from: Position) {
-        (self.buffer, self.from, self.next) = (self.buffer.to_read_again(), from, from);
+        (self.buffer, self.from, self.next) = (self.buffer.empty_for_replay(), from, from);
         (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
     }
 

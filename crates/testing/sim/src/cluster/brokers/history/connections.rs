@@ -170,7 +170,7 @@ impl History<'_> {
         let Some(conn) = self.connections.remove(&connection) else { return };
         conn.outbox.close();
         if let Some(subscription) = self.links[connection.link].subscription() {
-            self.model.left(subscription, (conn.incarnation, connection));
+            self.model.consumer_removed(subscription, (conn.incarnation, connection));
         }
     }
 
@@ -192,7 +192,7 @@ impl History<'_> {
     pub(super) fn flush_outboxes(&mut self, broker: usize) -> Result<(), InvariantError> {
         let mut all = Vec::new();
         let mut taken = Vec::new();
-        for (connection, conn) in self.connections.iter().filter(|(_, door)| door.incarnation.0 == broker) {
+        for (connection, conn) in self.connections.iter().filter(|(_, candidate)| candidate.incarnation.0 == broker) {
             conn.outbox.take(&mut taken);
             if taken.is_empty() {
                 continue;
@@ -250,7 +250,7 @@ impl History<'_> {
                 conn.handle = None;
                 let holder = (conn.incarnation, connection);
                 if let Some(subscription) = link.subscription() {
-                    self.model.left(subscription, holder);
+                    self.model.consumer_removed(subscription, holder);
                 }
             }
             Outgoing::SendError { .. } => self.sim.count("publish failed"),
