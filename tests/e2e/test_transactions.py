@@ -48,7 +48,7 @@ def test_coordinators_reach_topics_of_other_brokers(java, tmp_path):
 
 def test_clients_are_refused_while_they_are_switched_off(java, configured):
     server = configured(transactionCoordinatorEnabled="false")
-    server.announce("built with transactions.*Pulsar-Java")
+    server.announce("has transactions enabled.*Pulsar-Java")
     languages.run(java, server, "no-transactions")
 
 

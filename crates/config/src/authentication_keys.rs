@@ -57,7 +57,7 @@ pub type ListenerAuthentication = Option<(pulsar_listener::Authentication, admin
 /// The reason why the credentials with which a broker authenticates to other brokers cannot be loaded.
 #[derive(Debug, Error)]
 pub enum OwnCredentialsError {
-    #[error("brokerClientAuthenticationPlugin and brokerClientAuthenticationParameters")]
+    #[error("cannot use brokerClientAuthenticationPlugin and brokerClientAuthenticationParameters")]
     Plugin(#[from] PluginError),
 }
 

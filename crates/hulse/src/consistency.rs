@@ -64,7 +64,7 @@ pub(crate) enum MismatchError {
     )]
     NoMetadata { file: PathBuf },
     #[error(
-        "the metadata store knows nothing of the {ledgers} ledgers in the log: it is empty or an older copy; restore both from the same backup, or discard all data with --wipe-data"
+        "the metadata store has no record of the {ledgers} ledgers in the log: it is empty or an older copy; restore both from the same backup, or discard all data with --wipe-data"
     )]
     NewMetadata { ledgers: usize },
     #[error(

@@ -124,6 +124,7 @@ impl Broker {
         Err(not_ready(format!("no broker can take bundle `{bundle}`: {reason}")))
     }
 
+    /// Collects the brokers that own bundles of the namespaces in the anti-affinity `group`, except namespace `of`.
     async fn anti_affinity_load(
         &self,
         of: &NamespaceName,
@@ -279,12 +280,14 @@ impl Broker {
         self.inner().tenancy.set_failure_domain(cluster, name, None).await
     }
 
-    /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound`.
+    /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound` if the namespace
+    /// does not exist.
     pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
         Ok(self.existing_namespace(namespace).await?.local.clone())
     }
 
-    /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound`.
+    /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` if the
+    /// namespace does not exist.
     pub async fn update_local_policies(
         &self,
         namespace: &NamespaceName,

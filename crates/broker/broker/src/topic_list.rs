@@ -130,7 +130,7 @@ impl TopicWatcher {
                     now.symmetric_difference(&self.topics).cloned().for_each(flip);
                     self.topics = now;
                 }
-                Err(error) => tracing::warn!(%error, "cannot list topics again: watchers may miss some"),
+                Err(error) => tracing::warn!(%error, "cannot reload the topic list; watchers may miss changes"),
             },
         }
     }

@@ -4,7 +4,7 @@ use rustc_hash::FxHashMap;
 
 use crate::walk::{Key, MessageNumber};
 
-/// One chunk, as its metadata describe it.
+/// One chunk, as described by its message metadata.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Chunk<'a> {
     pub(crate) uuid: &'a str,

@@ -516,7 +516,7 @@ impl OwnershipDriver {
         for _ in 0..3 {
             match self.store.create(&path, self.own_node_value.clone(), CreateMode::Ephemeral).await {
                 Ok(_) => {
-                    tracing::info!(bundle = %bundle, "bundle owned");
+                    tracing::info!(bundle = %bundle, "bundle ownership acquired");
                     return Ok(NodeOwner::Us);
                 }
                 Err(MetadataError::BadVersion { .. } | MetadataError::OutcomeUnknown { .. }) => {}

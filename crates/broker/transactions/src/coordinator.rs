@@ -178,14 +178,14 @@ pub enum Effect {
 pub enum CoordinatorRefusal {
     #[error("coordinator {coordinator} has {limit} active transactions already")]
     TooMany { coordinator: u64, limit: usize },
-    #[error("the open transactions of coordinator {coordinator} take {} MiB, which is all that they may: end some", MAX_BYTES >> 20)]
+    #[error("the open transactions of coordinator {coordinator} have reached the limit of {} MiB: commit or abort some", MAX_BYTES >> 20)]
     Full { coordinator: u64 },
     /// The transaction does not exist, or belongs to another owner.
     #[error("The transaction with this txdID `{id}`not found ")]
     NotFound { id: TxnId },
     #[error("Expect Txn `{id}` to be in {expected} status but it is in {is} status")]
     WrongStatus { id: TxnId, expected: Status, is: Status },
-    #[error("the log of coordinator {coordinator} has to be read again")]
+    #[error("coordinator {coordinator} is not ready: it must first recover from its transaction log")]
     NotReady { coordinator: u64 },
 }
 

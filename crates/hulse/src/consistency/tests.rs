@@ -198,7 +198,7 @@ fn a_node_whose_only_ledger_was_being_deleted_in_its_first_second_starts_again()
     let mixed = disk.after_kill(0);
     restore(&mixed, "metadata", &new);
     let text = refusal(&mixed);
-    assert!(text.contains("knows nothing of the 1 ledgers"), "{text}");
+    assert!(text.contains("has no record of the 1 ledgers"), "{text}");
 }
 
 #[test]

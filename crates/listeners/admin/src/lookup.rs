@@ -46,7 +46,7 @@ async fn lookup(
         let client = headers.get(header::USER_AGENT).and_then(|name| name.to_str().ok()).unwrap_or_default();
         warn!(
             client,
-            "refused a client that is built with transactions (`enableTransaction`): transactionCoordinatorEnabled is false"
+            "refused a client that has transactions enabled (`enableTransaction`): transactionCoordinatorEnabled is false"
         );
         // 404 is the only status after which clients do not retry.
         return Err(Refusal::not_found(error.message.clone()));

@@ -166,7 +166,7 @@ async fn authenticate(
     let identity = (authentication.authenticate_request)(headers, certificate).await.map_err(|reason| {
         // The path is not logged, because it may contain a secret.
         let from = remote.map(|remote| tracing::field::display(remote.address));
-        info!(from, %reason, "authentication of an HTTP request failed");
+        info!(from, %reason, "authentication failed for an HTTP request");
         Refusal(StatusCode::UNAUTHORIZED, "Authentication required".to_owned())
     })?;
     // Leading or trailing whitespace would be stripped from the header, which would turn the role into a different one.

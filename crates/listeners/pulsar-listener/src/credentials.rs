@@ -52,9 +52,13 @@ pub(super) struct Authenticated {
 
 /// Why authentication failed. The client receives only a generic error, and the detailed reason is logged.
 pub(super) enum AuthenticationFailure {
+    /// The authenticator rejected the credentials.
     Credentials(AuthenticationError),
+    /// The combination of role and original principal is not allowed.
     Roles(AuthenticationError),
+    /// The client set a proxy version, but its role is not in `proxyRoles`.
     Version,
+    /// A frame exceeded the size limit for unauthenticated connections.
     TooLarge,
 }
 

@@ -129,7 +129,7 @@ impl PulsarListener {
             }
             self.shared.all_closed.notified().await;
         }
-        info!("binary protocol stopped");
+        info!("binary protocol listener stopped");
     }
 }
 

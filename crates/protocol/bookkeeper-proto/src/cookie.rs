@@ -36,7 +36,7 @@ pub struct Cookie {
 pub enum CookieError {
     #[error("the cookie is not valid UTF-8 text")]
     NotText,
-    #[error("a cookie starts with the version of its layout, this one with `{}`", found.escape_debug())]
+    #[error("a valid cookie starts with the version of its layout, but this one starts with `{}`", found.escape_debug())]
     NoVersion { found: String },
     #[error("the cookie has layout version {found}: expected {OLDEST_VERSION} or later")]
     TooOld { found: u32 },

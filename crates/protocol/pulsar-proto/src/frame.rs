@@ -142,7 +142,7 @@ pub enum BlockError {
 
 /// The checksum sent by the client does not match the received bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("checksum of the message is {computed:08x}, its sender computed {expected:08x}")]
+#[error("message checksum mismatch: computed {computed:08x}, but the sender gave {expected:08x}")]
 pub struct ChecksumMismatch {
     pub expected: u32,
     pub computed: u32,

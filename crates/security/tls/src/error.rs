@@ -24,7 +24,7 @@ pub enum TlsError {
         path = .path.display()
     )]
     EncryptedKey { path: PathBuf },
-    #[error("cannot use the private key in `{}`: expected RSA of 2048 bits and more, ECDSA on P-256 or P-384, or Ed25519", .path.display())]
+    #[error("cannot use the private key in `{}`: expected RSA of at least 2048 bits, ECDSA on P-256 or P-384, or Ed25519", .path.display())]
     UnusableKey { path: PathBuf, source: rustls::Error },
     #[error("the private key in `{}` does not belong to the certificate in `{}`", .key.display(), .certificate.display())]
     OtherKey { key: PathBuf, certificate: PathBuf },

@@ -1,4 +1,7 @@
 //! Determines which entries each bookie of a ledger should hold, and which repairs restore all replicas.
+//!
+//! Here a *segment* is a range of a ledger's entries with one ensemble, as in BookKeeper's ledger metadata. It is not a
+//! file of a bookie's log.
 
 use std::collections::BTreeMap;
 
@@ -151,6 +154,7 @@ pub fn assess(
 /// The replacement of one bookie by another in one segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Takeover {
+    /// The first entry of the segment, which identifies it.
     pub segment_at: EntryId,
     pub position: usize,
     pub from: BookieId,

@@ -194,7 +194,7 @@ impl Worker {
             Ok(repaired) => {
                 if repaired.fragments > 0 {
                     count(&self.stats.worker.ledgers, 1);
-                    info!(%ledger, fragments = repaired.fragments, entries = repaired.entries, "replicated");
+                    info!(%ledger, fragments = repaired.fragments, entries = repaired.entries, "ledger re-replicated");
                 }
                 repaired.outcome
             }

@@ -57,7 +57,7 @@ pub enum GarbageError {
     #[error("unexpected node in the ledger metadata tree, so no ledger is deleted in this pass")]
     Tree(#[from] UnexpectedNode),
     #[error(
-        "the metadata store lists no ledger at all, which is not accepted as proof: no ledger is deleted in this pass"
+        "the metadata store lists no ledger at all, which may be a fault of the store: no ledger is deleted in this pass"
     )]
     Empty,
     #[error("`{path}` is now `{found}`, but this bookie belongs to `{ours}`: no ledger is deleted in this pass")]

@@ -40,7 +40,7 @@ pub enum IdentityError {
     #[error("listeningInterface={name}: there is no such network interface with an address here; there are: {}", known.join(", "))]
     NoInterface { name: String, known: Vec<String> },
     #[error(
-        "useHostNameAsBookieID=true, but {address} has no name; set advertisedAddress to the name that others know"
+        "useHostNameAsBookieID=true, but {address} has no name in DNS; set advertisedAddress to a name that clients can resolve"
     )]
     NoName { address: IpAddr },
     #[error("`{host}` cannot be resolved; set advertisedAddress to a name or an address that clients can reach")]

@@ -202,7 +202,7 @@ impl RegistrationDriver {
     fn announce(&self, status: Status) {
         let bookie = &self.entry.bookie;
         match status {
-            Status::Registered(mode) => info!(%bookie, ?mode, "registered"),
+            Status::Registered(mode) => info!(%bookie, ?mode, "bookie registered"),
             Status::Unregistered => warn!(
                 %bookie,
                 "no longer registered: the metadata session is lost; requests are still served, and the bookie registers again as soon as \

@@ -1,5 +1,5 @@
-//! Admission control for adds while a log's disk fills up. The level is set from outside the log and checked for every
-//! add.
+//! Admission control for adds while a log's disk fills up. The bookie's `Storage`, which owns the logs of all
+//! directories, sets the admission level, and the log checks it for every add.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -31,7 +31,7 @@ impl Admission {
     }
 }
 
-/// The admission level of one log, shared between the log and its storage.
+/// The admission level of one log, shared between the log and the `Storage` that owns it.
 ///
 /// Invariant: the reason is set before the admission level that it explains.
 pub(crate) struct AdmissionGate {
@@ -39,6 +39,7 @@ pub(crate) struct AdmissionGate {
     reason: Mutex<Arc<str>>,
     /// Why the log itself refuses entries, regardless of the admission level.
     log_refuses: Mutex<Option<Arc<str>>>,
+    /// The callback that runs when `log_refuses` changes.
     on_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 

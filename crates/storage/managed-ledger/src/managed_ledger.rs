@@ -685,7 +685,7 @@ impl ManagedLedger {
         if matches!(self.writing, Writing::Fenced { .. } | Writing::Closed) {
             return;
         }
-        tracing::warn!(managed_ledger = %self.name, reason, "fenced");
+        tracing::warn!(managed_ledger = %self.name, reason, "managed ledger fenced");
         for add in self.adding.drain(..) {
             // The entry was sent and may have been written. The new owner's recovery decides.
             let cause = BookieError::Fenced {

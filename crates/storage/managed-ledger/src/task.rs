@@ -255,7 +255,7 @@ pub(crate) async fn next_index_at(
 ) -> Result<Option<u64>, LedgerError> {
     match index_after(context, ledger, last).await {
         Err(error) if effect::lost(&error).is_some() => {
-            tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read: the topic continues after it");
+            tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read; the topic stays available");
         }
         result => return result,
     }

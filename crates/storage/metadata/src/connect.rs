@@ -64,7 +64,9 @@ pub enum ConnectError {
     )]
     Refused { reason: String },
     /// No session was established before the deadline. A retry can succeed.
-    #[error("no metadata session on `{servers}` within {within:?}: {reason}; does a server run there?")]
+    #[error(
+        "no metadata session on `{servers}` within {within:?}: {reason}; check that the metadata store is running at that address"
+    )]
     Unreachable { servers: String, within: Duration, reason: String },
 }
 

@@ -201,7 +201,7 @@ pub enum MetadataError {
     #[error("value for metadata node `{path}` has {size} bytes: this store takes at most {limit}{hint}")]
     TooLarge { path: String, size: usize, limit: usize, hint: &'static str },
     /// Another writer changed or created the node first. The caller should read the node again before it retries.
-    #[error("metadata node `{path}` is not as expected: wanted {expected:?}, found version {found:?}")]
+    #[error("version conflict on metadata node `{path}`: expected {expected:?}, found version {found:?}")]
     BadVersion { path: String, expected: Expected, found: Option<i64> },
     #[error("no metadata node `{path}`")]
     NotFound { path: String },

@@ -68,7 +68,7 @@ impl Connection {
             warn!(
                 cnx = %self.address,
                 client,
-                "refused a client that is built with transactions (`enableTransaction`): transactionCoordinatorEnabled is false"
+                "refused a client that has transactions enabled (`enableTransaction`): transactionCoordinatorEnabled is false"
             );
         }
     }

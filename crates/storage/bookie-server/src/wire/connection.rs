@@ -1,6 +1,6 @@
 //! The event loop of one client connection.
 //!
-//! Each iteration takes the results that other threads left in the mailbox, serves the buffered frames, submits their
+//! Each iteration takes the results that other threads left in the `Outbox`, serves the buffered frames, submits their
 //! adds together, and waits. The wait polls all sources at once, so that one wake-up costs at most one read and as many
 //! writes as the socket accepts.
 
@@ -75,11 +75,13 @@ pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     /// The connection's id, which is never 0.
     id: u64,
+    /// The mailbox in which other threads leave the results of this connection's requests.
     pub(super) outbox: Arc<Outbox>,
     /// The same object as `outbox`, as a trait object.
     pub(super) sink: Arc<dyn AddSink>,
     pub(super) stream: Stream,
     input: Input,
+    /// Splits the input into frames.
     cutter: FrameCutter,
     pub(super) output: Output,
     pub(super) pending: Slots<Pending>,
@@ -95,6 +97,7 @@ pub(super) struct Connection {
     pub(super) held_bytes: usize,
     /// Bytes of entries in `output` that are charged to the response budget.
     pub(super) answer_bytes: usize,
+    /// Number of adds in progress.
     pub(super) adds: usize,
     /// Number of reads in progress, not counting long polls.
     pub(super) reads: usize,
@@ -102,21 +105,26 @@ pub(super) struct Connection {
     pub(super) jobs: usize,
     /// Estimated size of a response from the read pool in bytes: a decaying maximum of recent responses.
     pub(super) typical_answer: usize,
-    /// The values of `held_bytes`, `answer_bytes`, `adds` and `reads` that the shared budgets know. They change with
-    /// every request, so the difference is reported only once per loop iteration.
+    /// The values of `held_bytes`, `answer_bytes`, `adds` and `reads` last reported to the shared budgets. They
+    /// change with every request, so the difference is reported only once per loop iteration.
     charged: Charged,
     /// Bytes charged for the received part of a large frame.
     reserved: usize,
 
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
-    /// Serving is paused, and complete frames may remain in the input.
+    /// Whether serving is paused, so that complete frames may remain in the input. This is unrelated to
+    /// [`CloseReason::Stalled`], which is about a peer that makes no progress.
     is_stalled: bool,
+    /// Whether reading from the socket is paused by back-pressure or shutdown.
     is_blocked: bool,
     /// Timer for the next stall check, set while the connection holds memory.
     stall_check: Option<Pin<Box<Sleep>>>,
+    /// Total bytes read from and written to the socket.
     moved_bytes: u64,
+    /// The value of `moved_bytes` at the previous stall check.
     seen_moved_bytes: u64,
+    /// When a stall check last saw progress, or when the checks began.
     moved_at: Instant,
 }
 

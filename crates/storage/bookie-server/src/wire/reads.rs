@@ -369,7 +369,7 @@ impl Lane {
             source.answers.wait_for_capacity(self.urgency, || self.is_closed.load(SeqCst));
             let answer = catch_unwind(AssertUnwindSafe(|| read.answer(&source.storage, &*source.space)));
             let response = answer.unwrap_or_else(|_| {
-                tracing::error!(?read, "reading panicked");
+                tracing::error!(?read, "a read panicked; responding with an I/O error");
                 read.refusal(Status::Io)
             });
             let bytes = entry_bytes(&response);

@@ -47,7 +47,7 @@ pub struct Server {
 pub enum StartError {
     #[error("cannot listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("cannot offer TLS")]
+    #[error("cannot set up TLS on the bookie port")]
     Tls(#[from] TlsError),
     #[error("cannot start the threads of the wire server")]
     Thread { source: io::Error },

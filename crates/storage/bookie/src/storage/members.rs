@@ -1,4 +1,6 @@
-//! The members file: a small file in each directory of a storage that lists all its directories.
+//! The members file (`storage.members`), which lists all log directories of a bookie. Each directory holds a copy, so
+//! that a missing or foreign directory is detected at startup. A *member* is one such directory, and the *storage* is
+//! the set of all of them.
 //!
 //! The file has two slots of [`SLOT_BYTES`] that are overwritten alternately, so that it can be changed on a full disk
 //! and a torn write leaves the other slot intact. The valid slot with the higher revision wins. The layout of a slot,
@@ -9,10 +11,10 @@
 //! | 0 | 8 | magic `HULSESET` |
 //! | 8 | 4 | format version |
 //! | 12 | 4 | CRC-32C of the slot from offset 16 to the end of the last member |
-//! | 16 | 8 | storage: a random number that all its directories share |
+//! | 16 | 8 | storage id: a random number that all directories of the bookie share |
 //! | 24 | 8 | the number of the directory that holds the file, which is also its log's number |
 //! | 32 | 8 | revision |
-//! | 40 | 8 | no directory holds a ledger with this id or a higher one |
+//! | 40 | 8 | exclusive upper bound of the ledger ids in all directories |
 //! | 48 | 2 | number of members |
 //! | 50 | n | members |
 //!
@@ -38,6 +40,7 @@ const HEAD_LEN: usize = 50;
 const MAX_PATH_BYTES: usize = 512;
 pub(crate) const MAX_MEMBERS: usize = 100;
 
+/// One log directory of the bookie.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
     /// Identifies the directory and is never reused. It is also the number of the directory's log.
@@ -50,9 +53,12 @@ pub(crate) struct Member {
     pub(crate) path: String,
 }
 
+/// The list of the bookie's log directories.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Members {
+    /// A random id that all directories of the bookie share.
     pub(crate) storage: u64,
+    /// The revision of the list. Of two copies, the one with the higher revision is newer.
     pub(crate) revision: u64,
     /// No directory holds a ledger with this id or a higher one.
     pub(crate) ids_below: i64,

@@ -22,6 +22,7 @@ pub(crate) enum Acks {
     Cumulative,
 }
 
+/// The parameters of one benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) target: Target,
@@ -29,9 +30,13 @@ pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) shape: Topology,
     pub(crate) warmup: Duration,
+    /// The length of the measurement that follows the warm-up.
     pub(crate) measured: Duration,
+    /// The size of one message in bytes.
     pub(crate) size: u64,
+    /// The number of messages per batch at full load.
     pub(crate) batch_messages: u64,
+    /// The maximum number of messages that await a receipt. It is unrelated to the measurement [`Windows`].
     pub(crate) window: u64,
     pub(crate) receiver_queue: u32,
     pub(crate) acks: Acks,
@@ -47,8 +52,11 @@ pub(crate) struct Load {
     pub(crate) is_subscribed: AtomicBool,
     /// The maximum number of messages to send.
     pub(crate) limit: AtomicU64,
+    /// The number of messages handed to the producers.
     pub(crate) offered: AtomicU64,
+    /// The number of messages whose receipt has arrived.
     pub(crate) published: AtomicU64,
+    /// The number of messages received, summed over all subscriptions.
     pub(crate) consumed: AtomicU64,
     pub(crate) publish: Mutex<Windows>,
     pub(crate) end_to_end: Mutex<Windows>,
@@ -57,7 +65,7 @@ pub(crate) struct Load {
     started: Instant,
 }
 
-/// Latencies, grouped by the window in which their messages were due.
+/// Latencies, grouped by the measurement window (a span of time) in which their messages were due to be sent.
 #[derive(Default)]
 pub(crate) struct Windows {
     /// The start time and the latencies of each window.
@@ -212,7 +220,8 @@ impl Windows {
 }
 
 impl Schedule<'_> {
-    /// Waits until the next batch is due and fits in the window. Never returns once the message limit is reached.
+    /// Waits until the next batch is due and [`Plan::window`] allows it. Never returns once the message limit is
+    /// reached.
     pub(crate) async fn next(&mut self) -> Batch {
         let (load, plan) = (self.load, &self.load.plan);
         let offered = load.offered.load(Relaxed);

@@ -121,11 +121,11 @@ impl BufferScan {
             Err(error) => {
                 let why = ErrorChain(&error);
                 let Some(lost) = error.lost() else {
-                    tracing::warn!(%topic, position = %from, error = %why, "cannot find out which transactions are committed, trying again");
+                    tracing::warn!(%topic, position = %from, error = %why, "cannot read the topic to determine which transactions are committed, trying again");
                     return self.failed.get_or_insert_default().failed(now_ms);
                 };
                 // The messages of a transaction without another end marker stay hidden.
-                tracing::error!(%topic, position = %from, error = %why, "an entry is lost that may have ended a transaction: messages of a transaction without any other end are held back");
+                tracing::error!(%topic, position = %from, error = %why, "a lost entry may have been a commit or abort marker; messages of transactions without another marker are not delivered");
                 self.has_gaps = true;
                 self.next = match lost {
                     Lost::Entry => from.next_entry(),
