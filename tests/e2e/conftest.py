@@ -13,8 +13,13 @@ pytest.register_assert_rewrite("bookies", "cluster", "crashing", "exchange", "hu
 import languages  # noqa: E402
 from bookies import ZooKeeper  # noqa: E402
 from crashing import Cluster  # noqa: E402
-from hulse import Server  # noqa: E402
+from hulse import BINARY, Server  # noqa: E402
 from proxies import Proxy  # noqa: E402
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("release") and pathlib.Path(BINARY).parent.name == "debug":
+        pytest.skip("needs the release binary: use `cargo xtask end-to-end --release`")
 
 
 @pytest.fixture

@@ -85,4 +85,4 @@ def test_contexts_name_clusters(configured, tmp_path):
     assert east("admin", "--conf-file", folder / "west.conf", "clusters", "list").stdout == "west\n"
     assert east("client", "--context", "west", "produce", "t", "-m", "x").returncode == 0
     assert servers["west"].get("/admin/v2/persistent/public/default/t/stats")["msgInCounter"] == 1
-    assert "no context `north` (known: east, west)" in east("admin", "--context", "north", "clusters", "list").stderr
+    assert "context `north` does not exist (known: east, west)" in east("admin", "--context", "north", "clusters", "list").stderr

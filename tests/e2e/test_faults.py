@@ -339,7 +339,7 @@ def test_a_missing_segment_is_refused(serve):
         text = refused(server)
         if file == newest:
             # Only the metadata store knows that there was one.
-            assert "in segment 3 before" in text and "put the file back" in text, text
+            assert "in segment 3: it is an older copy" in text and "put the file back" in text, text
         else:
             assert file in text and "put it back" in text, text
         os.rename(server.folder + ".away", file)
@@ -366,7 +366,7 @@ def test_a_lost_segment_is_given_up_only_when_that_is_asked_for(serve, how):
     lost = segments(server)[-1]
     os.rename(lost, server.folder + ".away")
     text = refused(server)
-    assert "in segment 3 before" in text and "put the file back" in text and "--accept-log-loss" in text, text
+    assert "in segment 3: it is an older copy" in text and "put the file back" in text and "--accept-log-loss" in text, text
     server.arguments = ["--accept-log-loss"]
     server.start()
     assert lines_with(server, "WARN", "continuing despite data loss, as requested", "in segment 3: it is")

@@ -135,6 +135,7 @@ def thousand_producers(server, topics, rounds):
     return clients
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("limit_mb", [128, 512])
 def test_the_limit_holds(configured, limit_mb):
     server = configured("--memory-limit", f"{limit_mb}MB")

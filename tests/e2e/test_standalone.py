@@ -155,6 +155,7 @@ def test_topics_are_not_created_when_switched_off(configured):
     client.close()
 
 
+@pytest.mark.release
 def test_idle_memory_and_start_on_an_empty_folder(server):
     """Figures are printed, not judged by the clock; memory is judged."""
     print(f"ready after {server.ready_seconds * 1000:.0f} ms, {server.rss_mb():.1f} MB resident")
