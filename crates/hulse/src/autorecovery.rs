@@ -73,10 +73,10 @@ async fn serve(keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
     }
 
     let signal = operator.wait().await;
-    info!(signal, "stopping");
+    info!(signal, "stopping the server");
     daemon.stop().await;
     web.stop().await;
     store.close().await;
-    info!("stopped");
+    info!("server stopped");
     Ok(())
 }

@@ -234,7 +234,7 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
     // Either branch shuts the process down, so nothing is lost when the other one is dropped.
     let reason = tokio::select! {
         signal = operator.wait() => {
-            info!(signal, "stopping");
+            info!(signal, "stopping the server");
             None
         }
         reason = track_health(&mut states, &registrar) => Some(reason),
@@ -252,7 +252,7 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
     }
     web.stop().await;
     storage.close();
-    info!("stopped");
+    info!("server stopped");
     match reason {
         None => Ok(()),
         Some(reason) => Err(EndError { reason }.into()),

@@ -122,11 +122,11 @@ async fn serve(
     front.announce(&format!("cluster   {} at {}", site.cluster, site.metadata));
 
     let signal = operator.wait().await;
-    info!(signal, "stopping");
+    info!(signal, "stopping the server");
     front.stop().await;
     stores.close().await;
     bookies.close();
-    info!("stopped");
+    info!("server stopped");
     Ok(())
 }
 

@@ -99,12 +99,12 @@ async fn serve(
     cli_tools::print_line(&ready);
 
     let signal = operator.wait().await;
-    info!(signal, "stopping");
+    info!(signal, "stopping the server");
     proxy.stop().await;
     if let Some(store) = store {
         store.close().await;
     }
-    info!("stopped");
+    info!("server stopped");
     Ok(())
 }
 

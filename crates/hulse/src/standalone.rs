@@ -140,7 +140,7 @@ async fn serve(args: &Args, serving: &ServingKeys, keys: &Standalone, offer: &Li
         // closed without metadata.
         reason = storage.metadata.stopped() => return Err(MetadataStopped { reason }.into()),
     };
-    info!(signal, "stopping");
+    info!(signal, "stopping the server");
     if let Some(control) = control {
         control.stop().await;
     }
@@ -148,7 +148,7 @@ async fn serve(args: &Args, serving: &ServingKeys, keys: &Standalone, offer: &Li
     log_end_tracker.abort();
     frontend.stop().await;
     storage.close().await;
-    info!("stopped");
+    info!("server stopped");
     Ok(())
 }
 
