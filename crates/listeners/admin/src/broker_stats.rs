@@ -41,9 +41,11 @@ async fn topics(State(admin): State<Admin>) -> Answer {
 /// The state of the streamed JSON response.
 struct StatsWriter {
     broker: Broker,
+    /// The batches of topics still to write, each with its group: its namespace, bundle and domain.
     portions: VecDeque<(TopicGroup, TopicBatch)>,
     /// The group of the last topic that was written.
     last: Option<TopicGroup>,
+    /// Whether the closing braces have been written.
     ended: bool,
 }
 
@@ -85,7 +87,9 @@ impl StatsWriter {
     }
 }
 
+/// Serializes a topic's statistics in the load report format.
 struct Topic<'a>(&'a TopicLoad);
+/// Serializes a producer's statistics in the load report format.
 struct Publisher<'a>(&'a PublisherStats);
 /// A subscription and its number of unacknowledged entries.
 struct Subscription<'a>(&'a SubscriptionStats, u64);

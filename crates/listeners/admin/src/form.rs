@@ -31,7 +31,7 @@ fn parameter<'h>(header: &'h str, name: &str) -> Option<&'h str> {
     all.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim().trim_matches('"'))
 }
 
-/// Splits `bytes` into the parts before and after the first occurrence of `mark`.
+/// Splits `bytes` into the parts before and after the first occurrence of `separator`.
 fn cut<'b>(bytes: &'b [u8], mark: &str) -> Option<(&'b [u8], &'b [u8])> {
     let mark = mark.as_bytes();
     let at = bytes.windows(mark.len()).position(|here| here[0] == mark[0] && here == mark)?;

@@ -141,6 +141,7 @@ impl Settings {
     }
 }
 
+/// The part of [`Admin`] that its clones share.
 struct Inner {
     settings: Settings,
     /// Collects the metric samples of the layers below the broker: storage, metadata and the process.

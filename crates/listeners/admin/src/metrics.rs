@@ -1,4 +1,5 @@
-//! `/metrics/` in the Prometheus text format, with Pulsar's metric names.
+//! `/metrics/` in the Prometheus text format, with Pulsar's metric names. A *scrape* is one request for this page, and
+//! a *family* is all the values with one metric name.
 //!
 //! The format requires all values of one metric to be adjacent. So the numbers of all topics are collected first, in
 //! batches, at a few hundred bytes per topic. The text, which takes several kilobytes per topic, is then generated in
@@ -121,6 +122,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(pieces)).into_response()
 }
 
+/// The topic metrics summed for the whole broker and per namespace.
 #[derive(Default)]
 struct Sums {
     broker: Sum,
@@ -206,6 +208,7 @@ impl MetricsWriter {
     }
 }
 
+/// A buffer of Prometheus text that has not been sent yet.
 struct Page {
     text: String,
     /// The text that follows the metric name in each line: the opening brace and the cluster label.
@@ -217,6 +220,7 @@ impl Page {
         Self { text: String::with_capacity(16 << 10), opening: format!("{{cluster=\"{}\"", escaped(cluster)) }
     }
 
+    /// Writes the `# TYPE` line that starts a metric family.
     fn family(&mut self, name: &str, kind: &str) {
         let _ = writeln!(self.text, "# TYPE {name} {kind}");
     }

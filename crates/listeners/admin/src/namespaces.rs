@@ -81,6 +81,7 @@ pub(crate) async fn list_in_cluster(State(admin): State<Admin>, Path((tenant, cl
     reply::json(names)
 }
 
+/// The first two parameters of a path: the tenant, and the namespace or cluster.
 type Names = Path<(String, String)>;
 
 async fn read(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
@@ -165,6 +166,7 @@ fn parse(topic: &str) -> Result<TopicName, Refusal> {
     TopicName::parse(topic).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
+/// The `mode` query parameter: which domains of topics to list.
 #[derive(Deserialize, Clone, Copy, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum Mode {

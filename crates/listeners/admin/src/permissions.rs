@@ -17,18 +17,22 @@ use crate::request::Body;
 use crate::unsupported::check_exists;
 use crate::{Admin, path, policies};
 
+/// The field of the namespace policies that holds the grants.
 const FIELD: &str = "auth_policies";
 const ACTIONS: [&str; 6] = ["produce", "consume", "functions", "sources", "sinks", "packages"];
 
+/// The granted actions, keyed by role.
 type ByRole = BTreeMap<String, Vec<String>>;
 
 /// The `auth_policies` field of the stored namespace policies.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct AuthPolicies {
+    /// Grants on the whole namespace.
     namespace_auth: ByRole,
     /// Grants on topics, keyed by the full topic name.
     destination_auth: BTreeMap<String, ByRole>,
+    /// The roles that may use a subscription, keyed by subscription name.
     subscription_auth_roles: BTreeMap<String, Vec<String>>,
 }
 
@@ -237,6 +241,7 @@ impl AuthPolicies {
     }
 }
 
+/// One grant or revocation in the body of [`change_on_topics`].
 #[derive(Deserialize)]
 struct OnTopic {
     topic: String,

@@ -16,6 +16,7 @@ use crate::permission_checks::{Routes, get, put, require};
 use crate::reply::{self, Answer, OverrideError, Refusal};
 use crate::request::{Body, QueryParams, flag};
 
+/// Maximum length of the name of an anti-affinity group.
 const MAX_GROUP_BYTES: usize = 255;
 
 /// Maximum number of boundaries in one split. Each resulting bundle costs a node in the metadata store.
@@ -191,6 +192,7 @@ async fn set_anti_affinity_group(admin: &Admin, path_params: &PathParams, group:
     reply::no_content()
 }
 
+/// The query of a request for the namespaces in an anti-affinity group.
 #[derive(Deserialize)]
 pub(crate) struct MembersQuery {
     /// The Java client uses the older parameter name `property`.

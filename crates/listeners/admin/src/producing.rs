@@ -46,9 +46,11 @@ pub(crate) fn routes() -> Routes {
         .route(&format!("{topic}/partitions/{{number}}"), post(permission, produce))
 }
 
+/// The JSON body of a publish request.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PublishRequest {
+    /// The registered schema to use. If it is absent or negative, `key_schema` and `value_schema` define the schema.
     schema_version: Option<i64>,
     key_schema: Option<String>,
     value_schema: Option<String>,
@@ -56,6 +58,7 @@ struct PublishRequest {
     messages: Vec<Value>,
 }
 
+/// One message of a [`PublishRequest`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Message {
@@ -66,6 +69,7 @@ struct Message {
     sequence_id: Option<u64>,
     replication_clusters: Option<Vec<String>>,
     disable_replication: Option<bool>,
+    /// The delivery time in Unix milliseconds. It takes precedence over `deliver_after_ms`.
     deliver_at: Option<i64>,
     deliver_after_ms: Option<i64>,
 }

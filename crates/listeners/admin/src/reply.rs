@@ -20,6 +20,7 @@ pub(crate) struct Refusal {
     kind: Option<BrokerErrorKind>,
 }
 
+/// How a [`Refusal`] is sent to the client.
 #[derive(Debug)]
 enum ResponseFormat {
     /// `{"reason":"…"}`
@@ -29,6 +30,7 @@ enum ResponseFormat {
     Redirect(BrokerRedirect),
 }
 
+/// The result of a request handler.
 pub(crate) type Answer = Result<Response, Refusal>;
 
 impl Refusal {

@@ -13,6 +13,7 @@ use crate::request::Body;
 use crate::{Admin, path, policies};
 
 const NO_GROUP: &str = "ResourceGroup does not exist";
+/// The field of the namespace policies that names the namespace's resource group.
 const MEMBER: &str = "resource_group_name";
 
 pub(crate) fn routes() -> Routes {

@@ -34,6 +34,7 @@ pub(crate) fn routes() -> Routes {
         .route(&format!("{topic}/version"), post(reading, version))
 }
 
+/// A schema as it is sent in a request body.
 #[derive(Deserialize)]
 struct Payload {
     #[serde(rename = "type")]

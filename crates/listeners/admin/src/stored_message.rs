@@ -80,6 +80,7 @@ fn headers(message: &StoredMessage) -> HeaderMap {
     out.0
 }
 
+/// Collects the `x-pulsar-*` headers of the response.
 struct Headers(HeaderMap);
 
 impl Headers {

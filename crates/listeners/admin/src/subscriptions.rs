@@ -90,6 +90,7 @@ struct MessageIdBody {
     properties: Option<BTreeMap<String, String>>,
 }
 
+/// The value of an absent partition or batch index.
 fn none() -> i32 {
     -1
 }
@@ -325,7 +326,9 @@ async fn message_id_by_time(
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ExamineQuery {
+    /// The end of the topic to count from: `earliest`, or otherwise the latest message.
     initial_position: Option<String>,
+    /// Which message to return, counted from 1.
     message_position: Option<i64>,
 }
 

@@ -345,6 +345,7 @@ async fn stats(
 
 #[derive(Deserialize)]
 struct InternalQuery {
+    /// Whether to include the metadata of each ledger.
     #[serde(default, deserialize_with = "flag")]
     metadata: Option<bool>,
 }

@@ -64,6 +64,7 @@ impl FromRequestParts<Admin> for TransactionsEnabled {
     }
 }
 
+/// A transaction id in a request path.
 #[derive(Deserialize)]
 struct Id {
     coordinator: u64,
@@ -82,6 +83,7 @@ struct EntryPath {
     entry: i64,
 }
 
+/// The query parameters of all transaction endpoints. Each endpoint reads those that apply to it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Query {
@@ -89,6 +91,7 @@ struct Query {
     batch_index: Option<u32>,
     #[serde(default, deserialize_with = "flag")]
     low_water_marks: Option<bool>,
+    /// Whether to include the metadata of each ledger of a log.
     #[serde(default, deserialize_with = "flag")]
     metadata: Option<bool>,
 }
@@ -101,6 +104,8 @@ impl Query {
         Ok(log)
     }
 
+    /// Responds with `stats`, adding the low watermarks if they were requested. `ended_below` holds, for each
+    /// coordinator, the sequence number below which all transactions have ended.
     fn with_low_watermarks(&self, mut stats: Value, over_below: &BTreeMap<u64, u64>) -> Answer {
         if self.low_water_marks == Some(true) {
             stats["lowWaterMarks"] =
@@ -294,6 +299,7 @@ async fn abort(TransactionsEnabled(admin): TransactionsEnabled, Path(id): Path<I
     Err(Refusal::new(status, error.to_string()))
 }
 
+/// Responds with the statistics of a topic's transaction buffer, which tracks the transactions that published to it.
 async fn buffer(
     TransactionsEnabled(admin): TransactionsEnabled,
     ServedTopic(topic): ServedTopic,
@@ -332,6 +338,8 @@ async fn of_buffer(admin: &Admin, topic: &TopicName, id: TxnId) -> Result<Value,
     Ok(json!({ "startPosition": stats.first_message.map(|first| first.to_string()), "aborted": stats.is_aborted }))
 }
 
+/// Responds with the statistics of a subscription's pending acknowledgements: those made in transactions that are still
+/// open.
 async fn pending_acks(
     TransactionsEnabled(admin): TransactionsEnabled,
     Subscription { topic, name }: Subscription,

@@ -111,6 +111,7 @@ struct SessionRequest {
     upgrade: WebSocketUpgrade,
 }
 
+/// A permission that a session must hold on a topic, or on one of its subscriptions, for as long as it is open.
 struct RequiredPermission {
     permission: Permission,
     topic: TopicName,

@@ -19,6 +19,7 @@ pub(super) struct AcceptThrottle(Semaphore);
 /// The cost of one step of work, in units of which [`PER_ROUND`] are admitted at a time.
 #[derive(Clone, Copy)]
 pub(super) enum AcceptCost {
+    /// Setting up, waking or closing a connection, without a TLS handshake.
     Plain = 1,
     /// A step of a TLS handshake.
     Handshake = PER_ROUND as isize / 4,
@@ -29,6 +30,7 @@ impl AcceptThrottle {
         Self(Semaphore::new(PER_ROUND as usize))
     }
 
+    /// Waits until work of this cost is admitted and the thread has polled its sockets again.
     pub(super) async fn pass(&self, cost: AcceptCost) {
         let _permit = self.0.acquire_many(cost as u32).await;
         tokio::task::yield_now().await;

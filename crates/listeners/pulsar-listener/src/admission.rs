@@ -19,6 +19,7 @@ pub struct ConnectionLimits {
     pub half_open: Option<usize>,
 }
 
+/// The limit for which a new connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ConnectionLimitExceeded {
     #[error("Reached the maximum number of connections")]
@@ -27,6 +28,7 @@ pub(super) enum ConnectionLimitExceeded {
     PerIp(IpAddr),
 }
 
+/// Enforces the [`ConnectionLimits`]. All ports share one instance through its clones.
 #[derive(Debug, Clone)]
 pub(super) struct Admission(ConnectionLimiter);
 
@@ -56,7 +58,7 @@ impl Admission {
 impl AdmissionPermit {
     /// Records that the peer has completed the handshake, which protects the connection from eviction.
     pub(super) fn mark_established(&mut self) {
-        // If the connection has just been evicted, `replaced` stays set and reports the eviction.
+        // If the connection has just been evicted, `evicted` stays set and reports the eviction.
         if self.permit.mark_busy() {
             self.replaced = None;
         }

@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, oneshot};
 /// Maximum number of jobs that run at the same time, each on its own thread.
 const MAX_CONCURRENT_JOBS: usize = 8;
 
+/// Limits the jobs on tokio's blocking pool to [`MAX_CONCURRENT_JOBS`].
 pub(super) struct BackgroundPool {
     permits: Arc<Semaphore>,
 }

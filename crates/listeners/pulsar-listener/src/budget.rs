@@ -14,10 +14,13 @@ use parking_lot::Mutex;
 /// A large frame is charged incrementally as its bytes arrive. If it were charged in full up front, peers that announce
 /// large frames and send nothing would exhaust the budget without using memory. Many partially read frames could also
 /// exhaust it, and then none of them could complete. The capacity between the soft and the hard limit, which fits the
-/// largest frame, is therefore reserved for one frame at a time, and a flood of small frames cannot starve that frame.
+/// largest frame, is therefore reserved for one frame at a time (the *reserve*), and a flood of small frames cannot
+/// starve that frame.
 #[derive(Debug)]
 pub struct PublishBudget {
+    /// Bytes in use at which connections stop reading small frames.
     soft_limit: usize,
+    /// Bytes in use up to which the frame that holds the reserve may grow.
     hard_limit: usize,
     used: AtomicUsize,
     /// Id of the connection whose large frame may exceed the soft limit, or [`NO_CONNECTION`].

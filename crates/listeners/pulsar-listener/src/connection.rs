@@ -1,5 +1,8 @@
 //! One client connection: its socket, its event loop and its output.
 //!
+//! A *shard* is a broker thread that owns a share of the topics. Shards send receipts and messages to the connection
+//! through a queue, its *outbox*. The *budget* is the process-wide memory limit for publishes that are not durable yet.
+//!
 //! Each loop iteration takes what shards have put in the outbox, handles the frames that have been received, and then
 //! waits. The wait polls all event sources together, so one wake-up costs at most one read, plus as many writes as the
 //! socket accepts.
@@ -70,13 +73,16 @@ const SHUTDOWN_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 /// reads.
 const SHUTDOWN_RECEIPTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The oldest protocol version that supports each of these features. The first is closing a single producer or
-/// consumer.
+/// The oldest protocol version in which the broker can close a single producer or consumer.
 const CLOSE_BY_BROKER: i32 = 5;
+/// The oldest protocol version with REACHED_END_OF_TOPIC.
 const END_OF_TOPIC: i32 = 9;
+/// The oldest protocol version whose consumers accept a checksum in MESSAGE.
 const CHECKSUMS_IN_MESSAGES: i32 = 11;
+/// The oldest protocol version with ACTIVE_CONSUMER_CHANGE.
 const ACTIVE_CONSUMER: i32 = 12;
 
+/// The state of one client connection, owned by the task that serves it.
 pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) session: Session,
@@ -99,16 +105,19 @@ pub(super) struct Connection {
     pub(super) credentials: Credentials,
     /// The result of a finished authentication that the event loop has not yet handled.
     pub(super) authentication_result: Option<Result<Authenticated, AuthenticationFailure>>,
+    /// The requests in progress; see [`Self::start`].
     requests: FuturesUnordered<BoxFuture<'static, RequestOutcome>>,
     /// Items taken from the outbox but not yet encoded, and responses that must not overtake them.
     taken: VecDeque<PendingOutput>,
     /// Reusable buffer for draining the outbox.
     batch: Vec<Outgoing>,
     output: Output,
-    /// For each batch that is encoded but not fully written: its end offset in the output stream, and its weight in the
-    /// outbox.
+    /// For each batch that is encoded but not fully written: its end offset in the output stream, and its weight, the
+    /// amount that it counts against the outbox's limit until it is written.
     unwritten: VecDeque<(u64, usize)>,
+    /// Total bytes encoded since the connection was opened.
     encoded_bytes: u64,
+    /// Total bytes that the socket has accepted.
     written_bytes: u64,
     /// Total number of items from `taken` that have been encoded.
     encoded_items: u64,
@@ -130,11 +139,13 @@ pub(super) struct Connection {
     input: Input,
     decoder: FrameDecoder,
     keepalive: Interval,
+    /// Stops reading while too many publishes are unanswered.
     throttle: Throttle,
     /// Bytes of unanswered publishes that are charged to the publish budget.
     charged: usize,
-    /// Bytes to charge to the budget, and (`unreleased`) to release from it, accumulated during this loop iteration.
+    /// Bytes to charge to the budget, accumulated during this loop iteration.
     uncharged: usize,
+    /// Bytes to release from the budget, accumulated during this loop iteration.
     unreleased: usize,
     /// Bytes acquired from the budget for the large frame that is being read.
     reserved: usize,
@@ -142,7 +153,9 @@ pub(super) struct Connection {
     frame_progress: FrameProgress,
     /// Whether back-pressure stopped frame handling, possibly with complete frames left in `input`.
     stalled: bool,
+    /// Whether reading from the socket is paused by back-pressure or for lack of memory.
     paused: bool,
+    /// Whether reading was paused at any time since the last keepalive tick.
     paused_since_tick: bool,
 }
 
@@ -154,8 +167,11 @@ pub(super) enum PendingOutput {
 
 /// The reason why [`Connection::wait`] returned.
 enum Wakeup {
+    /// Some I/O or request has progressed, so the event loop has work to do.
     Progress,
+    /// A keepalive interval has passed.
     Tick,
+    /// The client's credentials must be refreshed, or have expired.
     CredentialsDue,
     Closed(CloseReason),
 }

@@ -40,7 +40,9 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// The result of a successful authentication.
 pub(super) struct Authenticated {
+    /// The role of the peer itself, which may be a proxy.
     role: Arc<str>,
+    /// The role of the client on whose behalf a proxy connects.
     original: Option<Arc<str>>,
     /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
     /// peer's.

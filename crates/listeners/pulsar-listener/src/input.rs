@@ -21,6 +21,7 @@ pub(super) const SIZE_FIELD: usize = 4;
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) bytes: BytesMut,
+    /// The current block size in bytes. A block is one allocation that the socket is read into.
     block: usize,
     read_since_tick: bool,
 }

@@ -90,6 +90,7 @@ pub struct PulsarListenerConfig {
     /// Whether lookup responses tell clients to keep using the address that they connected to.
     pub standalone: bool,
     pub limits: ConnectionLimits,
+    /// Size limits for client-chosen names and properties.
     pub texts: TextLimits,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
@@ -125,6 +126,7 @@ struct Shared {
     background_pool: background_pool::BackgroundPool,
     /// CPU load of each shard thread, indexed by shard.
     loads: Box<[Mutex<ShardLoad>]>,
+    /// The accept throttle of each shard thread, indexed by shard.
     accept_throttles: Box<[AcceptThrottle]>,
     stopping: AtomicBool,
     live: Mutex<OpenConnections>,
@@ -132,7 +134,8 @@ struct Shared {
     all_closed: Notify,
 }
 
-/// The open connections, keyed by outbox id. A connection's task is woken through its outbox.
+/// The open connections, keyed by outbox id. An outbox is the queue through which shards send receipts and messages to
+/// a connection, and through which the connection's task is woken.
 #[derive(Default)]
 struct OpenConnections {
     connections: FxHashMap<u64, Arc<Outbox>>,

@@ -10,6 +10,7 @@ use tokio::time::{Sleep, sleep};
 /// The pending liveness probes of a connection, and the deadline for the peer's answer.
 #[derive(Default)]
 pub(super) struct Liveness {
+    /// One sender per probe. A probe is a shard's request to confirm that the peer is alive.
     waiting: Vec<oneshot::Sender<()>>,
     deadline: Option<Pin<Box<Sleep>>>,
 }

@@ -22,6 +22,7 @@ pub(super) const MAX_SLICES: usize = 64;
 /// Invariant: `head` holds exactly the bytes counted by `parts[..].head` and `tail`, in this order.
 #[derive(Debug, Default)]
 pub(super) struct Output {
+    /// The encoded commands, and the small payloads that were copied behind them.
     head: BytesMut,
     parts: VecDeque<OutputChunk>,
     /// Number of bytes in `head` that follow the last part.
@@ -55,6 +56,7 @@ impl Output {
         self.len += added;
     }
 
+    /// Appends a message payload. It is copied only if it has at most [`COPY_LIMIT`] bytes.
     pub(super) fn payload(&mut self, payload: Bytes) {
         if payload.len() <= COPY_LIMIT {
             return self.encode(|head| head.extend_from_slice(&payload));
@@ -85,7 +87,8 @@ impl Output {
         used
     }
 
-    /// Copies payloads out of the blocks they are slices of; see [`unpinned`].
+    /// Copies payloads out of the larger buffers that they are slices of, so that a slow peer does not keep those
+    /// buffers alive; see [`unpinned`].
     pub(super) fn unpin(&mut self) {
         for part in &mut self.parts {
             part.payload = unpinned(std::mem::take(&mut part.payload));

@@ -83,6 +83,7 @@ pub(super) fn required_permission(command: Type) -> Option<Permission> {
     })
 }
 
+/// The permission required to use a transaction coordinator, checked on the topic that represents it.
 pub(super) const COORDINATOR_PERMISSION: Permission = Permission::Topic(TopicOperation::Lookup);
 
 /// The name of the only operation whose refusal reveals that a tenant does not exist, as in Pulsar.

@@ -21,6 +21,7 @@ use super::resources::{PUBLISH_OVERHEAD, ProducerSlot};
 const MAX_HELD: usize = 1000;
 const MAX_HELD_BYTES: usize = 256 * 1024;
 
+/// The held publishes and the rate limits of the producers of one connection.
 pub(super) struct PublishPause {
     queues: ThrottledQueues<Publish>,
     /// Timer for the earliest time at which a held publish may proceed, and the time that it is set to.

@@ -65,6 +65,7 @@ pub(super) fn no_transactions(request_id: u64) -> Command {
 
 pub(super) const NO_TRANSACTIONS: &str = "Transaction manager is not not enabled";
 
+/// A protocol error code and its message, or `None` for success.
 pub(super) type WireError = Option<(ServerError, String)>;
 
 /// Maps a coordinator's error to a wire code and message. Clients use the code to decide whether to look the

@@ -20,6 +20,7 @@ use super::replies;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attempt(u64);
 
+/// The state of one producer id on the connection.
 pub(super) enum ProducerSlot {
     /// The producer is being created. Dropping this slot cancels the request, which may otherwise wait for exclusive
     /// access indefinitely.
@@ -32,8 +33,10 @@ pub(super) enum ProducerSlot {
     Closing(Closing),
 }
 
+/// A producer that can publish.
 pub(super) struct OpenProducer {
     pub(super) handle: ProducerHandle,
+    /// The broker's description of the producer, kept to answer a repeated PRODUCER command.
     pub(super) created: ProducerCreated,
     pub(super) in_flight: InFlight,
 }
@@ -49,6 +52,7 @@ impl OpenProducer {
     }
 }
 
+/// A producer whose close is confirmed to the client only after its pending publishes have been answered.
 #[derive(Default)]
 pub(super) struct Closing {
     pub(super) in_flight: InFlight,
@@ -65,25 +69,30 @@ pub(super) struct InFlight {
     bytes: usize,
 }
 
+/// The state of one consumer id on the connection.
 pub(super) enum ConsumerSlot {
     Opening(Attempt),
     Open(SharedConsumer),
 }
 
+/// The producers of a connection, keyed by producer id.
 #[derive(Default)]
 pub(super) struct Producers {
     pub(super) slots: FxHashMap<u64, ProducerSlot>,
     /// Producers that the broker closed in this keepalive interval or the previous one. SEND commands for them may
     /// still arrive.
     closed_recently: [BTreeSet<u64>; 2],
+    /// Counter from which each new [`Attempt`] is numbered.
     attempts: u64,
     /// Number of unanswered publishes to non-persistent topics.
     pub(super) non_persistent: usize,
 }
 
+/// The consumers of a connection, keyed by consumer id.
 #[derive(Default)]
 pub(super) struct Consumers {
     pub(super) slots: FxHashMap<u64, ConsumerSlot>,
+    /// Counter from which each new [`Attempt`] is numbered.
     attempts: u64,
     /// Names of known pattern consumers. A pattern consumer uses the same name on all of its topics.
     pattern_consumer_names: BTreeSet<String>,

@@ -76,6 +76,7 @@ pub(super) enum Received {
     Request,
 }
 
+/// What the connection must do about a received command or a finished authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Respond with PONG.
@@ -156,6 +157,7 @@ pub(super) enum AuthenticationMode {
     Credentials,
 }
 
+/// The progress of the handshake and of the keepalive.
 #[derive(Debug)]
 enum State {
     /// Only CONNECT, PING and PONG are accepted.
@@ -188,6 +190,7 @@ pub(super) struct Session {
     credentials: RefreshState,
     /// The authenticated role. `None` before authentication, or if authentication is disabled.
     role: Option<Arc<str>>,
+    /// Number of pings received before authentication.
     early_pings: u8,
 }
 

@@ -1,4 +1,4 @@
-//! Decides which shard thread serves a connection.
+//! Decides which shard thread serves a connection. A shard is a broker thread that owns a share of the topics.
 //!
 //! New connections are assigned to the shard threads round-robin, and that thread is the connection's *home*. Each hop
 //! between a connection's thread and its topic's thread wakes one of them, which at moderate rates costs more than
@@ -22,16 +22,20 @@ const MAX_PRODUCERS_AND_CONSUMERS: usize = 64;
 /// Minimum interval over which the load of a thread is measured.
 const WINDOW: Duration = Duration::from_millis(50);
 
-/// Load thresholds, as fractions of a thread's time. They are far enough apart for an incoming connection that doubles
-/// the load.
+/// A thread takes on another connection only below this load, as a fraction of its time. The two thresholds are far
+/// enough apart for an incoming connection that doubles the load.
 const ACCEPT_BELOW_LOAD: f64 = 0.35;
+/// Above this load, a connection that has moved to the thread returns home.
 const RETURN_HOME_ABOVE_LOAD: f64 = 0.8;
 
 /// CPU load of one shard thread, averaged over at least [`WINDOW`].
 #[derive(Default)]
 pub(super) struct ShardLoad {
+    /// Start of the current measurement window, as time since the process started.
     since: Duration,
+    /// The thread's total busy time at `since`.
     busy_before: Duration,
+    /// Fraction of the previous window in which the thread was busy.
     utilization: f64,
     /// Whether a connection has moved in whose work `utilization` does not include yet.
     has_unmeasured_connection: bool,
@@ -56,6 +60,7 @@ impl ShardLoad {
 pub(super) struct ShardAffinity {
     home: usize,
     shard: usize,
+    /// Loop iterations since the last check.
     iterations: u32,
     /// Limits a connection to leaving home once per keepalive interval. Each move restarts that interval.
     has_left_home: bool,

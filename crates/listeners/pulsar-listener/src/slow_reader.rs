@@ -1,4 +1,7 @@
 //! Detects a peer that reads its output slowly or has stopped reading.
+//!
+//! Queued messages are slices of larger shared memory blocks, which such a peer would keep allocated. So the connection
+//! copies the messages of a slow peer, and may disconnect a peer that has stopped.
 
 use std::time::Duration;
 
@@ -18,11 +21,14 @@ pub(super) const DOUBTFUL_MS: u64 = 500;
 /// A snapshot of a connection's output counters. All of them increase monotonically.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteProgress {
+    /// Milliseconds since the connection was opened.
     pub(super) now_ms: u64,
+    /// Bytes that the socket has accepted.
     pub(super) written_bytes: u64,
+    /// Bytes added to the write buffer, including those already written.
     pub(super) encoded_bytes: u64,
     pub(super) encoded_items: u64,
-    /// Items taken from the outbox, including those already encoded.
+    /// Items (messages and responses) taken from the connection's outgoing queue, including those already encoded.
     pub(super) taken_items: u64,
 }
 

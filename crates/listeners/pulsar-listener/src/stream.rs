@@ -16,11 +16,13 @@ use tokio::time::timeout;
 /// Timeout of the TLS handshake. Pulsar uses the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A client's socket, with or without TLS.
 pub(super) enum Stream {
     Plaintext(TcpStream),
     Tls(Box<TlsConnection>),
 }
 
+/// An established TLS session on a client's socket.
 pub(super) struct TlsConnection {
     stream: TlsStream<LargeReads<TcpStream>>,
     /// Whether decrypted data may still be buffered. The socket's readiness does not reflect that data.

@@ -15,6 +15,7 @@ impl Throttle {
         Self { limit: limit.max(1), pending: 0, stopped: false }
     }
 
+    /// Records that a publish has been handed to its topic and awaits an answer.
     pub(super) fn published(&mut self) {
         self.pending += 1;
         self.stopped |= self.pending >= self.limit;

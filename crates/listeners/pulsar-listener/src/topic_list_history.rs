@@ -53,6 +53,7 @@ pub(super) enum PatternHint {
     AfterList,
 }
 
+/// The topic lists that each client has received on its open connections.
 #[derive(Debug, Default)]
 pub(super) struct TopicListHistory(Mutex<BTreeMap<Client, Vec<Listing>>>);
 
@@ -65,6 +66,7 @@ impl ListRequester {
     }
 }
 
+/// When one connection received the topic lists of one namespace.
 #[derive(Debug)]
 struct Listing {
     connection: u64,
@@ -137,6 +139,7 @@ impl TopicListHistory {
         }
     }
 
+    /// Forgets the lists of a connection that has closed.
     pub(super) fn closed(&self, requester: &ListRequester) {
         let mut clients = self.0.lock();
         let client = requester.client();

@@ -32,6 +32,7 @@ const MAX_TRACKED: usize = 10_000;
 /// Minimum acknowledgement timeout. The Java client has the same minimum.
 const SHORTEST_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The state of a consumer or reader session.
 pub(crate) struct Consuming {
     source: Source,
     client: Client,
@@ -45,11 +46,13 @@ pub(crate) struct Consuming {
     dead_letters: Option<DeadLetters>,
 }
 
+/// Where the messages of a session come from.
 enum Source {
     Subscription(Consumer),
     Reader(client::Reader),
 }
 
+/// A delivered message that the client has not acknowledged.
 struct UnackedMessage {
     id: MessageId,
     /// When the message is returned to the subscription for redelivery.

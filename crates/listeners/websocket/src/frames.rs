@@ -23,11 +23,13 @@ pub(crate) enum ErrorCode {
 struct ProducerMessage {
     payload: Option<String>,
     properties: Option<BTreeMap<String, String>>,
+    /// A value that the client chooses and that is returned unchanged in the response.
     context: Option<String>,
     key: Option<String>,
     replication_clusters: Option<Vec<String>>,
     disable_replication: bool,
     event_time: Option<String>,
+    /// The delivery time in Unix milliseconds. It is ignored unless it is positive.
     deliver_at: i64,
     deliver_after_ms: i64,
     encryption_param: Option<String>,
@@ -127,11 +129,13 @@ impl Delivery {
 pub(crate) enum Command {
     Acknowledge(String),
     NegativeAcknowledge(String),
+    /// Allows this many more messages to be delivered, in pull mode.
     Permit(u32),
     Unsubscribe,
     IsEndOfTopic,
 }
 
+/// The JSON form of a [`Command`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ConsumerCommand {
@@ -154,6 +158,7 @@ pub(crate) fn command(text: &str) -> Option<Command> {
     })
 }
 
+/// The response to [`Command::IsEndOfTopic`].
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndOfTopic {

@@ -98,6 +98,7 @@ pub struct AuthorizedSession {
     pub parameters: Parameters,
     pub upgrade: WebSocketUpgrade,
     pub termination: Termination,
+    /// The client's address, for statistics.
     pub from: Option<SocketAddr>,
 }
 

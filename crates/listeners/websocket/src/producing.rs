@@ -15,6 +15,7 @@ use crate::parameters::{BadParameter, Parameters};
 use crate::session::{Session, SessionEnded};
 use crate::stats::SessionEvent;
 
+/// The state of a producer session.
 pub(crate) struct Producing {
     producer: Producer,
     receipts: mpsc::UnboundedReceiver<Receipt>,
@@ -25,8 +26,11 @@ pub(crate) struct Producing {
     is_batching: bool,
 }
 
+/// A published message whose receipt has not arrived yet.
 struct PendingPublish {
+    /// The number that identifies the message in its receipt.
     tag: u64,
+    /// The client's `context` value, which is returned in the response.
     context: Option<String>,
     /// Whether the message is sent in a batch, even if it is the only message in it.
     is_batched: bool,

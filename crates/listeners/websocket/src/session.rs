@@ -20,10 +20,12 @@ type CloseReason = (u16, &'static str);
 const GOING_AWAY: CloseReason = (1001, "Going away");
 const POLICY_VIOLATION: u16 = 1008;
 
+/// One open WebSocket, with its timers and its traffic counter.
 pub(crate) struct Session {
     socket: WebSocket,
     idle_timeout: Duration,
     ping_every: Option<Duration>,
+    /// When a frame was last received or a text frame was last sent. The idle timeout counts from here.
     last_frame: Instant,
     next_ping: Option<Instant>,
     ending: EndSignals,
@@ -32,8 +34,10 @@ pub(crate) struct Session {
 
 /// The signals that end a session from the server's side.
 struct EndSignals {
+    /// Becomes true when the service shuts down.
     stop: watch::Receiver<bool>,
     termination: Termination,
+    /// The reason for the close frame, once the session has to end.
     reason: Option<CloseReason>,
 }
 

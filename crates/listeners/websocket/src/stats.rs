@@ -19,7 +19,9 @@ const METRICS: [&str; 6] = [
     "ns_msg_ack_rate",
 ];
 
+/// The traffic counters of all open sessions.
 pub(crate) type Sessions = TrafficCounters<SessionInfo, { METRICS.len() }>;
+/// The traffic counter of one session.
 pub(crate) type SessionTally = TrafficCounter<SessionInfo, { METRICS.len() }>;
 
 /// The sessions of one topic.
@@ -30,23 +32,29 @@ pub struct TopicSessions {
     consumer_stats: Vec<Value>,
 }
 
+/// The description of a session that is shown in statistics.
 #[derive(Clone)]
 pub(crate) struct SessionInfo {
     /// The session's topic, or the first one if it has several.
     pub topic: TopicName,
+    /// The client's address.
     pub from: Option<SocketAddr>,
     /// `None` for a producer.
     pub subscription: Option<SubscriptionInfo>,
 }
 
+/// The subscription of a consumer or reader session.
 #[derive(Clone)]
 pub(crate) struct SubscriptionInfo {
     /// `None` for a reader.
     pub name: Option<String>,
+    /// The subscription type, such as `Exclusive`.
     pub kind: String,
+    /// `Durable` or `NonDurable`.
     pub mode: String,
 }
 
+/// Traffic that a session adds to its counter.
 pub(crate) enum SessionEvent {
     Published { messages: u32, bytes: usize },
     Failed { messages: u32 },
@@ -55,6 +63,7 @@ pub(crate) enum SessionEvent {
 }
 
 impl SessionEvent {
+    /// The amounts that this event adds to each of the [`METRICS`].
     pub(crate) fn amounts(self) -> [u64; METRICS.len()] {
         match self {
             SessionEvent::Published { messages, bytes } => [messages.into(), bytes as u64, 0, 0, 0, 0],

@@ -19,6 +19,7 @@ pub struct EntryFacts {
     pub publish_time_ms: Option<u64>,
     /// The earliest delivery time, in Unix milliseconds.
     pub deliver_at_ms: Option<u64>,
+    /// Set if the entry is one chunk of a larger message.
     pub chunk: Option<Chunk>,
     /// Whether the payload is a batch. A batch may hold a single message.
     pub is_batch: bool,

@@ -36,6 +36,7 @@ pub struct Field<'a> {
     value: Value<'a>,
 }
 
+/// The value of a field, by protobuf wire type.
 #[derive(Debug, Clone, Copy)]
 enum Value<'a> {
     Varint(u64),
@@ -280,6 +281,7 @@ pub(crate) fn varint_len(value: u64) -> usize {
 /// Writes one frame whose sizes are known beforehand.
 struct FrameWriter<'a> {
     out: &'a mut BytesMut,
+    /// The length that `out` must have when the frame is finished.
     end: usize,
 }
 
@@ -418,6 +420,7 @@ fn decode_message_id(bytes: &[u8], depth: u32) -> Result<MessageIdData, DecodeEr
 /// Tracks which required fields of a message are present.
 struct SeenFields {
     message: &'static str,
+    /// A bit set of the field numbers that have been seen.
     fields: u32,
 }
 

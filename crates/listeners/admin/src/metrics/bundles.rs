@@ -8,6 +8,7 @@ use broker::stats::TopicMetrics;
 
 use super::Page;
 
+/// Reads the amount that one topic adds to a bundle's metric.
 type Contribution = fn(&TopicMetrics) -> f64;
 
 const SERIES: [(&str, Contribution); 7] = [

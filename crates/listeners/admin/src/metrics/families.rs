@@ -1,4 +1,5 @@
-//! The table of topic-related metric families, and how the values of each are read.
+//! The table of topic-related metric families, and how the values of each are read. In Prometheus, a family is all the
+//! values with one metric name.
 
 use std::fmt;
 
@@ -7,6 +8,7 @@ use broker::stats::{ConsumerMetrics, ProducerMetrics, StorageMetrics, Subscripti
 /// The label that distinguishes the types of backlog quota.
 pub(super) const QUOTA_TYPES: [[(&str, &str); 1]; 2] = [[("quota_type", "size")], [("quota_type", "time")]];
 
+/// A metric value: an integer or a floating-point number.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Number {
     Whole(i64),

@@ -79,6 +79,7 @@ fn add_writes(metrics: &mut Value, storage: &StorageMetrics) {
     add_ranges(metrics, "brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second);
 }
 
+/// Adds one metric per histogram bucket, with its count multiplied by `factor`.
 fn add_ranges<const N: usize>(metrics: &mut Value, name: &str, bounds: &[f64; N], counts: &[u32; N], factor: f64) {
     let ranges = bounds.windows(2).map(|ends| format!("{:.1}_{:.1}", ends[0], ends[1])).chain(["OVERFLOW".to_owned()]);
     for (range, count) in ranges.zip(counts) {

@@ -24,6 +24,7 @@ pub(super) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/backlogQuota", post(change, set).delete(change, remove))
 }
 
+/// Whether a backlog quota limits the size (`DestinationStorage`) or the age of the backlog.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum QuotaType {
@@ -32,6 +33,7 @@ enum QuotaType {
     MessageAge,
 }
 
+/// The query parameter that selects which backlog quota to set or remove.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QuotaQuery {

@@ -15,6 +15,7 @@ pub(super) enum PolicyLocation {
     OfCluster(&'static str),
 }
 
+/// The HTTP method that sets a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Post,
@@ -39,13 +40,16 @@ pub(super) enum Unset {
 /// Validates a request body (`None` if it is empty) and returns the value to store (`None` to unset the policy).
 type Accept = fn(Option<Value>) -> Result<Option<Value>, Refusal>;
 
+/// One namespace policy and the behavior of its endpoint.
 pub(super) struct Policy {
+    /// The last segment of the endpoint's path, after the namespace.
     pub path: &'static str,
     /// The permissions required to read the policy and to change it.
     pub read: Permission,
     pub write: Permission,
     pub location: PolicyLocation,
     pub verb: Verb,
+    /// Whether DELETE unsets the policy.
     pub removable: bool,
     pub unset: Unset,
     /// The error message for a change to a namespace that does not exist.

@@ -13,6 +13,7 @@ use crate::Admin;
 use crate::reply::Refusal;
 use crate::request::whole_number;
 
+/// The value to store (`None` unsets the policy), or the error response for an invalid body.
 type Accepted = Result<Option<Value>, Refusal>;
 
 /// The schema compatibility strategies. `UNDEFINED` selects the broker's default.

@@ -37,12 +37,14 @@ fn info(field: &str, text: &str) -> Result<(String, Schema), String> {
     })
 }
 
+/// How the key and the payload of each message are encoded for one schema.
 pub(super) struct Encoding {
     /// `None` if keys are plain text.
     key: Option<Writer>,
     value: Writer,
 }
 
+/// Encodes text as a value of one schema type.
 enum Writer {
     /// An encoding function, and a description of its expected input for error messages.
     Plain(fn(&str) -> Option<Vec<u8>>, &'static str),

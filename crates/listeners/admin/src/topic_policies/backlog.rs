@@ -13,6 +13,7 @@ use crate::policies::{QuotaQuery, is_within, parse_quota};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::{Body, QueryParams};
 
+/// The field of the stored topic policies that holds the backlog quotas.
 const FIELD: &str = "backLogQuotaMap";
 
 pub(super) fn routes() -> Routes {

@@ -27,6 +27,7 @@ pub(super) const DELAYS: [(&str, &str, fn() -> Value); 3] = [
     ("maxDeliveryDelayInMillis", "delayedDeliveryMaxDelayInMillis", || json!(0)),
 ];
 
+/// The HTTP method that sets a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Post,
@@ -47,13 +48,16 @@ pub(super) enum Unset {
 /// Validates a request body (`None` if it is empty) and returns the value to store (`None` to unset the policy).
 type Accept = fn(&Admin, Option<Value>) -> Result<Option<Value>, Refusal>;
 
+/// One topic policy and the behavior of its endpoint.
 pub(super) struct Policy {
+    /// The last segment of the endpoint's path, after the topic.
     pub path: &'static str,
     /// The permissions required to read the policy and to change it.
     pub read: Permission,
     pub write: Permission,
     pub location: PolicyLocation,
     pub verb: Verb,
+    /// Whether DELETE unsets the policy.
     pub removable: bool,
     pub unset: Unset,
     pub accept: Accept,

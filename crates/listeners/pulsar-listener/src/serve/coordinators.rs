@@ -116,6 +116,7 @@ impl Connection {
         });
     }
 
+    /// Runs `answer` as a request and sends its response, if any. Refuses the request if transactions are disabled.
     fn with_transactions<F: Future<Output = Option<Command>> + Send>(
         &mut self,
         request_id: u64,
@@ -185,6 +186,7 @@ async fn owner_of(broker: &Broker, caller: &Caller) -> TransactionOwner {
     role_of(caller).filter(|_| !is_super_user).map_or(TransactionOwner::Unrestricted, TransactionOwner::Role)
 }
 
+/// Adds topics or subscriptions to a transaction, after checking the caller's permission on each.
 async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Participant>) -> replies::WireError {
     for participant in &participants {
         // A caller that may not produce or consume on a topic must not end a transaction there either.
