@@ -1,4 +1,5 @@
-//! The authentication keys, shared by `hulse standalone` and `hulse broker`.
+//! The authentication keys, shared by `hulse standalone`, `hulse broker` and `hulse proxy`, and their conversion into
+//! the settings of the `authentication` crate.
 
 use std::path::PathBuf;
 use std::time::Duration;

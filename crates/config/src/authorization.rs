@@ -1,4 +1,5 @@
-//! Value types of the authorization keys, and checks that security keys are set together with their switches.
+//! Value types of the authorization keys, and checks that security keys are set together with their switches. A switch
+//! is the boolean key that enables a feature, such as `authenticationEnabled`.
 
 use std::collections::BTreeSet;
 

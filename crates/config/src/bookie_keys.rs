@@ -1,4 +1,7 @@
 //! The keys of `hulse bookie`, named as in BookKeeper's `bookkeeper.conf`.
+//!
+//! A bookie appends all entries to its log, which consists of files called segments. Compaction rewrites segments to
+//! free the space of deleted ledgers.
 
 use super::table::{AtLeastOne, Host, Parse, Threshold, keys};
 use super::tls_keys::OptionalBool;
@@ -14,7 +17,8 @@ impl Parse for Folders {
             return Some(Self(Vec::new()));
         }
         let folders: Vec<String> = text.split(',').map(|folder| folder.trim().to_owned()).collect();
-        // A cookie uses tabs to separate directories, so a path must not contain one.
+        // The bookie's cookie, its stored identity record, uses tabs to separate directories, so a path must not
+        // contain one.
         let is_fine = |folder: &String| !folder.is_empty() && !folder.contains('\t');
         folders.iter().all(is_fine).then_some(Self(folders))
     }

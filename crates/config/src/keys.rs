@@ -95,7 +95,9 @@ pub struct Bindings(pub Vec<Binding>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
     pub listener: String,
+    /// The local address to bind.
     pub address: SocketAddr,
+    /// Whether the port serves HTTP instead of the binary protocol.
     pub is_web: bool,
     pub is_tls: bool,
 }

@@ -139,6 +139,7 @@ pub struct Values {
     by_key: BTreeMap<String, Value>,
 }
 
+/// The unparsed value of one key, with its source.
 #[derive(Debug, Clone)]
 struct Value {
     text: String,
@@ -152,8 +153,11 @@ struct Value {
 pub enum Source {
     Default,
     File(PathBuf),
+    /// The environment variable of this name.
     Variable(String),
+    /// A `--set` argument.
     Set,
+    /// A dynamic configuration change while the broker runs.
     Changed,
 }
 
@@ -205,6 +209,7 @@ pub struct UnsupportedSecurityKey {
     key: String,
     from: Source,
     why: String,
+    /// The `KEY=VALUE` setting with which the operator can opt out of the feature.
     without: String,
 }
 
@@ -296,7 +301,8 @@ impl Values {
                 security_keys::refusal(meant.unwrap_or(key), &value.text, |key| self.is_off(key))?,
             ))
         });
-        // Prefer to report a switch over the keys that depend on it: turning the switch off resolves those as well.
+        // Prefer to report a switch (a key that enables a feature, such as `authenticationEnabled`) over the keys that
+        // depend on it: turning the switch off resolves those as well.
         let Some((key, value, meant, refusal)) = refused.min_by_key(|(.., refusal)| refusal.has_switch) else {
             return Ok(());
         };

@@ -1,4 +1,8 @@
-//! The memory budget of a process, divided among everything that grows with load.
+//! The memory budget of a broker or standalone server: divides `--memory-limit` among the caches and buffers that grow
+//! with load.
+//!
+//! A commit block is the buffer that the bookie writes to its log in one group commit. A cached entry is a slice of
+//! such a block and keeps all of it in memory. A segment is one file of that log.
 
 use std::fmt;
 use std::str::FromStr;

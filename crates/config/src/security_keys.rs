@@ -10,7 +10,8 @@ struct SecurityKeyGroup {
     why: &'static str,
     /// The key that enables the feature. If it is set to `false`, the keys of this group are accepted and ignored.
     switch: Option<&'static str>,
-    /// The keys, each with its neutral value. An empty value is always neutral.
+    /// The keys, each with its neutral value, at which the key requests no protection. An empty value is always
+    /// neutral.
     keys: &'static [(&'static str, &'static str)],
 }
 

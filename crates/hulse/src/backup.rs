@@ -155,6 +155,7 @@ impl fmt::Display for Megabytes {
 
 /// Prints the progress of a backup to stderr.
 struct ProgressMeter {
+    /// The time at which progress was last printed.
     printed: Instant,
     is_terminal: bool,
 }

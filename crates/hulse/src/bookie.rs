@@ -1,7 +1,8 @@
 //! `hulse bookie`: one storage node of a cluster.
 //!
-//! The startup order is: address, metadata store, cluster, directories and cookies, log, port. Registration comes last,
-//! so that clients only learn of a bookie that is serving. [`settings`] converts the keys into typed settings,
+//! The startup order is: address, metadata store, cluster, directories and their cookies (the records that tie a
+//! directory to this bookie), log, port. Registration comes last, so that clients only learn of a bookie that is
+//! serving. [`settings`] converts the keys into typed settings,
 //! [`folders`] locks the directories, [`web`] serves the HTTP ports, and [`peers`] connects to other bookies for the
 //! admin API.
 

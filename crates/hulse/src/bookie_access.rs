@@ -14,6 +14,7 @@ pub(crate) struct InProcess {
     bookie: Arc<Bookie>,
     /// Limits the memory of the reads in progress. One permit is one KiB.
     reads: Arc<Semaphore>,
+    /// The total number of permits in `reads`.
     reads_kib: u32,
     max_message_bytes: usize,
 }

@@ -1,4 +1,5 @@
 //! Checks that the metadata store and the log of `hulse standalone` belong to the same node and the same point in time.
+//! The log is the bookie's storage for entries; it consists of files called segments.
 //!
 //! Each of them looks valid on its own when the other is missing, was restored from an older backup, or is corrupt at
 //! its end. Starting anyway would lose acknowledged data and destroy the rest: without its metadata, every ledger in
@@ -40,7 +41,9 @@ const LARGE_STORE_BYTES: u64 = 8 << 20;
 /// The kinds of data loss that the operator has accepted on the command line.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AcceptedLoss {
+    /// `--accept-log-loss`: entries in the log may be missing or corrupt.
     pub(crate) log: bool,
+    /// `--accept-metadata-loss`: the newest commits of the metadata store may be missing.
     pub(crate) metadata: bool,
 }
 

@@ -42,9 +42,12 @@ pub(crate) struct Ports {
     web_tls: Option<(TcpListener, ServerTls)>,
     /// The binary-protocol ports of `bindAddresses`, by listener name. Each name gets its own Pulsar listener.
     named: BTreeMap<String, Vec<Port>>,
+    /// The additional HTTP and HTTPS ports of `bindAddresses`.
     extra_web: Vec<(TcpListener, Option<ServerTls>)>,
     web_limits: admin::Limits,
+    /// The limit on binary-protocol connections that have not completed their handshake. `None` means no limit.
     max_half_open: Option<usize>,
+    /// The size limits for the names and properties that clients send.
     text_limits: pulsar_listener::TextLimits,
     authentication: ListenerAuthentication,
     /// The credentials and TLS settings for connections to other brokers.
@@ -100,8 +103,10 @@ pub(crate) struct Frontend {
     unauthenticated_address: Option<IpAddr>,
     broker: Broker,
     listeners: Vec<PulsarListener>,
+    /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
+    /// The WebSocket service, if it is enabled.
     sockets: Option<WebSockets>,
 }
 

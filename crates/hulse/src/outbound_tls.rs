@@ -1,4 +1,5 @@
-//! TLS settings and credentials for a broker's outgoing connections to bookies and other brokers.
+//! TLS settings and credentials for the outgoing connections of a broker or proxy to bookies and brokers. A switch is
+//! the boolean configuration key that enables TLS for one kind of connection.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -120,6 +120,7 @@ pub(crate) fn start_and_serve(
 
 /// The handle through which a running server learns of SIGTERM or SIGINT.
 pub(crate) struct ShutdownSignal {
+    /// Whether the server has finished starting and waits for the signal.
     listens: Rc<Cell<bool>>,
     receiver: oneshot::Receiver<&'static str>,
 }

@@ -57,6 +57,7 @@ enum SettingsError {
 struct ProxyConfig {
     keys: Keys,
     settings: Settings,
+    /// The metadata store in which the brokers register, if one is configured.
     store: Option<(Address, ConnectOptions)>,
     /// The ports to bind, each with its protocol, configuration key, number and TLS settings.
     ports: Vec<(Protocol, &'static str, u16, Option<ServerTls>)>,

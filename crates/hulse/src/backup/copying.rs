@@ -1,4 +1,7 @@
 //! Copies the files of a backup, from a running server or from a stopped one, in the required order.
+//!
+//! A data directory holds the metadata store, the bookie's log, whose files are called segments, and the sorted tier,
+//! in which compaction stores entries sorted by ledger.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -125,8 +128,11 @@ fn allocated_bytes(path: &Path) -> Result<u64, BackupError> {
 struct CopyJob<'a> {
     target: &'a Target,
     report: ProgressCallback<'a>,
+    /// The expected size of the whole backup in bytes.
     total: u64,
+    /// The bytes copied so far.
     copied: u64,
+    /// The value of `copied` at the last check of the free space.
     last_checked: u64,
 }
 

@@ -23,8 +23,10 @@ pub(super) struct Target {
     disk: RealDisk,
 }
 
+/// The guard that removes an incomplete backup when it is dropped.
 struct Folder {
     root: PathBuf,
+    /// Whether the backup created the directory, which is then removed together with an incomplete copy.
     is_new: bool,
     is_complete: bool,
 }

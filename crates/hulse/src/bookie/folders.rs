@@ -1,5 +1,9 @@
 //! The directories of a bookie. Each one is locked once for this process, even if it is configured for several
 //! purposes.
+//!
+//! Each journal directory holds one log, to which entries are appended. Compaction moves them to the log's sorted tier:
+//! files in a ledger directory in which entries are sorted by ledger. The cookie is a file in each directory that ties
+//! it to this bookie.
 
 use std::collections::HashMap;
 use std::io::Write;

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 /// Maximum size of one response in bytes. The admin API is for inspecting ledgers, not for copying them.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
+/// Reads ledgers and disk usage from the cluster's bookies for the admin API. Each request opens its own connections.
 pub(super) struct RemotePeers {
     pub(super) store: Arc<dyn MetadataStore>,
     pub(super) root: LedgersRoot,

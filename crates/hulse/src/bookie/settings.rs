@@ -20,7 +20,9 @@ use thiserror::Error;
 pub(crate) struct ClusterSettings {
     pub(crate) identity: IdentitySettings,
     pub(crate) metadata: ServiceUri,
+    /// The metadata path under which ledgers and bookies are registered.
     pub(crate) root: LedgersRoot,
+    /// Whether the cluster has a `LAYOUT` node, which names the layout of its ledger metadata.
     pub(crate) layout: LayoutMode,
     /// The options for the connection to the metadata store.
     pub(crate) connect_options: ConnectOptions,
@@ -49,8 +51,9 @@ pub(crate) enum SettingsError {
     RemoteTls(#[from] TlsError),
 }
 
-/// Builds the compaction settings. `sort_immediately` is set if the sorted tier is on other disks than the log; each segment is
-/// then moved as soon as it is full.
+/// Builds the settings of compaction, which rewrites the log's segment files into the sorted tier, where entries are
+/// sorted by ledger. `sort_immediately` is set if that tier is on other disks than the log; each segment is then moved
+/// as soon as it is full.
 pub(super) fn compaction(keys: &Keys, budget: &Budget, sort_immediately: bool) -> CompactionConfig {
     let rate = |number: u32| hulse_config::limit(number).map(u64::from);
     let rate = match keys.is_throttle_by_bytes {
@@ -155,7 +158,7 @@ pub(super) struct Budget {
     pub(super) requests: usize,
     /// Entries that were read and are not yet written to their sockets.
     pub(super) responses: usize,
-    /// Recent commit blocks, kept for the reads of tailing consumers.
+    /// The buffers of the log's most recent commits, kept for the reads of tailing consumers.
     pub(super) recent: usize,
     /// Index tables of sealed segments.
     pub(super) indexes: usize,

@@ -26,6 +26,7 @@ use super::stores::Stores;
 /// The allowance for the headers that an add request carries in addition to the message.
 const HEADERS_BYTES: usize = 10 << 10;
 
+/// The broker's ledger client, with the thread that serves its connections to bookies.
 pub(super) struct Bookies {
     pub(super) ledgers: Arc<Ledgers>,
     thread: ConnectionThread,

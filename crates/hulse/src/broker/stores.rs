@@ -17,9 +17,11 @@ use thiserror::Error;
 
 use super::settings::ClusterSettings;
 
+/// The broker's open metadata stores. Stores with the same address share one connection.
 pub(super) struct Stores {
     /// The store that the broker uses. It routes the paths that clusters share to the configuration store.
     pub(super) all: Arc<dyn MetadataStore>,
+    /// The configuration store, which holds the tenants, namespaces and clusters.
     configuration: Arc<dyn MetadataStore>,
     /// The store for ledger metadata and bookie registrations.
     pub(super) bookkeeper: Arc<dyn MetadataStore>,

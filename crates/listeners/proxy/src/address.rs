@@ -6,7 +6,9 @@ use std::net::Ipv6Addr;
 /// The protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
+    /// Pulsar's binary protocol.
     Binary,
+    /// HTTP.
     Web,
 }
 

@@ -22,7 +22,9 @@ use tracing::warn;
 use crate::link::Stream;
 use crate::{Allowed, BrokerAddress, Protocol, Settings};
 
+/// The known brokers of the cluster, and the settings for connecting to them.
 pub(crate) struct Brokers {
+    /// The broker addresses from the proxy's configuration.
     configured: Vec<(Protocol, BrokerAddress)>,
     store: Option<Arc<dyn MetadataStore>>,
     /// The known broker addresses. The most recently named one is last.
@@ -53,9 +55,11 @@ struct KnownBroker {
 /// The source from which the proxy learned a broker's address.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AddressSource {
+    /// The broker is registered in the metadata store.
     Store,
     /// The metadata store lists it in `advertisedListeners`. It is used only for clients that ask for it.
     Listener,
+    /// Another broker named this address, at the time `at`.
     Broker {
         at: Instant,
     },
@@ -177,6 +181,8 @@ impl Brokers {
         Err(failure)
     }
 
+    /// Returns the brokers to use when any will do: the configured ones, or else those that are registered in the
+    /// store.
     fn entry_points(&self, protocol: Protocol) -> Vec<BrokerAddress> {
         let mut addresses: Vec<BrokerAddress> =
             self.configured.iter().filter(|one| one.0 == protocol).map(|one| one.1.clone()).collect();

@@ -45,16 +45,22 @@ impl Connections {
     }
 }
 
+/// The totals since startup that `/metrics` reports.
 #[derive(Default)]
 pub(crate) struct Counters {
+    /// Client connections that were accepted.
     pub(crate) opened: Counter,
     pub(crate) closed: Counter,
+    /// Client connections that were rejected at the connection limit.
     pub(crate) rejected: Counter,
+    /// Frames that were relayed without being decoded, in both directions.
     pub(crate) frames: Counter,
+    /// The bytes of those frames.
     pub(crate) bytes: Counter,
     pub(crate) lookups: Counter,
     pub(crate) rejected_lookups: Counter,
     pub(crate) partition_requests: Counter,
+    /// Requests for the topics of a namespace.
     pub(crate) listings: Counter,
 }
 

@@ -8,6 +8,7 @@ use pulsar_proto::proto::base_command::Type;
 const HEAD_BYTES: usize = 10;
 const TYPE_TAG: u8 = 0x08;
 
+/// Tracks the position within the frames of one direction, and detects the frames that the proxy intercepts.
 pub(crate) struct FrameScanner {
     /// The types of the frames that the proxy decodes itself.
     intercepted: &'static [Type],
@@ -15,6 +16,7 @@ pub(crate) struct FrameScanner {
     left_bytes: u64,
 }
 
+/// The next action of the relay on its buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Relay the next `bytes` bytes unchanged; `frames` frames start within them.
@@ -24,6 +26,7 @@ pub(crate) enum Step {
     },
     /// An intercepted frame starts here and must be decoded.
     Take,
+    /// More bytes must be read first.
     Read,
 }
 

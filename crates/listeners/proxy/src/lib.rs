@@ -66,6 +66,7 @@ pub struct Settings {
     /// With `None`, the proxy does not authenticate and passes the clients' credentials through to the brokers
     /// unchanged.
     pub authentication: Option<Authentication>,
+    /// The timeout for connecting to a broker. The same time is allowed again for the handshake.
     pub connect_timeout: Duration,
     /// The timeout for the start of a broker's HTTP response, and for each further chunk.
     pub http_timeout: Duration,
@@ -75,10 +76,13 @@ pub struct Settings {
     pub web_limits: http_server::Limits,
     /// The maximum number of pending lookups of all clients together.
     pub max_lookups: usize,
+    /// Whether WebSocket connections are forwarded to the brokers.
     pub web_sockets: bool,
     /// The file that must exist for `/status.html` to return OK. With `None`, it always does.
     pub status_file: Option<PathBuf>,
+    /// Whether the proxy serves `/metrics`.
     pub has_metrics: bool,
+    /// Returns the operating system's metrics of this process, for `/metrics`.
     pub process_samples: fn() -> Vec<Sample>,
 }
 
@@ -95,6 +99,7 @@ pub struct Authentication {
     pub own: Credentials,
     /// Whether the credentials of binary-protocol clients are forwarded to the brokers too.
     pub forwards_credentials: bool,
+    /// Whether `/metrics` requires authentication.
     pub guards_metrics: bool,
 }
 
@@ -116,8 +121,10 @@ struct Shared {
     settings: Settings,
     brokers: Brokers,
     limiter: ConnectionLimiter,
+    /// Limits the pending lookups of all clients. A lookup takes one permit per KiB.
     lookups: Semaphore,
     counters: Counters,
+    /// The traffic statistics of each connection.
     connections: Connections,
 }
 

@@ -26,6 +26,7 @@ pub(crate) fn encoded(command: Command) -> BytesMut {
     bytes
 }
 
+/// A connection to a client or broker, with its read buffer.
 pub(crate) struct Link {
     pub(crate) stream: Stream,
     /// The bytes received after the last decoded command.

@@ -51,19 +51,23 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The reason why the proxy closes a connection, for the log.
 type CloseReason = String;
 
+/// The peer from which one direction of the relay reads.
 #[derive(Clone, Copy)]
 enum Side {
     Client,
     Broker,
 }
 
+/// The state that both directions of one relayed connection share.
 struct Relay<'a> {
     shared: &'a Shared,
     state: Mutex<State<'a>>,
     /// The proxy's own frames for the client. Senders wait if the channel is full.
     to_client: mpsc::Sender<BytesMut>,
+    /// Signals that `State::redirects` has new lookups to follow.
     redirected: Notify,
     deadline_changed: Notify,
+    /// The counter of the client's traffic. `None` for a connection that is only for lookups.
     sent: Option<Sent>,
 }
 

@@ -11,8 +11,11 @@ use std::time::{Duration, SystemTime};
 pub(crate) enum Renewal {
     /// The client library does not support credential refresh.
     Unsupported,
+    /// No new credentials are requested.
     Valid,
+    /// The client was challenged, and only the proxy needs its response.
     Asked,
+    /// The client was challenged, and the broker waits for its response too.
     AskedForBroker,
 }
 
@@ -20,16 +23,24 @@ pub(crate) enum Renewal {
 pub(crate) enum Event {
     /// New credentials are due, or the deadline for presenting them has passed.
     TimeOver,
+    /// The broker sent an authentication challenge.
     BrokerAsks,
+    /// The client sent new credentials.
     ClientAnswers,
 }
 
+/// The action that the relay must take after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
+    /// Send a challenge to the client.
     AskClient,
+    /// Do nothing, because a challenge is already outstanding.
     Wait,
+    /// Authenticate the new credentials.
     Check,
+    /// Authenticate the new credentials and forward them to the broker.
     CheckAndPassOn,
+    /// Close the connection, and log this reason.
     Close(&'static str),
 }
 

@@ -47,6 +47,7 @@ const MAX_REDIRECTS: usize = 10;
 /// The maximum size of the responses that the proxy parses itself.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
+/// An error response of the proxy itself: its HTTP status and reason.
 struct Refusal(StatusCode, String);
 
 impl From<ConnectError> for Refusal {
@@ -187,6 +188,7 @@ async fn authenticate(
     Ok(identity.expires)
 }
 
+/// Returns the headers without the hop-by-hop ones.
 fn end_to_end(all: &HeaderMap) -> HeaderMap {
     let named = all.get_all(header::CONNECTION).iter().flat_map(|list| list.to_str().unwrap_or_default().split(','));
     let mut headers = all.clone();
@@ -311,6 +313,7 @@ fn stream_body(body: Incoming, chunk_timeout: Duration) -> Body {
     }))
 }
 
+/// Relays an upgraded WebSocket connection until either side closes or the client's credentials expire.
 async fn tunnel(client: OnUpgrade, broker: OnUpgrade, expires: Option<SystemTime>) {
     let left = expires.map(|end| end.duration_since(now()).unwrap_or_default());
     let (Ok(client), Ok(broker)) = (client.await, broker.await) else { return };

@@ -44,6 +44,7 @@ pub struct ProviderStats {
     pub refused: u64,
 }
 
+/// The numbers of attempts that one provider has accepted and rejected.
 #[derive(Default)]
 struct Counts {
     accepted: AtomicU64,

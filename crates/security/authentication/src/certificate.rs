@@ -2,6 +2,7 @@
 
 use tls::der::{Der, OBJECT_ID, SEQUENCE, SET};
 
+/// The object identifier of the common name attribute, 2.5.4.3, in DER.
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 
 /// Returns the common name (CN) of the certificate's subject. If there are several, it is the last in the encoding,

@@ -23,6 +23,7 @@ pub(crate) enum Key {
 const MIN_SECRET_BYTES: usize = 32;
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
 
+/// The object identifiers, in DER, of the key algorithms and of the named curves.
 pub(crate) const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 pub(crate) const ELLIPTIC_CURVE: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 pub(crate) const CURVE_P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];

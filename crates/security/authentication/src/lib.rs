@@ -63,6 +63,7 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// Creates an identity whose credentials never expire.
     fn without_expiry(role: &str) -> Self {
         Self { role: role.into(), expires: None }
     }

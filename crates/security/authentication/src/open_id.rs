@@ -77,6 +77,7 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The maximum size of an issuer's response. Real key sets have a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
+/// The authentication provider for tokens from the configured OpenID Connect issuers.
 pub(crate) struct OpenId {
     issuers: Vec<Issuer>,
     claims: ClaimRules,
@@ -85,6 +86,7 @@ pub(crate) struct OpenId {
     tls: Option<ClientTls>,
 }
 
+/// A trusted issuer with its cached signing keys.
 struct Issuer {
     url: String,
     cached: RwLock<CachedKeys>,
@@ -95,10 +97,13 @@ struct Issuer {
 #[derive(Clone, Default)]
 struct CachedKeys {
     keys: Arc<[IssuedKey]>,
+    /// The time of the last successful fetch.
     fetched: Option<SystemTime>,
+    /// The time of the last attempt to fetch, whether or not it succeeded.
     tried: Option<SystemTime>,
 }
 
+/// A signing key that an issuer has published.
 struct IssuedKey {
     id: String,
     /// The only algorithm that the key may be used with, if the issuer specifies one.
@@ -113,12 +118,15 @@ struct DiscoveryDocument {
     jwks_uri: String,
 }
 
+/// A JSON Web Key Set (JWKS).
 #[derive(Deserialize)]
 struct KeySet {
     /// The keys are parsed one by one, because an issuer may also have keys of unsupported types.
     keys: Vec<Value>,
 }
 
+/// A JSON Web Key (RFC 7517): its id, type and algorithm, then `n` and `e` for RSA, or `crv`, `x` and `y` for an
+/// elliptic curve.
 #[derive(Deserialize)]
 struct JsonKey {
     kid: String,

@@ -19,6 +19,7 @@ const MAX_WAITING: usize = 256;
 
 const KEY: &str = "basicAuthConf";
 
+/// The basic authentication provider, which checks a user's password against its stored hash.
 pub(crate) struct Passwords {
     users: HashMap<String, User>,
     /// The hash that is checked for unknown users, so that the response time does not reveal which users exist.
@@ -26,6 +27,7 @@ pub(crate) struct Passwords {
     /// Allows one hash at a time, so that password guessing uses at most one core and never a thread that serves
     /// clients.
     hash_lock: Arc<Mutex<()>>,
+    /// Limits the checks that wait for `hash_lock` to [`MAX_WAITING`].
     waiting: Semaphore,
 }
 

@@ -7,7 +7,8 @@ use crate::AuthenticationError;
 pub struct ProxySettings {
     /// `proxyRoles`
     pub roles: Vec<String>,
-    /// `authorizationEnabled`. Without authorization the original principal makes no difference and is not checked.
+    /// Whether proxy roles are enforced, which follows `authorizationEnabled`. Without authorization the original
+    /// principal makes no difference and is not checked.
     pub are_checked: bool,
     /// `authenticateOriginalAuthData`: a proxy must forward the original principal's credentials, not only its role.
     pub authenticate_original_principal: bool,

@@ -47,6 +47,7 @@ pub struct SigningKey {
     signer: Signer,
 }
 
+/// The private key material for each family of algorithms.
 enum Signer {
     Secret(Vec<u8>, hmac::Algorithm),
     Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),

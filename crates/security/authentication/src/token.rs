@@ -44,6 +44,7 @@ pub(crate) struct TokenProvider {
 
 /// The requirements on a token's claims.
 pub(crate) struct ClaimRules {
+    /// The name of the claim that holds the role.
     pub(crate) role: String,
     /// The name of the audience claim, and the accepted audiences.
     pub(crate) audience: Option<(String, Vec<String>)>,
@@ -113,6 +114,7 @@ struct Header {
     /// Critical extensions. None is supported, so a token that lists any is rejected.
     #[serde(default)]
     crit: Option<serde::de::IgnoredAny>,
+    /// The compression algorithm. None is supported, so a token that names one is rejected.
     #[serde(default)]
     zip: Option<serde::de::IgnoredAny>,
 }

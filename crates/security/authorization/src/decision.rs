@@ -1,4 +1,6 @@
-//! Decides which roles have which permission.
+//! Decides which roles have which permission. Superusers have all permissions, the admin roles of a tenant have most of
+//! them within that tenant, and other roles need a grant: a stored list of actions, such as `produce`, for a role on a
+//! namespace or topic.
 
 use std::collections::BTreeSet;
 

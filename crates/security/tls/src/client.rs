@@ -1,4 +1,5 @@
-//! The client side of TLS.
+//! The client side of TLS: builds connectors for outgoing connections from the trusted CA certificates and an optional
+//! client certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -14,6 +14,7 @@ const BLOCK: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct LargeReads<S> {
     socket: S,
+    /// Data that was read from the socket and not yet passed on.
     block: BytesMut,
     /// Whether the last read filled its whole buffer.
     is_busy: bool,

@@ -12,12 +12,15 @@ pub(crate) struct Reloader<T> {
     files: Vec<PathBuf>,
     /// The minimum interval between checks of the files. `None` disables reloading.
     refresh: Option<Duration>,
+    /// Builds the value from the files.
     make: Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>,
     current: Mutex<Current<T>>,
 }
 
+/// The value in use, and the state of its files at the last check.
 struct Current<T> {
     value: T,
+    /// One stamp for each file; `None` if the file could not be inspected.
     stamps: Vec<Option<Stamp>>,
     checked_at: Instant,
 }

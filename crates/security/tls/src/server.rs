@@ -1,4 +1,5 @@
-//! The server side of TLS.
+//! The server side of TLS: builds acceptors from a port's certificate and key, and decides which client certificates
+//! are trusted (mTLS).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ pub struct ServerTls {
     current: Arc<Reloader<LoadedServer>>,
 }
 
+/// The TLS state that is built from one version of the files.
 #[derive(Clone)]
 struct LoadedServer {
     acceptor: TlsAcceptor,

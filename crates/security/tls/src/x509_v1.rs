@@ -21,7 +21,9 @@ struct Certificate<'a> {
     algorithm: &'a [u8],
     signature: &'a [u8],
     issuer: &'a [u8],
+    /// The start of the validity period, in seconds since 1970.
     not_before: u64,
+    /// The end of the validity period, in seconds since 1970.
     not_after: u64,
     key: &'a [u8],
 }

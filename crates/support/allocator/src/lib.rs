@@ -6,7 +6,8 @@
 //! `tests/e2e/test_memory.py` measures the memory of the whole process.
 
 /// The size in bytes from which a block gets its own `mmap`. It is above the size of socket read buffers, which are
-/// allocated too often to be mapped each time, and below the size of most commits.
+/// allocated too often to be mapped each time, and below the size of most of the buffers in which the bookie commits
+/// entries to its log.
 #[cfg(target_env = "gnu")]
 const MMAP_THRESHOLD: libc::c_int = 384 << 10;
 

@@ -1,4 +1,6 @@
-//! The eviction decisions, without sockets, clocks or locks.
+//! Decides which connection is evicted when a connection limit is reached, without sockets, clocks or locks. A
+//! connection is busy while closing it would lose work, and idle otherwise; the one that has been idle longest is
+//! evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

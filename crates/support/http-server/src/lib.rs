@@ -124,7 +124,9 @@ struct Shared {
     opened: Instant,
     /// The memory budget for request bodies, with one permit per byte.
     memory: Arc<Semaphore>,
+    /// Limits the connections that are being sent a 503 to [`MAX_REJECTIONS`].
     rejections: Arc<Semaphore>,
+    /// The rate-limited log of rejected connections and requests.
     refusals: Refusals,
 }
 

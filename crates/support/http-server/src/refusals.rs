@@ -13,10 +13,13 @@ use tracing::{info, warn};
 /// The minimum interval between two log lines of the same kind, so that a flood on the port cannot flood the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Logs rejected connections and requests, with a separate throttle for each kind of line.
 #[derive(Default)]
 pub(crate) struct Refusals {
     client_errors: LogThrottle,
+    /// The throttle for lines about the connection limit.
     full: LogThrottle,
+    /// The throttle for failures of `accept`.
     failures: LogThrottle,
 }
 
@@ -26,7 +29,9 @@ struct LogThrottle(Mutex<ThrottleState>);
 
 #[derive(Default)]
 struct ThrottleState {
+    /// The time at which the last line was logged.
     last: Option<Instant>,
+    /// The number of lines suppressed since then.
     left_out: u64,
 }
 

@@ -1,4 +1,7 @@
 //! A rate limit in messages and bytes that any number of threads can share.
+//!
+//! A sender charges the limit for what it has sent. Traffic beyond the allowance is debt, which the passing of time
+//! pays off; the sender waits until then.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -11,6 +14,7 @@ use crate::rate::Rates;
 pub struct Limit {
     messages: Account,
     bytes: Account,
+    /// The number of times that a sender under this limit had to wait.
     waits: AtomicU64,
 }
 
@@ -72,6 +76,7 @@ impl Limit {
 /// The total size of the reserves of all threads, in nanoseconds of traffic.
 const RESERVES_NS: i64 = 8_000_000;
 
+/// The limit for one quantity, messages or bytes, with the allowance that threads have reserved from it.
 #[derive(Debug)]
 struct Account {
     meter: Meter,

@@ -1,4 +1,8 @@
 //! The rate limit for one quantity, stored as the time at which everything charged so far is paid for.
+//!
+//! Each message or byte costs a fixed number of nanoseconds and moves that time forward. While it is in the past, the
+//! difference is the remaining allowance; while it is in the future, the difference is debt that the sender must wait
+//! out.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -17,10 +21,12 @@ pub(crate) const MAX_DEBT_NS: i64 = 3_600_000_000_000;
 /// matter: a charge during a rate change is priced at either the old or the new rate.
 #[derive(Debug)]
 pub(crate) struct Meter {
+    /// The time at which everything charged so far is paid for, in nanoseconds since the clock's origin.
     paid_ns: AtomicI64,
     /// The cost of one message or byte in nanoseconds, stored as the bits of an `f64` so that it stays exact for rates
     /// above one per nanosecond. 0 means no limit.
     price: AtomicU64,
+    /// The maximum allowance that builds up during a pause: one period of the rate.
     burst_ns: AtomicI64,
 }
 

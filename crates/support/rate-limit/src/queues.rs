@@ -15,9 +15,12 @@ use crate::throttle::SenderThrottle;
 /// Invariant: a non-empty queue has exactly one valid entry in `due`.
 #[derive(Debug)]
 pub struct ThrottledQueues<T> {
+    /// The thread number under which limits are charged.
     thread: usize,
     queues: FxHashMap<u64, SenderQueue<T>>,
+    /// The times at which queues may send again, each with its sender, earliest first. Outdated entries are skipped.
     due: BinaryHeap<Reverse<(Duration, u64)>>,
+    /// The number of queued items of all senders.
     held: usize,
     held_bytes: usize,
     /// The latest time until which any sender is throttled.

@@ -1,4 +1,4 @@
-//! The configured rates.
+//! Rates as they are configured: an amount of messages or bytes per period.
 
 use std::num::NonZeroU64;
 use std::time::Duration;

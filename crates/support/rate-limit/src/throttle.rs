@@ -1,4 +1,5 @@
-//! The throttling state of one sender that has rate limits.
+//! The throttling state of one sender that has rate limits. The sender charges its limits for what it has sent. Traffic
+//! beyond a limit's allowance is debt, and the sender waits until time has paid it off.
 
 use std::sync::Arc;
 use std::time::Duration;

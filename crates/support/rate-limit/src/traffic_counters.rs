@@ -15,6 +15,7 @@ pub struct TrafficCounters<T, const N: usize>(Arc<Registry<T, N>>);
 /// The counter of one connection. It stays in the registry until it is dropped.
 pub struct TrafficCounter<T, const N: usize> {
     all: Arc<Registry<T, N>>,
+    /// The key of this counter in the registry.
     number: u64,
     counts: Arc<Mutex<Counts<N>>>,
 }
@@ -27,6 +28,7 @@ pub struct Counts<const N: usize> {
     pub total: [u64; N],
     /// The counts in the last complete window.
     pub recent: [u64; N],
+    /// The counts in the current window.
     present: [u64; N],
     /// The index of the current window.
     window: u64,

@@ -6,6 +6,7 @@ use super::ALPHABET;
 
 const PREFIX: &str = "$apr1$";
 
+/// Hashes `password` with `salt`, and returns the result as `htpasswd` stores it: `$apr1$SALT$HASH`.
 pub(super) fn hash(password: &[u8], salt: &str) -> String {
     let salt = salt.as_bytes();
     let digest = |parts: &[&[u8]]| -> [u8; 16] {

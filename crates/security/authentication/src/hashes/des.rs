@@ -119,6 +119,7 @@ const ROUND_KEY_CHOICE: [u8; 48] = [
     41, 52, 31, 37, 47, 55, 30, 40, 51, 45, 33, 48, 44, 49, 39, 56, 34, 53, 46, 42, 50, 36, 29, 32,
 ];
 
+/// The eight S-boxes, each with four rows of 16 values.
 #[rustfmt::skip]
 const BOXES: [[u8; 64]; 8] = [
     [
