@@ -1,5 +1,6 @@
-//! Splits acknowledged entries into groups, one per entry of a cursor ledger. Each group has a bounded number of runs,
-//! and is encoded in the shorter of the two forms that Pulsar reads: ranges or bit sets.
+//! Splits acknowledged entries into groups, one per entry of a cursor ledger. A run is a range of consecutive
+//! acknowledged entries. Each group has a bounded number of runs, and is encoded in the shorter of the two forms that
+//! Pulsar reads: ranges or bit sets.
 
 use bookkeeper_proto::LedgerId;
 use prost::encoding::encoded_len_varint;
@@ -12,6 +13,7 @@ use crate::formats::{LongListMap, PositionInfo};
 #[derive(Debug, Default)]
 pub(crate) struct AckGroup {
     words: Vec<(LedgerId, Words)>,
+    /// Number of runs in the group.
     runs: usize,
     /// Encoded size of the group as bit sets, in which bit `e` stands for entry `e`.
     set_bytes: usize,

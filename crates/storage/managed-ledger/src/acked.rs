@@ -3,16 +3,20 @@
 
 use std::collections::BTreeMap;
 
+/// Number of consecutive entry ids in one chunk.
 const CHUNK: i64 = 1024;
+/// Number of 64-bit words in the bitmap of one chunk.
 const WORDS: usize = (CHUNK / 64) as usize;
 
 /// A set of entry ids of one ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntrySet {
+    /// The non-empty chunks by chunk number, which is the entry id divided by [`CHUNK`].
     chunks: BTreeMap<i64, Chunk>,
     len: u64,
 }
 
+/// The members of the set within one chunk of entry ids, or within several full chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Chunk {
     /// A run of this many full chunks, starting at this chunk's number. Two such runs are never adjacent.

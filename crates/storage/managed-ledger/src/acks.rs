@@ -18,15 +18,20 @@ use crate::position::Position;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Acks {
     mark_delete: Position,
+    /// The individually acknowledged entries after the mark-delete position, by ledger.
     acked: BTreeMap<LedgerId, EntrySet>,
+    /// Total number of entries in `acked`.
     acked_entries: u64,
+    /// For each partly acknowledged batch, a bit set in which 1 marks an unacknowledged message.
     partial: BTreeMap<Position, Vec<i64>>,
 }
 
 /// The changes to a cursor's acknowledgements since they were last written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
+    /// The newly acknowledged entries, by ledger.
     pub acked: BTreeMap<LedgerId, EntrySet>,
+    /// The batches in which further messages were acknowledged.
     pub partial: BTreeSet<Position>,
     /// The mark-delete position moved.
     pub mark_delete: bool,
@@ -73,6 +78,7 @@ impl Acks {
         passed | self.acked.get(&first.ledger).map_or(0, |set| set.word(first.entry.0))
     }
 
+    /// Returns the bit set of the unacknowledged messages of a partly acknowledged batch.
     pub(crate) fn remaining(&self, position: Position) -> Option<&[i64]> {
         self.partial.get(&position).map(Vec::as_slice)
     }
@@ -214,6 +220,7 @@ impl Acks {
         self.advance(ledger_list, changes);
     }
 
+    /// Moves the mark-delete position forward to `position`, and drops the individual acknowledgements that it passes.
     fn move_to(&mut self, position: Position, changes: &mut Changes) {
         if position <= self.mark_delete() {
             return;
@@ -307,6 +314,7 @@ pub(crate) fn nested(position: Position) -> NestedPositionInfo {
     NestedPositionInfo { ledger_id: position.ledger.0, entry_id: position.entry.0 }
 }
 
+/// Converts a ledger's first and last entry to a stored range, whose lower bound is exclusive.
 pub(crate) fn range_info((ledger, first, last): (LedgerId, i64, i64)) -> MessageRange {
     MessageRange {
         lower_endpoint: nested(Position::new(ledger.0, first - 1)),

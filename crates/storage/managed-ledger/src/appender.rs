@@ -14,6 +14,7 @@ use crate::task::{Purpose, Task, Work};
 /// Delay before another attempt to replace a failed bookie for which no replacement was found.
 const RETRY_MS: u64 = 10_000;
 
+/// The writer of one open ledger together with its connections to the bookies of the ensemble.
 pub(crate) struct Appender {
     writer: LedgerWriter,
     ensemble: EnsembleSlots,
@@ -75,7 +76,8 @@ impl Appender {
         self.ensemble.ensemble().len() > 1
     }
 
-    /// Sends an entry. The writer must be open: nothing failed, and it was not closed.
+    /// Sends an entry. `owner` identifies the topic within its shard, and is returned in the bookies' responses. The
+    /// writer must be open: nothing failed, and it was not closed.
     pub(crate) fn append(
         &mut self,
         prefix: &[u8],

@@ -1,5 +1,5 @@
 //! The entry cache. It holds the entries that tailing readers will ask for next, as slices of the commit blocks in
-//! which they were written.
+//! which they were written. A commit block is the buffer that the local bookie writes in one group commit.
 //!
 //! A slice pins its whole block, which also holds entries of other topics. The cache therefore bounds a *window* rather
 //! than the size of the slices: [`CacheBudget`] counts all bytes ever written in this process, and an entry stays
@@ -26,6 +26,7 @@ pub struct CacheBudget {
     block_overhead: u64,
 }
 
+/// The most recent `budget_bytes` of a stream of bytes. An entry is evicted once it falls out of this range.
 #[derive(Debug)]
 struct Window {
     budget_bytes: AtomicU64,
@@ -111,8 +112,10 @@ impl CacheBudget {
     }
 }
 
+/// A recently written entry in the cache.
 struct Cached {
     position: Position,
+    /// The end of the window when the entry was added, which determines when it is evicted.
     stamp: u64,
     content: Content,
 }
@@ -135,8 +138,10 @@ impl Content {
 /// The cache of one managed ledger: its newest entries, and the entries most recently read from bookies.
 #[derive(Default)]
 pub(crate) struct EntryCache {
+    /// The recently written entries, oldest first.
     tail: VecDeque<Cached>,
     tail_bytes: usize,
+    /// The entries that were read from bookies.
     read: OnDemand<BTreeMap<Position, Content>>,
     /// Positions and stamps of the entries in `read`, oldest first.
     read_order: OnDemand<VecDeque<(Position, u64)>>,

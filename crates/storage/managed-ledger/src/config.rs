@@ -29,8 +29,8 @@ pub struct ManagedLedgerConfig {
     /// Minimum time between two writes of a cursor for acknowledgements that need no receipt
     /// (`managedLedgerDefaultMarkDeleteRateLimit`, default 1 per second).
     pub lazy_cursor_interval: Duration,
-    /// Number of entries at which a cursor ledger is rolled over (`managedLedgerCursorMaxEntriesPerLedger`, default 50
-    /// 000).
+    /// Number of entries at which a cursor ledger is rolled over (`managedLedgerCursorMaxEntriesPerLedger`, default
+    /// 50,000).
     pub max_entries_per_cursor_ledger: u64,
     /// Size in bytes at which a cursor ledger is rolled over, on top of a multiple of the size of the cursor's state.
     /// Each entry is large if the cursor has many acknowledgement holes.

@@ -1,4 +1,6 @@
-//! The state machine of one cursor: its acknowledgements and how they become durable.
+//! The state machine of one cursor: its acknowledgements and how they become durable. "The node" is the cursor's node
+//! in the metadata store, which holds a `ManagedCursorInfo`. A *receipt* is the [`Effect::AckDone`] that reports a
+//! change as durable, and a *token* is the caller's identifier for it.
 //!
 //! A durable cursor writes to its own ledger, which is created when the first acknowledgement has to be stored. Each
 //! entry is a valid `PositionInfo` with the exact mark-delete position, and holds the whole state, because Pulsar reads
@@ -84,10 +86,13 @@ pub(crate) enum CursorWork {
     DeleteLedger(LedgerId),
 }
 
+/// The position of one subscription in a managed ledger.
 pub(crate) struct Cursor {
     pub name: String,
     pub acks: Acks,
+    /// The persistence state, or `None` for a non-durable cursor.
     pub store: Option<Persistence>,
+    /// The acknowledgements that no write covers yet.
     changes: Changes,
     /// Tokens of the receipts requested for changes that no append covers yet.
     waiting: Vec<u64>,
@@ -95,7 +100,9 @@ pub(crate) struct Cursor {
 
 /// The persistence state of a durable cursor.
 pub(crate) struct Persistence {
+    /// Version of the metadata node, which the next compare-and-set expects.
     pub info_version: i64,
+    /// The fields that every entry of the cursor ledger repeats.
     attached: EntryExtras,
     cursor_properties: Vec<StringProperty>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
@@ -107,6 +114,7 @@ pub(crate) struct Persistence {
     /// The cursor ledger that is open for appends. The node refers to it.
     current: Option<Box<CursorLedger>>,
     next: Next,
+    /// When the last write of the state was started, in monotonic milliseconds.
     last_write_ms: u64,
     /// Target of a reset that is not written yet. The next entry records only this position, because in a snapshot of
     /// several entries, acknowledgements from before the reset would mix with later ones.
@@ -122,7 +130,9 @@ pub(crate) struct Persistence {
 
 /// Progress of the switch to the next cursor ledger, or of a write to the cursor's node.
 enum Next {
+    /// No switch or node write is in progress.
     NotNeeded,
+    /// The next ledger is being created.
     Creating,
     /// The new ledger exists, and is waiting for the current ledger's append in flight.
     Created(Box<CursorLedger>),
@@ -420,6 +430,7 @@ impl Cursor {
         store.current.iter().chain(next).any(|cursor_ledger| cursor_ledger.appender.ledger() == ledger)
     }
 
+    /// Handles a response for the current cursor ledger, or for the next one while its first snapshot is being written.
     pub(crate) fn answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.store else { return };
         let ledger = answer.ledger();
@@ -511,6 +522,7 @@ impl Cursor {
         }
     }
 
+    /// Handles a failed first snapshot: requeues its receipts, deletes its ledger and schedules a new one.
     fn retry(&mut self, now: Now, tokens: Vec<u64>, useless: Option<LedgerId>, work: &mut Vec<CursorWork>) {
         let Some(store) = &mut self.store else { return };
         store.next = Next::RetryAt(now.monotonic_ms + RETRY_MS);
@@ -656,6 +668,7 @@ impl Persistence {
         next || self.current.as_ref().is_some_and(|ledger| ledger.in_flight.is_some())
     }
 
+    /// Builds the node's content without individual acknowledgements and without a cursor ledger.
     fn info_of(&self, mark_delete: Position, now: Now) -> ManagedCursorInfo {
         ManagedCursorInfo {
             cursors_ledger_id: -1,
@@ -673,6 +686,7 @@ impl Persistence {
         MANAGED_CURSOR_INFO.with_unknown(info.encode_to_vec(), &self.unknown).into()
     }
 
+    /// Encodes the cursor's whole state as the value of the node.
     fn full_info(&self, acks: &Acks, now: Now) -> Bytes {
         self.value_of(&ManagedCursorInfo {
             individual_deleted_messages: acks.ranges().map(range_info).collect(),

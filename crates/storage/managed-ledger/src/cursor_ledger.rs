@@ -1,4 +1,5 @@
-//! The ledger of one cursor: writes its state as snapshots and deltas, and replays them.
+//! The ledger of one cursor: writes its state as snapshots and deltas, and replays them. A snapshot holds all
+//! acknowledgements, and a delta holds those since the previous entry.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::unknown::POSITION_INFO;
 /// A cursor ledger that is open for writing.
 pub(crate) struct CursorLedger {
     pub appender: Appender,
+    /// When the ledger was created, in monotonic milliseconds.
     opened_ms: u64,
     pub(crate) opened_unix_ms: u64,
     entries: u64,
@@ -24,7 +26,9 @@ pub(crate) struct CursorLedger {
     first_snapshot_entries: u64,
     /// Entry where the last complete snapshot begins.
     snapshot: i64,
+    /// Encoded size of the last snapshot.
     snapshot_bytes: usize,
+    /// Encoded size of the deltas since the last snapshot.
     delta_bytes: usize,
     pub in_flight: Option<InFlight>,
 }
@@ -39,11 +43,13 @@ pub(crate) struct EntryExtras {
 
 /// The append in flight; there is one at a time.
 pub(crate) struct InFlight {
+    /// The last entry that the append wrote.
     pub last: EntryId,
+    /// The caller's identifiers of the acknowledgements that are durable once that entry is confirmed.
     pub tokens: Vec<u64>,
 }
 
-/// The state of the append in flight after a response.
+/// The state of the append in flight after a response. A finished append carries the tokens of its [`InFlight`].
 pub(crate) enum Progress {
     Pending,
     Durable(Vec<u64>),
@@ -175,6 +181,7 @@ pub(crate) struct State<'a> {
 const DELTA_TO_SNAPSHOT_RATIO: usize = 8;
 
 impl Changes {
+    /// Converts the changes to a delta on top of the snapshot that begins at entry `snapshot`.
     fn since(&self, snapshot: i64, acks: &Acks) -> CursorDelta {
         let ranges =
             self.acked.iter().flat_map(|(&ledger, set)| set.ranges().map(move |(first, last)| (ledger, first, last)));

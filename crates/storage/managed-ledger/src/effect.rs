@@ -1,4 +1,7 @@
 //! The inputs of a managed ledger (commands and events), its outputs (effects), and its errors.
+//!
+//! A managed ledger is a state machine without I/O. Its *driver* is the task that owns it and performs its effects. A
+//! `token` is the caller's identifier of a request, and is returned in the effect that answers it.
 
 use std::sync::Arc;
 

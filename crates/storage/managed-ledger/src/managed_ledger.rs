@@ -1,5 +1,9 @@
 //! The state machine of one managed ledger.
 //!
+//! A managed ledger is a topic's log, built from a sequence of ledgers. "The node" is its node in the metadata store,
+//! which lists those ledgers in a `ManagedLedgerInfo`. The *index* of a message counts the messages of the topic
+//! from 0.
+//!
 //! This file has the state and the write path. The submodules are `opening` (loading and recovery), `info`
 //! (compare-and-set of the metadata node, and trimming), `reading`, `searching`, `cursors` and `closing`.
 
@@ -44,15 +48,18 @@ use searching::Search;
 /// methods blocks.
 pub struct ManagedLedger {
     name: Box<str>,
+    /// The topic's key in its shard; see [`OpenOptions::owner`].
     owner: u64,
     config: Arc<ManagedLedgerConfig>,
     budget: Arc<CacheBudget>,
 
     ledger_list: LedgerList,
     properties: OnDemand<Vec<KeyValue>>,
+    /// The position at which the topic was terminated, if it was.
     terminated: Option<Position>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
     unknown: OnDemand<Vec<u8>>,
+    /// Version of the metadata node, which the next compare-and-set expects.
     info_version: i64,
     /// The compare-and-set of `ManagedLedgerInfo` that is in flight or waiting for a retry. There is at most one at a
     /// time.
@@ -61,6 +68,7 @@ pub struct ManagedLedger {
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
 
     writing: Writing,
+    /// When the managed ledger was created, in Unix milliseconds.
     created_ms: u64,
     /// When the newest ledger was created, in Unix milliseconds.
     ledger_created_ms: u64,
@@ -75,13 +83,16 @@ pub struct ManagedLedger {
     confirmed_index: u64,
 
     cursors: SmallMap<CursorId, Box<Slot>>,
+    /// The most recently assigned [`CursorId`].
     last_cursor: u64,
     /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
     cursor_ledgers: OnDemand<BTreeMap<LedgerId, CursorId>>,
 
     cache: EntryCache,
     counts: ReadCounts,
+    /// The reads from bookies that are in flight.
     reads: OnDemand<Vec<PendingRead>>,
+    /// The position at which each reader last read, by reader id.
     readers: SmallMap<u64, Position>,
     /// The searches in progress, by token.
     searches: OnDemand<BTreeMap<u64, Search>>,
@@ -101,6 +112,7 @@ enum Writing {
     /// Adds are sent to this ledger.
     Open {
         appender: Box<Appender>,
+        /// When the ledger started to take adds, in monotonic milliseconds.
         opened_ms: u64,
         roll: Roll,
     },
@@ -109,6 +121,7 @@ enum Writing {
     /// A write failed, and this ledger is being recovered to find its last entry. Adds are rejected.
     Recovering {
         ledger: LedgerId,
+        /// The last confirmed entry and the length at which to close the ledger, or `None` if another client fenced it.
         confirmed: Option<(EntryId, u64)>,
         step: Recovery,
         cause: Box<BookieError>,
@@ -134,13 +147,19 @@ enum Roll {
     Creating,
     /// The next ledger exists. New adds are queued until all sent adds are confirmed.
     Ready(Box<Appender>),
+    /// Creating the next ledger failed, and may be tried again at this time (monotonic milliseconds).
     RetryAt(u64),
 }
 
+/// Progress of the recovery after a failed write.
 enum Recovery {
+    /// The failed ledger is being closed to determine its last entry.
     Finding,
+    /// The last entry is known.
     Found(Recovered),
+    /// The next ledger is being created.
     Creating(Recovered),
+    /// The next ledger exists, and waits until the node can be written.
     Created(Recovered, Box<Appender>),
     /// The next ledger is being recorded in `ManagedLedgerInfo`; see `info_put`.
     Recording,
@@ -148,6 +167,7 @@ enum Recovery {
     RetryAt(u64),
 }
 
+/// An add that was sent to the open ledger and is not confirmed yet.
 struct PendingAdd {
     token: u64,
     entry: EntryId,
@@ -550,6 +570,7 @@ impl ManagedLedger {
         }
     }
 
+    /// Returns the task that creates the next ledger for the topic's entries.
     fn data_ledger(&self) -> Work {
         // Create the ledger even on bookies that reject entries, because consumed entries can be trimmed only once
         // their ledger is sealed.
@@ -715,7 +736,7 @@ fn delete_ledger(ledger: LedgerId) -> Effect {
     Effect::Run(Task { purpose: Purpose::Cleanup, work: Work::DeleteLedger { ledger } })
 }
 
-/// See [`ManagedLedger::stats`].
+/// The size and write state of a managed ledger; see [`ManagedLedger::stats`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub entries: u64,

@@ -1,4 +1,5 @@
-//! Slow work represented as data: the tasks that the driver runs in the background, and their results.
+//! The slow operations of a managed ledger, represented as data. A managed ledger does no I/O itself: it returns a
+//! [`Task`], and its driver (the code that owns it) runs the task in the background and passes the [`TaskResult`] back.
 
 use std::sync::Arc;
 
@@ -62,7 +63,9 @@ pub(crate) enum Purpose {
     Search {
         token: u64,
     },
+    /// Creates the next ledger of a cursor.
     CursorLedger(CursorId),
+    /// Writes a cursor's metadata node.
     CursorInfo(CursorId),
     CreateCursor(CursorId),
     DeleteCursor(CursorId),
@@ -70,11 +73,13 @@ pub(crate) enum Purpose {
     Cleanup,
 }
 
+/// The operation that a task performs, with its parameters.
 #[derive(Debug)]
 pub(crate) enum Work {
     CreateLedger {
         /// See [`ManagedLedgerConfig::quorums`].
         quorums: Option<Quorums>,
+        /// The custom metadata of the new ledger.
         custom: Vec<(String, Bytes)>,
         /// Fail instead of creating a ledger on bookies that reject entries.
         only_if_writable: bool,
@@ -89,6 +94,7 @@ pub(crate) enum Work {
     /// finds.
     Recover {
         ledger: LedgerId,
+        /// The writer's last confirmed entry and the ledger's length, or `None` if the ledger was fenced.
         confirmed: Option<(EntryId, u64)>,
     },
     /// Closes a ledger that this process writes.
@@ -129,6 +135,7 @@ pub(crate) enum Work {
     },
 }
 
+/// The result of a [`Work`]. The error of a search includes the position that could not be read.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Created(Result<Box<Appender>, LedgerError>),
@@ -144,6 +151,7 @@ pub(crate) enum Outcome {
     CleanedUp,
 }
 
+/// Which of the two steps of a [`Work::Put`] failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PutError {
     #[error("cannot close the previous ledger")]

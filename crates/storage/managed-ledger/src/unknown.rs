@@ -20,10 +20,13 @@ pub struct Shape {
 /// The field number of Hulse's own fields; see [`formats`](crate::formats).
 const HULSE_FIELD: u32 = 48101;
 
+/// A message with two plain fields, such as a property or a position.
 const PAIR: Shape = Shape { last: 2, inner: &[] };
 
+/// The known fields of `OffloadDriverMetadata`.
 const DRIVER: Shape = Shape { last: 2, inner: &[(2, PAIR)] };
 
+/// The known fields of `OffloadSegment`.
 const SEGMENT: Shape = Shape { last: 7, inner: &[(7, DRIVER)] };
 
 const OFFLOAD_CONTEXT: Shape = Shape { last: 7, inner: &[(6, DRIVER), (7, SEGMENT)] };
@@ -99,6 +102,7 @@ fn put_message(tag: u32, parts: &[&[u8]], out: &mut Vec<u8>) {
 /// Iterates over the fields of a decodable message in order.
 struct Fields<'a>(&'a [u8]);
 
+/// One encoded protobuf field.
 struct Field<'a> {
     tag: u32,
     /// The encoded field, including its key.

@@ -1,5 +1,5 @@
-//! Conformance suite for [`MetadataStore`], with one function per rule. To test a backend, iterate over [`RULES`] and
-//! give each rule a [`Subject`] with an empty tree.
+//! Conformance suite for [`MetadataStore`], with one function per rule, so that all backends behave the same. To test a
+//! backend, iterate over [`RULES`] and give each rule a [`Subject`] with an empty tree.
 
 #![allow(clippy::unwrap_used, reason = "this is test code that other crates' tests can also run")]
 

@@ -29,16 +29,19 @@ pub struct MemoryStore {
     watchers: Arc<Watchers>,
 }
 
+/// The state that all sessions on one tree share.
 struct Shared {
     clock: Clock,
     tree: Mutex<Tree>,
 }
 
+/// The nodes and the watches, which are changed under one lock.
 #[derive(Default)]
 struct Tree {
     storage: MemoryStorage,
     /// The watches of all sessions, so that each receives the changes made by the others.
     watchers: Vec<Arc<Watchers>>,
+    /// Generation of the most recently started session.
     last_session: u64,
 }
 
@@ -127,6 +130,7 @@ impl MemoryStore {
         self.watchers.close();
     }
 
+    /// Returns the generation of the current session, or fails if that session has ended.
     fn alive(&self) -> Result<u64, MetadataError> {
         match self.session.get() {
             Session { state: SessionState::Alive | SessionState::Suspended, generation, .. }
@@ -220,7 +224,9 @@ impl MetadataStore for MemoryStore {
 
 #[derive(Default)]
 struct MemoryStorage {
+    /// The nodes by their storage key (`path::key`).
     nodes: BTreeMap<Vec<u8>, Record>,
+    /// The next sequence number of each parent path.
     numbers: HashMap<String, u64>,
 }
 

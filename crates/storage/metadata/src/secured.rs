@@ -19,6 +19,7 @@ pub enum BadConfig {
     Wrong { path: PathBuf, why: String },
 }
 
+/// A user name and password. The `Debug` output hides the password.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) user: String,
@@ -31,6 +32,7 @@ impl fmt::Debug for Login {
     }
 }
 
+/// Reads the configuration file at `path` and parses it with `parse`.
 pub(crate) fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, BadConfig> {
     let bytes = std::fs::read(path).map_err(|source| BadConfig::Unreadable { path: path.to_owned(), source })?;
     parse(&bytes).map_err(|why| BadConfig::Wrong { path: path.to_owned(), why })

@@ -69,6 +69,7 @@ pub(crate) struct SessionCell {
     shared: Arc<Mutex<Shared>>,
 }
 
+/// The current session, and the wakers of the tasks that wait for it to change.
 #[derive(Debug)]
 struct Shared {
     session: Session,

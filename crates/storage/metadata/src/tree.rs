@@ -1,5 +1,7 @@
-//! The rules of the tree: what each operation checks and changes, and which events it produces. Every local store runs
-//! this implementation over its own [`NodeStorage`].
+//! The rules of the metadata tree: what each operation checks and changes, and which watch events it produces. The
+//! in-memory store and the embedded store both run this implementation, each over its own [`NodeStorage`].
+//!
+//! A session is identified by its generation number, and owns the ephemeral nodes that it created.
 
 use std::sync::Arc;
 
@@ -165,6 +167,7 @@ impl<E> From<E> for ApplyError<E> {
 /// The time and the session in which operations are applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ApplyContext {
+    /// The current time in Unix milliseconds.
     pub(crate) ms: u64,
     /// The caller's current session. Any other session has ended or, in a shared tree, belongs to another client.
     pub(crate) session: u64,

@@ -1,4 +1,8 @@
-//! Watches: bounded queues of changes, one per watcher.
+//! Watches, which notify users of a metadata store of changes below a path. Each watch has its own bounded queue of
+//! events.
+//!
+//! A revision is etcd's store-wide change counter. The other backends have none, and deliver each event to all existing
+//! watches that cover its path.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -79,6 +83,7 @@ impl Watch {
     }
 }
 
+/// The event queue of one watch.
 #[derive(Debug)]
 struct Queue {
     /// Events up to and including this revision predate the watch and are not delivered.

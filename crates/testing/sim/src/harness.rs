@@ -1,6 +1,7 @@
 //! The harness for single-node histories: runs them on a disk that crashes, and counts what they covered.
 //!
-//! A history consists of several *lives*. A life is one run of the process, from its start to a crash or kill.
+//! A *history* is one simulated execution, fixed by a seed. It consists of several *lives*, or incarnations. A life is
+//! one run of the process, from its start to a crash or kill. A *cut* is a crash at a chosen disk operation.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -270,8 +271,11 @@ pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, InvariantError>) -> Res
 /// Totals over many histories.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
+    /// Number of histories added.
     pub histories: u64,
+    /// Number of lives that crashed in the middle of a disk operation.
     pub cuts: u64,
+    /// Number of starts on the data of an earlier life.
     pub recoveries: u64,
     pub syncs: BTreeMap<SyncPoint, u64>,
     pub counts: Counts,

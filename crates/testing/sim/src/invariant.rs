@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The description of an invariant that a history violated.
+/// The description of an invariant that a simulation violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvariantError(pub String);
 

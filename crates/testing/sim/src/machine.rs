@@ -1,4 +1,5 @@
-//! One simulated node: the product's components on one simulated disk, scheduled by the history.
+//! One simulated node: the product's components on one simulated disk. Nothing runs by itself: the history (the
+//! simulated execution) decides when the bookie commits or compacts.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub(crate) struct Machine {
     pub(crate) bookie: Arc<InlineBookie>,
     pub(crate) context: Context,
     pub(crate) arrivals: Arc<PendingResponses>,
+    /// The sink through which the bookie adds to `responses`.
     pub(crate) sink: Arc<dyn AddSink>,
 }
 

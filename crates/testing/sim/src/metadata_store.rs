@@ -1,4 +1,5 @@
-//! Histories of the embedded metadata store on its own.
+//! Crash simulation of the embedded metadata store on its own. Each *life* of the process opens the store, compares it
+//! with the acknowledged writes, and writes more until it crashes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,6 +24,7 @@ type Tree = BTreeMap<String, Bytes>;
 /// The model of the store: the nodes that must exist, and the write whose outcome is unknown.
 #[derive(Debug, Default)]
 pub struct MetadataModel {
+    /// The tree after all acknowledged writes.
     sure: Tree,
     /// The tree as it is if the write with the unknown outcome took effect.
     maybe: Option<Tree>,

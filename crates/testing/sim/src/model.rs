@@ -17,6 +17,7 @@ use crate::invariant::{InvariantError, ensure_invariant};
 pub struct Model {
     topic: u32,
     adds: Vec<Add>,
+    /// The token, position and message index of the last confirmed add.
     last_added: Option<(u64, Position, u64)>,
     cursors: BTreeMap<String, Cursor>,
     exists: bool,
@@ -45,6 +46,7 @@ struct Add {
     outcome: Outcome,
 }
 
+/// Whether the entry of an add must, may or must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     /// The entry may or may not exist: the add has no response yet, or its outcome is unknown.
@@ -62,10 +64,13 @@ struct Cursor {
     state: Existence,
     /// Adds up to and including this one precede the cursor's start, so nothing is guaranteed about them.
     skips_to: Option<u64>,
+    /// The messages whose acknowledgement was sent, by the token of their add.
     asked: BTreeMap<u64, u64>,
+    /// The messages whose acknowledgement must survive a crash, by the token of their add.
     durable: BTreeMap<u64, u64>,
 }
 
+/// Whether a cursor exists. That is unknown while it is being created or deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Existence {
     Unknown,
@@ -317,6 +322,7 @@ impl Model {
         Ok(trimmed)
     }
 
+    /// Returns the token of the add that wrote an entry, and checks the entry's payload.
     fn recognise(&self, entry: &ObservedEntry) -> Result<u64, InvariantError> {
         let position = entry.position;
         ensure_invariant!(

@@ -1,5 +1,8 @@
-//! Histories of a whole node (metadata store, bookie, ledgers, managed ledgers and cursors) under a workload of
-//! producers and consumers.
+//! Simulates a whole node (metadata store, bookie, ledgers, managed ledgers and cursors) under a workload of producers
+//! and consumers.
+//!
+//! A *history* is one simulated execution. It consists of several *lives*, or incarnations, each from a start of the
+//! process to its crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -52,8 +55,11 @@ struct Node<'a> {
     open: BTreeMap<(u32, u64), Request>,
     /// Results of reads, by reader.
     read: BTreeMap<u64, Vec<ObservedEntry>>,
+    /// The position of each topic's last confirmed add, used to notice a rollover.
     last_ledger: BTreeMap<u32, Position>,
+    /// The backup in progress, if any.
     copying: Option<Copying>,
+    /// Whether backups are taken during this life.
     is_copied: bool,
 }
 
@@ -94,7 +100,7 @@ impl Subject for NodeHistory {
 }
 
 impl NodeHistory {
-    /// Works like [`Subject::run_incarnation`]. With `is_copied`, backups are taken during the life.
+    /// Works like [`Subject::run_incarnation`]. With `takes_backups`, backups are taken during the life.
     fn run_incarnation_with_copies(
         disk: &SimDisk,
         model: &mut NodeModel,
@@ -272,6 +278,7 @@ impl Node<'_> {
         Now { unix_ms: ms, monotonic_ms: ms, monotonic_us: 1000 * ms }
     }
 
+    /// Registers a pending request and returns its token.
     fn token(&mut self, topic: u32, request: Request) -> u64 {
         self.next_token += 1;
         self.open.insert((topic, self.next_token), request);

@@ -14,9 +14,11 @@ use parking_lot::Mutex;
 /// durable order anyway.
 pub(crate) struct SortedWrites(pub(crate) Arc<dyn Disk>);
 
+/// A file whose writes are buffered until the next read, fsync or access to its length.
 #[derive(Debug)]
 struct SortedFile {
     file: Arc<dyn DiskFile>,
+    /// The buffered writes with their offsets.
     held_back: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 

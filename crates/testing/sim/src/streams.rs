@@ -1,4 +1,4 @@
-//! Independent random streams derived from the seed of a history.
+//! Independent random streams derived from the seed of a history, which is one simulated execution.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -7,11 +7,13 @@ use super::*;
 use crate::cursor::Cursor;
 use crate::effect::CloseError;
 
+/// A close in progress. `token` is the caller's identifier of the request.
 pub(super) struct Closing {
     token: u64,
     step: Step,
 }
 
+/// The progress of a close.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     /// Pending adds, node writes and cursor writes are being completed.
@@ -120,6 +122,7 @@ impl ManagedLedger {
         }
     }
 
+    /// Returns whether a write to the metadata node of the managed ledger or of a cursor is in flight.
     fn is_changing_nodes(&self) -> bool {
         let is_busy = |slot: &cursors::Slot| slot.phase != cursors::Phase::Live || slot.cursor.is_writing_node();
         self.info_put.as_deref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))

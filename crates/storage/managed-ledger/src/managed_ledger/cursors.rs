@@ -1,5 +1,8 @@
 //! The cursors of a managed ledger: creating, acknowledging and deleting, and running the tasks that their state
 //! machines request.
+//!
+//! A durable cursor has a *node* in the metadata store. A *receipt* is the [`Effect::AckDone`] that reports a change as
+//! durable, and a *token* is the caller's identifier of a request.
 
 use metadata::{Expected, MetadataError, Stat};
 use prost::Message;
@@ -15,12 +18,14 @@ use crate::task::PutError;
 /// With up to this many cursors, a linear search is faster than a map lookup.
 const FEW_CURSORS: usize = 4;
 
+/// A cursor together with its life-cycle state.
 pub(super) struct Slot {
     pub cursor: Cursor,
     pub phase: Phase,
     failed_puts: LogThrottle,
 }
 
+/// Whether a cursor is being created, is usable, or is being deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The cursor's node is being created.
@@ -407,6 +412,7 @@ impl ManagedLedger {
         });
     }
 
+    /// Returns the cursor that writes to `ledger`.
     fn writer_of(&mut self, ledger: LedgerId) -> Option<CursorId> {
         let writes = |id: &CursorId| self.cursors.get(id).is_some_and(|slot| slot.cursor.writes_to(ledger));
         if let Some(id) = self.cursor_ledgers.get(&ledger).copied().filter(writes) {
@@ -536,6 +542,7 @@ impl ManagedLedger {
 
 /// The parts of the managed ledger that a cursor's state machine needs.
 pub(super) struct CursorContext<'a> {
+    /// The topic's key in its shard; see [`OpenOptions::owner`].
     pub owner: u64,
     pub config: &'a ManagedLedgerConfig,
 }

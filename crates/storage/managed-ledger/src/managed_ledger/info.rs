@@ -19,6 +19,7 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 /// restarting when all entries are trimmed.
 pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
 
+/// A write of the node that is in flight or waiting for a retry.
 pub(super) struct InfoPut {
     /// A ledger to seal before the node is written, with its last entry and length.
     close: Option<(LedgerId, EntryId, u64)>,
@@ -51,6 +52,7 @@ enum InfoChange {
         sealed: LedgerId,
         part: LedgerSummary,
         next: Box<Appender>,
+        /// Whether the switch ends a recovery rather than an ordinary rollover.
         recovered: bool,
     },
     /// These ledgers are no longer listed and can be deleted.
@@ -63,6 +65,7 @@ enum InfoChange {
         at: Position,
     },
     Properties {
+        /// The properties to set, or to remove if they have no value.
         changes: Vec<(String, Option<String>)>,
         token: u64,
     },
@@ -104,6 +107,7 @@ impl ManagedLedger {
         self.put_switched(ledger, part, next, None, out);
     }
 
+    /// Starts the node write that records ledger `sealed` as closed and `next` as open.
     fn put_switched(
         &mut self,
         sealed: LedgerId,

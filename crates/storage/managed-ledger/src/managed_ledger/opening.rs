@@ -70,7 +70,7 @@ pub enum OpenError {
     },
 }
 
-/// See [`ManagedLedger::stored`].
+/// The content of the metadata nodes of a managed ledger and its cursors; see [`ManagedLedger::stored`].
 #[derive(Clone, Debug)]
 pub struct StoredManagedLedger {
     pub stat: Stat,
@@ -410,11 +410,13 @@ impl ManagedLedger {
     }
 }
 
+/// Why a cursor ledger could not be replayed.
 enum ReplayError {
     /// The ledger is permanently missing or undecodable.
     Gone(LedgerError),
     /// One entry of the ledger is permanently lost or corrupt.
     Corrupt(LedgerError),
+    /// A later attempt may succeed.
     Temporary(LedgerError),
 }
 
@@ -478,6 +480,7 @@ async fn replay<'a>(
     Ok(Some((replay, corruption)))
 }
 
+/// Maximum size of one read from a cursor ledger.
 const REPLAY_BYTES: usize = 1 << 20;
 
 async fn remove(context: &Context, ledger: LedgerId) {

@@ -28,6 +28,7 @@ pub enum Read {
 /// Counts of the entries read, and their bytes, by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadCounts {
+    /// Number of entries read from the cache.
     pub cached: u64,
     pub cached_bytes: u64,
     /// Number of entries read from bookies.
@@ -37,6 +38,7 @@ pub struct ReadCounts {
     pub evicted: u64,
 }
 
+/// A read of the entries `first..=last` from bookies that is in flight, with the readers that wait for it.
 pub(super) struct PendingRead {
     ledger: LedgerId,
     first: EntryId,
@@ -44,6 +46,7 @@ pub(super) struct PendingRead {
     waiting: Vec<WaitingReader>,
 }
 
+/// A reader's request for entries from `from` up to at most `last`.
 struct WaitingReader {
     reader: u64,
     from: Position,

@@ -7,13 +7,17 @@ use crate::task::Purpose;
 
 /// A search in progress.
 pub(super) struct Search {
+    /// The entries that the search covers.
     span: Span,
     query: SearchQuery,
 }
 
+/// The parameters of a search, kept so that it can be restarted.
 #[derive(Clone, Copy)]
 enum SearchQuery {
+    /// See [`ManagedLedger::find_published`].
     Published { before_ms: u64, after: Position },
+    /// See [`ManagedLedger::scan`].
     Contents { cursor: CursorId, from: Position, max_entries: u64 },
 }
 

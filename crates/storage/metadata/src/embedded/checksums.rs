@@ -5,10 +5,11 @@ use std::io;
 
 use disk::{BLOCK, DiskFile};
 
-/// A CRC32C of each block of the file from offset `begin` on, as last written or, until then, as found when the file
-/// was opened. This costs four bytes of memory per block.
+/// A CRC32C of each block of the store's file, as last written or, until then, as found when the file was opened. This
+/// costs four bytes of memory per block.
 ///
-/// Offsets are in bytes, relative to `begin`.
+/// The checksums start at the file offset `begin` that is given to [`Checksums::of`]. All other offsets are in bytes,
+/// relative to it.
 #[derive(Debug)]
 pub(super) struct Checksums {
     blocks: Vec<u32>,

@@ -26,6 +26,7 @@ const DELETIONS_BELOW_BYTES: u64 = 1 << 20;
 /// Disk space budgeted per write, because a transaction rewrites the B-tree pages on the path to each changed key.
 const PAGES_PER_WRITE_BYTES: u64 = 64 << 10;
 
+/// The result of one write operation.
 type Answer = Result<Reply, MetadataError>;
 
 /// The database and commit state shared by writers, readers and the commit thread.
@@ -36,7 +37,8 @@ pub(super) struct Committer {
     pub(super) database: RwLock<Option<Database>>,
     pub(super) session: SessionCell,
     pub(super) watchers: Watchers,
-    /// Notified of each commit before the commit's writers are acknowledged.
+    /// Records the commit count outside the store, to detect a rollback. It is notified of each commit before the
+    /// commit's writers are acknowledged.
     pub(super) witness: OnceLock<Witness>,
     /// The reason why the store stopped, set once when a commit fails. The content of the disk is then unknown until
     /// the store is opened again.
@@ -186,7 +188,9 @@ impl Committer {
 struct Batch {
     answers: Vec<Answer>,
     events: Vec<Event>,
+    /// Generation of the current session. It increases when an operation of the batch ends the session.
     session: u64,
+    /// Disk space budgeted for the operations applied so far.
     bytes: u64,
 }
 
@@ -242,7 +246,9 @@ fn after_failed_commit(answer: &Answer, reason: &Arc<str>) -> MetadataError {
 /// Bounded queue of writes for the commit thread.
 pub(super) struct Queue {
     state: Mutex<QueueState>,
+    /// Signalled when a write is queued or the queue is closed.
     filled: Condvar,
+    /// One permit per byte of free queue capacity.
     capacity: Arc<Semaphore>,
 }
 
@@ -252,6 +258,7 @@ struct QueueState {
     closed: bool,
 }
 
+/// A write that waits for the commit thread, with the channel for its result.
 struct QueuedWrite {
     op: Op,
     answer: oneshot::Sender<Answer>,

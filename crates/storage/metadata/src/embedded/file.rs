@@ -23,10 +23,12 @@ const MAGIC: &[u8; 8] = b"HULSEMD\n";
 /// - 1: redb file format 3 after one header block, with the tables described in `tables` but no commit count.
 /// - 2: adds the commit count and the close marker.
 const FORMAT: u32 = 2;
+/// Offset of the format version in the header block.
 const FORMAT_AT: u64 = 8;
 /// Offset of the close marker in the header block. Its 8 bytes hold [`Checksums::sum`] after a clean shutdown, and 0
 /// while the store is open.
 const CLOSE_MARKER_AT: u64 = 16;
+/// The value of the close marker while the store is open.
 const OPEN: [u8; 8] = [0; 8];
 /// Bytes of database pages kept in memory, for reading and for the transaction being written.
 const CACHE_BYTES: usize = 6 << 20;
@@ -196,7 +198,9 @@ const DATABASE_HEAD_BYTES: usize = 24;
 const DATABASE_MAGIC: &[u8; 9] = b"redb\x1a\x0a\xa9\x0d\x0a";
 /// Offset of the flags byte in redb's header.
 const FLAGS_AT: usize = 9;
+/// Flag in redb's header that makes redb verify every page when it opens the file.
 const IS_TO_BE_CHECKED: u8 = 2;
+/// Flag in redb's header that lets redb skip that verification.
 const NEEDS_NO_CHECK: u8 = 4;
 /// Offset of the page and region sizes in redb's header. They are the same in every store and have no checksum.
 const SIZES_AT: usize = 12;
@@ -225,6 +229,7 @@ fn flags_for_a_check(head: &[u8]) -> Option<u8> {
     is_valid.then(|| head[FLAGS_AT] & !NEEDS_NO_CHECK | IS_TO_BE_CHECKED)
 }
 
+/// Opens the redb database on `backend`, and reports invalid content as [`OpenError::Corrupt`].
 fn database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), OpenError> {
     let close_marker = CloseMarker {
         file: backend.file.clone(),

@@ -7,13 +7,14 @@
 //! The database is redb with one-phase commits: a commit is one fsync, and after a crash the newest root with valid
 //! checksums is the current state. Every byte is verified when a store is opened. After a clean shutdown the file is
 //! compared with the close marker, a checksum of the whole file; otherwise the database checks it page by page. In an
-//! unoptimised build, opening takes 2 ms of CPU time (20 ms with 100 000 nodes); after `kill -9` it takes 4 ms with 5
-//! 000 nodes and 160 ms with 100 000. A single write takes 0.2 ms and a read 3 µs.
+//! unoptimised build, opening takes 2 ms of CPU time (20 ms with 100,000 nodes); after `kill -9` it takes 4 ms with
+//! 5,000 nodes and 160 ms with 100,000. A single write takes 0.2 ms and a read 3 µs.
 //!
 //! # Invariants
 //!
 //! - The file gets its final name only when it is complete.
-//! - A store that has a [`Witness`] acknowledges a write only after the witness has been notified of it.
+//! - A store that has a [`Witness`] (an external record of its commit count) acknowledges a write only after the
+//!   witness has been notified of it.
 //! - Nothing refers to bytes beyond the durable length of the file.
 //! - After a failed commit no call succeeds.
 //!
@@ -111,11 +112,13 @@ pub enum OpenError {
     #[error(
         "`{path}` is not a metadata store, or its header is corrupt: restore it from a backup, or choose another data directory"
     )]
+    /// The file does not start with a valid header of a metadata store.
     Foreign { path: PathBuf },
     #[error(
         "metadata store `{path}` has format {found}, but this version reads formats up to {supported}: \
          start the newer version that wrote it"
     )]
+    /// The file has a newer format version than this program supports.
     Newer { path: PathBuf, found: u32, supported: u32 },
     #[error("metadata store `{path}` is corrupt ({reason}): restore it and the log from the same backup")]
     Corrupt { path: PathBuf, reason: String },

@@ -1,4 +1,5 @@
-//! Catches expected panics without printing them.
+//! Catches expected panics without printing them. The redb database panics when it opens a corrupt file, which is
+//! reported as an ordinary error instead.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};

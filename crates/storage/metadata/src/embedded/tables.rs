@@ -4,7 +4,8 @@
 //!   big-endian; owner 0 means persistent), followed by the value.
 //! - `ephemerals`: path → owning session, for the nodes that are deleted with their session.
 //! - `numbers`: path of a parent → its next sequence number. The row outlives the parent, so that no number is reused.
-//!   The empty path holds the number of commits reported to a witness.
+//!   The empty path holds the number of commits reported to a [`Witness`](super::Witness), the external record that
+//!   detects a rollback of the store.
 
 use std::io;
 
@@ -200,6 +201,7 @@ fn exists(nodes: &impl ReadableTable<&'static [u8], &'static [u8]>, path: &str) 
     Ok(path == "/" || nodes.get(&*path::key(path))?.is_some())
 }
 
+/// Returns the paths of the nodes that are `levels` levels below `path` (1 means its children).
 fn below(
     nodes: &impl ReadableTable<&'static [u8], &'static [u8]>,
     path: &str,

@@ -6,6 +6,7 @@ use tls::{ClientSettings, Identity};
 
 use crate::secured::Login;
 
+/// The content of the file that `metadataStoreConfigPath` names.
 #[derive(Debug, Default)]
 pub(super) struct Config {
     /// Whether `useTls` is set, which requires `https://` endpoints.
@@ -61,6 +62,7 @@ impl Config {
     }
 }
 
+/// Returns the error message if `bytes` are not a valid configuration file. For fuzzing.
 pub(crate) fn refusal(bytes: &[u8]) -> Option<String> {
     Config::parse(bytes).err()
 }

@@ -59,6 +59,7 @@ impl EtcdStore {
         Ok(EtcdStore { session, tasks: Mutex::new(tasks), runtime: tokio::runtime::Handle::current() })
     }
 
+    /// Aborts the background tasks and ends the session. Returns the lease that the caller must still revoke.
     fn stop(&self) -> Option<i64> {
         self.tasks.lock().drain(..).for_each(|task| task.abort());
         self.session.end()

@@ -1,4 +1,7 @@
 //! Translates store operations to etcd transactions and interprets the responses.
+//!
+//! An ephemeral node is a key attached to the session's lease; lease 0 means persistent. etcd counts a key's versions
+//! from 1, and the store counts them from 0.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -190,6 +193,7 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Takes the next sequence number of `parent` by increasing the version of its key. A missing parent is created.
     async fn take_number(&self, parent: &str) -> Result<i64, MetadataError> {
         let counted =
             when(vec![wire::is_not_ephemeral(parent)], vec![wire::get_key(parent), wire::touch(parent)], vec![]);
@@ -220,6 +224,7 @@ impl<'a> Request<'a> {
         Ok(added(path, inner(answer.responses.first()), lease, lease))
     }
 
+    /// Adds an ephemeral node. If the response is lost, the node's lease may still show that the request succeeded.
     async fn add_ephemeral(&self, path: &str, value: &Bytes, lease: i64) -> Result<Stat, MetadataError> {
         let attempts = &self.session.attempts;
         attempts.begin(path);
@@ -370,6 +375,7 @@ impl<'a> Request<'a> {
         Ok(answer)
     }
 
+    /// Makes one attempt of a call, and classifies its failure.
     async fn once<T>(
         &self,
         deadline: Instant,

@@ -27,18 +27,25 @@ const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// The etcd client and its current lease, shared by requests and background tasks.
 pub(super) struct EtcdSession {
     pub(super) etcd: Etcd,
+    /// The endpoints separated by commas, for messages.
     endpoints: String,
+    /// The time to live that is requested for each lease.
     ttl_seconds: i64,
     pub(super) operation_timeout: Duration,
+    /// The session state that users of the store observe.
     pub(super) session: SessionCell,
+    /// The attempts to create ephemeral nodes, used to settle the outcome after a lost response.
     pub(super) attempts: Attempts,
     pub(super) in_flight: InFlightLimit,
     pub(super) watchers: Watchers,
+    /// The current lease, or `None` between sessions and after the store is closed.
     lease: Mutex<Option<Lease>>,
+    /// The highest etcd revision seen in any response.
     revision: AtomicI64,
     closed: AtomicBool,
 }
 
+/// An etcd lease. Its keys are deleted unless it is renewed within `ttl`.
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     id: i64,

@@ -1,4 +1,4 @@
-//! TLS connections to etcd.
+//! Opens the TLS connections over which the gRPC client talks to etcd, trying the configured servers in turn.
 
 use std::io;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::secured::connect_tls;
 pub(super) struct TlsConnector {
     servers: Vec<String>,
     tls: ClientTls,
+    /// The name expected in server certificates. `None` means the server's host name.
     authority: Option<String>,
     /// Index of the server that the next connection tries first. It rotates, so that an unresponsive server cannot
     /// block the others.

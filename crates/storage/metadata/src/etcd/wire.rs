@@ -45,6 +45,7 @@ pub(super) struct Etcd {
     user: Option<Arc<User>>,
 }
 
+/// The credentials of an etcd user and its current token.
 struct User {
     login: Login,
     /// The authentication token, or `None` if no server has asked for one yet. The lock is held while a new token is
@@ -348,6 +349,7 @@ pub(super) fn remove_below(path: &str) -> RequestOp {
     op(Op::DeleteRange(DeleteRangeRequest { key, range_end }))
 }
 
+/// Builds a transaction that performs `success` if all comparisons hold, and `failure` otherwise.
 pub(super) fn when(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { compare, success, failure }
 }

@@ -8,6 +8,7 @@ use tls::{ClientSettings, Identity, ProtocolSettings};
 
 use crate::secured::{self, BadConfig, Login};
 
+/// The parsed settings of the ZooKeeper client.
 #[derive(Debug, Default)]
 pub(super) struct Config {
     pub(super) tls: Option<ClientSettings>,
@@ -15,10 +16,11 @@ pub(super) struct Config {
     pub(super) digest: Option<Login>,
     /// Credentials for SASL with DIGEST-MD5.
     pub(super) sasl: Option<Login>,
+    /// Whether new nodes get an ACL that restricts them to this client's identity (`zkEnableSecurity`).
     pub(super) private_nodes: bool,
 }
 
-/// A section of a JAAS file.
+/// The location of SASL credentials: a section of a JAAS (Java Authentication and Authorization Service) file.
 #[derive(Debug)]
 struct Jaas {
     path: PathBuf,
@@ -111,6 +113,8 @@ impl Keys {
         })
     }
 
+    /// Takes the settings of Java's `trustStore` or `keyStore` and returns the path of its file, which must be
+    /// unencrypted PEM.
     fn store(&mut self, name: &str) -> Result<Option<PathBuf>, String> {
         let [location, kind, password] =
             ["location", "type", "password"].map(|part| self.take(&format!("zookeeper.ssl.{name}.{part}")));
@@ -146,6 +150,7 @@ fn login(text: &str, section: &str) -> Result<Login, String> {
     })
 }
 
+/// A token of a JAAS file: a name or quoted string, or one of `{`, `}`, `=` and `;`.
 enum Token {
     Word(String),
     Sign(char),

@@ -10,9 +10,11 @@ use super::tunnel::Tunnel;
 use crate::secured::Login;
 use crate::{ConnectError, ConnectOptions};
 
+/// The addresses and credentials with which sessions are opened.
 pub(super) struct Connector {
     /// The connection string: the servers, or the local addresses of the tunnels to them.
     connect_string: String,
+    /// With TLS, one loopback tunnel per server, through which the client library connects. Empty for plaintext.
     tunnels: Vec<Tunnel>,
     config: Config,
 }
@@ -49,6 +51,7 @@ impl Connector {
         connector.connect(&self.connect_string).await
     }
 
+    /// Returns the options for creating a node in `mode`, with the configured ACL.
     pub(super) fn new_node(&self, mode: CreateMode) -> CreateOptions<'static> {
         mode.with_acls(if self.config.private_nodes { Acls::creator_all() } else { Acls::anyone_all() })
     }

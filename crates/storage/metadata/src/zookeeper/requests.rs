@@ -232,6 +232,7 @@ impl<'a> Request<'a> {
         self.write(!sequential, create).await
     }
 
+    /// Adds an ephemeral node. If the response is lost, the node's owner may still show that the request succeeded.
     async fn add_ephemeral(&self, path: &str, value: &Bytes) -> Result<(String, Stat), RequestError> {
         self.session.attempts.begin(path);
         let added = self.add_once(path, value, ZkMode::Ephemeral).await;
@@ -341,6 +342,7 @@ impl<'a> Request<'a> {
         Err(RequestError::Unanswered(lost))
     }
 
+    /// Makes one attempt of a call, and classifies its failure.
     async fn once<T>(&self, call: impl Future<Output = Result<T, ZkError>>) -> Result<T, RequestError> {
         match timeout_at(self.deadline, call).await {
             Ok(Ok(done)) => Ok(done),

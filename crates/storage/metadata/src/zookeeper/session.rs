@@ -34,7 +34,9 @@ pub(super) struct ZooKeeperSession {
     chroot: Option<String>,
     session_timeout: Duration,
     pub(super) operation_timeout: Duration,
+    /// The session state that users of the store observe.
     pub(super) session: SessionCell,
+    /// The attempts to create ephemeral nodes, used to settle the outcome after a lost response.
     pub(super) attempts: Attempts,
     pub(super) in_flight: InFlightLimit,
     pub(super) sizes: SizeLimits,

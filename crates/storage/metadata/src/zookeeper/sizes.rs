@@ -38,6 +38,7 @@ pub(super) struct SizeLimits {
     connector: Arc<Connector>,
     /// This client's packet size limit (`jute.maxbuffer`).
     client_limit: usize,
+    /// Timeout of a probe.
     within: Duration,
     /// The largest packet that the current server is known to accept.
     largest_accepted: AtomicUsize,
@@ -94,6 +95,7 @@ impl SizeLimits {
         too_large(self.largest_accepted.load(Ordering::Acquire), hint)
     }
 
+    /// Returns whether the servers accept a packet of `packet` bytes.
     async fn probe(&self, packet: usize) -> Result<bool, MetadataError> {
         let trial = async {
             let client = self.connector.session(self.within).await?;

@@ -30,9 +30,11 @@ pub(super) struct Tunnel {
     accepting: JoinHandle<()>,
 }
 
+/// The ZooKeeper server (`host:port`) to which a tunnel forwards connections.
 struct FarEnd {
     server: String,
     tls: ClientTls,
+    /// Why the last connection failed, or `None` if it did not.
     failure: Mutex<Option<String>>,
 }
 
@@ -96,6 +98,7 @@ impl FarEnd {
     }
 }
 
+/// Checks that the other end of a loopback connection belongs to the same operating system user as this process.
 async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
     let (here, there) = (near.local_addr()?, near.peer_addr()?);
     let sockets = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/net/tcp")).await??;

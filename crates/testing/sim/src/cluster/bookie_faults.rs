@@ -1,4 +1,5 @@
-//! Injects and heals the faults of bookies and of the network routes to them.
+//! Injects and heals the faults of simulated bookies and of the network routes to them. The simulations with and
+//! without brokers share this code.
 
 use super::machine::{Crash, Machine};
 use super::network::{Direction, Network, Route};

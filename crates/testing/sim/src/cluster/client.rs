@@ -18,10 +18,13 @@ use super::repairs::BookieConnections;
 use super::store::Store;
 use crate::streams::stream;
 
+/// A client process with its metadata session and its connections to the bookies.
 pub(super) struct Client {
+    /// Index of the client in the plan.
     number: usize,
     pub(super) store: Arc<Store>,
     network: Network,
+    /// Number of bookies in the cluster.
     bookies: usize,
     /// The BookKeeper client for reads. It caches ledger metadata.
     pub(super) ledgers: Arc<Ledgers>,

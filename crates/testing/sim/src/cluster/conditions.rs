@@ -23,7 +23,8 @@ pub struct NetworkConditions {
     pub timeout: Duration,
 }
 
-/// The conditions on one route. Each route has its own random stream, so that a fault elsewhere changes nothing here.
+/// The conditions on one route, which connects a client to a bookie or to the metadata store. Each route has its own
+/// random stream, so that a fault elsewhere changes nothing here.
 pub(super) struct RouteConditions {
     conditions: NetworkConditions,
     pub(super) rng: SmallRng,
@@ -52,10 +53,12 @@ impl RouteConditions {
         Duration::from_micros(if is_late { usual * self.rng.random_range(10..1000) } else { usual })
     }
 
+    /// Decides at random whether the connection breaks after a request.
     pub(super) fn breaks(&mut self, now: SimTime) -> bool {
         self.happens(now, self.conditions.breaks)
     }
 
+    /// Decides at random whether a call to the metadata store fails.
     pub(super) fn fails(&mut self, now: SimTime) -> bool {
         self.happens(now, self.conditions.metadata_failures)
     }

@@ -1,4 +1,5 @@
-//! The context that all parts of a history share: virtual time, the model, and the record of events.
+//! The context that all parts of a history (one simulated execution) share: virtual time, the model of what the ledgers
+//! have confirmed, and the record of events.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Generates a random cluster plan from a seed.
+//! Generates from a seed the random plan (workload and faults) of a history, which is one simulated execution of a
+//! BookKeeper cluster.
 
 use std::time::Duration;
 

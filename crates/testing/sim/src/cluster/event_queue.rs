@@ -1,4 +1,4 @@
-//! Virtual time and the queue of scheduled events.
+//! Virtual time and the queue of scheduled events of a history, which is one simulated execution of a cluster.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -61,10 +61,12 @@ pub(super) struct EventQueue(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     now: SimTime,
+    /// Number of events scheduled so far.
     planned: u64,
     items: BinaryHeap<Item>,
 }
 
+/// An event with its time. `number` orders the events that have the same time.
 struct Item {
     at: SimTime,
     number: u64,

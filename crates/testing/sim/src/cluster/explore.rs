@@ -1,4 +1,5 @@
-//! Runs the history of a seed, and summarizes the coverage of many histories.
+//! Runs the history (the simulated execution) of a seed, and summarizes which interesting events many histories
+//! covered.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! The event loop of a cluster history: processes one event at a time, and then runs all work that it triggered.
+//! The event loop of a history, which is one simulated execution of a BookKeeper cluster. It processes one event at a
+//! time, and then runs all work that the event triggered.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -57,12 +58,15 @@ pub(super) fn play_on(
     (played.map(|trace| Outcome { counts, trace }), log)
 }
 
+/// The state of one running history.
 struct History<'a> {
     plan: &'a Plan,
     sim: SimContext,
     network: Network,
+    /// The bookies.
     machines: Vec<Machine>,
     clients: Vec<Client>,
+    /// The number of restarts of each client.
     incarnations: Vec<u32>,
     /// Keeps alive the in-memory metadata tree that the clients' sessions share.
     root: Arc<MemoryStore>,
@@ -74,11 +78,13 @@ struct History<'a> {
     created: BTreeMap<usize, LedgerId>,
     /// Whether auto-recovery has processed all ledgers, with no fault since.
     is_repaired: bool,
+    /// Makes the random choices of the event loop, such as which woken task runs next.
     scheduling: SmallRng,
+    /// Hash of all events and disk writes, which shows whether two runs were identical.
     trace: DefaultHasher,
 }
 
-/// The output of a client's task.
+/// The output of a client's task. `number` is the ledger's number in the plan.
 enum TaskOutput {
     Created {
         number: usize,

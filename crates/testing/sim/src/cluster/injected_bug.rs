@@ -1,4 +1,5 @@
-//! Bugs that are injected on purpose around the product's state machines, to show that the simulation detects them.
+//! Bugs that are injected on purpose around the product's state machines, to show that the simulation detects them. A
+//! *history* is one simulated execution.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -23,6 +23,7 @@ use crate::executor;
 use crate::invariant::{InvariantError, ensure_invariant};
 use crate::streams::stream;
 
+/// The machine of one bookie. It keeps its disk across crashes and restarts of the process.
 pub(super) struct Machine {
     number: usize,
     id: BookieId,
@@ -39,6 +40,7 @@ pub(super) struct Machine {
     slow: (SimTime, Duration),
 }
 
+/// Whether the bookie process is running and, if not, why.
 enum Process {
     Runs(Box<Running>),
     /// The process was killed, so requests are refused.
@@ -49,10 +51,12 @@ enum Process {
     Lost,
 }
 
+/// The in-memory state of a running bookie, which a crash loses.
 struct Running {
     state_machine: BookieStateMachine,
     /// The session that keeps the bookie registered.
     _session: MemoryStore,
+    /// The requests that wait for the next commit.
     waiting: Vec<bookie::Request>,
     /// The requests of the commit in progress.
     committing: Option<Vec<bookie::Request>>,

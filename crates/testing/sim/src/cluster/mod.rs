@@ -1,9 +1,10 @@
 //! Simulates whole BookKeeper clusters: bookies on disks that crash, clients that write, read, recover and delete
 //! ledgers, a metadata store, and the network between them.
 //!
-//! A seed generates a [`Plan`], and [`play`] runs it in virtual time on one thread. All decisions are made by product
-//! code: [`bookie::BookieStateMachine`], [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`],
-//! [`auto_recovery::Repairer`] and [`metadata::MemoryStore`].
+//! A *history* is one simulated execution. A seed generates its [`Plan`] (workload and faults), and [`play`] runs it in
+//! virtual time on one thread. All decisions are made by product code: [`bookie::BookieStateMachine`],
+//! [`ledger::LedgerWriter`], [`ledger::Recovery`], [`ledger::Ledgers`], [`auto_recovery::Repairer`] and
+//! [`metadata::MemoryStore`].
 //!
 //! Read [`Plan`] first, then `model.rs` (the invariants) and `history.rs` (the event loop).
 

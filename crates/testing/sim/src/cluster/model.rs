@@ -10,6 +10,7 @@ use rand::RngCore;
 use crate::invariant::{InvariantError, ensure_invariant};
 use crate::streams::stream;
 
+/// What is known about all ledgers of one history (one simulated execution).
 #[derive(Default)]
 pub(super) struct Model {
     ledgers: BTreeMap<LedgerId, Ledger>,

@@ -37,6 +37,7 @@ pub(super) enum Request {
     Read { first: EntryId, last: EntryId, max_bytes: usize, reply: Reply<Vec<Bytes>> },
     Fence { key: MasterKey, reply: Reply<Fenced> },
     ReadLac { reply: Reply<EntryId> },
+    /// Deletes the ledger's entries from the bookie.
     Forget { reply: Reply<()> },
 }
 
@@ -74,6 +75,7 @@ impl Request {
 /// The destination of the response to a request. Only the first result counts.
 pub(super) struct Reply<T>(Arc<PendingReply<T>>);
 
+/// A request that waits for its response. `callback` is `None` once it has received a result.
 struct PendingReply<T> {
     about: RequestInfo,
     callback: Mutex<Option<Callback<T>>>,
@@ -144,6 +146,7 @@ struct RouteState {
     blocked: [SimTime; 2],
     /// The pending requests with their deadlines, oldest first.
     open: VecDeque<(SimTime, Arc<dyn PendingRequest>)>,
+    /// Whether an [`Event::Deadline`] is scheduled for this route.
     has_alarm: bool,
 }
 

@@ -131,6 +131,7 @@ impl ClientOperation {
         self.sim.events.pause(client, PAUSE).await;
     }
 
+    /// Reports an invariant violation if the operation had to succeed.
     pub(super) fn gave_up(&self, doing: &str, ledger: LedgerId) {
         if self.must_succeed {
             let broken = InvariantError(format!("all faults are healed, but ledger {ledger} cannot be {doing}"));

@@ -1,4 +1,5 @@
-//! The plan of a cluster history: its workload and its faults. A seed generates it, and shrinking removes parts of it.
+//! The plan of a history, which is one simulated execution of a BookKeeper cluster: its workload and its faults. A seed
+//! generates the plan, and shrinking removes the parts that a failure does not need.
 
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ pub enum Work {
     Add {
         ledger: usize,
         entries: u32,
+        /// Payload size of each entry.
         bytes: usize,
     },
     /// The client that created the ledger closes it after its pending adds.
@@ -101,6 +103,7 @@ pub enum Fault {
     },
     DiskIsSlow {
         bookie: usize,
+        /// The time added to each commit.
         commit: Duration,
     },
     /// Traffic between these clients and these bookies is blocked in the directions given by `cut`.
@@ -109,13 +112,16 @@ pub enum Fault {
         bookies: Vec<usize>,
         cut: PartitionDirection,
     },
+    /// The connection between the client and the bookie breaks.
     Disconnect {
         client: usize,
         bookie: usize,
     },
+    /// The client cannot reach the metadata store.
     NoMetadata {
         client: usize,
     },
+    /// The client's metadata session ends. It gets a new one when the fault ends.
     SessionLost {
         client: usize,
     },

@@ -1,4 +1,5 @@
-//! Shrinks a failing plan by removing the parts that it does not need to fail.
+//! Shrinks the plan (workload and faults) of a failing simulation by removing the parts that it does not need to fail.
+//! A *history* is one run of a plan.
 
 use super::history::play;
 use super::plan::{Plan, Work};
@@ -18,9 +19,12 @@ pub(super) fn shrink(plan: Plan) -> Plan {
     })
 }
 
+/// Holds the smallest failing plan found so far, and tries changes to it.
 pub(super) struct Shrinker<P> {
     plan: P,
+    /// Runs a plan and returns whether it violates an invariant.
     fails: fn(&P) -> bool,
+    /// Number of histories run so far.
     plays: u32,
 }
 

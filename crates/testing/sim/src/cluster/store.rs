@@ -32,6 +32,7 @@ pub(super) struct Store {
     injected_bug: Option<InjectedBug>,
 }
 
+/// The network conditions between a client and the metadata store.
 struct StoreConnection {
     conditions: RouteConditions,
     blocked_until: SimTime,
@@ -53,7 +54,9 @@ pub(super) const LATEST_WRITE: Duration = Duration::from_secs(1);
 
 /// What an injected bug does to a write. In both cases the caller is told that the write succeeded.
 enum BugEffect {
+    /// The write takes effect only after a delay.
     Late,
+    /// The write never takes effect.
     Swallowed,
 }
 
@@ -102,6 +105,7 @@ impl Store {
         self.session.regain_session();
     }
 
+    /// Decides at random what happens to the next call, and its one-way delay.
     fn draw(&self) -> (Delivery, Duration) {
         let now = self.sim.events.now();
         let mut connection = self.connection.lock();

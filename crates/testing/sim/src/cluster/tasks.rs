@@ -27,12 +27,14 @@ pub(super) enum Step<T> {
     Idle,
 }
 
+/// A future and the client whose process runs it.
 struct Task<T> {
     client: usize,
     future: Pin<Box<dyn Future<Output = T>>>,
     waker: Waker,
 }
 
+/// The ids of the tasks that are ready to be polled.
 #[derive(Default)]
 struct Woken(Mutex<Vec<u64>>);
 

@@ -48,14 +48,16 @@ pub(super) struct WriterDriver {
     injected_bug: Option<InjectedBug>,
 }
 
-/// An action that the history has to perform for a writer.
+/// An action that the simulation's event loop has to perform for a writer.
 pub(super) enum WriterAction {
     /// Check that enough bookies store this newly confirmed entry.
     Check(EntryId),
+    /// Close the ledger in its metadata at this entry and length.
     Seal {
         last_entry: EntryId,
         length: u64,
     },
+    /// Find replacement bookies for these ensemble slots.
     Replace(FailedSlots),
 }
 

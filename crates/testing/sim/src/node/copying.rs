@@ -1,4 +1,4 @@
-//! Backups of a node's data, taken while it is running.
+//! Simulates backups of a node's data, taken while it is running, and checks that a node can start from each of them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,9 @@ pub struct CopiedHistory;
 /// A backup in progress: the metadata store has been copied, and the log is still being copied.
 pub(super) struct Copying {
     log: LogCopy,
+    /// The disk to which the backup is written.
     disk: SimDisk,
+    /// What had been acknowledged when the backup began.
     model: NodeModel,
 }
 

@@ -1,4 +1,5 @@
-//! Generates a random plan with brokers from a seed.
+//! Generates from a seed the random plan (topics, workload and faults) of a history, which is one simulated execution
+//! of a cluster with brokers.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Runs the history of a seed with brokers, and shrinks it if it violates an invariant.
+//! Runs the history (the simulated execution) of a seed with brokers. If it violates an invariant, its plan is shrunk
+//! to the steps and faults that are needed to reproduce that.
 
 use super::super::explore::{Coverage, Violation};
 use super::super::history::Outcome;

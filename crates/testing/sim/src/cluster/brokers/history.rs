@@ -1,4 +1,7 @@
-//! The event loop of a history with brokers: processes one event at a time, and then runs all work that it triggered.
+//! The event loop of a history, which is one simulated execution of a cluster with brokers. It processes one event at a
+//! time, and then runs all work that the event triggered.
+//!
+//! A *link* is one simulated producer, consumer or reader with its own connection to a broker.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -37,10 +40,12 @@ pub fn play(plan: &Plan, keep_log: bool) -> (Result<Outcome, InvariantError>, Ve
     play_on(LedgerModel::for_external_writers(), keep_log, |sim| History::new(plan, sim).run())
 }
 
+/// The state of one running history.
 struct History<'a> {
     plan: &'a Plan,
     sim: SimContext,
     network: Network,
+    /// The bookies.
     machines: Vec<Machine>,
     /// Keeps alive the in-memory metadata tree that the brokers' sessions share.
     root: Arc<MemoryStore>,
@@ -50,22 +55,29 @@ struct History<'a> {
     links: Vec<Link>,
     connections: BTreeMap<Connection, BrokerConnection>,
     model: Model,
+    /// Chooses which woken task runs next.
     scheduling: SmallRng,
+    /// Hash of all events and disk writes, which shows whether two runs were identical.
     trace: DefaultHasher,
 }
 
 /// One broker of the cluster, whose process can be killed and restarted.
 struct BrokerSlot {
+    /// Number of processes started so far.
     incarnations: u32,
     process: Option<Process>,
     /// When the metadata store last received a heartbeat from this broker.
     last_heartbeat: SimTime,
+    /// Whether the session has expired and the broker has not learned of that yet.
     has_expired: bool,
 }
 
 /// The output of a broker's task.
 pub(super) enum TaskOutput {
+    /// An attempt to create a producer or consumer has finished. The error holds the broker to try next, if one is
+    /// known.
     Opened { connection: Connection, result: Result<Opened, Option<usize>> },
+    /// A shard has exited, which must never happen.
     Shard,
     Nothing,
 }

@@ -1,4 +1,5 @@
-//! Links. A link is one simulated producer, consumer or reader with its own connection to a broker.
+//! The clients of the broker simulation. A *link* is one simulated producer, consumer or reader with its own connection
+//! to a broker.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +11,9 @@ use super::model::Message;
 use super::plan::{Acks, Plan, SubscriptionPlan, TopicPlan};
 use crate::streams::stream;
 
+/// One simulated client and the state of its connection.
 pub(super) struct Link {
+    /// Index of the link's topic in the plan.
     pub(super) topic: usize,
     pub(super) role: Role,
     /// Number of the current connection. Replies on earlier connections are ignored.
@@ -20,12 +23,14 @@ pub(super) struct Link {
     pub(super) broker: usize,
     /// The broker to which the last lookup redirected this link.
     pub(super) redirect: Option<usize>,
+    /// Whether a broker has ever accepted this producer or consumer.
     pub(super) has_been_open: bool,
     pub(super) rng: SmallRng,
     /// Arrival time of the last delivery to the broker and to the client, which keeps each direction in order.
     pub(super) last_arrival: [SimTime; 2],
 }
 
+/// The state of a link's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
     /// The link has no connection and will try again.
@@ -34,6 +39,7 @@ pub(super) enum State {
     Open,
 }
 
+/// The kind of client that a link is, with the state of that kind.
 pub(super) enum Role {
     Producer {
         /// The next message's number.

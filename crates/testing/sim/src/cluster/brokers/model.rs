@@ -30,10 +30,12 @@ pub(super) type Incarnation = (usize, u32);
 /// Identifies a consumer within one broker process.
 pub(super) type Holder = (Incarnation, Connection);
 
+/// The expected state of all topics, by their index in the plan.
 pub(super) struct Model {
     topics: Vec<Topic>,
 }
 
+/// What receipts and deliveries have shown about one topic.
 struct Topic {
     deduplicates: bool,
     /// The process that opened the topic last.
@@ -49,6 +51,7 @@ struct Topic {
     subscriptions: Vec<Subscription>,
 }
 
+/// The deliveries and acknowledgements of one subscription.
 struct Subscription {
     kind: SubscriptionType,
     /// Messages that were delivered to a consumer at least once.

@@ -1,4 +1,5 @@
-//! The plan of a history with brokers: its topics, their producers and consumers, and the operators' actions.
+//! The plan of a history, which is one simulated execution of a cluster with brokers: its topics, their producers and
+//! consumers, and the operators' actions.
 
 use std::time::Duration;
 

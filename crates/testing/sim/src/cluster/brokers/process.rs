@@ -37,11 +37,13 @@ use crate::streams::stream;
 /// The brokers' metadata session timeout.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// One run of a broker, from its start until it is killed.
 pub(super) struct Process {
     pub(super) incarnation: Incarnation,
     /// The broker's connections to the bookies and the metadata store.
     pub(super) client: Client,
     pub(super) ownership: Arc<OwnershipDriver>,
+    /// The mailbox of each shard.
     pub(super) shards: Arc<[Arc<Mailbox>]>,
     pub(super) outbound: Arc<OutboundBudget>,
     pub(super) tasks: Tasks<TaskOutput>,

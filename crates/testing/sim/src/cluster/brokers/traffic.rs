@@ -1,4 +1,5 @@
-//! The messages between brokers and their producers and consumers, and the timers of both.
+//! The messages between simulated brokers and their producers and consumers, and the timers of both. Each producer or
+//! consumer is a *link* with its own connection.
 
 use std::hash::{Hash, Hasher};
 
@@ -31,6 +32,7 @@ pub(in super::super) enum ClientCommand {
     /// Creates the link's producer or consumer.
     Open,
     Publish(Message),
+    /// Grants this many permits to the broker.
     Flow(u32),
     /// Acknowledges a message. `request` is set if a receipt is wanted.
     Ack {
@@ -49,11 +51,13 @@ pub(in super::super) enum BrokerReply {
     Refused {
         try_next: Option<usize>,
     },
+    /// An output of a shard, such as a send receipt or a message.
     Item(Outgoing),
     /// The connection was closed.
     Gone,
 }
 
+/// An action that a producer or consumer performs after a delay.
 pub(in super::super) enum DeferredAction {
     Connect,
     /// The timeout for opening the producer or consumer has passed.
@@ -61,6 +65,7 @@ pub(in super::super) enum DeferredAction {
     /// The application has processed a message, or retries an acknowledgement that failed.
     Acknowledge {
         position: Position,
+        /// False if the acknowledgement is a retry.
         is_first: bool,
     },
 }

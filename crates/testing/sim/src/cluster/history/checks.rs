@@ -7,6 +7,7 @@ use super::History;
 use crate::invariant::ensure_invariant;
 
 impl History<'_> {
+    /// Returns the ledgers that are not deleted.
     pub(super) fn existing(&self) -> Vec<LedgerId> {
         self.sim.with_model(|model| Ok(model.existing()))
     }

@@ -1,4 +1,5 @@
-//! Runs the workload steps of a cluster plan, and the actions that writers request.
+//! Runs the workload steps of a simulated cluster's plan, and the actions that its ledger writers request. A `number`
+//! identifies a ledger in the plan.
 
 use std::time::Duration;
 
@@ -64,6 +65,7 @@ impl History<'_> {
         }
     }
 
+    /// Calls `act` on the ledger's writer, if it has one, and performs the actions that result.
     pub(super) fn write(&mut self, number: usize, act: impl FnOnce(&mut WriterDriver) -> Vec<WriterAction>) {
         let Some(writer) = self.writers.get_mut(&number) else { return };
         let actions = act(writer);
@@ -85,6 +87,7 @@ impl History<'_> {
         }
     }
 
+    /// Schedules another search for replacement bookies, if the writer still has failed ensemble slots.
     pub(super) fn retry_later(&mut self, number: usize) {
         let Some(writer) = self.writers.get(&number).filter(|writing| writing.has_failed_slots()) else { return };
         let (client, events) = (writer.client, self.sim.events.clone());
@@ -122,6 +125,7 @@ impl History<'_> {
         });
     }
 
+    /// Returns the id of the ledger if it was created and the client is running.
     fn reachable(&self, client: usize, number: usize) -> Option<LedgerId> {
         self.created.get(&number).copied().filter(|_| self.clients[client].is_alive)
     }

@@ -1,4 +1,5 @@
-//! The simulated producers and consumers, which react to brokers as Pulsar's clients do.
+//! The simulated producers and consumers, which react to brokers as Pulsar's clients do. Each is a *link* with its own
+//! connection, and is identified by its index.
 
 use std::time::Duration;
 

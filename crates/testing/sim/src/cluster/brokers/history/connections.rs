@@ -1,5 +1,5 @@
 //! The broker side of simulated connections: passes client commands to the shards, and the shards' output to the
-//! clients.
+//! clients. Each client (producer, consumer or reader) is a *link* with its own connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,9 @@ use super::super::traffic::{BrokerReply, ClientCommand, Connection, Traffic};
 use super::{Event, History, TaskOutput};
 use crate::invariant::{InvariantError, ensure_invariant};
 
+/// A broker's state of one client connection.
 pub(super) struct BrokerConnection {
+    /// The broker process that accepted the connection.
     incarnation: Incarnation,
     outbox: Arc<Outbox>,
     /// The handle of the producer or consumer, once the topic has accepted it.
@@ -34,11 +36,13 @@ pub(super) struct BrokerConnection {
     asked: BTreeMap<u64, Position>,
 }
 
+/// The handle of a producer or consumer that a topic has accepted.
 pub(in super::super) enum Opened {
     Producer(ProducerHandle),
     Consumer(ConsumerHandle),
 }
 
+/// A request to create a producer or consumer.
 enum OpenRequest {
     Producer(Box<NewProducer>),
     Consumer(Box<NewConsumer>),
