@@ -1,4 +1,7 @@
 //! The auditor: the one elected daemon of a cluster that finds under-replicated ledgers and marks them.
+//!
+//! To *mark* a ledger is to write an under-replication marker for it in the metadata store, which asks the replication
+//! workers to repair it.
 
 mod checks;
 mod election;
@@ -35,6 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct AuditorDriver {
     pub catalog: Catalog,
+    /// The markers and cluster-wide settings in the metadata store.
     pub nodes: UnderReplication,
     pub bookies: Arc<dyn Bookies>,
     pub config: AuditorConfig,
@@ -192,6 +196,7 @@ impl AuditorDriver {
         }
     }
 
+    /// Scans all ledger metadata to find out which ledgers use each bookie.
     async fn index(self) -> JobResult {
         let began = Instant::now();
         let result = async {

@@ -1,5 +1,5 @@
 //! Checks that the bookies of a ledger hold their fragments by reading the first and last entry of each, as BookKeeper
-//! does.
+//! does. A *fragment* is the entries that one bookie should hold for one ensemble of the ledger.
 
 use std::collections::BTreeMap;
 

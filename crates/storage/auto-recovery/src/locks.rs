@@ -1,4 +1,7 @@
-//! Per-ledger replication locks in the metadata store, from the view of one holder.
+//! Per-ledger replication locks in the metadata store, from the view of one holder, such as a replication worker.
+//!
+//! A lock keeps other workers from repairing the same ledger. A ledger is *marked* if it has an under-replication
+//! marker, which requests a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -245,6 +245,7 @@ impl UnderReplication {
         Ok(paths)
     }
 
+    /// Lists the paths of all children of these directories.
     async fn below(&self, directories: Vec<String>) -> Result<Vec<String>, NodeError> {
         let mut below = Vec::new();
         for directory in &directories {

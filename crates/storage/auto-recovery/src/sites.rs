@@ -1,4 +1,6 @@
 //! Chooses the bookies that receive replicas, by the same rack and region policy as for new ledgers.
+//!
+//! A *segment* is a range of a ledger's entries that share one ensemble, and a *position* is an index in that ensemble.
 
 use std::collections::BTreeSet;
 

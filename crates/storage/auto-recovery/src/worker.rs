@@ -1,4 +1,7 @@
 //! The replication worker: locks marked ledgers one at a time and restores their missing replicas.
+//!
+//! A ledger is *marked* if it has an under-replication marker in the metadata store. A ledger that cannot be repaired
+//! now is *deferred*: the worker keeps its lock for a while before the next attempt.
 
 mod candidates;
 mod copy;
@@ -38,6 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct WorkerConfig {
     /// The host name that is stored in this worker's locks.
     pub holder: String,
+    /// How long a ledger is deferred.
     pub waits: DeferralConfig,
     /// `rereplicationEntryBatchSize`: the number of entries that are copied in one batch.
     pub batch: usize,
@@ -61,6 +65,7 @@ pub struct Worker {
     /// The locks of the ledger being repaired and of the deferred ledgers.
     locks: Locks,
     candidates: Candidates,
+    /// The origin of the times that are passed to `deferrals`.
     began: Instant,
 }
 

@@ -1,4 +1,6 @@
-//! Cookie validation: checks that a bookie's directories are the ones it is registered with in the cluster.
+//! Cookie validation: checks that a bookie's directories are the ones it is registered with in the cluster. A *cookie*
+//! records the bookie's id, its directories and the cluster's instance id, and is stored in each directory and in the
+//! metadata store.
 //!
 //! The cookie in the metadata store is authoritative. A directory without its cookie was wiped, is not mounted, or is
 //! new. Starting with it could make the bookie answer "no such entry" for entries that it once acknowledged. Source:

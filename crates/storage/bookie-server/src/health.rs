@@ -1,6 +1,6 @@
 //! Decides whether the bookie is writable, from disk usage, the configuration and an operator's requests.
 //!
-//! The storage tracks disk usage and refuses adds by itself. This module adds the operator's requests and publishes the
+//! The bookie's storage engine ([`Storage`]) tracks disk usage and refuses adds by itself. This module adds the operator's requests and publishes the
 //! combined state, mainly for the registration.
 
 use std::sync::Arc;

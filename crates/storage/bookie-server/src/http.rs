@@ -51,6 +51,7 @@ pub struct Pages {
     pub storage: Arc<Storage>,
     pub health: Arc<Health>,
     pub garbage: Arc<GarbageTask>,
+    /// The status of the bookie's registration in the metadata store.
     pub status: watch::Receiver<Status>,
     pub peers: Arc<dyn Peers>,
     pub removal: Arc<dyn BookieRemoval>,
@@ -59,6 +60,7 @@ pub struct Pages {
     pub settings: Arc<[(&'static str, String)]>,
     /// The bookie's data directories: its subdirectory of each directory in its cookie.
     pub folders: Arc<[PathBuf]>,
+    /// The statistics of the BookKeeper protocol listener.
     pub wire: Arc<WireStats>,
     /// Supplies additional metrics, such as those of the process.
     pub more_metrics: Arc<dyn Fn() -> Vec<Family> + Send + Sync>,

@@ -51,6 +51,7 @@ pub struct Registrar {
     task: JoinHandle<()>,
 }
 
+/// The registration that the task is asked to maintain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DesiredState {
     Listed(Mode),
@@ -122,6 +123,7 @@ fn path(root: &LedgersRoot, bookie: &BookieId, mode: Mode) -> String {
 /// If the first registration takes longer than this, the reason for the wait is logged.
 const LOG_WAIT_AFTER: Duration = Duration::from_secs(1);
 
+/// The background task that performs the effects of the [`Registration`] state machine.
 struct RegistrationDriver {
     store: Arc<dyn MetadataStore>,
     entry: RegistrationConfig,
@@ -129,6 +131,7 @@ struct RegistrationDriver {
     status: watch::Sender<Status>,
 }
 
+/// The metadata operation in progress.
 type Running = Pin<Box<dyn Future<Output = RegistrationEvent> + Send>>;
 
 impl RegistrationDriver {

@@ -1,4 +1,6 @@
 //! The interface to a single bookie, whether in this process or remote.
+//!
+//! The LAC (last add confirmed) of a ledger is the highest entry id that its writer has confirmed.
 
 use std::sync::Arc;
 use std::time::Duration;

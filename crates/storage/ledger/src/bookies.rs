@@ -1,4 +1,7 @@
 //! The interface for choosing bookies and getting access to them.
+//!
+//! A ledger's *ensemble* is the ordered list of bookies that store it, and a *position* is an index in that list.
+//! Isolation groups are named sets of bookies to which a ledger can be restricted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -61,8 +61,10 @@ pub struct RegisteredBookies {
     watch_task: JoinHandle<()>,
 }
 
+/// The state that [`RegisteredBookies`] shares with its watch task.
 struct Directory {
     stores: DirectoryStores,
+    /// The origin of the times that are passed to [`KnownBookies`].
     began: Instant,
     state: Mutex<State>,
 }
@@ -72,6 +74,7 @@ struct State {
     rng: StdRng,
     /// The last value read from the rack node, kept so that an invalid value is logged only once.
     racks: Option<Bytes>,
+    /// Whether the most recently chosen ensemble adhered to the placement policy, kept so that only changes are logged.
     adheres: bool,
 }
 
@@ -178,6 +181,7 @@ impl Bookies for RegisteredBookies {
 }
 
 impl Directory {
+    /// Runs `choose` on the current state, and logs when adherence to the placement policy changes.
     fn place(
         &self,
         choose: impl FnOnce(&mut State, Duration) -> Result<Placed, NotEnoughBookies>,

@@ -1,4 +1,7 @@
 //! Ensemble changes: chooses replacements for failed bookies and records them in the ledger's metadata.
+//!
+//! A *position* is an index in the ensemble; it is *vacant* while its bookie has failed and has no replacement. A
+//! *segment* is a range of the ledger's entries that share one ensemble.
 
 use std::collections::BTreeSet;
 

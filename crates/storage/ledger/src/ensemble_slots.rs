@@ -19,7 +19,7 @@ pub struct EnsembleSlots {
     /// The ledger's isolation groups. They are kept here so that an unsuccessful search for replacements, which every
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
-    /// The bookie of each slot.
+    /// The bookie of each slot, indexed by slot id. Former bookies keep their slots.
     taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     /// The current slot of each position in the ensemble.
     ensemble: Vec<EnsembleSlotId>,
@@ -32,6 +32,7 @@ pub struct FailedSlots {
     pub(crate) ledger: LedgerId,
     pub(crate) quorums: Quorums,
     pub(crate) groups: Option<Box<Groups>>,
+    /// The first entry that the replacement bookies will store.
     pub(crate) first_entry: EntryId,
     pub(crate) positions: Vec<usize>,
     /// The current ensemble, including the failed bookies.

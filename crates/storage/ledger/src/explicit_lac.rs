@@ -1,4 +1,7 @@
 //! Explicit LACs, which are sent to bookies without an entry.
+//!
+//! The LAC (last add confirmed) is the highest entry id that the writer has confirmed. Readers may read up to it, and
+//! normally learn it from the header of a later entry.
 
 use std::sync::Arc;
 

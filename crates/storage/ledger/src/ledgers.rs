@@ -1,4 +1,7 @@
 //! [`Ledgers`]: creating, opening, closing, deleting and listing ledgers.
+//!
+//! A *segment* is a range of a ledger's entries that share one ensemble of bookies. The LAC (last add confirmed) is the
+//! highest entry id that the writer has confirmed.
 
 mod following;
 mod reading;
@@ -79,6 +82,8 @@ pub struct Ledgers {
     store: Arc<dyn MetadataStore>,
     bookies: Arc<dyn Bookies>,
     config: LedgersConfig,
+    /// Generates the creator token in each new ledger's metadata, by which this client recognizes its own write after
+    /// an unknown outcome.
     tokens: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
 }
@@ -159,7 +164,7 @@ impl Ledgers {
         Ledgers { store, bookies, config, tokens: Mutex::new(rng), layouts: Mutex::default() }
     }
 
-    /// Creates a ledger. No bookie is contacted.
+    /// Creates a ledger with the key-value pairs `custom` as its custom metadata. No bookie is contacted.
     pub async fn create(&self, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
         self.create_on(self.config.quorums, custom).await
     }
@@ -376,6 +381,7 @@ impl Ledgers {
         Ok(LedgerDraft { quorums, ensemble, metadata })
     }
 
+    /// Builds the writer of a ledger whose metadata has just been created.
     fn begin(
         &self,
         ledger: LedgerId,
@@ -480,6 +486,7 @@ impl Ledgers {
         self.replace(ledger, found, &LedgerMetadata { state, ..found.metadata.clone() }).await
     }
 
+    /// Writes `metadata` if the stored metadata still has the version in `found`.
     pub(crate) async fn replace(
         &self,
         ledger: LedgerId,
@@ -540,6 +547,7 @@ impl Ledgers {
         }
     }
 
+    /// Returns the highest LAC that the bookies of the last segment report.
     async fn highest_lac(&self, ledger: LedgerId, metadata: &LedgerMetadata) -> Result<EntryId, LedgerError> {
         let segment = metadata.last_segment();
         let mut highest = segment.first_entry.previous();
@@ -570,6 +578,7 @@ impl Ledgers {
 }
 
 impl Layout {
+    /// Returns the segment that contains `entry`, and the next segment if there is one.
     pub(crate) fn segment_of(&self, entry: EntryId) -> (&Segment, Option<&Segment>) {
         let after = self.segments.partition_point(|segment| segment.first_entry <= entry);
         (&self.segments[after.saturating_sub(1)], self.segments.get(after))

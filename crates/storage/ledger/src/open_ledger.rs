@@ -27,7 +27,9 @@ pub struct OpenLedger<'a> {
     failed_slots: Option<FailedSlots>,
     /// An explicit LAC that has not been sent to the bookies yet.
     lac_broadcast: Option<LacBroadcast>,
+    /// The error of the first add that failed.
     failed: Option<AddError>,
+    /// The last entry and the length in bytes with which to close the ledger, once the writer has decided them.
     end: Option<(EntryId, u64)>,
 }
 
@@ -153,6 +155,7 @@ impl<'a> OpenLedger<'a> {
         self.perform();
     }
 
+    /// Performs the effects that the writer has queued.
     fn perform(&mut self) {
         for effect in self.effects.drain(..) {
             match effect {

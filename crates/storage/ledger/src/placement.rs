@@ -59,6 +59,7 @@ pub enum Adherence {
     Fails,
     /// Every write quorum covers the policy's minimum, but some cover less than the policy desires.
     Softly,
+    /// Every write quorum covers as much as the policy desires.
     Strictly,
 }
 
@@ -144,6 +145,7 @@ impl Placement<'_> {
         improved.unwrap_or_default()
     }
 
+    /// Chooses a bookie for each of `openings`, from the healthy candidates if possible and otherwise from all.
     fn fill(
         &self,
         ring: &Ring<'_>,
@@ -167,6 +169,7 @@ impl Placement<'_> {
             .or_else(|error| if healthy < free.len() { self.fill_from(&free, ring, openings) } else { Err(error) })
     }
 
+    /// Chooses among `free`, with the widest spread that the search can reach.
     fn fill_from<'b>(
         &self,
         free: &[FreeBookie<'b>],

@@ -1,4 +1,8 @@
-//! The driver of [`Recovery`]: sends its requests to the bookies and feeds it the responses.
+//! The driver of [`Recovery`], which finds the end of a ledger whose writer is gone: sends its requests to the bookies
+//! and feeds it the responses.
+//!
+//! In effects and events, `bookie` is a position in the ensemble. A *segment* is a range of the ledger's entries that
+//! share one ensemble.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The state machine of ledger recovery. Its driver is in `recover`.
+//!
+//! An entry's *write set* is the bookies of the ensemble to which it is written. The LAC (last add confirmed) is the
+//! highest entry id that the writer had confirmed. A *segment* is a range of entries that share one ensemble.
 
 use bookkeeper_proto::{
     AddOp, BookieError, Digester, EnsembleSlotId, EntryBuf, EntryError, EntryId, EntryView, Fenced, LedgerId, MasterKey,
@@ -49,6 +52,7 @@ pub struct Recovery {
     is_replaced: Vec<bool>,
 }
 
+/// The step that the recovery is in.
 enum Stage {
     /// Fencing the last ensemble. Holds one answer per bookie.
     Fencing(Vec<Answer>),
@@ -74,8 +78,10 @@ enum Stage {
     Finished,
 }
 
+/// One bookie's response in the current stage.
 #[derive(Clone)]
 enum Answer {
+    /// The bookie has not answered yet, or was not asked.
     None,
     /// The bookie is fenced.
     Fenced,
@@ -83,6 +89,7 @@ enum Answer {
     Holds(EntryView),
     /// The bookie proved that it does not hold the entry and, being fenced, never will.
     Lacks(RecoveryError),
+    /// The request failed, or its response proves nothing.
     Failed(RecoveryError),
     /// The bookie did not accept the entry, and no replacement was found.
     Unreplaced(RecoveryError),
@@ -414,8 +421,8 @@ impl Answer {
     }
 }
 
-/// Whether no ack quorum is left among the unfenced bookies: every window of `write` bookies has fewer than `ack` of
-/// them. (A bookie that merely reports an unknown ledger is not fenced.)
+/// Whether no ack quorum is left among the unfenced bookies: every write set has fewer than `ack` of them. (A bookie
+/// that merely reports an unknown ledger is not fenced.)
 fn is_covered(answers: &[Answer], quorums: Quorums) -> bool {
     (0..quorums.ensemble()).all(|start| {
         let window = quorums.write_set(EntryId(start as i64));

@@ -1,4 +1,9 @@
 //! The state machine that writes one ledger, and its quorum sizes.
+//!
+//! A *position* is an index in the ledger's ensemble of bookies. A *slot* identifies one bookie's tenure at a position,
+//! so that a late response from a replaced bookie is not attributed to its replacement. A *segment* is a range of
+//! entries that share one ensemble. To *seal* a ledger is to decide its last entry and ask the driver to close it
+//! there.
 
 use std::collections::VecDeque;
 
@@ -106,6 +111,7 @@ pub enum OnFailure {
     ReplaceWhenNeeded,
 }
 
+/// The lifecycle of a writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Open,
@@ -117,6 +123,7 @@ enum State {
     Fenced,
 }
 
+/// An add that was sent but is not confirmed yet.
 struct PendingAdd {
     entry: EntryId,
     /// One bit per position in the ensemble: a bookie that answers twice is one ack.
@@ -125,7 +132,9 @@ struct PendingAdd {
     failed_by: u64,
     /// A copy to send to replacement bookies; `None` if this writer never replaces bookies.
     resend_copy: Option<EntryBuf>,
+    /// Payload bytes of the ledger up to and including this entry.
     length_after: u64,
+    /// The value of [`NewAdd::owner`].
     owner: u64,
     /// The entry as the first bookie committed it.
     stored: Bytes,
@@ -482,6 +491,7 @@ impl LedgerWriter {
         if finds_quorum { 0 } else { add.failed_by }
     }
 
+    /// Marks the positions in the bit mask as vacant and discards their responses to pending adds.
     fn vacate(&mut self, positions: u64) {
         self.members.vacate(positions);
         // The acked entries are durable on those bookies, but from now on the metadata may name other bookies instead.
@@ -548,6 +558,7 @@ impl LedgerWriter {
         out.push(self.seal());
     }
 
+    /// Fails all pending adds with `cause` and seals the ledger at its LAC.
     fn end(&mut self, cause: BookieError, out: &mut impl WriterEffects) {
         self.state = State::Sealing;
         let ledger = self.ledger;

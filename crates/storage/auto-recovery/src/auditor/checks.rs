@@ -1,4 +1,7 @@
 //! The auditor's periodic checks of all ledgers.
+//!
+//! A *fragment* is the entries that one bookie should hold for one ensemble of a ledger. To *mark* a ledger is to write
+//! an under-replication marker for it, which asks the replication workers to repair it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

@@ -1,4 +1,5 @@
-//! Elects one of the auto-recovery daemons as the auditor.
+//! Elects one of the auto-recovery daemons as the auditor, which finds under-replicated ledgers. Each candidate creates
+//! an ephemeral sequential node in the metadata store, and the lowest number wins.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

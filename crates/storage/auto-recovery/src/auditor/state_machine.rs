@@ -1,4 +1,7 @@
 //! The auditor's state machine: decides when bookies count as lost and when each check runs.
+//!
+//! The auditor is the elected daemon that finds under-replicated ledgers. It *marks* them with an under-replication
+//! marker in the metadata store, which asks the replication workers to repair them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,8 +54,10 @@ impl Check {
 /// nothing is marked, because the auditor's view is then more likely to be wrong than all bookies lost.
 pub struct Auditor {
     config: AuditorConfig,
+    /// The recovery delay, `lostBookieRecoveryDelay`.
     delay: Duration,
     is_enabled: bool,
+    /// The registered bookies, both writable and read-only.
     available: BTreeSet<BookieId>,
     absent: BTreeMap<BookieId, Absence>,
     job: Job,
@@ -60,16 +65,20 @@ pub struct Auditor {
     is_urgent: bool,
     next_bookie_check: Option<Now>,
     next_checks: BTreeMap<Check, Now>,
+    /// No job starts before this time, which is set after a failure.
     not_before: Now,
 }
 
+/// The state of a bookie that is not registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Absence {
     /// The bookie has been missing since this time, and its ledgers are not marked yet.
     Since(Now),
+    /// The bookie's ledgers have been marked as under-replicated.
     Marked,
 }
 
+/// The job that the driver is running.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Job {
     None,

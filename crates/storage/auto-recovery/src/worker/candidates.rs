@@ -1,4 +1,5 @@
-//! Decides which marked ledger a worker tries next.
+//! Decides which marked ledger a replication worker tries next. A ledger is *marked* if it has an under-replication
+//! marker in the metadata store.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +12,16 @@ use metadata::Event;
 /// watch events report new markers and released locks. They are listed again only if an event may have been missed and
 /// all known candidates have been tried.
 pub struct Candidates {
+    /// The path prefix of the under-replication markers.
     marks: String,
+    /// The path prefix of the ledger locks.
     locks: String,
     /// The candidates, each with its sort key in this worker's own order, so that workers do not all compete for the
     /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
+    /// The odd multiplier that turns a ledger id into its sort key.
     order: u64,
+    /// Whether a watch event may have been missed since the markers were last listed.
     may_be_incomplete: bool,
 }
 

@@ -1,4 +1,8 @@
 //! Copies the entries of one fragment to a bookie.
+//!
+//! A *segment* is a range of a ledger's entries that share one ensemble, and a *fragment* is the part of it that one
+//! bookie should hold. A ledger is *striped* if its ensemble is larger than its write quorum, so that a bookie holds
+//! only some entries of a segment.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,7 +32,7 @@ pub enum Outcome {
 /// What to do with a ledger's lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockAction {
-    /// Remove the marker and release the lock.
+    /// Remove the under-replication marker and release the lock.
     Finish,
     /// Keep the lock, so that no other worker tries the ledger before it is due.
     Hold,
@@ -50,12 +50,15 @@ pub enum Due {
 /// The locked ledgers that wait for a later attempt, and the failure count of each ledger.
 pub struct Deferrals {
     waits: DeferralConfig,
+    /// For each deferred ledger, when it is due and why it waits.
     waiting: BTreeMap<LedgerId, (Now, Wait)>,
     failures: BTreeMap<LedgerId, u32>,
 }
 
+/// Why a ledger is deferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wait {
+    /// The writer gets a grace period to replace the lost bookies itself.
     ForWriter,
     AfterFailure,
 }

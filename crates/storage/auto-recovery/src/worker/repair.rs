@@ -1,4 +1,8 @@
 //! Restores the missing replicas of one ledger.
+//!
+//! A *segment* is a range of the ledger's entries that share one ensemble, and a *fragment* is the part of it that one
+//! bookie should hold. A fragment is either *refilled* on its current bookie, or copied to another bookie that takes
+//! its place in the metadata (a *takeover*). `segment_at` is the first entry id of a segment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +43,7 @@ pub struct Repairer {
     batch: usize,
     throttle: ReplicationThrottle,
     rng: StdRng,
+    /// The time origin of the rate limit.
     began: Instant,
     /// Bookies whose replicas must be moved to other bookies.
     leaving: Vec<BookieId>,
@@ -50,6 +55,7 @@ pub struct Repaired {
     pub outcome: Outcome,
     /// Number of fragments that were repaired.
     pub fragments: usize,
+    /// Number of entries that were copied.
     pub entries: usize,
 }
 
@@ -280,6 +286,7 @@ impl Repairer {
         failed.map_or(Ok(()), Err)
     }
 
+    /// Records the takeovers in the ledger's metadata by compare-and-set.
     async fn take_over(
         &self,
         ledger: LedgerId,

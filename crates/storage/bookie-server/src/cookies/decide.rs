@@ -1,4 +1,8 @@
 //! Decides from all cookies whether a bookie may start. This module does no I/O.
+//!
+//! A *cookie* records the bookie's id, its directories and the cluster's instance id. Each directory and the metadata
+//! store hold a copy, which is compared with `wanted`, the cookie that the configuration implies. *Expansion* means
+//! adding directories (`allowStorageExpansion`).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -208,6 +212,7 @@ fn compare(
     if differences.is_empty() { Ok(()) } else { Err(CookieRefusal::Differs { location: location(), differences }) }
 }
 
+/// Displays the differences, separated by semicolons.
 struct DifferenceList<'a>(&'a [Difference]);
 
 impl fmt::Display for DifferenceList<'_> {
@@ -219,6 +224,7 @@ impl fmt::Display for DifferenceList<'_> {
     }
 }
 
+/// Displays a list of directories followed by "is" or "are", as the start of an error message.
 struct Folders<'a>(&'a [PathBuf]);
 
 impl fmt::Display for Folders<'_> {

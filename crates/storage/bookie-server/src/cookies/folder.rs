@@ -1,4 +1,5 @@
-//! Reads and writes the cookie of one directory, and checks whether the directory holds data.
+//! Reads and writes the cookie of one directory, and checks whether the directory holds data. The cookie is a file that
+//! names the bookie, its directories and its cluster.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

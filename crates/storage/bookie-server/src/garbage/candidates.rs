@@ -1,4 +1,5 @@
-//! Decides which ledgers have been missing from the metadata for long enough to be deleted.
+//! Decides which ledgers have been missing from the metadata for long enough to be deleted. A *pass* is one run of
+//! garbage collection, which compares the bookie's ledgers with a listing of the cluster's.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,6 +29,9 @@ impl Candidates {
 
     /// Records a complete listing. `stored` is the bookie's ledgers from before the listing began. Failed passes are
     /// not recorded, so they neither count nor reset any count.
+    ///
+    /// Nothing may be deleted if the due ledgers number more than `always_allowed` and are more than the fraction
+    /// `max_share` of `stored`.
     pub fn pass(&mut self, stored: &[LedgerId], listed: &[LedgerId], max_share: f64, always_allowed: usize) -> Verdict {
         let listed: HashSet<LedgerId> = listed.iter().copied().collect();
         let missing = stored.iter().filter(|ledger| !listed.contains(ledger));

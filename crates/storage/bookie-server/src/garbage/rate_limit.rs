@@ -7,9 +7,12 @@ use tokio::time::Instant;
 /// The shortest sleep. Shorter delays accumulate first, because sleeping for them costs more than it saves.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
+/// Spaces metadata reads evenly over time.
 #[derive(Debug)]
 pub(super) struct ReadRateLimit {
+    /// The interval between two reads.
     step: Duration,
+    /// When the next read is due; `None` before the first read.
     next: Option<Instant>,
 }
 

@@ -16,7 +16,9 @@ use super::{Collector, GarbageError};
 pub struct GarbageStats {
     pub passes: AtomicU64,
     pub failed_passes: AtomicU64,
+    /// Number of deleted ledgers.
     pub deleted: AtomicU64,
+    /// Whether a pass that an operator requested is queued or running.
     pub is_forced: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! HTTP endpoints for auto-recovery, which read and change its state in the metadata store.
+//! HTTP endpoints for auto-recovery, which read and change its state in the metadata store. The *auditor* is the
+//! elected daemon that finds under-replicated ledgers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -88,6 +88,8 @@ pub(super) fn space(pages: &Pages) -> Space {
     sum
 }
 
+/// Reports the end of each directory's log (segment file and commit number) in the format of BookKeeper's journal
+/// marks.
 pub(super) async fn last_log_mark(State(pages): State<Pages>, method: Method) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;

@@ -73,6 +73,7 @@ pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method)
     json(&lines)
 }
 
+/// Displays free and total bytes in BookKeeper's format.
 struct SpaceDisplay(Space);
 
 impl std::fmt::Display for SpaceDisplay {

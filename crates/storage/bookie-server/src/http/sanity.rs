@@ -80,6 +80,7 @@ async fn write_and_read(storage: &Arc<Storage>, ledger: LedgerId) -> Result<(), 
     }
 }
 
+/// Forwards the result of the add to the sanity check.
 struct CompletionSink(mpsc::UnboundedSender<AddDone>);
 
 impl AddSink for CompletionSink {

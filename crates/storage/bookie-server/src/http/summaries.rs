@@ -47,6 +47,7 @@ pub(super) struct Window {
     snapshots: Mutex<Vec<(Instant, Snapshot)>>,
 }
 
+/// The histograms of requests and of the log's group commits at one point in time.
 struct Snapshot {
     /// In the order of [`Op::ALL`].
     requests: Vec<OpLatencies>,
@@ -55,6 +56,7 @@ struct Snapshot {
 }
 
 impl Window {
+    /// Returns the metric families, and keeps a new snapshot if the last one is at least [`WINDOW`] old.
     pub(super) fn families(&self, wire: &WireStats, storage: &Storage) -> Vec<Family> {
         let now = Instant::now();
         let current = Snapshot {

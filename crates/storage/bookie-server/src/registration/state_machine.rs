@@ -1,5 +1,8 @@
 //! The state machine of a bookie's registration: tracks its writable and read-only nodes and decides the next
 //! operation.
+//!
+//! The nodes are ephemeral nodes in the metadata store, one in the list of writable bookies and one in the list of
+//! read-only bookies. They disappear when the metadata session ends; each new session has a new *generation* number.
 
 use metadata::{Session, SessionState};
 
@@ -120,8 +123,10 @@ pub struct Registration {
     status: Status,
     /// The time at which another session's node was first found in the way.
     occupied_since: Option<u64>,
+    /// Whether the bookie has been registered at any time since startup.
     was_registered: bool,
     session_timeout_ms: u64,
+    /// Number of consecutive failed operations, for the backoff.
     failures: u32,
 }
 
@@ -133,12 +138,13 @@ enum Node {
     Gone,
 }
 
+/// Whether the next operation may start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Work {
     Idle,
     /// An operation is in progress.
     Running,
-    /// Waiting until this time before the next attempt.
+    /// Waiting until this time, in milliseconds, before the next attempt.
     Until(u64),
 }
 

@@ -121,13 +121,13 @@ impl Budget {
         }
     }
 
-    /// Blocks this thread until there is capacity or `is_over` returns true.
+    /// Blocks this thread until there is capacity or `should_stop` returns true.
     pub(super) fn wait_for_capacity(&self, urgency: Urgency, is_over: impl Fn() -> bool) {
         while !self.has_capacity_for(urgency) && !is_over() {
             let mut waiters = self.waiters.lock();
             self.is_contended.store(true, SeqCst);
             if !self.has_capacity_for(urgency) {
-                // The timeout is needed for `is_over`, which sends no notification, and for urgent reads, which may
+                // The timeout is needed for `should_stop`, which sends no notification, and for urgent reads, which may
                 // proceed before other waiters are woken.
                 let _ = self.freed.wait_for(&mut waiters, Duration::from_millis(100));
             }

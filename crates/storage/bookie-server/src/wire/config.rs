@@ -1,4 +1,4 @@
-//! Settings of the wire server.
+//! Settings of the wire server, the bookie's listener for the BookKeeper protocol.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;

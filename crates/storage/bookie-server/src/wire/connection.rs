@@ -70,6 +70,8 @@ pub(super) enum CloseReason {
     Stopping,
 }
 
+/// One client connection of the bookie: its socket, buffers, requests in progress and share of the server's memory
+/// budgets.
 pub(super) struct Connection {
     pub(super) thread: Rc<Thread>,
     pub(super) shared: Arc<Shared>,
@@ -84,11 +86,13 @@ pub(super) struct Connection {
     /// Splits the input into frames.
     cutter: FrameCutter,
     pub(super) output: Output,
+    /// The requests in progress.
     pub(super) pending: Slots<Pending>,
     /// Requests for the storage, submitted together at the end of the loop iteration.
     pub(super) posts: Vec<bookie::Request>,
     /// The deadlines of the waiting long polls.
     pub(super) deadlines: BTreeSet<(Instant, Token)>,
+    /// Timer for the earliest of `deadlines`.
     timer: Option<Pin<Box<Sleep>>>,
     /// The start time of the current loop iteration.
     pub(super) now: Instant,
@@ -113,8 +117,8 @@ pub(super) struct Connection {
 
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
-    /// Whether serving is paused, so that complete frames may remain in the input. This is unrelated to
-    /// [`CloseReason::Stalled`], which is about a peer that makes no progress.
+    /// Whether a limit, the TLS upgrade or shutdown has paused serving, so that complete frames may remain in the
+    /// input.
     is_stalled: bool,
     /// Whether reading from the socket is paused by back-pressure or shutdown.
     is_blocked: bool,
@@ -122,12 +126,13 @@ pub(super) struct Connection {
     stall_check: Option<Pin<Box<Sleep>>>,
     /// Total bytes read from and written to the socket.
     moved_bytes: u64,
-    /// The value of `moved_bytes` at the previous stall check.
+    /// The value of `transferred_bytes` at the previous stall check.
     seen_moved_bytes: u64,
     /// When a stall check last saw progress, or when the checks began.
     moved_at: Instant,
 }
 
+/// The amounts that a connection has charged to the shared budgets.
 #[derive(Default)]
 struct Charged {
     held_bytes: usize,

@@ -16,6 +16,7 @@ pub(super) const SMALL_FRAME: usize = 64 << 10;
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) bytes: BytesMut,
+    /// The current block size in bytes, from [`SMALL_BLOCK`] to [`LARGE_BLOCK`].
     block: usize,
 }
 

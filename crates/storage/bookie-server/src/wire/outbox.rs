@@ -1,4 +1,6 @@
 //! The mailbox through which other threads deliver results to a connection.
+//!
+//! A *long poll* is a read that waits until a ledger's LAC (last add confirmed) advances.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -34,9 +36,11 @@ pub(super) enum OutboxEvent {
 pub(super) struct Outbox {
     inner: Mutex<Inner>,
     watches: Arc<LacWatches>,
+    /// The memory budget for read responses, in bytes.
     answers: Arc<Budget>,
 }
 
+/// The queued events and the waker of the connection's task.
 #[derive(Debug, Default)]
 struct Inner {
     events: Vec<OutboxEvent>,

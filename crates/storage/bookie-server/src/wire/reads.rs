@@ -51,9 +51,11 @@ pub(super) enum Read {
     Lac {
         ledger: LedgerId,
     },
+    /// The ids of the ledger's entries that this bookie holds.
     List {
         ledger: LedgerId,
     },
+    /// The total and free disk space.
     Info(InfoRequest),
 }
 
@@ -61,6 +63,8 @@ pub(super) enum Read {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Piggyback {
     Nothing,
+    /// The ledger's LAC (last add confirmed). `updated_ms` is when a long poll saw it advance, in milliseconds
+    /// since 1970.
     Lac { updated_ms: Option<i64> },
 }
 
@@ -283,10 +287,13 @@ pub(super) struct ReadPool {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// A queue of reads of one urgency, served by its own threads.
 struct Lane {
     urgency: Urgency,
     queue: Mutex<VecDeque<Job>>,
+    /// Notified when a job is queued or the lane is closed.
     arrived: Condvar,
+    /// Maximum number of queued jobs.
     limit: usize,
     is_closed: AtomicBool,
 }
@@ -295,6 +302,7 @@ struct Lane {
 pub(super) struct Source {
     pub(super) storage: Arc<Storage>,
     pub(super) space: Arc<dyn DiskSpace>,
+    /// The memory budget for read responses, in bytes.
     pub(super) answers: Arc<Budget>,
 }
 

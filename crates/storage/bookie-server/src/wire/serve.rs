@@ -1,4 +1,7 @@
 //! Request handling: starts the work for each request, and sends the response when the work completes.
+//!
+//! A *long poll* is a read that waits until a ledger's LAC (last add confirmed) advances. A *token* identifies a
+//! request in progress within its connection.
 
 use std::time::{Duration, SystemTime};
 
@@ -33,6 +36,7 @@ pub(super) struct Pending {
     kind: PendingKind,
 }
 
+/// What a request in progress waits for, with the data that its response needs.
 enum PendingKind {
     Add {
         ledger: LedgerId,
@@ -365,6 +369,7 @@ impl Connection {
         }
     }
 
+    /// Records a request as in progress and returns its token.
     fn begin(&mut self, asked: RequestContext, kind: PendingKind) -> Token {
         self.pending.insert(Pending { envelope: asked.envelope, started: asked.started, kind })
     }

@@ -32,7 +32,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The listen backlog: how many connections the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
 
-/// The BookKeeper listener of a bookie: serves both protocol versions, with or without TLS, in front of a storage.
+/// The BookKeeper listener of a bookie: serves both protocol versions, with or without TLS, from the bookie's
+/// [`Storage`].
 ///
 /// It runs on its own threads until [`Server::shutdown`] is called or the value is dropped.
 pub struct Server {
@@ -53,7 +54,7 @@ pub enum StartError {
     Thread { source: io::Error },
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub(super) struct Shared {
     pub(super) config: WireConfig,
     pub(super) storage: Arc<Storage>,
@@ -61,7 +62,7 @@ pub(super) struct Shared {
     pub(super) watches: Arc<LacWatches>,
     /// Bytes of adds in progress and half-read frames.
     pub(super) requests: Budget,
-    /// Bytes of entries in answers.
+    /// Bytes of entries in responses that are not yet written to their sockets.
     pub(super) answers: Arc<Budget>,
     /// Adds in progress.
     pub(super) adds: Budget,
@@ -72,7 +73,7 @@ pub(super) struct Shared {
     next_id: AtomicU64,
 }
 
-/// What the connections of one thread share.
+/// The state that the connections of one I/O thread share.
 pub(super) struct Thread {
     pub(super) shared: Arc<Shared>,
     pub(super) stats: Arc<ThreadStats>,
@@ -81,6 +82,7 @@ pub(super) struct Thread {
     /// Scratch buffers that the connections of this thread reuse.
     pub(super) events: RefCell<Vec<OutboxEvent>>,
     pub(super) posts: RefCell<Vec<bookie::Request>>,
+    /// The mailbox of each open connection, by connection id.
     outboxes: RefCell<FxHashMap<u64, Arc<Outbox>>>,
 }
 

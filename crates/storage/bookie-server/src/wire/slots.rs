@@ -6,7 +6,9 @@ use super::outbox::Token;
 #[derive(Debug)]
 pub(super) struct Slots<T> {
     slots: Vec<Option<(Token, T)>>,
+    /// The indexes of the empty slots.
     free: Vec<u32>,
+    /// The sequence number of the most recent token.
     next: u32,
 }
 

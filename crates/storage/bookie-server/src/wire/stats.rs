@@ -176,7 +176,7 @@ macro_rules! counters {
 
         impl Counts {
             fn add_to(&self, sum: &mut WireCounts) {
-                // A gauge may be raised on one thread and lowered on another, so only the sum is meaningful.
+                // A gauge may be incremented on one thread and decremented on another, so only the sum is meaningful.
                 $(sum.$name = sum.$name.wrapping_add(self.$name.load(Relaxed));)*
             }
         }

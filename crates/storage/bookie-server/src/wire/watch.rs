@@ -1,4 +1,4 @@
-//! Tracks the long polls that wait for the LAC of a ledger to advance.
+//! Tracks long polls: read requests that wait for the LAC (last add confirmed) of a ledger to advance.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -12,12 +12,15 @@ use super::outbox::{Outbox, Token};
 /// The waiting long polls, by ledger. While there are none, other requests do not take the lock.
 #[derive(Debug, Default)]
 pub(super) struct LacWatches {
+    /// Total number of watches, readable without the lock.
     count: AtomicUsize,
     ledgers: Mutex<FxHashMap<LedgerId, Vec<Watch>>>,
 }
 
+/// One waiting long poll: the request `token` of the connection that owns `outbox`.
 #[derive(Debug)]
 struct Watch {
+    /// The LAC that the client already knows.
     previous: EntryId,
     outbox: Arc<Outbox>,
     token: Token,

@@ -20,6 +20,7 @@ pub struct RemoteBookies {
     cache: Mutex<AddressCache>,
 }
 
+/// The bookies resolved so far, and the watch that invalidates their addresses.
 struct AddressCache {
     /// Watch on the bookie registrations. Every lookup drains it, so no background task is needed.
     changes: Watch,
@@ -28,6 +29,7 @@ struct AddressCache {
     bookies: HashMap<BookieId, ResolvedBookie>,
 }
 
+/// A bookie's client and the address for which it was created.
 #[derive(Clone)]
 pub(super) struct ResolvedBookie {
     pub(super) access: Arc<RemoteBookie>,
@@ -50,7 +52,7 @@ impl RemoteBookies {
         RemoteBookies { store, root, config, runtime, cache: Mutex::new(found) }
     }
 
-    /// Like [`Bookies::access_to`](crate::Bookies::reach). The metadata store is read only after registrations have changed
+    /// Like [`Bookies::reach`](crate::Bookies::reach). The metadata store is read only after registrations have changed
     /// and before each connection attempt, so a handle that the caller keeps follows a bookie to its new address.
     pub async fn access_to(&self, bookie: &BookieId) -> Option<Arc<dyn BookieAccess>> {
         Some(self.find(bookie).await?)

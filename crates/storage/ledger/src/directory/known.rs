@@ -68,6 +68,8 @@ pub(super) struct PlacementRequest<'a> {
     pub(super) groups: Option<&'a Groups>,
 }
 
+/// The last known registrations, racks and health of the bookies. All times are durations since an origin that the
+/// caller chooses.
 pub(super) struct KnownBookies {
     config: DirectoryConfig,
     listing: Listing,

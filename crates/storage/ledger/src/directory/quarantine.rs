@@ -40,7 +40,9 @@ pub(super) struct Quarantine {
 
 /// The state of a bookie that has failed.
 enum Record {
+    /// The bookie has had `failures` failures in the counting interval that began at `since`.
     Failing { since: Duration, failures: u32 },
+    /// The bookie is quarantined until this time.
     Avoided { until: Duration },
 }
 

@@ -1,4 +1,5 @@
-//! Tailing a ledger that another client is writing.
+//! Tailing a ledger that another client is writing: waits, with long polls to its bookies, for the LAC (last add
+//! confirmed) to advance.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Reading entries from whichever replica has them.
+//!
+//! A *segment* is a range of a ledger's entries that share one ensemble. A ledger is *striped* if its ensemble is
+//! larger than its write quorum, so that consecutive entries are on different sets of bookies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use crate::requests::Requests;
 const STRIPED_READ_ROUNDS: [usize; 3] = [4, 16, 32];
 
 impl Ledgers {
-    /// Reads entries `first..=last`, in order and without gaps, as many as match_pattern into `max_bytes` but at least one. Payloads are
+    /// Reads entries `first..=last`, in order and without gaps, as many as fit into `max_bytes` but at least one. Payloads are
     /// slices of what the bookie read. The caller keeps `last` at or below LAC.
     pub async fn read(
         &self,
@@ -180,6 +183,7 @@ impl Layout {
         self.quorums.ensemble() > self.quorums.write()
     }
 
+    /// Parses an entry and verifies it as `verify` requires.
     fn view(&self, ledger: LedgerId, entry: EntryId, bytes: Bytes, verify: Verify) -> Result<EntryView, EntryError> {
         let view = EntryView::parse(bytes, self.digester.digest_type())?;
         view.check_identity(ledger, entry)?;

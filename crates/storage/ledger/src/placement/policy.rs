@@ -1,4 +1,5 @@
-//! Placement policies, and the spread that each one requires of a write quorum.
+//! Placement policies, and the *spread* that each one requires: the number of distinct racks, regions or zones that
+//! every write quorum (the bookies that store one entry) must cover.
 
 use super::location::{DEFAULT_RACK, DEFAULT_REGION, DEFAULT_ZONE};
 use super::search::{Ring, Site, Spread};
@@ -54,6 +55,7 @@ impl Default for Minimum {
 /// What a search tries to reach for every write quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Goals {
+    /// The spread that the search tries first.
     desired: Spread,
     /// An ensemble with a smaller spread does not adhere to the policy.
     pub(super) minimum: Spread,

@@ -21,6 +21,7 @@ pub struct RackMap {
     pub malformed: Vec<String>,
 }
 
+/// The configured location and isolation groups of one bookie.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Entry {
     at: Option<Location>,

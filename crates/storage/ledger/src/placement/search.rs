@@ -141,15 +141,19 @@ pub(super) struct FreeBookie<'a> {
 struct RackPool<'a> {
     site: Site<'a>,
     free: Vec<FreeBookie<'a>>,
+    /// Number of bookies at the start of `free` that are currently chosen.
     taken: usize,
 }
 
+/// The state of one backtracking search for a single goal.
 pub(super) struct Search<'a> {
     ring: Ring<'a>,
     pools: Vec<RackPool<'a>>,
     goal: Spread,
     chosen: Vec<&'a BookieId>,
+    /// The largest number of positions filled at any time.
     most_chosen: usize,
+    /// What is left of [`SEARCH_BUDGET`].
     budget: usize,
 }
 

@@ -57,6 +57,7 @@ fn common(ledger: LedgerId, entry: EntryId, status: Status) -> Result<Result<(),
     }))
 }
 
+/// Copies an entry of at most [`COPIED_BYTES`] out of the receive buffer.
 pub(super) fn copy_if_small(entry: Bytes) -> Bytes {
     if entry.len() <= COPIED_BYTES { Bytes::copy_from_slice(&entry) } else { entry }
 }

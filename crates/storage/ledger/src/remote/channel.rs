@@ -54,17 +54,22 @@ pub(super) struct Shared {
     pub(super) wake: Notify,
 }
 
+/// The mutable state of a connection.
 #[derive(Default)]
 struct State {
     status: ConnectionStatus,
     /// Number of consecutive failed connection attempts.
     failures: u32,
+    /// Whether the [`Channel`] handle was dropped.
     is_dropped: bool,
+    /// The most recently used transaction id of protocol version 3.
     next_txn: u64,
     pending: Pending,
+    /// Encoded requests that the connection's task has not taken yet.
     output: Output,
 }
 
+/// Whether a task is running for the connection.
 #[derive(Default, PartialEq)]
 enum ConnectionStatus {
     #[default]

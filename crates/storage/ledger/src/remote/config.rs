@@ -27,6 +27,7 @@ pub struct RemoteConfig {
     pub connect_timeout: Duration,
     /// The backoff after the first failed connection attempt. It doubles with each further failure.
     pub first_pause: Duration,
+    /// The upper limit of the backoff between connection attempts.
     pub longest_pause: Duration,
     /// Maximum entry bytes of the adds in flight on each connection. Further adds are refused.
     pub max_add_bytes: usize,

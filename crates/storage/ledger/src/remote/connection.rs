@@ -53,6 +53,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
     shared.closed(was_connected, Instant::now());
 }
 
+/// A connected socket, with or without TLS.
 enum Stream {
     Clear(TcpStream),
     Tls(Box<TlsStream<LargeReads<TcpStream>>>),

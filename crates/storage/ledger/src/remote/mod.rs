@@ -62,6 +62,7 @@ pub struct RemoteBookie {
     reads: Semaphore,
     /// Whether to use BATCH_READ. Cleared when the bookie turns out not to support it.
     reads_batches: AtomicBool,
+    /// The request id of the next BATCH_READ.
     next_batch: AtomicI64,
 }
 

@@ -18,9 +18,11 @@ use super::channel::RequestError;
 /// The key that matches a response to its request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Key {
+    /// The transaction id of a version 3 request. All other variants are for version 2.
     V3(u64),
     Add(LedgerId, EntryId),
     Read(LedgerId, EntryId),
+    /// The request id of a batch read.
     Batch(i64),
     Auth,
 }
@@ -55,6 +57,7 @@ impl Key {
 pub(super) struct AddInFlight {
     pub(super) ledger: LedgerId,
     pub(super) entry: EntryId,
+    /// An opaque value of the caller, which is returned with the result.
     pub(super) owner: u64,
     pub(super) slot: EnsembleSlotId,
     /// The whole entry.
@@ -68,6 +71,7 @@ pub(super) enum Waiter {
     Reply(oneshot::Sender<Result<Response, RequestError>>),
 }
 
+/// A request that awaits its response.
 pub(super) struct InFlight {
     pub(super) waiter: Waiter,
     /// The time at which the request times out.
@@ -79,6 +83,7 @@ pub(super) struct InFlight {
 /// Invariant: every key in `duplicates` is also in `first`.
 #[derive(Default)]
 pub(super) struct Pending {
+    /// The oldest outstanding request for each key.
     first: HashMap<Key, InFlight, rustc_hash::FxBuildHasher>,
     /// Further requests with the same key as one in `first`, oldest first. These are rare, and a well-behaved client
     /// never has them for adds.

@@ -1,4 +1,7 @@
 //! Tracks which positions of a writer's ensemble are occupied, vacant or being replaced.
+//!
+//! A *position* is an index in the ensemble. A *slot* identifies one bookie's tenure at a position: a replacement
+//! bookie gets a new slot.
 
 use bookkeeper_proto::{EnsembleSlotId, EntryId};
 
