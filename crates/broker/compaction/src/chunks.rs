@@ -18,10 +18,12 @@ pub(crate) struct OpenChunks {
     open: FxHashMap<Key, Open>,
 }
 
+/// A chunked message that is still incomplete.
 #[derive(Debug)]
 struct Open {
     /// The number of the first chunk, which identifies the whole message.
     first: MessageNumber,
+    /// The id of the chunk expected next.
     next_id: i32,
 }
 

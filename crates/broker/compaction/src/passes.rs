@@ -58,6 +58,7 @@ pub struct FirstPass {
     remaining_subsets: Vec<KeySubset>,
     /// The messages to keep, as found by earlier passes.
     retained: MessageSet,
+    /// What the previous pass read, to check that this one reads the same; `None` in the first.
     seen: Option<PassSummary>,
 }
 

@@ -35,6 +35,7 @@ pub(crate) struct KeyedMessage<'a> {
     pub(crate) kind: Kind,
 }
 
+/// The role of a message for its key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Value,
@@ -52,8 +53,8 @@ pub(crate) struct Walk {
     messages: u64,
     last: Option<MessageId>,
     chunks: OpenChunks,
-    /// An opaque entry has been seen, whose keys only consumers can read. Later tombstones may refer to those keys, so
-    /// they must be kept.
+    /// An entry has been seen that the broker cannot read ([`Opaque`]), so only consumers know its keys. Later
+    /// tombstones may refer to those keys, so they must be kept.
     saw_opaque: bool,
     removed: u64,
 }
@@ -187,6 +188,7 @@ impl Walk {
         MessageNumber(self.messages - 1)
     }
 
+    /// The kind of a message without a value. It counts as a value, and can so be kept, after an opaque entry.
     fn tombstone(&self) -> Kind {
         if self.saw_opaque { Kind::Value } else { Kind::Tombstone }
     }

@@ -1,4 +1,7 @@
-//! A sealed bucket and the progress of releasing its entries.
+//! A sealed bucket and the progress of releasing its entries for dispatch.
+//!
+//! A *bucket* is a set of delayed entries (*delays*); once *sealed*, it takes no more and is written to one ledger. It
+//! is split into *segments* in time order, and only one segment is loaded at a time.
 
 use std::collections::VecDeque;
 
@@ -9,6 +12,7 @@ use managed_ledger::Position;
 use crate::format::Summary;
 use crate::{Cursor, Delay};
 
+/// A sealed bucket of the delayed-delivery index.
 pub(crate) struct Bucket {
     pub summary: Summary,
     pub location: BucketLocation,
@@ -20,6 +24,7 @@ pub(crate) struct Bucket {
     acked_chunks: usize,
 }
 
+/// Where a bucket's segments can be read from.
 pub(crate) enum BucketLocation {
     /// The encoded entries of a bucket whose ledger is not written yet.
     Memory(Vec<Bytes>),

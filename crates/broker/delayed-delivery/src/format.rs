@@ -1,5 +1,6 @@
-//! The encoding of a bucket as ledger entries: its segments in time order, then its summary. A ledger that does not end
-//! with a summary is incomplete.
+//! The encoding of a bucket of the delayed-delivery index as ledger entries. A *bucket* is a set of delayed entries
+//! (*delays*), split into *segments* in time order. Its ledger holds one entry per segment, then a *summary* of the
+//! bucket. A ledger that does not end with a summary is incomplete.
 //!
 //! | entry | bytes; numbers are protobuf varints |
 //! |---|---|
@@ -46,11 +47,13 @@ pub enum FormatError {
 /// Invariant: it has at least one delay, and exactly as many segments as its delays need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
+    /// The topic positions of the delays; `first` and `last` are the lowest and the highest.
     pub(crate) positions: Positions,
     pub(crate) first: Position,
     pub(crate) last: Position,
     /// The first time of each segment.
     pub(crate) begins_ms: Vec<u64>,
+    /// The number of delays in a full segment.
     pub(crate) segment_entries: usize,
     entries: usize,
 }

@@ -1,4 +1,8 @@
-//! The index as a subscription's reader uses it. [`storage`] writes, loads and deletes the buckets' ledgers.
+//! The delayed-delivery index as a subscription's reader uses it. [`storage`] writes, loads and deletes the buckets'
+//! ledgers.
+//!
+//! New delayed entries (*delays*) go into the *open bucket*. When that is large enough it is *sealed*: written to a
+//! ledger in *segments* ordered by time, which are loaded one at a time as they become due.
 
 mod storage;
 

@@ -36,6 +36,7 @@ pub struct Delay {
     /// The delivery time, in Unix milliseconds.
     pub at_ms: u64,
     pub position: Position,
+    /// The hash of the message key, which chooses the consumer on a Key_Shared subscription.
     pub key_hash: u32,
 }
 

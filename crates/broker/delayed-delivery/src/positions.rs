@@ -1,5 +1,5 @@
-//! A set of positions stored as a bitmap, with one bit per entry in each chunk that it touches, like a cursor's
-//! acknowledgements.
+//! A set of positions stored as a bitmap, like a cursor's acknowledgements. The bitmap is split into *chunks* of 1024
+//! consecutive entries of one ledger, and only chunks with a set bit are stored.
 
 use managed_ledger::Position;
 

@@ -34,6 +34,7 @@ use crate::topic::log_stats;
 /// and subscription `c` of topic `a-b` produce the same name.
 const TOPIC_PROPERTY: &str = "hulse.topic";
 
+/// The size limit of one read while the log is recovered.
 const READ: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
 /// The task of one pending-ack log, which the shard spawns. When the command channel is dropped, the task ends
@@ -45,6 +46,7 @@ pub(crate) struct AckLog {
     pub config: ManagedLedgerConfig,
     /// Whether the log already exists. It may then contain acknowledgements, so opening it is retried indefinitely.
     pub exists: bool,
+    /// The time of the last command, which serves as the task's clock.
     pub now: Now,
     /// Commands from the topic. The topic bounds this channel by rejecting acknowledgements when too many are in
     /// flight.
@@ -63,6 +65,7 @@ pub(crate) enum AckLogCommand {
         token: Option<u64>,
     },
     Stats(Reply<LogStats>),
+    /// Runs the managed ledger's periodic maintenance.
     Tick,
     Close,
     Delete,
@@ -75,6 +78,7 @@ pub(crate) enum AckLogEvent {
     CannotOpen(BrokerError),
     /// The result of a write. After an error it is unknown whether the record was stored.
     Written(Result<Position, BrokerError>),
+    /// The token of a `Forget` command and the result of storing it.
     Forgotten(u64, Result<(), BrokerError>),
     /// Another broker has opened the log.
     Fenced,
@@ -280,12 +284,14 @@ struct LogDriver {
     /// The time of the last command, at most one second old.
     now: Now,
     effects: Effects,
+    /// Effects that report results and that [`Self::next`] has not returned yet.
     answers: VecDeque<Effect>,
     sink: Arc<dyn AddSink>,
     added: mpsc::UnboundedReceiver<Vec<AddDone>>,
     tasks: FuturesUnordered<LocalBoxFuture<'static, TaskResult>>,
 }
 
+/// Forwards the bookies' add results to the log's task.
 struct Sink(mpsc::UnboundedSender<Vec<AddDone>>);
 
 impl AddSink for Sink {

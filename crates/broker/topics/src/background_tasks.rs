@@ -18,17 +18,21 @@ use self::delayed::{DelayTask, DelayTaskResult};
 
 /// Work that a topic asks its shard to run in the background.
 pub(crate) enum BackgroundTask {
+    /// I/O for delayed delivery.
     Delays(Box<DelayTask>),
     /// Allocates a ledger id, so that the id can be recorded before the ledger is created.
     AllocateLedgerId,
     /// Compacts the topic. This is slow and runs on a thread of its own.
     Compact(Box<CompactionJob>),
+    /// Opens a compacted ledger.
     Open {
         ledger: LedgerId,
         /// The mark-delete position of the compaction cursor.
         mark_delete: Position,
     },
+    /// Reads from a compacted ledger.
     Read(ReadCompacted),
+    /// Deletes an obsolete compacted ledger.
     Delete {
         ledger: LedgerId,
     },
@@ -38,6 +42,7 @@ pub(crate) enum BackgroundTask {
 pub(crate) enum BackgroundTaskResult {
     Delays(Box<DelayTaskResult>),
     LedgerIdAllocated(Result<LedgerId, LedgerError>),
+    /// The new compacted ledger and the number of messages removed.
     Compacted(Result<(CompactedLedger, u64), CompactingError>),
     Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
     Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },

@@ -7,7 +7,9 @@ const LONGEST_MS: u64 = 30_000;
 /// A retry delay that doubles with each failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backoff {
+    /// The current delay in milliseconds; 0 before the first failure.
     wait_ms: u64,
+    /// When the next attempt is due, in monotonic milliseconds.
     due_ms: u64,
 }
 

@@ -110,6 +110,8 @@ pub struct NewConsumer {
     pub start_rollback: Option<Duration>,
     pub read_compacted: bool,
     pub force_topic_creation: bool,
+    /// The client's epoch. It is echoed in dispatched messages, so that the client can discard those sent before a
+    /// redelivery request.
     pub consumer_epoch: Option<u64>,
     pub key_shared: KeySharedPolicy,
     pub metadata: BTreeMap<String, String>,
@@ -229,11 +231,14 @@ pub struct ConsumerSnapshot {
 /// An open consumer. Dropping it closes the consumer without waiting (the connection is gone).
 pub struct ConsumerHandle {
     pub mailbox: Arc<Mailbox>,
+    /// The topic's key in its shard.
     pub topic: u64,
+    /// The consumer's key in the shard.
     pub consumer: u64,
     /// The id that the client chose for the consumer.
     pub consumer_id: u64,
     pub outbox: Arc<Outbox>,
+    /// A close has already been posted, so dropping the handle does nothing.
     pub closed: bool,
 }
 

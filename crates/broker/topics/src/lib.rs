@@ -7,7 +7,8 @@
 //!
 //! A *shard* is one thread that owns many topics. In each *loop iteration* it drains its mailbox, passes the commands
 //! to its topics, performs their effects and flushes their output to the connections. Topics, producers and consumers
-//! are addressed by a *key*: a number that is unique in the shard.
+//! are addressed by a *key*: a number that is unique in the shard. A *tick* is a topic's periodic maintenance, normally
+//! once a second.
 //!
 //! # Invariants
 //!
@@ -32,7 +33,7 @@
 //! | how much memory slow consumers may hold | `outbound` |
 //! | which consumer gets which message | `subscription::consumers`, `topic::dispatch` |
 //! | the active consumer of a Failover subscription | `subscription::failover` |
-//! | Key_Shared assignment and ordering | `subscription::{selector, keyed, by_key, replay}` |
+//! | Key_Shared assignment and ordering | `subscription::{selector, key_shared_dispatch, key_shared_state, replay}` |
 //! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
 //! | exclusive producers | `topic::publishing::access` |
 //! | deduplication, compaction, visibility of transactional messages | `topic::followers` |

@@ -1,4 +1,5 @@
-//! A shard's mailbox and the commands it accepts. All requests reach a shard this way.
+//! A shard's mailbox and the commands it accepts. A shard is one thread that owns many topics, and all requests reach
+//! it this way.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -34,9 +35,11 @@ pub type PropertyChanges = Vec<(String, Option<String>)>;
 /// Starts a task on the shard's thread.
 pub type Spawn = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// Permission to open a topic: evidence that this broker owned the topic's bundle in ownership term `term`.
+/// Permission to open a topic: evidence that this broker owned the topic's bundle.
 #[derive(Clone)]
 pub struct OwnershipGrant {
+    /// The broker's ownership term when the grant was issued. All grants of a term become invalid when a later term
+    /// begins.
     pub term: u64,
     /// Identifies the period for which the broker has held the bundle. The grant is invalid once the bundle is
     /// unloaded.
@@ -205,6 +208,7 @@ pub enum TopicRequest {
         which: EntryChoice,
         reply: Reply<Option<Entry>>,
     },
+    /// Returns the position of the first entry published at or after `at_ms` (Unix milliseconds).
     FindPublished {
         at_ms: u64,
         reply: Reply<Position>,
@@ -296,6 +300,7 @@ pub enum SubscriptionRequest {
         expiry: Expiry,
         reply: Reply<()>,
     },
+    /// Returns the `n`th unacknowledged entry, counted from 1.
     Peek {
         n: u64,
         reply: Reply<Option<Entry>>,
@@ -305,6 +310,7 @@ pub enum SubscriptionRequest {
         from: Position,
         reply: Reply<Vec<Unacked>>,
     },
+    /// Scans up to `max_entries` entries of the backlog, starting at `from`.
     Scan {
         from: Position,
         max_entries: u64,
@@ -458,6 +464,7 @@ pub struct Mailbox {
     notify: Notify,
 }
 
+/// The posted commands, and whether the shard has stopped taking them.
 #[derive(Default)]
 struct Queue {
     commands: Vec<Command>,

@@ -51,9 +51,12 @@ pub struct NewProducer {
     pub producer_id: u64,
     /// `None` or empty: the broker chooses one.
     pub name: Option<String>,
+    /// The client's attempt counter for this producer. A higher epoch replaces the same producer on the same
+    /// connection.
     pub epoch: u64,
     pub user_provided_name: bool,
     pub access_mode: AccessMode,
+    /// The topic epoch that an exclusive producer was given before it reconnected.
     pub topic_epoch: Option<u64>,
     pub encrypted: bool,
     pub metadata: BTreeMap<String, String>,
@@ -122,8 +125,11 @@ pub struct DroppedPublish {
 /// An open producer. Dropping it closes the producer without waiting (the connection is gone).
 pub struct ProducerHandle {
     pub mailbox: Arc<Mailbox>,
+    /// The topic's key in its shard.
     pub topic: u64,
+    /// The producer's key in the shard.
     pub producer: u64,
+    /// A close has already been posted, so dropping the handle does nothing.
     pub closed: bool,
 }
 

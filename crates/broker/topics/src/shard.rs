@@ -1,5 +1,7 @@
 //! A shard: one thread that owns topics. In each loop iteration it drains its mailbox, passes the commands to the
-//! topics, performs their effects in order, and finally hands each connection its output.
+//! topics, performs their effects in order, and finally hands each connection its output. Topics are addressed by a
+//! *key*, a number that is unique in the shard. A *tick* is their periodic maintenance, and a *round* is an operation
+//! on many topics that is spread over loop iterations.
 //!
 //! The clock and task spawning come from a [`ShardRuntime`]: tokio in production ([`start_shard`]), or the cluster
 //! simulator ([`run_shard`]).
@@ -102,6 +104,7 @@ impl ShardRuntime for TokioRuntime {
 
 /// The result of a task that the shard spawned.
 enum Completion {
+    /// A task of a topic's managed ledger has finished.
     Finished {
         topic: u64,
         result: TaskResult,
@@ -153,9 +156,11 @@ impl Completions {
     }
 }
 
+/// The state of a topic that this shard knows by name.
 enum Slot {
     /// The topic is being opened; these requests wait for it.
     Loading(Vec<(OwnershipGrant, TopicRequest)>),
+    /// The topic is open under this key.
     Open(u64),
     /// The topic is closed and its data is being deleted.
     Deleting,
@@ -236,6 +241,7 @@ impl Adds {
     }
 }
 
+/// The last error from opening a topic, and when opening may be retried.
 struct FailedOpening {
     error: BrokerError,
     backoff: Backoff,
@@ -247,6 +253,7 @@ const MAX_FAILED: usize = 10_000;
 /// Topics that waited for a connection are resumed only while fewer than this many of them have a read in flight.
 const RESUMED_READS: usize = 8;
 
+/// The state of one shard: its topics and the work queued in the current loop iteration.
 struct Shard<G> {
     runtime: G,
     env: Env,
@@ -262,6 +269,7 @@ struct Shard<G> {
     failed: FxHashMap<TopicName, FailedOpening>,
     /// Topics waiting to be opened because the limit of concurrent loads is reached.
     queued: VecDeque<(TopicName, OwnershipGrant)>,
+    /// The number of topics being opened.
     loading: usize,
     out: Outboxes,
     next_key: u64,
@@ -271,7 +279,7 @@ struct Shard<G> {
     resumed_reading: FxHashSet<u64>,
     /// Topics whose entry caches are not empty.
     caching: Vec<u64>,
-    /// The cache's eviction edge at the last sweep.
+    /// The cache's expiry epoch when the topics' caches were last swept.
     swept: u64,
     effects: Effects,
     /// The effects being performed, while new effects are collected in `effects`.
@@ -283,16 +291,17 @@ struct Shard<G> {
     compacting: Rc<Semaphore>,
     /// The number of shards in the broker.
     count: usize,
+    /// The least recently used topics without clients are closed beyond this number.
     max_unused_topics: usize,
     /// When inactive topics were last checked for, in monotonic milliseconds.
     inactive_checked_ms: u64,
-    /// The window of the shard-wide publish latency statistics.
+    /// Detects the end of each statistics interval, for the shard-wide publish latencies.
     window: Window,
     /// The minimum remaining lifetime of the metadata session at the moment this process pauses.
     session_left_ms: u64,
     /// The current ownership term. Grants from earlier terms are invalid.
     term: u64,
-    /// Released bundles, each with its last `tenure` that has ended.
+    /// Released bundles, each with the last [`OwnershipGrant::tenure`] (period of ownership) that has ended.
     unloaded: FxHashMap<Bundle, u64>,
     /// The last [`Command::OldestTransactions`], kept for topics that are opened later.
     oldest_transactions: Option<Arc<[TxnId]>>,
@@ -834,8 +843,8 @@ impl<G: ShardRuntime> Shard<G> {
         }
     }
 
-    /// Evicts the blocks that the cache window has passed from the caches of idle topics, and wakes the other shards to
-    /// do the same.
+    /// Evicts expired entries from the caches of idle topics when the cache's expiry epoch has advanced, and wakes the
+    /// other shards to do the same.
     fn sweep_caches(&mut self) {
         let edge = self.context.cache.expiry_epoch();
         if edge == self.swept {

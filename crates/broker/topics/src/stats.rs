@@ -417,7 +417,8 @@ impl QuotaChecks {
     }
 }
 
-/// One subscription's values for `/metrics`.
+/// One subscription's values for `/metrics`. Rates are per second, throughput is in bytes per second, and times are in
+/// Unix milliseconds.
 #[derive(Clone, Debug, Default)]
 pub struct SubscriptionMetrics {
     /// The numbers of committed and aborted transactions, if the subscription takes part in transactions.
@@ -437,12 +438,15 @@ pub struct SubscriptionMetrics {
     pub rate_expired: f64,
     pub drop_rate: f64,
     pub total_expired: u64,
+    /// The number of entries in the replay queue, which holds entries waiting for redelivery.
     pub in_replay: u64,
+    /// The limit of unacknowledged messages is reached.
     pub blocked: bool,
     pub last_expire_ms: u64,
     pub last_acked_ms: u64,
     pub last_flow_ms: u64,
     pub last_consumed_ms: u64,
+    /// When the mark-delete position last moved.
     pub last_advanced_ms: u64,
     pub consumer_metrics: Vec<ConsumerMetrics>,
 }
@@ -460,6 +464,7 @@ pub struct ConsumerMetrics {
     pub ack_rate: f64,
     pub unacked: u64,
     pub permits: i64,
+    /// The limit of unacknowledged messages is reached.
     pub blocked: bool,
 }
 

@@ -1,4 +1,6 @@
-//! Writes buckets to ledgers, loads them and deletes them.
+//! Writes the buckets of a delayed-delivery index to ledgers, loads them and deletes them. A *bucket* is a set of
+//! delayed entries, split by time into *segments* and described by a *summary*. A *tick* is one call of
+//! [`Index::tick`], about once a second.
 //!
 //! The order is: allocate a ledger id, record it durably in the cursor, write the ledger; later delete the ledger, and
 //! then remove its id from the cursor. A crash at any point therefore leaks no ledger. A ledger's own contents show
@@ -76,33 +78,43 @@ pub enum Failure {
     Permanent,
 }
 
+/// The state of an index's ledgers and of the jobs in flight for them.
 #[derive(Default)]
 pub(super) struct Storage {
     /// All ledgers of the index that may exist.
     registered: BTreeSet<LedgerId>,
     /// The cursor still lists ledgers that are no longer in `registered`.
     has_stale_ids: bool,
+    /// The ledgers whose summaries have not been read yet.
     unopened: BTreeSet<LedgerId>,
+    /// The number of ticks spent waiting for `unopened`.
     opening_ticks: u32,
+    /// The bucket in each completely written ledger.
     stored: BTreeMap<LedgerId, BucketId>,
     /// The ledgers to delete.
     obsolete: Vec<LedgerId>,
+    /// The number of deletions in flight.
     deleting: usize,
     /// The bucket being written to a ledger. It may have been removed from the index meanwhile.
     storing: Option<(BucketId, Step)>,
+    /// The ledgers with a read in flight.
     reading: BTreeSet<LedgerId>,
     /// The number of consecutive failed reads of each ledger. Those in `backing_off` are not retried before the next
     /// tick.
     failed_reads: BTreeMap<LedgerId, u32>,
     backing_off: BTreeSet<LedgerId>,
+    /// The ticks left until writes and deletions may be retried.
     pause_ticks: u32,
 }
 
+/// The progress of writing a bucket to a ledger, in the order of the steps.
 #[derive(Clone, Copy)]
 enum Step {
+    /// The bucket takes no more entries, and no ledger is allocated yet.
     Sealed,
     AllocatingId,
     IdAllocated(LedgerId),
+    /// The ledger id is being recorded in the cursor.
     Registering(LedgerId),
     Registered(LedgerId),
     Writing(LedgerId),

@@ -25,6 +25,7 @@ pub(crate) struct CompactedLedger {
     pub last_message: Option<(Position, i32)>,
 }
 
+/// Why a compacted ledger cannot be opened or read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum CompactedError {
     #[error(transparent)]

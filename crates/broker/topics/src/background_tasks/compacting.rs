@@ -27,6 +27,7 @@ pub(crate) struct CompactionJob {
     pub partition: i32,
     /// The already allocated id of the ledger to write.
     pub ledger: LedgerId,
+    /// The ledger of the previous compaction, if any.
     pub previous: Option<Arc<CompactedLedger>>,
     /// The topic's entries after the previous compaction, one range per ledger.
     pub ranges: Vec<EntryRange>,
@@ -72,6 +73,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
+/// Why a compaction job failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompactingError {
     #[error("cannot read the topic")]

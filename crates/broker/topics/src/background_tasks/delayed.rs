@@ -1,4 +1,7 @@
 //! I/O for delayed delivery: maintains the ledgers of a delayed-delivery index and reads the entries that are due.
+//!
+//! The index stores its entries in *buckets*, one ledger each. A bucket's ledger holds its *segments* (groups of
+//! delayed entries in time order) and ends with a summary.
 
 use std::sync::Arc;
 
@@ -17,7 +20,9 @@ const CONCURRENT_READS: usize = 8;
 /// Entries whose ids differ by at most this much are fetched in one read.
 const MAX_READ_GAP: i64 = 4;
 
+/// A background task for delayed delivery.
 pub(crate) enum DelayTask {
+    /// Runs one I/O job of a subscription's index.
     Index {
         owner: IndexOwner,
         job: Job,
@@ -30,6 +35,7 @@ pub(crate) enum DelayTask {
     },
 }
 
+/// The result of a [`DelayTask`].
 pub(crate) enum DelayTaskResult {
     Index {
         owner: IndexOwner,
@@ -51,6 +57,7 @@ pub(crate) struct IndexOwner {
     pub reader: u64,
 }
 
+/// Why an operation on a bucket's ledger failed.
 #[derive(Debug, thiserror::Error)]
 enum BucketError {
     #[error(transparent)]

@@ -12,7 +12,9 @@ use crate::mailbox::{Command, Mailbox};
 /// can take everything, and a single connection gets a large share. A reserve is kept for connections whose peers have
 /// acknowledged a message, so many clients that never read cannot starve those that do.
 pub struct OutboundBudget {
+    /// The memory limit in bytes.
     limit: usize,
+    /// The bytes currently queued for all connections.
     used: AtomicUsize,
     /// Bit n is set if shard n was denied memory and waits for a notification.
     waiting: AtomicU64,
@@ -54,8 +56,8 @@ impl OutboundBudget {
         self.waiting.load(SeqCst) != 0
     }
 
-    /// The free bytes available to a connection, given `elsewhere` bytes that are about to be queued but are not
-    /// charged yet.
+    /// The free bytes available to a connection, given `unflushed` bytes that are about to be queued but are not
+    /// charged yet. Only a connection whose peer is known to read may use the reserve.
     pub(crate) fn free(&self, peer_reads: bool, elsewhere: usize) -> usize {
         let limit = if peer_reads { self.limit } else { self.limit - self.limit / RESERVE };
         limit.saturating_sub(self.used_bytes() + elsewhere)

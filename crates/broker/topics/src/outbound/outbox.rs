@@ -1,4 +1,7 @@
-//! The queue into which shards put everything that one connection must send.
+//! The queue into which shards (the threads that own topics) put everything that one connection must send.
+//!
+//! An item's *weight* is the number of bytes it counts for against the memory limits. A *block* is a buffer that
+//! several entries are slices of.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -41,6 +44,7 @@ pub enum Outgoing {
     /// The broker closes the producer on its own initiative.
     CloseProducer {
         producer_id: u64,
+        /// Set if the producer is closed because its topic is moving.
         moved: Option<Box<Moved>>,
     },
     /// The broker closes the consumer on its own initiative.
@@ -215,7 +219,7 @@ impl Outbox {
     }
 
     /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
-    /// `elsewhere` bytes for all connections including this one.
+    /// `unflushed` bytes for all connections including this one.
     pub(crate) fn admits(&self, weight: usize, pending: usize, elsewhere: usize) -> Admission {
         let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), elsewhere);
         let limit = OutboundBudget::connection_limit(free);

@@ -1,5 +1,8 @@
-//! A shard's side of the outboxes. It collects the output for each connection and hands it over once, at the end of the
-//! loop iteration.
+//! A shard's side of the outboxes, which are the send queues of the connections. It collects the output for each
+//! connection in a *slot* and hands it over once, at the end of the shard's loop iteration.
+//!
+//! Topics are identified by their key in the shard. The *weight* of an item is the number of bytes it counts for
+//! against the memory limits.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,15 +11,18 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::outbound::{Admission, OutboundBudget, Outbox, Outgoing};
 
-/// An outbox in use by this shard.
+/// The index of the slot of an outbox that this shard uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct OutSlot(usize);
 
+/// This shard's state for one outbox.
 struct Slot {
     outbox: Arc<Outbox>,
     /// The number of this shard's producers and consumers that use the outbox.
     users: usize,
+    /// The output of the current loop iteration, not handed over yet.
     items: Vec<Outgoing>,
+    /// The total weight of `items`.
     bytes: usize,
     /// Topics that have messages for the outbox and wait for it to drain.
     stalled: Stalled,
@@ -58,7 +64,9 @@ impl Stalled {
 pub(crate) struct Outboxes {
     shard: usize,
     slots: Vec<Option<Slot>>,
+    /// The indexes of unused slots.
     free: Vec<usize>,
+    /// Maps outbox ids to slot indexes.
     by_id: FxHashMap<u64, usize>,
     /// Slots with items.
     dirty: Vec<usize>,

@@ -1,6 +1,7 @@
 //! Rounds: operations on many topics, spread over loop iterations so that no publish waits for a whole round.
 //!
-//! A topic is ticked every second. In a shard with many topics, an idle topic is ticked less often.
+//! A *tick* is a topic's periodic maintenance, normally once a second. In a shard with many topics, idle topics take
+//! turns and are ticked less often. Topics are identified by their key in the shard.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,14 +30,18 @@ pub(super) enum RoundOperation {
     OldestTransactions(Arc<[TxnId]>),
 }
 
+/// One operation in progress.
 struct Round {
     visit: RoundOperation,
+    /// The topics not visited yet.
     left: std::vec::IntoIter<u64>,
 }
 
+/// The rounds of a shard, and what is needed to choose their topics.
 #[derive(Default)]
 pub(super) struct Rounds {
     queue: VecDeque<Round>,
+    /// The number of tick rounds begun, which decides whose turn it is among idle topics.
     ticks: u64,
     /// Active topics, which are included in the next tick regardless of the rotation.
     active: Vec<u64>,

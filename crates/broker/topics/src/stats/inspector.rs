@@ -28,7 +28,7 @@ pub struct TopicLoad {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PublishLatencyStats {
     pub since_start: PublishCounts,
-    /// The histogram of the last complete statistics window.
+    /// The histogram of the last complete statistics interval.
     pub recent: PublishCounts,
 }
 

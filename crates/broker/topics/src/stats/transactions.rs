@@ -11,6 +11,7 @@ use super::TopicInternalStats;
 /// The state of a topic's transaction buffer, based on the part of the log read since the topic was opened.
 #[derive(Clone, Debug)]
 pub struct BufferStats {
+    /// The last position before the first open transaction.
     pub last_readable: Position,
     /// When the topic was opened and when its open transactions were recovered, in Unix milliseconds.
     pub recovered_ms: (u64, u64),
@@ -42,7 +43,7 @@ pub struct PendingAckStats {
     pub open: u64,
     /// The transaction and position of the pending cumulative acknowledgement.
     pub cumulative: Option<(TxnId, Position)>,
-    /// As [`BufferStats::over_below`].
+    /// As [`BufferStats::low_water_marks`].
     pub over_below: BTreeMap<u64, u64>,
     /// When recovery of the pending-ack log began and ended, in Unix milliseconds; 0 means not yet.
     pub recovered_ms: (u64, u64),

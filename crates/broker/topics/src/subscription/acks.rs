@@ -1,4 +1,5 @@
-//! Applies acknowledgements and redelivery requests to the dispatch state.
+//! Applies acknowledgements and redelivery requests to a subscription's dispatch state. A `key` parameter identifies a
+//! consumer in the shard.
 
 use managed_ledger::Position;
 

@@ -1,4 +1,8 @@
 //! Key_Shared dispatch: decides which entry goes to which consumer and which has to wait.
+//!
+//! Message keys are hashed into *slots*, each owned by at most one consumer. An entry that cannot be sent yet is *set
+//! aside* in the replay queue, where its slot's entries are *offered* to (marked as available for) the consumer that
+//! may receive them. A `key: u64` identifies a consumer in the shard, not a message key.
 
 use std::collections::BTreeMap;
 
@@ -158,6 +162,7 @@ impl Subscription {
         free
     }
 
+    /// Offers the slot's waiting entries to the consumer that may receive them now, if any.
     pub(super) fn offer(&mut self, key_slot: Option<Slot>) {
         if let (Some(Mode::KeyShared(keyed)), Some(slot)) = (&self.mode, key_slot) {
             self.replay.offer(slot, keyed.receiver(slot));

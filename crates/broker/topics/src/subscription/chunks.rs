@@ -9,9 +9,10 @@ use pulsar_proto::entry_facts::Chunk;
 /// any consumer.
 const MAX_INCOMPLETE: usize = 1000;
 
-/// The partly sent chunked messages, each with the key of its consumer.
+/// The partly sent chunked messages.
 #[derive(Default)]
 pub(super) struct Chunks {
+    /// Pairs of a message's identifier and its consumer's key in the shard, oldest first.
     incomplete: VecDeque<(u64, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! One consumer of a subscription.
+//! One consumer of a subscription: its permits, its unacknowledged entries and its counters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,6 +16,7 @@ pub(crate) struct Consumer {
     pub key: u64,
     /// The id chosen by the client, unique on its connection.
     pub consumer_id: u64,
+    /// The shard's handle for the outbox (send queue) of the consumer's connection.
     pub slot: OutSlot,
     pub name: Arc<str>,
     /// The priority level; 0 is the highest.
@@ -24,6 +25,7 @@ pub(crate) struct Consumer {
     pub epoch: Option<u64>,
     pub peer: Peer,
     pub metadata: BTreeMap<String, String>,
+    /// The consumer accepts any schema and does not bind the topic to one.
     pub takes_any_schema: bool,
     pub connected_since_ms: u64,
     pub counters: ConsumerCounters,
@@ -40,7 +42,8 @@ pub(crate) struct Consumer {
     /// The consumer has reached its limit of unacknowledged messages and gets nothing until it is down to half of the
     /// limit.
     pub(super) blocked: bool,
-    /// Key_Shared only: the weight of the message that the consumer's connection had no capacity for; otherwise 0.
+    /// Key_Shared only: the weight (bytes counted in the outbox) of the message that the consumer's connection had no
+    /// capacity for; otherwise 0.
     pub(super) refused: usize,
 }
 
@@ -57,10 +60,11 @@ pub(super) struct Pending {
     pub consumer: u64,
     /// The number of unacknowledged messages in the entry.
     pub messages: u32,
-    /// The slot of the entry's key, on a Key_Shared subscription.
+    /// On a Key_Shared subscription, the hash slot of the entry's message key.
     pub key_slot: Option<Slot>,
 }
 
+/// A consumer's totals since it connected. Times are in Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConsumerCounters {
     pub messages_out: u64,

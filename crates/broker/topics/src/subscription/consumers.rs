@@ -2,7 +2,8 @@
 //! unacknowledged entry.
 //!
 //! Handling a message touches only the consumers it concerns, plus those that are skipped because their connections are
-//! full.
+//! full. A consumer is identified by its *key* in the shard. A message's *weight* is the number of bytes it counts for
+//! in its connection's outbox.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -152,6 +153,7 @@ impl Consumers {
         permits
     }
 
+    /// Ends the current round-robin turn and moves to the next ready consumer.
     pub(super) fn pass_turn(&mut self) {
         let next = self.ready.range((Excluded(self.turn), Unbounded)).next().or(self.ready.first());
         self.turn = next.copied().unwrap_or(self.turn);

@@ -1,6 +1,8 @@
 //! Delayed delivery: messages that were read before their delivery time (`deliverAfter`, `deliverAt`).
 //!
-//! An [`Index`] orders them by delivery time. When they are due, they move to the replay queue in batches.
+//! An [`Index`] orders them by delivery time. When they are due, they are *released*: moved in batches to the replay
+//! queue, from which they are dispatched. The index stores most entries in *buckets* (one ledger each), which it loads
+//! one *segment* at a time.
 
 use delayed_delivery::{Cursor, Delay, Index};
 use managed_ledger::Position;
@@ -20,8 +22,8 @@ pub(crate) struct Delayed {
     pub index: Index,
     /// Tokens of cursor deletions that wait until the index's ledgers are deleted.
     pub deletions: Vec<u64>,
-    /// The next read must go through the managed ledger, which can interpret read errors and caches the entries that no
-    /// consumer takes.
+    /// A concurrent read of scattered entries did not deliver its first entry. The next read must go through the
+    /// managed ledger, which can interpret read errors and caches the entries that no consumer takes.
     pub gathering_failed: bool,
     /// When the last release round began; a round releases everything due by then. Like all times here, in Unix
     /// milliseconds.

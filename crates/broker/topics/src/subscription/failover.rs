@@ -20,7 +20,7 @@ pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i3
     a_priority.cmp(&b_priority).then_with(|| a_name.encode_utf16().cmp(b_name.encode_utf16()))
 }
 
-/// A consumer's rank for a topic on the hash ring. The consumer with the smallest claim becomes active.
+/// A consumer's rank for a topic on the hash ring. The consumer with the smallest rank becomes active.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
     priority: i32,

@@ -1,4 +1,7 @@
 //! The state that preserves per-key order on a Key_Shared subscription.
+//!
+//! Message keys are hashed into *slots*. A consumer, identified by its key in the shard, *holds* the entries it has
+//! been sent and has not acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,7 @@ pub(super) struct KeySharedState {
     drained: FxHashMap<u64, u64>,
 }
 
+/// The consumer that holds entries of a slot, and how many.
 struct Holder {
     consumer: u64,
     entries: u32,

@@ -3,6 +3,10 @@
 //! This is a state machine without I/O. The topic reads the entries that [`Subscription::next_read`] asks for, passes
 //! them to [`Subscription::deliver`], and maintains the cursor. It also reports acknowledgements here, so that those
 //! entries are not redelivered.
+//!
+//! Consumers and topics are identified by their *key* in the shard, which is unrelated to a message's key. The *replay
+//! queue* holds entries waiting for redelivery or set aside before their first delivery. A message's *weight* is the
+//! number of bytes it counts for in its connection's outbox.
 
 mod acks;
 mod by_key;
@@ -56,6 +60,7 @@ pub(crate) struct DispatchLimits {
     pub read_entries: usize,
     /// Maximum consecutive entries for one consumer in round-robin dispatch.
     pub round_robin_entries: usize,
+    /// The limits on unacknowledged messages, for one consumer and (next field) in total.
     pub unacked_per_consumer: u64,
     pub unacked_per_subscription: u64,
     pub max_consumers: usize,
@@ -110,6 +115,7 @@ impl Mode {
 /// The retry state of one kind of read since its last success.
 #[derive(Clone, Copy, Debug, Default)]
 struct FailedRead {
+    /// No read of this kind starts until the backoff has elapsed.
     waits: bool,
     backoff: Backoff,
 }
@@ -139,6 +145,7 @@ pub(crate) struct ReadRequest {
     pub entries: usize,
 }
 
+/// Where the entries of a read come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadKind {
     /// New entries from the read position.
@@ -192,6 +199,7 @@ pub(crate) struct Subscription {
     /// Since when a non-durable subscription has been waiting for its reader to reconnect after a seek, in monotonic
     /// milliseconds.
     pub abandoned_ms: Option<u64>,
+    /// Whether the subscription is in use, for subscription expiry.
     pub in_use: Usage,
     pub properties: BTreeMap<String, String>,
     /// Set if the consumers read the compacted topic.
@@ -200,23 +208,29 @@ pub(crate) struct Subscription {
     pub seek_target: Option<Position>,
     /// On a non-persistent topic, the message id that consumers see instead of the entry's position.
     pub shown_as: Option<Position>,
+    /// The topic's key in the shard.
     topic: u64,
     partition: i32,
     /// The type of the current consumers, or of the last ones.
     mode: Option<Mode>,
     consumers: OnDemand<Consumers>,
+    /// The position of the next new entry to read.
     read_position: Position,
     replay: OnDemand<Replay>,
     /// `None` if the subscription knows of no delayed message.
     pub delays: Option<Box<Delayed>>,
     /// Used only by Shared subscriptions.
     chunks: Chunks,
+    /// The redelivery count of each entry that has been redelivered.
     redeliveries: FxHashMap<Position, u32>,
+    /// The subscription has reached its limit of unacknowledged messages, and dispatches nothing until it is down to
+    /// half of the limit.
     blocked: bool,
     /// The weight of the message that no consumer could take, if dispatch is waiting for that; otherwise 0.
     refused: usize,
 }
 
+/// A subscription's message and byte totals since the topic was opened. Times are in Unix milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counters {
     pub messages_out: u64,

@@ -1,4 +1,6 @@
 //! The replay queue: entries to redeliver, and entries that were set aside before their first delivery.
+//!
+//! A *slot* is a bucket of message key hashes. Consumers are identified by their key in the shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -24,6 +26,7 @@ pub(super) struct Replay {
     unclaimed: usize,
 }
 
+/// The first positions of the slot queues that each consumer may receive.
 #[derive(Default)]
 struct Offers {
     by_consumer: FxHashMap<u64, BTreeSet<Position>>,
@@ -38,6 +41,7 @@ impl StaticDefault for Replay {
     }
 }
 
+/// The waiting entries of one slot.
 struct Queue {
     positions: BTreeSet<Position>,
     /// The consumer that may receive the first entry.

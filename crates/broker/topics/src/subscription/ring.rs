@@ -1,4 +1,6 @@
-//! Consistent hashing: each consumer has some points on a ring, and a slot belongs to the consumer whose point follows it.
+//! Consistent hashing for Key_Shared subscriptions: each consumer has some points on a ring, and a slot (a bucket of
+//! message key hashes) belongs to the consumer whose point follows it. Consumers are identified by their key in the
+//! shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,7 @@ const SLOTS: u32 = 65_535;
 /// consumers share a slot, the one added first wins.
 pub(super) struct Ring {
     points_per_consumer: u32,
+    /// The consumers that have a point on each slot, in the order added.
     points: BTreeMap<u16, Vec<u64>>,
     members: FxHashMap<u64, Member>,
     numbers: BTreeMap<Arc<str>, Numbers>,
@@ -29,6 +32,7 @@ struct Numbers {
     free: BTreeSet<u32>,
 }
 
+/// The name and number from which a consumer's points are computed.
 struct Member {
     name: Arc<str>,
     /// Distinguishes consumers with the same name. It is the lowest free number at the time of joining.

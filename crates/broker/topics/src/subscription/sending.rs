@@ -1,4 +1,7 @@
 //! Chooses the entries to read next and the consumer that receives each of them.
+//!
+//! The *replay queue* holds entries waiting for redelivery. A message's *weight* is the number of bytes it counts for
+//! in its connection's outbox. A `key: u64` identifies a consumer in the shard.
 
 use managed_ledger::Position;
 
@@ -70,7 +73,7 @@ impl Subscription {
         }
     }
 
-    /// Advances past the entries `from..behind`, which will never be read.
+    /// Advances past the entries `from..end`, which will never be read.
     pub(crate) fn skip_range(&mut self, kind: ReadKind, from: Position, behind: Position) {
         match kind {
             ReadKind::Next => self.read_position = behind,

@@ -1,4 +1,7 @@
-//! Auto-split hash ranges: a new consumer takes the lower half of the largest range.
+//! Auto-split hash ranges of a Key_Shared subscription: a new consumer takes the lower half of the largest range.
+//!
+//! A range consists of *slots*, which are buckets of message key hashes. Consumers are identified by their key in the
+//! shard.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

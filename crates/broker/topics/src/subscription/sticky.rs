@@ -1,4 +1,7 @@
 //! Sticky hash ranges, which consumers declare themselves.
+//!
+//! A range consists of *slots*, which are buckets of message key hashes. Consumers are identified by their key in the
+//! shard.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +19,11 @@ pub(super) struct Sticky {
     firsts: BTreeMap<u64, Vec<i32>>,
 }
 
+/// Why the ranges that a consumer declares are rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     NoRanges,
+    /// A range starts after its end.
     Backwards,
     /// A range overlaps with a range of this other consumer.
     Conflict(u64),

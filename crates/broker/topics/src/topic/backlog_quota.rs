@@ -28,11 +28,13 @@ pub(super) enum QuotaType {
     Age,
 }
 
+/// The facts about a topic's backlog that quota decisions need.
 pub(super) struct Backlog<'a> {
     /// The topic's ledgers, in order.
     pub ledgers: &'a [LedgerStats],
     /// The mark-delete position after which the backlog begins; `None` if there is no durable subscription.
     pub mark_delete: Option<Position>,
+    /// The reference time for the age of the first message; `None` if there is no backlog or its age is unknown.
     pub since: Option<AgeReference>,
 }
 

@@ -172,6 +172,7 @@ impl Topic {
         self.ledger.find_published(begin_ms, Position::EARLIEST, token, ctx.effects);
     }
 
+    /// Continues [`Self::join_rolled_back`] after the search by publish time: resets the cursor to the position found.
     pub(super) fn begin_at(
         &mut self,
         request: Box<NewConsumer>,
@@ -202,6 +203,7 @@ impl Topic {
         self.ledger.reset_cursor(ctx.now, cursor, mark_delete, Some(token), ctx.effects);
     }
 
+    /// Adds the consumer once the cursor reset for its rollback has ended.
     pub(super) fn joined_at(
         &mut self,
         request: Box<NewConsumer>,
@@ -219,6 +221,7 @@ impl Topic {
         self.admit_after_reset(&name, ctx);
     }
 
+    /// Subscribes a consumer that was counted in `pending_joins` during its rollback.
     fn join_expected(
         &mut self,
         name: &Arc<str>,

@@ -1,4 +1,5 @@
-//! Runs the jobs of the delayed-delivery indexes of a topic's subscriptions.
+//! Runs the I/O jobs of the delayed-delivery indexes of a topic's subscriptions. An index records which entries wait
+//! for their delivery time, and is stored in ledgers of its own.
 //!
 //! An index's ledgers are deleted before the cursor that references them: an index may be lost at any time, but the ids
 //! of its ledgers must not be.

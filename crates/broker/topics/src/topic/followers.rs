@@ -24,6 +24,7 @@ use super::ShardContext;
 use super::log::TopicLog;
 use super::owners::{TokenOwner, Tokens};
 
+/// The state of a topic's followers.
 #[derive(Default)]
 pub(super) struct Followers {
     /// `None` if deduplication is off.

@@ -1,4 +1,8 @@
 //! Unused topics: deletes them if the policies say so, or closes them to free memory.
+//!
+//! A topic is *unused* while it has no clients and no operation in flight, and *inactive* if its subscriptions also
+//! meet the deletion policy's condition. It is *idle* when it has had no event for a few ticks (rounds of periodic
+//! maintenance, normally one a second).
 
 use std::time::Duration;
 
@@ -18,7 +22,7 @@ pub(super) struct Idleness {
     inactive_since_ms: Option<u64>,
 }
 
-/// The number of further ticks for which a topic counts as active.
+/// The number of further ticks until a topic counts as idle.
 #[derive(Default)]
 pub(crate) struct Activity(u8);
 

@@ -13,6 +13,7 @@ use managed_ledger::{
 };
 use pulsar_proto::entry_facts;
 
+/// Where a topic's entries are kept.
 pub(crate) enum TopicLog {
     Managed(Box<ManagedLedger>),
     NonPersistent(Box<NonPersistentLog>),
@@ -28,6 +29,7 @@ pub(crate) struct NonPersistentLog {
     messages: u64,
     /// The entry id of the first of `entries`.
     first: i64,
+    /// The last cursor id handed out.
     last_cursor: u64,
 }
 

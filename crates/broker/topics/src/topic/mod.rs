@@ -2,7 +2,8 @@
 //! no I/O.
 //!
 //! Everything that must stay ordered goes through the managed ledger: send receipts follow the order of its
-//! confirmations, and an acknowledgement is answered when the managed ledger reports it as durable.
+//! confirmations, and an acknowledgement is answered when the managed ledger reports it as durable. Each request to the
+//! managed ledger carries a *token*, a number that comes back with its result.
 
 mod backlog_quota;
 mod consumers;
@@ -114,9 +115,10 @@ pub struct Env {
 
 /// An open topic.
 pub(crate) struct Topic {
+    /// The number that identifies the topic in its shard.
     pub key: u64,
     pub name: TopicName,
-    /// The ownership term in which the topic was opened.
+    /// The broker's bundle ownership term in which the topic was opened. The topic is closed when a later term begins.
     pub term: u64,
     policies: Arc<Effective>,
     /// The rate limits shared with the other topics of the resource group.
@@ -135,6 +137,7 @@ pub(crate) struct Topic {
     next_timer_ms: Option<u64>,
     /// The topic is in the shard's list of topics with cached entries.
     pub caching: bool,
+    /// Whether the topic was used recently, which decides how often it is ticked.
     pub activity: Activity,
     /// Set if the topic is about to be closed for a move.
     moving: Option<MoveEnd>,
@@ -145,10 +148,11 @@ pub(crate) struct Topic {
 
     publishing: Publishing,
     consuming: Consuming,
+    /// Deduplication, compaction and the transaction buffer, which read the log on behalf of the topic.
     followers: Followers,
     /// The operations in flight in the managed ledger, by token.
     waiting: OnDemand<FxHashMap<u64, PendingOperation>>,
-    /// The peeks whose read is in flight, by reader id.
+    /// The read-only queries (peeks) whose read is in flight, by reader id.
     peeks: OnDemand<FxHashMap<u64, Peek>>,
     property_changes: OnDemand<VecDeque<PendingChanges>>,
     /// Termination of the topic has begun or completed.
@@ -164,10 +168,13 @@ pub(crate) struct Topic {
 struct Maintenance {
     idleness: Idleness,
     quota: QuotaChecking,
+    /// Times the checks for expired messages.
     expiry_window: rates::Window,
+    /// Times the checks for unused subscriptions.
     unused_window: rates::Window,
 }
 
+/// The lifecycle state of a topic.
 enum State {
     Open,
     /// A write failed. Producers are closed as soon as their publishes are answered, and new ones are rejected with
@@ -631,6 +638,7 @@ impl Topic {
         }
     }
 
+    /// Records an operation as in flight and returns the token for its result.
     fn token(&mut self, waiting: PendingOperation) -> u64 {
         let token = self.tokens.next(TokenOwner::Requests);
         self.waiting.insert(token, waiting);

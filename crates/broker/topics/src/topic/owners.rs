@@ -1,4 +1,5 @@
-//! Tokens for managed ledger requests. Each token encodes which part of the topic made the request.
+//! Tokens for managed ledger requests. A token is a number that comes back with the request's result, and it encodes
+//! which part of the topic made the request.
 
 /// The part of a topic that a token belongs to. Results are routed by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
-//! Read-only queries on stored entries: the last message id, a single entry, the position for a publish time, and the
-//! contents of a backlog.
+//! Peeks, which are read-only queries on stored entries: the last message id, a single entry, the position for a
+//! publish time, and the contents of a backlog.
 //!
 //! They do not affect consumers and move no cursor.
 

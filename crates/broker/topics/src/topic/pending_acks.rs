@@ -57,7 +57,7 @@ pub(crate) struct PendingAckState {
     trim_prefix_only: bool,
     /// The requests that wait for a transaction to end.
     ending: BTreeMap<TxnId, Vec<Reply<()>>>,
-    /// Commits in their last step, by token.
+    /// Commits that wait for their records to be dropped from the log, by the token of that request.
     forgetting: BTreeMap<u64, TxnId>,
     /// The requests that wait for the log to be deleted.
     deleting: Vec<Reply<()>>,
@@ -67,6 +67,7 @@ pub(crate) struct PendingAckState {
     aborted: u64,
 }
 
+/// The state of a subscription's pending-ack log.
 #[derive(Default)]
 enum State {
     #[default]
@@ -81,6 +82,7 @@ enum State {
     Open,
 }
 
+/// A transactional acknowledgement, or a request to end a transaction.
 enum Request {
     Ack { id: TxnId, acks: Acks, receipt: Option<AckReceipt> },
     End { id: TxnId, outcome: Outcome, oldest: Option<u64>, reply: Reply<()> },
@@ -93,6 +95,7 @@ pub(super) struct Reset {
     pub(super) reply: Reply<()>,
 }
 
+/// A record being written to the log, with what is needed to handle the result.
 enum Writing {
     Ack(TxnId, Option<AckReceipt>),
     /// An end record. Only the last record of a transaction's end carries the outcome.

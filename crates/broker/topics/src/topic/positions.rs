@@ -87,6 +87,7 @@ impl Topic {
         }
     }
 
+    /// Handles the result of the managed ledger operation that was started with `token`.
     pub(super) fn ack_done(&mut self, token: u64, result: Result<(), CursorError>, ctx: &mut ShardContext<'_>) {
         match self.waiting.remove(&token) {
             Some(PendingOperation::Ack(receipt)) => {

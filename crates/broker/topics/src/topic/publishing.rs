@@ -1,4 +1,7 @@
-//! Producers of a topic: names, publishes, receipts.
+//! Producers of a topic: admits them, passes their publishes to the managed ledger, and answers those in order.
+//!
+//! A producer is identified by its *key* in the shard. A *token* identifies a publish until the managed ledger reports
+//! its result.
 
 mod access;
 
@@ -42,10 +45,14 @@ impl ProducerNames {
     }
 }
 
+/// A connected producer.
 pub(super) struct Producer {
+    /// The id chosen by the client, unique on its connection.
     pub producer_id: u64,
+    /// The shard's handle for the outbox (send queue) of the producer's connection.
     pub slot: OutSlot,
     pub name: Arc<str>,
+    /// The client's attempt counter. A higher epoch replaces the same producer on the same connection.
     pub epoch: u64,
     pub access_mode: AccessMode,
     pub peer: Peer,
@@ -64,6 +71,7 @@ pub(super) struct Producer {
     state: ProducerState,
 }
 
+/// Whether the client has asked to close the producer.
 enum ProducerState {
     Open,
     /// The producer is removed once its publishes are answered.
@@ -81,6 +89,7 @@ pub(super) struct PendingPublish {
     messages: u32,
     bytes: usize,
     is_chunk: bool,
+    /// When the shard took the publish, in monotonic microseconds.
     since_us: u64,
 }
 

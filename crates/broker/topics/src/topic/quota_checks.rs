@@ -19,6 +19,7 @@ pub(super) struct QuotaChecking {
     quotas: Quotas,
     /// Read the backlog's first message whenever a producer connects, not only in periodic checks.
     is_precise: bool,
+    /// The last read of the backlog's first message, which gives the backlog's age.
     first: Option<Box<FirstMessage>>,
     /// The number of evictions due to the size quota and due to the age quota.
     evictions: [u64; 2],

@@ -1,8 +1,9 @@
-//! Rates computed from counters over a statistics window.
+//! Rates computed from counters over a *window*: a period of time that starts when the previous one ends.
 
 /// The per-second rates of `N` increasing counters in the last complete window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rates<const N: usize> {
+    /// The counters' values at the start of the current window.
     before: [u64; N],
     per_second: [f64; N],
 }

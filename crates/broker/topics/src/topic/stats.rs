@@ -1,4 +1,4 @@
-//! Collects a topic's statistics and metrics.
+//! Collects a topic's statistics and metrics. Rates are computed over a *window*, the broker's statistics interval.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +22,7 @@ use crate::subscription::{Consumer, KeyAssignment, Subscription};
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DropRate {
     pub total: u64,
+    /// The value of `total` at the start of the current window.
     before: u64,
     per_second: f64,
 }
@@ -56,6 +57,7 @@ impl TopicMeters {
     }
 }
 
+/// A topic's totals since it was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TopicCounters {
     pub entries_in: u64,
@@ -417,7 +419,7 @@ fn average(sum: f64, count: f64) -> f64 {
     if count == 0.0 { 0.0 } else { sum / count }
 }
 
-/// `shares` is the key assignment of the consumer's subscription, if that is Key_Shared.
+/// Returns a consumer's statistics. `assignment` is the key assignment of its subscription, if that is Key_Shared.
 pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyAssignment<'_>>) -> ConsumerStats {
     let counters = consumer.counters;
     let draining = shares.map(|shares| shares.draining(consumer.key));

@@ -1,4 +1,5 @@
-//! Histograms of write latency and entry size, and read rates.
+//! Histograms of write latency and entry size, and read rates. Most cover one *window*, the broker's statistics
+//! interval.
 
 use std::cell::Cell;
 
@@ -90,10 +91,13 @@ impl StorageMetrics {
 #[derive(Default)]
 pub(super) struct StorageMeter {
     present: Option<Box<Written>>,
+    /// The metrics of the last complete window; `None` if it had no writes or reads.
     last: Option<Box<StorageMetrics>>,
+    /// The topic has been written or read since it was opened.
     was_used: bool,
 }
 
+/// The histograms of the writes in the current window.
 #[derive(Default)]
 struct Written {
     latency_us: WindowHistogram<10>,

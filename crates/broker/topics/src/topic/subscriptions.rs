@@ -68,6 +68,7 @@ impl PendingJoin {
 pub(super) enum PendingOperation {
     /// The epoch of an exclusive producer is being stored.
     Epoch,
+    /// The topic's properties are being stored.
     Properties {
         reply: Reply<()>,
     },
@@ -105,6 +106,7 @@ pub(super) enum PendingOperation {
     },
     /// A new ledger of the delayed-delivery index is being recorded in the cursor.
     IndexNamed(Box<IndexOwner>),
+    /// A search by publish time.
     Find(TimeSearch),
     Scan {
         reply: Reply<Scanned>,

@@ -39,6 +39,7 @@ struct EffectiveRates {
     subscribe: Option<Rate>,
 }
 
+/// The dispatch rates of a topic or subscription.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct DispatchRates {
     rates: Rates,
@@ -106,8 +107,8 @@ impl ShardContext<'_> {
 }
 
 impl Topic {
-    /// Applies the current rate policies and settings. Accumulated debt is kept, and a client that is throttled for
-    /// longer than the new limits require is resumed.
+    /// Applies the current rate policies and settings. What clients have already sent beyond their limits still counts,
+    /// and a client that is throttled for longer than the new limits require is resumed.
     pub(super) fn set_rates(&mut self, ctx: &mut ShardContext<'_>) {
         let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
         let [all, group] = [&ctx.env.limits, &self.group];

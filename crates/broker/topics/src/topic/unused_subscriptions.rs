@@ -48,9 +48,11 @@ pub(crate) enum Usage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct UnusedRecord {
     unused_ms: u64,
+    /// The entry id of the mark-delete position when the record was written.
     entry: i64,
 }
 
+/// What to do with a subscription's [`UnusedRecord`], or with the subscription itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -60,7 +62,7 @@ enum Step {
 }
 
 impl Usage {
-    /// Marks the subscription as used. `kept` reads the cursor's record; it is called only the first time after the
+    /// Marks the subscription as used. `stored` reads the cursor's record; it is called only the first time after the
     /// topic is opened.
     fn mark_used(&mut self, kept: impl FnOnce() -> Option<UnusedRecord>) -> Step {
         let is_noted = match *self {

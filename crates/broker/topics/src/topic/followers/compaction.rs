@@ -58,19 +58,24 @@ pub(in crate::topic) struct Compaction {
     obsolete: Vec<ObsoleteLedger>,
     /// Last-message-id requests that wait for the compacted ledger to be opened.
     waiting_queries: Vec<LastMessageQuery>,
+    /// The result of the last finished compaction.
     outcome: CompactionStatus,
     stats: CompactionStats,
+    /// When the last compaction was requested, in Unix milliseconds.
     started_ms: u64,
+    /// When the compaction threshold was last checked, in monotonic milliseconds.
     checked_ms: u64,
     backoff: Backoff,
 }
 
+/// The step that a running compaction is in.
 enum Step {
     Idle,
     /// An id for the new ledger is being allocated.
     AllocatingId,
     /// The id is being recorded in the cursor.
     RecordingId(LedgerId),
+    /// The compaction job is writing the ledger.
     Writing(LedgerId, #[expect(dead_code, reason = "it is held only to cancel the job when dropped")] CancelOnDrop),
     /// The cursor is being updated to reference the new ledger.
     Storing(CompactedLedger),

@@ -38,16 +38,21 @@ pub(in crate::topic) struct Deduplication {
     /// The number of entries stored since the last snapshot.
     entries: u64,
     cursor: SystemCursor,
-    /// The position of the snapshot being written.
+    /// The last position covered by the snapshot being written. A snapshot is the copy of the sequence ids in the
+    /// cursor's properties.
     snapshot: Position,
+    /// When the last snapshot was taken, in monotonic milliseconds.
     snapshot_taken_ms: u64,
+    /// Times the checks for whether a snapshot is due.
     snapshot_window: Window,
+    /// Times the checks for inactive producers whose sequence ids can be forgotten.
     forgetting_window: Window,
     backoff: Backoff,
     /// Producers that wait until their last stored sequence id is known.
     waiting: Vec<PendingJoin>,
 }
 
+/// The lifecycle state of deduplication on a topic.
 enum Step {
     /// The cursor is being created. Producers that are already connected keep publishing.
     Creating,

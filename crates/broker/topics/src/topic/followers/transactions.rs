@@ -3,7 +3,8 @@
 //! A [`Buffer`] makes the decision. To know a message's outcome it must have seen everything after that message, so one
 //! buffer follows the log from the first transaction that the topic encounters. When a reader reaches an earlier
 //! message, a second buffer reads from there and replaces the first when it reaches the end of the log. Meanwhile only
-//! the readers that far back wait. A topic without transactions pays nothing.
+//! the readers that far back wait. A topic without transactions pays nothing. A buffer together with its read progress
+//! is a *scan*, and a *marker* is the log entry that commits or aborts a transaction.
 //!
 //! A reopened topic may have open transactions that no reader has encountered. So while it has transactions, the
 //! [`OPEN_FROM`] property says where reading must begin. Only the last message id and statistics depend on that
@@ -46,6 +47,7 @@ pub(in crate::topic) struct Transactions {
     open_from: Option<(Position, u64)>,
     /// A transactional message has been published since that check.
     is_in_use: bool,
+    /// The number of transactions committed since the topic was opened.
     committed: u64,
     /// The markers being written, with their tokens.
     markers: Vec<(u64, TxnId, Outcome)>,

@@ -29,6 +29,7 @@ pub(in crate::topic) struct Access {
     waiting: OnDemand<VecDeque<ProducerCandidate>>,
 }
 
+/// The producer that has exclusive access.
 #[derive(Default)]
 enum Holder {
     /// No producer has exclusive access.
@@ -40,6 +41,7 @@ enum Holder {
     Connected { producer: u64, name: String },
 }
 
+/// A request to create a producer that has not been answered yet.
 struct ProducerCandidate {
     request: Box<NewProducer>,
     reply: Reply<ProducerOutcome>,

@@ -1,4 +1,5 @@
-//! Compacted reads: such consumers read the compacted ledger, and then the log after its end.
+//! Compacted reads: a consumer that sets `readCompacted` reads the compacted ledger, and then the topic's log after the
+//! compacted range.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
-//! Creates, reads, writes and deletes the `pulsar.dedup` cursor as the policies require.
+//! Creates, reads, writes and deletes the `pulsar.dedup` cursor as the deduplication policies require.
+//!
+//! The cursor's properties hold a *snapshot*: the highest stored sequence id of each producer. The entries after the
+//! snapshot are replayed to rebuild the current ids.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! Tracks the stored sequence ids of each producer and decides whether a message is a duplicate. It knows nothing else
-//! about the topic.
+//! about the topic. A *token* identifies a publish until its outcome is known, and a *snapshot* is the stored copy of
+//! each producer's highest id.
 //!
 //! A producer's sequence ids only increase, and its messages are stored in order or not at all, so the highest stored
 //! id covers all earlier ones. A message in flight may still fail, so a resend of it cannot be decided yet.
@@ -71,6 +72,7 @@ pub(super) struct Sequences {
     in_flight: VecDeque<InFlight>,
 }
 
+/// The sequence ids of one producer.
 #[derive(Debug)]
 struct ProducerSequence {
     name: Arc<str>,
@@ -78,11 +80,13 @@ struct ProducerSequence {
     stored: Option<i64>,
     /// The highest sequence id in flight.
     sent: i64,
+    /// The number of the producer's entries in flight.
     in_flight: usize,
     /// When the producer last published or disconnected, in monotonic milliseconds.
     used_ms: u64,
 }
 
+/// An entry whose outcome is not known yet, with the sequence id of its last message.
 #[derive(Debug)]
 struct InFlight {
     token: u64,

@@ -1,4 +1,5 @@
-//! A scan of the log: a transaction buffer, the range of the log it has seen, and the read that extends that range.
+//! A scan of a topic's log to find out which transactions are committed, aborted or open. A *marker* is the log entry
+//! that commits or aborts a transaction.
 
 use ledger::ErrorChain;
 use managed_ledger::{Entry, Lost, Position, Read, ReadError, ReadLimit};
@@ -13,6 +14,7 @@ use crate::topic::{ShardContext, TopicLog};
 /// The number of entries per read.
 const READ_ENTRIES: usize = 1000;
 
+/// A transaction buffer, the range of the log it has seen, and the read that extends that range.
 pub(super) struct BufferScan {
     pub buffer: Buffer,
     /// The first position that `buffer` has seen.
@@ -25,10 +27,11 @@ pub(super) struct BufferScan {
     pub reader: Option<u64>,
     /// The start of the read in flight.
     reading: Option<Position>,
-    /// A reader is waiting for entries at or after `next`.
+    /// A subscription is waiting for entries at or after `next`.
     is_wanted: bool,
-    /// A marker has been read since the waiting readers were last resumed.
+    /// A marker has been read since the waiting subscriptions were last resumed.
     has_new_marker: bool,
+    /// The backoff after a failed read; nothing is read while it is set.
     failed: Option<Backoff>,
     /// The queries that wait until the scan reaches the end of the log.
     pub waiting_queries: Vec<DeferredQuery>,
@@ -78,7 +81,7 @@ impl BufferScan {
         self.reading.is_none() && self.failed.is_none()
     }
 
-    /// Reads as far as possible without waiting. Returns whether paused readers may now proceed.
+    /// Reads as far as possible without waiting. Returns whether paused subscriptions may now proceed.
     pub(super) fn advance(
         &mut self,
         log: &mut TopicLog,
