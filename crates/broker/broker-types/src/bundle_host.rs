@@ -1,4 +1,7 @@
 //! The interface through which bundle ownership reaches the shards, so that neither side depends on the other.
+//!
+//! A bundle is a hash range of a namespace's topics, and a shard is a thread that serves topics. A tenure numbers one
+//! uninterrupted ownership of a bundle, and a term the period between two losses of the metadata session.
 
 use std::pin::Pin;
 
@@ -10,7 +13,7 @@ pub type BackgroundFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A shard, as the owner of bundles sees it. Each method queues its request before it returns, so requests arrive in
 /// the order of the calls.
 pub trait BundleHost: Send + Sync {
-    /// Closes the topics of `bundle` and invalidates its grants up to and including `tenure`.
+    /// Closes the topics of `bundle`. Requests to open a topic that were granted in `tenure` or earlier become invalid.
     ///
     /// The future completes when the topics are closed, or when the shard has stopped, which closes them too.
     fn close_bundle(&self, bundle: Bundle, tenure: u64) -> BackgroundFuture;

@@ -1,4 +1,5 @@
-//! How a namespace's topics are spread over bundles.
+//! How a namespace's topics are spread over bundles. Topic names are hashed to 32 bits, each bundle is a range of these
+//! hashes, and one broker at a time owns a bundle.
 
 use std::fmt;
 use std::sync::Arc;

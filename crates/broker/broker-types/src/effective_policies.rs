@@ -16,9 +16,11 @@ pub struct EffectivePolicies {
     state: RwLock<State>,
 }
 
+/// The contents of [`EffectivePolicies`].
 struct State {
     /// Shared by all topics that have no policies of their own.
     namespace: Arc<Effective>,
+    /// The policies of the namespace's system topics.
     system_topics: Arc<Effective>,
     topic_policies: TopicPoliciesTable,
     /// The rate limits of the namespace's resource group.

@@ -15,6 +15,7 @@ pub enum BrokerErrorKind {
     Metadata,
     /// A durable write failed or its outcome is unknown. Clients reconnect and send again.
     Persistence,
+    /// The subscription cannot take this consumer, for example because it is exclusive and already has one.
     ConsumerBusy,
     /// The topic is not served here at the moment: it is fenced, loading or not owned, or the broker is stopping.
     /// Clients repeat the lookup.
@@ -28,13 +29,16 @@ pub enum BrokerErrorKind {
     ConsumerNotFound,
     TooManyRequests,
     TopicTerminated,
+    /// The topic cannot take this producer, for example because its name is in use.
     ProducerBusy,
     InvalidTopicName,
     IncompatibleSchema,
     /// The schema definition itself is invalid.
     InvalidSchema,
+    /// A Key_Shared consumer cannot be assigned the hash ranges that it asks for.
     ConsumerAssign,
     NotAllowed,
+    /// Another producer has exclusive access to the topic.
     ProducerFenced,
     /// The message is already acknowledged, or pending in another transaction. Clients abort their transaction.
     TransactionConflict,

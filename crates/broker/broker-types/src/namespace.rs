@@ -10,8 +10,11 @@ use crate::limits::SharedLimits;
 /// A namespace's cached policies and bundles.
 #[derive(Debug)]
 pub struct Namespace {
+    /// The policies that all clusters share.
     pub policies: Policies,
+    /// The policies that apply in this cluster only.
     pub local: LocalPolicies,
+    /// The hash ranges by which the namespace's topics are assigned to brokers.
     pub bundles: Bundles,
     /// The rate limits of the namespace's resource group.
     pub group: SharedLimits,
@@ -34,8 +37,8 @@ impl Namespace {
         self.grants.get_or_init(|| Grants::of(&self.policies).ok()).as_ref()
     }
 
-    /// A broker's heartbeat namespace. It always exists, has no metadata node, has one bundle, and auto-creates topics
-    /// regardless of the broker's settings.
+    /// The namespace that a broker uses for its health check. It always exists, has no metadata node, has one bundle,
+    /// and auto-creates topics regardless of the broker's settings.
     pub fn heartbeat() -> Namespace {
         let boundaries = ["0x00000000", "0xffffffff"].map(str::to_owned).to_vec();
         let bundles =

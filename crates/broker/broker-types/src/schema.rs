@@ -144,8 +144,11 @@ pub struct SchemaLocation {
 pub enum SchemaCompatibility {
     AlwaysIncompatible,
     AlwaysCompatible,
+    /// The new schema can read data written with the previous version.
     Backward,
+    /// The previous version can read data written with the new schema.
     Forward,
+    /// Both backward and forward compatible.
     Full,
     BackwardTransitive,
     ForwardTransitive,

@@ -51,6 +51,7 @@ pub fn parse_iso(text: &str) -> Option<u64> {
     u64::try_from(seconds * 1000 + ms).ok()
 }
 
+/// Parses exactly `N` numbers of two to four digits each.
 fn numbers<const N: usize>(text: &str, separator: char) -> Option<[i64; N]> {
     let is_number = |part: &&str| (2..=4).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());
     let parts: Vec<i64> =

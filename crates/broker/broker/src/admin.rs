@@ -1,4 +1,7 @@
 //! Admin operations of a broker: clusters, tenants, namespaces, topics and their statistics.
+//!
+//! Most of them pass straight through to the `tenancy` crate, which keeps the metadata. A bundle is a hash range of a
+//! namespace's topics, and the unit that a broker owns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

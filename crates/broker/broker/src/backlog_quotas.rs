@@ -1,4 +1,5 @@
-//! Checks the backlogs of all topics against their quotas.
+//! Checks the backlogs (unacknowledged messages) of all open topics against their quotas. Each shard thread checks its
+//! own topics; this module triggers the check and measures how long it takes.
 
 use std::time::{Duration, Instant};
 

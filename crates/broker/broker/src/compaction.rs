@@ -1,4 +1,5 @@
-//! On-demand topic compaction.
+//! On-demand topic compaction, which keeps only the latest message of each key. The topic performs it; this module
+//! routes the admin requests to the topic.
 
 use broker_types::BrokerError;
 use pulsar_proto::TopicName;

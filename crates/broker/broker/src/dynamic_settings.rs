@@ -26,7 +26,9 @@ pub struct DynamicSettings {
 /// The settings that are currently in effect.
 pub(crate) struct CurrentSettings {
     pub config: Arc<BrokerConfig>,
+    /// The overrides from which `config` was built.
     changes: SettingOverrides,
+    /// The broker-wide publish and dispatch rate limiters.
     limits: SharedLimits,
 }
 
@@ -35,7 +37,8 @@ impl CurrentSettings {
         Self { config: Arc::new(config.clone()), changes: SettingOverrides::new(), limits }
     }
 
-    /// Applies a new configuration. A rate limiter whose rates did not change is kept, including its accumulated debt.
+    /// Applies a new configuration. A rate limiter whose rates did not change is kept, so traffic that it has already
+    /// counted still counts.
     fn change(&mut self, config: Arc<BrokerConfig>, changes: SettingOverrides, shards: usize) {
         let new = SharedLimits::new(config.rates.publish, config.rates.dispatch, shards);
         if config.rates.publish != self.config.rates.publish {

@@ -1,8 +1,8 @@
 //! A running broker: the API that listeners call, and its implementation.
 //!
-//! This crate contains [`Broker`], which finds or becomes the owner of a topic and routes requests to the topic's
-//! shard. It also handles partitioned topics, topic lists, schema checks, topic-level policies and transaction
-//! coordinators. It must not depend on command frames, HTTP, a bookie's storage or files.
+//! This crate contains [`Broker`], which finds or becomes the owner of a topic and routes requests to the topic's shard
+//! (the thread that serves it). It also handles partitioned topics, topic lists, schema checks, topic-level policies
+//! and transaction coordinators. It must not depend on command frames, HTTP, a bookie's storage or files.
 //!
 //! Read [`api`] (everything that listeners may call) first, then `serving`. The tests in `tests/end_to_end/` go through
 //! that API.

@@ -57,8 +57,8 @@ pub trait PeerBrokers: Send + Sync {
 }
 
 impl Broker {
-    /// Returns the local result `here`. If that says that another broker owns the topic, forwards the request and
-    /// returns that broker's result.
+    /// Returns `here`, the result of trying the operation on this broker. If that is an error which says that another
+    /// broker owns the topic, forwards the request and returns that broker's result.
     pub(super) async fn or_forward<T: DeserializeOwned>(
         &self,
         topic: &TopicName,

@@ -18,6 +18,7 @@ pub enum Resource<'a> {
     Tenant(&'a str),
     Namespace(&'a NamespaceName),
     Topic(&'a TopicName),
+    /// A topic and the name of one of its subscriptions.
     Subscription(&'a TopicName, &'a str),
 }
 

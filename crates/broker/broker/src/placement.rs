@@ -1,8 +1,8 @@
-//! Chooses the broker for a bundle that has no owner.
+//! Chooses the broker for a bundle (a hash range of a namespace's topics) that has no owner.
 //!
-//! The broker that receives the request takes the bundle, unless isolation policies or an anti-affinity group favour
-//! another one. In that case it asks the better broker to take the bundle, so that the client is always given an actual
-//! owner.
+//! The broker that receives the request takes the bundle, unless isolation policies (which reserve brokers for
+//! namespaces) or an anti-affinity group (namespaces that should be on different brokers) favour another one. In that
+//! case it asks the better broker to take the bundle, so that the client is always given an actual owner.
 
 mod rules;
 
@@ -30,6 +30,7 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Whether this broker may still pass a bundle on to a better broker.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BrokerChoice {
+    /// No broker has been chosen yet, so this one may ask another to take the bundle.
     Open,
     /// This broker has already been chosen. It never passes the bundle on, so requests cannot loop.
     Made,
@@ -41,6 +42,7 @@ impl Broker {
         self.resolve_owner(topic, BrokerChoice::Open).await
     }
 
+    /// Like [`Self::owner`], with `choice` saying whether another broker may be asked to take the bundle.
     pub(crate) async fn resolve_owner(
         &self,
         topic: &TopicName,
@@ -124,7 +126,8 @@ impl Broker {
         Err(not_ready(format!("no broker can take bundle `{bundle}`: {reason}")))
     }
 
-    /// Collects the brokers that own bundles of the namespaces in the anti-affinity `group`, except namespace `of`.
+    /// Collects the brokers that own bundles of the namespaces in the anti-affinity `group`, except the namespace
+    /// `excluded`.
     async fn anti_affinity_load(
         &self,
         of: &NamespaceName,

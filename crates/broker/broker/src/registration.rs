@@ -1,4 +1,5 @@
-//! Registers this broker in the metadata store.
+//! Registers this broker in the metadata store, so that other brokers and tools can find it, and registers it again
+//! after a lost session.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,6 @@
 //! Schemas of topics: the registry operations, and the checks of producers and consumers.
+//!
+//! The `schemas` crate stores and compares the schemas. This module applies each topic's policies to it.
 
 use broker_types::{BrokerError, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
 use pulsar_proto::TopicName;

@@ -1,5 +1,9 @@
 //! The [`Broker`] type: startup and shutdown, lookup, creation of producers and consumers, and routing of requests to
 //! the shard of a topic.
+//!
+//! A shard is a thread that serves a share of the topics and receives commands through its mailbox. A bundle is a hash
+//! range of a namespace's topics, and the unit that a broker owns. An outbox is the queue of what is to be sent to one
+//! connection.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -102,9 +106,11 @@ pub struct Broker {
     listener: Option<Arc<str>>,
 }
 
+/// The state that all clones of a [`Broker`] share.
 pub(crate) struct Inner {
     /// The configuration at startup. Values that may have changed since are in `settings`.
     pub(crate) config: BrokerConfig,
+    /// The namespaces whose policies this broker keeps up to date for its open topics.
     pub(crate) followed: FollowedNamespaces,
     pub(crate) settings: RwLock<CurrentSettings>,
     pub(crate) dynamic_settings: OnceLock<DynamicSettings>,
@@ -119,16 +125,22 @@ pub(crate) struct Inner {
     pub(crate) registration: Arc<Registration>,
     pub(crate) coordinators: Coordinators,
     pub(crate) peers: OnceLock<Arc<dyn PeerBrokers>>,
+    /// The limit on the bytes that wait in all outboxes.
     outbound: Arc<OutboundBudget>,
+    /// The durations of the backlog quota checks.
     pub(crate) quota_checks: Mutex<QuotaChecks>,
+    /// Signalled whenever a permission may have been granted or revoked.
     pub(crate) permission_changes: watch::Sender<()>,
     /// Rate limit for the log lines about denied requests.
     pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
     shards: Arc<[Arc<Mailbox>]>,
     /// One receiver per shard, which resolves when the shard's thread has ended.
     ended: Mutex<Vec<oneshot::Receiver<()>>>,
+    /// The runtime metrics of each shard's thread.
     threads: Vec<RuntimeMetrics>,
+    /// Limits the number of concurrent lookups.
     lookups: Semaphore,
+    /// The id of the next outbox.
     next_outbox: AtomicU64,
     stopping: AtomicBool,
 }
@@ -566,6 +578,8 @@ impl Broker {
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
+    /// Checks that this broker owns the topic, and collects what its shard needs to open it: proof of ownership, the
+    /// policies, and whether the topic may be created.
     async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<OwnershipGrant, BrokerError> {
         if self.inner.stopping.load(Ordering::Relaxed) {
             return Err(BrokerError::stopping());
@@ -784,6 +798,7 @@ fn shards(config: &BrokerConfig) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Creation {
     Never,
+    /// The topic is created only if the auto-creation policy allows it.
     IfAllowed,
     Always,
 }

@@ -1,4 +1,5 @@
-//! Bundle splitting.
+//! Splits a bundle (a hash range of a namespace's topics, owned by one broker) into smaller ones, so that its topics
+//! can be spread over more brokers.
 //!
 //! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
 //! Storing the new boundaries commits the split. The parent bundle is unloaded afterwards.

@@ -1,4 +1,5 @@
-//! Collects statistics of all open topics in batches, so that the shards and the caller can do other work in between.
+//! Collects statistics of all open topics in batches, so that the shards (the threads that serve the topics) and the
+//! caller can do other work in between.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ const TOPICS_PER_BATCH: usize = 128;
 /// A batch of open topics of one shard. Topics that close before the batch is read are skipped.
 pub struct TopicBatch {
     shard: usize,
+    /// The keys by which the shard identifies these topics.
     keys: Vec<u64>,
 }
 
@@ -24,6 +26,7 @@ pub struct TopicGroup {
     pub namespace: String,
     /// The bundle's range, as `0xlow_0xhigh`.
     pub bundle: String,
+    /// `persistent` or `non-persistent`.
     pub domain: &'static str,
 }
 

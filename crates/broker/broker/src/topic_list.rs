@@ -16,8 +16,8 @@ use crate::serving::Broker;
 /// Memory limit for a compiled pattern, in bytes. Patterns come from untrusted clients.
 const MAX_PATTERN_MEMORY: usize = 1 << 20;
 
-/// A watcher collects changes for one millisecond per this many topics, which is ten times what hashing their names
-/// takes.
+/// Before it reports a change, a watcher waits for further changes: one millisecond for every this many topics in its
+/// list, which is ten times what hashing their names takes.
 const TOPICS_PER_GATHERING_MS: usize = 1000;
 
 /// A regular expression that must match all of `tenant/namespace/topic`, without the domain and the partition suffix.
@@ -70,6 +70,7 @@ pub struct TopicWatcher {
     namespace: NamespaceName,
     pattern: TopicPattern,
     watch: Watch,
+    /// The full names of the topics that currently match.
     topics: BTreeSet<String>,
 }
 

@@ -1,4 +1,7 @@
 //! Transactions: the coordinators that run on this broker, and their connection to the participating topics.
+//!
+//! A coordinator issues transaction ids and decides whether each transaction commits or aborts. It runs on the broker
+//! that owns its log topic. The participants are the topics and subscriptions that a transaction has used.
 
 mod driver;
 mod issued_ids;
@@ -32,7 +35,7 @@ pub use self::stats::{ActiveTransaction, CoordinatorStats};
 /// end.
 const LOW_WATER_MARK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Once in this many intervals, the broker looks for coordinators that no broker runs.
+/// The broker looks for coordinators that no broker runs once in this many [`LOW_WATER_MARK_INTERVAL`]s.
 const RESUME_ROUNDS: u64 = 3;
 
 /// Capacity of a coordinator's request queue. When it is full, callers wait.
@@ -41,12 +44,14 @@ const MAX_WAITING: usize = 1000;
 /// The transaction coordinators that run on this broker, by id.
 #[derive(Default)]
 pub(crate) struct Coordinators {
+    /// The command queue of each coordinator. A closed queue means that the coordinator has stopped.
     running: Mutex<HashMap<u64, mpsc::Sender<CoordinatorCommand>>>,
     /// Ensures that only one coordinator starts at a time.
     start_lock: tokio::sync::Mutex<()>,
+    /// Notified whenever a coordinator has started.
     started: Notify,
     issued_ids: Mutex<IssuedIds>,
-    /// Topics whose snapshot this broker has written.
+    /// Topics for which this broker has written an empty transaction buffer snapshot; see `snapshot_stub`.
     announced: Mutex<HashSet<TopicName>>,
     /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
     peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
@@ -71,6 +76,7 @@ pub fn coordinators_topic() -> TopicName {
     TopicName::parse("persistent://pulsar/system/transaction_coordinator_assign").expect("the topic name is valid")
 }
 
+/// Returns the topic that holds a coordinator's log.
 fn log_of(coordinator: u64) -> TopicName {
     TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}"))
         .expect("the topic name is valid")

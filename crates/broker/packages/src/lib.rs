@@ -26,6 +26,7 @@ use tenancy::metadata_error;
 /// The kinds of packages.
 pub const PACKAGE_KINDS: [&str; 3] = ["function", "sink", "source"];
 
+/// Size of the chunks in which the content is stored, one per ledger entry.
 const ENTRY_BYTES: usize = 256 << 10;
 
 /// Maximum number of entries of one upload that are in flight at once.
@@ -62,8 +63,11 @@ pub struct PackageMetadata {
 /// will have a `format` field.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Package {
+    /// The id of the ledger that holds the content.
     ledger: i64,
+    /// Number of entries (chunks) in the ledger.
     pub entries: i64,
+    /// Size of the content.
     pub bytes: u64,
     pub metadata: PackageMetadata,
 }

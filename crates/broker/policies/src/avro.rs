@@ -32,9 +32,11 @@ pub struct Schema {
     /// Indexes into `named`, by full name.
     names: HashMap<String, usize>,
     root: Kind,
+    /// The definitions of all named types.
     named: Vec<Named>,
 }
 
+/// An Avro type.
 #[derive(Clone, Debug)]
 enum Kind {
     Null,
@@ -52,6 +54,7 @@ enum Kind {
     Union(Vec<Kind>),
 }
 
+/// The definition of a named Avro type: a record's fields, an enum's symbols, or a fixed size in bytes.
 #[derive(Clone, Debug)]
 enum Named {
     Record(Vec<Field>),
@@ -209,6 +212,7 @@ fn from_latin(text: &str) -> Result<Vec<u8>, AvroError> {
     bytes.ok_or_else(|| AvroError(format!("`{text}` does not stand for bytes")))
 }
 
+/// Collects the named types while a schema is parsed.
 struct Parser {
     named: Vec<Named>,
     /// Indexes into `named`, by full name.
@@ -298,9 +302,11 @@ fn full_name(name: &str, namespace: &str) -> String {
     if name.contains('.') || namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
 }
 
+/// Decodes values from the bytes that remain.
 struct Reader<'a> {
     schema: &'a Schema,
     bytes: &'a [u8],
+    /// Number of values that may still be decoded. This bounds the work for malformed input.
     values_left: usize,
 }
 
@@ -441,6 +447,7 @@ fn finite(number: f64) -> Result<Value, AvroError> {
     }
 }
 
+/// Converts bytes to a string with one character per byte; the inverse of `from_latin`.
 fn latin(bytes: &[u8]) -> Value {
     Value::String(bytes.iter().copied().map(char::from).collect())
 }

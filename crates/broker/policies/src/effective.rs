@@ -24,6 +24,7 @@ const SUBSCRIPTION_TYPES: [&str; 4] = ["Exclusive", "Shared", "Failover", "Key_S
 pub struct Defaults {
     /// The broker's `clusterName`. It selects this cluster's value of namespace policies that differ by cluster.
     pub cluster: String,
+    /// The policies that result from the settings alone.
     pub in_force: Effective,
 }
 
@@ -143,7 +144,9 @@ impl Default for Effective {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct DelayedDeliveryPolicies {
+    /// Whether delayed delivery is enabled.
     active: bool,
+    /// The precision of delivery times, in milliseconds.
     tick_time: i64,
     max_delivery_delay_in_millis: i64,
 }
@@ -295,6 +298,7 @@ impl DelayedDelivery {
     }
 }
 
+/// Overrides `field` if `value` is set.
 fn set<T>(field: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *field = value;
@@ -308,12 +312,14 @@ fn limit(field: &mut Option<u32>, value: Option<impl TryInto<u32>>) {
     }
 }
 
+/// Applies a duration in seconds. A negative value keeps that of the lower layer, and 0 gives `None`.
 fn seconds(field: &mut Option<Duration>, value: Option<impl TryInto<u32>>) {
     if let Some(value) = value.and_then(|value| value.try_into().ok()) {
         *field = (value > 0).then(|| Duration::from_secs(u64::from(value)));
     }
 }
 
+/// Applies a threshold. A negative value keeps that of the lower layer, and 0 gives `None`.
 fn threshold(field: &mut Option<u64>, value: Option<i64>) {
     if let Some(value) = value.and_then(|value| u64::try_from(value).ok()) {
         *field = Some(value).filter(|value| *value > 0);
@@ -330,6 +336,7 @@ fn untyped<T: DeserializeOwned>(policies: &Policies, field: &str) -> Option<T> {
     T::deserialize(policies.rest.get(field).filter(|value| !value.is_null())?).ok()
 }
 
+/// Reads one cluster's value of a policy that is stored as a map by cluster name.
 fn of_cluster<T: DeserializeOwned>(policies: &Policies, field: &str, cluster: &str) -> Option<T> {
     T::deserialize(policies.rest.get(field)?.get(cluster).filter(|value| !value.is_null())?).ok()
 }

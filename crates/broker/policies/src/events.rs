@@ -104,6 +104,7 @@ pub struct TopicPoliciesTable {
     topics: HashMap<TopicName, ScopedPolicies>,
 }
 
+/// The policies of one topic: the local ones for this cluster, and the global ones for all clusters.
 #[derive(Debug, Default)]
 struct ScopedPolicies {
     local: Option<Arc<TopicPolicies>>,

@@ -12,13 +12,16 @@ use crate::stored::BundlesData;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LocalPolicies {
+    /// The boundaries of the namespace's bundles (hash ranges of its topics).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundles: Option<BundlesData>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bookie_affinity_group: Option<BookieAffinity>,
+    /// Namespaces of the same group are spread over different brokers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace_anti_affinity_group: Option<String>,
     pub migrated: bool,
+    /// The fields that this version does not know, preserved as they are.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -82,8 +85,10 @@ impl IsolationPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnloadScope {
+    /// All namespaces that the old or the new policy matches.
     AllMatching,
     None,
+    /// The namespaces of patterns that were added or removed, or all matching ones if the primary brokers changed.
     #[default]
     Changed,
 }

@@ -14,7 +14,7 @@ pub struct DispatchRate {
 }
 
 impl DispatchRate {
-    /// Returns `None` for a rate that limits nothing, so that the next layer decides.
+    /// Returns `None` for a rate that limits nothing, so that the rate of the namespace or the broker applies instead.
     pub(crate) fn if_limiting(self) -> Option<Self> {
         (self.dispatch_throttling_rate_in_msg > 0 || self.dispatch_throttling_rate_in_byte > 0).then_some(self)
     }

@@ -10,6 +10,7 @@ pub struct ResourceGroup {
     pub publish_rate_in_bytes: Option<i64>,
     pub dispatch_rate_in_msgs: Option<i32>,
     pub dispatch_rate_in_bytes: Option<i64>,
+    /// The fields that this version does not know, preserved as they are.
     #[serde(flatten)]
     pub rest: serde_json::Map<String, serde_json::Value>,
 }

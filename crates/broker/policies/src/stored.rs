@@ -1,4 +1,5 @@
-//! The JSON objects below `/admin`. Their shapes are public, and fields that this version does not know are preserved.
+//! The JSON objects below `/admin` in the metadata store: clusters, tenants, namespace policies and partitioned topics.
+//! Their shapes are public, and fields that this version does not know are preserved (in the fields named `rest`).
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,8 @@ pub struct TenantInfo {
     pub rest: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The bundles of a namespace. `boundaries` are hashes in hexadecimal, such as `0x00000000`.
+/// The bundles of a namespace: the hash ranges by which its topics are assigned to brokers. `boundaries` are hashes in
+/// hexadecimal, such as `0x00000000`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BundlesData {
@@ -65,6 +67,7 @@ pub struct BundlesData {
 #[serde(rename_all = "camelCase", default)]
 pub struct AutoTopicCreationOverride {
     pub allow_auto_topic_creation: bool,
+    /// `partitioned` or `non-partitioned`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_type: Option<String>,
     #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
@@ -256,6 +259,7 @@ pub struct Policies {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub subscription_types_enabled: Vec<String>,
     pub encryption_required: bool,
+    /// True while the namespace is being deleted.
     pub deleted: bool,
     #[serde(flatten)]
     pub rest: serde_json::Map<String, serde_json::Value>,
@@ -271,6 +275,7 @@ keep_unknown_members!(Policies);
 #[serde(default)]
 pub struct PartitionedTopicMetadata {
     pub partitions: u32,
+    /// True while the topic is being deleted.
     pub deleted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub properties: Option<BTreeMap<String, String>>,

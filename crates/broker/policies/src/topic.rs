@@ -1,4 +1,5 @@
-//! Topic-level policies.
+//! Topic-level policies: the settings of one topic that override those of its namespace. The types mirror Pulsar's
+//! stored form.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Unknown(BTreeMap<String, Member>);
 
+/// What is preserved of one member (a key and its value) of a JSON object.
 #[derive(Clone, Debug, PartialEq)]
 enum Member {
     /// The type has no such member, or omits it because its value means "not set".

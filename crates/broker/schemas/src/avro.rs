@@ -20,6 +20,7 @@ pub(super) struct Avro {
     named: Vec<Named>,
 }
 
+/// An Avro type.
 #[derive(Clone, Debug)]
 enum Type {
     Primitive(Primitive),
@@ -51,6 +52,7 @@ enum Primitive {
     String,
 }
 
+/// The definition of a named type.
 #[derive(Debug)]
 struct Named {
     full_name: String,
@@ -59,6 +61,7 @@ struct Named {
     shape: Shape,
 }
 
+/// The contents of a named type.
 #[derive(Debug)]
 enum Shape {
     Record(Vec<Field>),
@@ -106,6 +109,7 @@ impl Avro {
     }
 }
 
+/// Collects the named types while a schema is parsed.
 struct Reader {
     named: Vec<Named>,
     by_name: HashMap<String, usize>,
@@ -241,12 +245,14 @@ fn strings<'a>(object: &'a Map<String, Value>, name: &str) -> impl Iterator<Item
     object.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
+/// One check of whether data written with the `writer` schema can be read with the `reader` schema.
 struct Resolution<'a> {
     reader: &'a Avro,
     writer: &'a Avro,
     /// The pairs of named types that are assumed compatible while they are being compared: a recursive type is
     /// compatible if its other parts are.
     assumed: HashSet<(usize, usize)>,
+    /// Number of type comparisons so far, limited by [`MAX_STEPS`].
     steps: usize,
 }
 
@@ -333,6 +339,7 @@ impl Resolution<'_> {
     }
 }
 
+/// Returns whether the types are equal, or Avro promotes the writer's type to the reader's.
 fn reads(reader: Primitive, writer: Primitive) -> bool {
     use Primitive::{Bytes, Double, Float, Int, Long, String};
     match (reader, writer) {

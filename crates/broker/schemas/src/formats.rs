@@ -14,6 +14,7 @@ pub(super) struct SchemaLocator {
     pub index: Vec<IndexEntry>,
 }
 
+/// One version of a schema, and where it is stored.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct IndexEntry {
     #[prost(int64, required, tag = "1")]
@@ -25,6 +26,7 @@ pub(super) struct IndexEntry {
     pub hash: Bytes,
 }
 
+/// The ledger entry that holds a version.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct PositionInfo {
     #[prost(int64, required, tag = "1")]
@@ -44,6 +46,7 @@ pub(super) struct SchemaEntry {
     pub index: Vec<IndexEntry>,
 }
 
+/// One version of a schema: its definition and properties.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SchemaInfo {
     #[prost(string, required, tag = "1")]
@@ -55,8 +58,10 @@ pub(super) struct SchemaInfo {
     pub kind: i32,
     #[prost(bytes = "bytes", required, tag = "4")]
     pub schema: Bytes,
+    /// The registration time, in Unix milliseconds.
     #[prost(int64, required, tag = "5")]
     pub timestamp: i64,
+    /// True for a tombstone: a version that marks the schema as deleted.
     #[prost(bool, required, tag = "6")]
     pub deleted: bool,
     #[prost(message, repeated, tag = "7")]

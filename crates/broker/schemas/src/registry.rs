@@ -1,4 +1,7 @@
 //! Looks up, registers, checks and deletes the schemas of topics.
+//!
+//! A schema has numbered versions. Its locator is the metadata node that lists them, and a tombstone is a version that
+//! marks the earlier ones as deleted.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};

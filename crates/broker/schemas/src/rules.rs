@@ -1,4 +1,5 @@
-//! Decides which schema may follow which, by schema type and compatibility strategy.
+//! Decides whether a new version of a topic's schema is compatible with the earlier ones, by schema type and
+//! compatibility strategy. No I/O.
 
 use broker_types::{Schema, SchemaCompatibility, SchemaType, SchemaVersion};
 use serde_json::Value;
@@ -94,6 +95,7 @@ pub(super) fn may_consume(
     may_follow(written, reader, strategy.for_consumer())
 }
 
+/// Checks a new schema against one earlier version.
 fn check(before: &Schema, new: &Schema, strategy: SchemaCompatibility) -> Result<(), String> {
     use SchemaCompatibility::{
         AlwaysCompatible, AlwaysIncompatible, Backward, BackwardTransitive, Forward, ForwardTransitive, Full,
@@ -145,6 +147,7 @@ fn check(before: &Schema, new: &Schema, strategy: SchemaCompatibility) -> Result
     }
 }
 
+/// Returns the name of the root message type of a PROTOBUF_NATIVE schema.
 fn root_message(schema: &Schema) -> Result<String, String> {
     let wrong = |why: &str| format!("Invalid schema definition data: {why}");
     let value: Value = serde_json::from_slice(&schema.data).map_err(|error| wrong(&error.to_string()))?;

@@ -1,4 +1,5 @@
-//! Durable schema storage: a locator in the metadata store, and a ledger with one entry for each version.
+//! Durable schema storage. Each version of a schema is the only entry of its own ledger, and the schema's locator, a
+//! node in the metadata store, lists these ledgers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,12 +21,14 @@ const MAX_CACHED_BYTES: usize = 16 << 20;
 /// Estimated memory of a cached schema in addition to its data.
 const CACHED_OVERHEAD: usize = 512;
 
+/// Reads, appends and deletes schema versions.
 pub(super) struct SchemaStorage {
     store: Arc<dyn MetadataStore>,
     ledgers: Arc<Ledgers>,
     cache: Mutex<Cache>,
 }
 
+/// The versions that were read, by ledger id. The cache is emptied when `bytes` would exceed [`MAX_CACHED_BYTES`].
 #[derive(Default)]
 struct Cache {
     by_ledger: HashMap<i64, Arc<SchemaInfo>>,

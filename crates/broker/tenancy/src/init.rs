@@ -1,4 +1,7 @@
 //! Cluster initialization: the metadata that a new cluster starts with.
+//!
+//! [`initialize_cluster`] prepares a cluster before its brokers start. A standalone broker calls
+//! [`Tenancy::initialise`] at startup instead.
 
 use std::sync::Arc;
 
@@ -23,13 +26,15 @@ pub struct NewCluster {
     pub data: ClusterData,
     /// Number of bundles of `public/default`. `None` means 16.
     pub default_namespace_bundles: Option<u32>,
+    /// Number of transaction coordinators. An existing number is only ever increased.
     pub transaction_coordinators: u32,
 }
 
 /// Creates the metadata that a cluster needs before its first broker starts, except for the ledgers root. Idempotent:
 /// existing metadata is kept.
 ///
-/// Several clusters may share the `configuration` store. In that case this cluster is added to their common tenants and
+/// `local` is the cluster's own metadata store, and `configuration` holds the clusters, tenants and namespaces. Several
+/// clusters may share the `configuration` store. In that case this cluster is added to their common tenants and
 /// namespaces.
 pub async fn initialize_cluster(
     local: &dyn MetadataStore,
@@ -92,7 +97,9 @@ const COORDINATORS: &str = "/admin/partitioned-topics/pulsar/system/persistent/t
 
 /// The URLs at which the cluster is reachable.
 pub struct ClusterUrls<'a> {
+    /// The URL of the admin REST API.
     pub web_service_url: &'a str,
+    /// The URL of the binary protocol.
     pub service_url: &'a str,
     pub web_service_url_tls: Option<&'a str>,
     pub service_url_tls: Option<&'a str>,
@@ -125,6 +132,7 @@ impl Tenancy {
         Ok(())
     }
 
+    /// Writes `value` unless the node already has a value.
     async fn put_missing(&self, path: &str, value: &Bytes) -> Result<(), BrokerError> {
         loop {
             let expected = match self.store.get(path).await.map_err(|error| metadata_error(path, error))? {

@@ -1,7 +1,8 @@
 //! Clusters, tenants, namespaces and partitioned topics as the metadata store holds them, and the ownership of bundles.
 //!
 //! This crate contains everything below `/admin` in the metadata store, the lists of topics, and the logic that decides
-//! which broker owns which bundle. It must not depend on how topics work (`topics`) or on any listener.
+//! which broker owns which bundle (a hash range of a namespace's topics). It must not depend on how topics work
+//! (`topics`) or on any listener.
 //!
 //! Read [`Tenancy`] and [`OwnershipDriver`] first. Unit tests are next to the code; the rest is tested in the `broker`
 //! crate, through `broker::api`.
@@ -46,11 +47,14 @@ pub use self::stored_info::StoredTopicInfo;
 /// Reads and writes the metadata below `/admin`, and caches namespaces until they change.
 pub struct Tenancy {
     store: Arc<dyn MetadataStore>,
+    /// The name of this broker's cluster.
     cluster: String,
     limits: RwLock<TenancyLimits>,
+    /// Cache of the namespaces, by `tenant/namespace`.
     namespaces: RwLock<FxHashMap<String, Arc<Namespace>>>,
     /// Cache of the tenants that were read for authorization checks.
     cached_tenants: RwLock<FxHashMap<String, Arc<TenantInfo>>>,
+    /// The rate limiters of each resource group, by group name.
     groups: Mutex<FxHashMap<String, GroupLimits>>,
     /// Counts cache invalidations. A value that was read before an invalidation must not be cached after it.
     cache_epoch: AtomicU64,
@@ -59,6 +63,7 @@ pub struct Tenancy {
 /// Limits and defaults that come from the broker's configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct TenancyLimits {
+    /// Number of bundles of a namespace that is created without specifying any.
     pub default_bundles: u32,
     pub max_tenants: Option<u32>,
     pub max_namespaces_per_tenant: Option<u32>,
@@ -79,6 +84,7 @@ impl Tenancy {
         }
     }
 
+    /// Reads a node as JSON and returns its value with the node's version, or `None` if there is no such object.
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<(T, i64)>, BrokerError> {
         let Some(node) = self.store.get(path).await.map_err(|error| metadata_error(path, error))? else {
             return Ok(None);

@@ -1,4 +1,7 @@
 //! Creates, lists, updates and caches clusters, tenants and namespaces.
+//!
+//! A namespace has two metadata nodes: its policies, which all clusters share, and its local policies, which apply in
+//! this cluster only and hold the boundaries of its bundles (the hash ranges by which topics are assigned to brokers).
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Bundle ownership. A topic is opened only after this module has confirmed that the broker owns its bundle.
+//! Bundle ownership. A bundle is a hash range of a namespace's topics, and one broker at a time owns it. A topic is
+//! opened only after this module has confirmed that the broker owns its bundle.
 //!
 //! [`Ownership`] is the state machine; [`OwnershipDriver`] talks to the metadata store and answers waiting requests.
 //! The node of a bundle is ephemeral: the broker that creates it first owns the bundle until its session ends. A broker
@@ -33,12 +34,15 @@ use crate::namespaces::local_path;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NamespaceEphemeralData {
+    /// The URL of the binary protocol (`pulsar://`).
     pub native_url: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub native_url_tls: Option<String>,
+    /// The URL of the admin REST API.
     pub http_url: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_url_tls: Option<String>,
+    /// Part of Pulsar's format. Hulse always writes false.
     pub disabled: bool,
     pub advertised_listeners: BTreeMap<String, Listener>,
 }
@@ -60,20 +64,26 @@ pub enum Owner {
     Other(Arc<NamespaceEphemeralData>),
 }
 
+/// The channel on which a request receives the owner of its bundle.
 pub(crate) type Waiter = oneshot::Sender<Result<Owner, BrokerError>>;
 
-/// Decides which bundles this broker owns.
+/// Decides which bundles this broker owns. `W` is the handle for answering a request for the owner, and `D` the handle
+/// for reporting that an unload is done.
+///
+/// A term is the period between two losses of the metadata session, and a tenure is one uninterrupted ownership of one
+/// bundle. Both are numbered in increasing order.
 ///
 /// Invariant: a bundle is [`State::Owned`] only after its node was created by the current session, or found to belong
 /// to it.
 pub(crate) struct Ownership<W, D> {
-    /// Number of lost sessions.
+    /// The current term, which is the number of lost sessions.
     term: u64,
-    /// Number of times that a bundle was acquired.
+    /// The newest tenure, which is the number of times that any bundle was acquired.
     tenures: u64,
     bundles: FxHashMap<Bundle, State<W, D>>,
 }
 
+/// The state of a bundle that this broker is acquiring, owns or is unloading. Other bundles have no state.
 enum State<W, D> {
     /// The ownership node is being created. `waiting` holds the requests that need the result.
     Acquiring {
@@ -86,10 +96,12 @@ enum State<W, D> {
     /// the next owner.
     Unloading {
         waiting: Vec<W>,
+        /// The requests that wait for the unload to finish.
         done: Vec<D>,
     },
 }
 
+/// An input of [`Ownership`].
 pub(crate) enum Event<W, D> {
     /// A request needs to know the owner of the bundle.
     OwnerRequested {
@@ -121,6 +133,7 @@ pub(crate) enum NodeOwner {
     Other(Arc<NamespaceEphemeralData>),
 }
 
+/// An action that [`Ownership`] asks its driver to perform.
 pub(crate) enum Effect<W, D> {
     /// Create the bundle's ownership node, or find out which broker holds it.
     Acquire {
@@ -244,9 +257,11 @@ impl<W, D> Ownership<W, D> {
 pub struct OwnershipDriver {
     state_machine: Mutex<Ownership<Waiter, oneshot::Sender<()>>>,
     store: Arc<dyn MetadataStore>,
+    /// This broker's [`NamespaceEphemeralData`] as JSON.
     own_node_value: Bytes,
     /// True while ownership is unknown because the metadata store has been unreachable for too long.
     is_store_unreachable: AtomicBool,
+    /// The threads that serve topics, and close them when a bundle is given up.
     shards: Vec<Arc<dyn BundleHost>>,
 }
 
@@ -510,6 +525,7 @@ impl OwnershipDriver {
         Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.is_split(bundle))))
     }
 
+    /// Creates the ownership node, or returns the broker that already holds it.
     async fn take_node(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
         let path = bundle.owner_path();
         // Retry a few times: the node of a failing owner may vanish between the create and the read.

@@ -21,7 +21,7 @@ pub struct BookieInfo {
     pub hostname: Option<String>,
 }
 
-/// Rack assignments, keyed by group and then by bookie.
+/// Rack assignments, keyed by bookie group (a name that the operator chooses) and then by bookie id.
 pub type BookieRacks = BTreeMap<String, BTreeMap<String, BookieInfo>>;
 
 impl Tenancy {

@@ -15,6 +15,7 @@ use super::{Tenancy, encode, metadata_error};
 pub(super) struct GroupLimits {
     /// Version of the node that the rates were read from, or -1 if there was no node.
     version: i64,
+    /// The limiters as namespaces get them: `publish` and `dispatch`, each only while its rates impose a limit.
     limits: SharedLimits,
     publish: Arc<Limit>,
     dispatch: Arc<Limit>,

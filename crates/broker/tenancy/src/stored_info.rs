@@ -11,6 +11,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredTopicInfo {
+    /// The version of the managed ledger's metadata node.
     pub version: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub creation_date: Option<String>,
@@ -35,6 +36,7 @@ pub struct StoredLedgerInfo {
     pub ledger_id: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entries: Option<i64>,
+    /// Size in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<i64>,
     /// Close time in Unix milliseconds.

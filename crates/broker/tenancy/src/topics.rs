@@ -1,4 +1,7 @@
 //! The metadata that records which topics exist.
+//!
+//! A partitioned topic has a node below `/admin/partitioned-topics`. A persistent topic or partition has the node of
+//! its managed ledger (its stored log) below `/managed-ledgers`.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;

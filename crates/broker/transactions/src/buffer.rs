@@ -1,4 +1,8 @@
 //! The transaction buffer: a topic's view of the transactions that have messages in it.
+//!
+//! A transaction's messages are written to the topic's log at once, and a marker entry later records its commit or
+//! abort. The transaction's coordinator decides which, and notifies all participants (the topics and subscriptions that
+//! it has used).
 
 mod segments;
 #[cfg(test)]
@@ -49,6 +53,7 @@ pub struct Buffer {
     is_pruned: bool,
 }
 
+/// The aborted transactions whose last entry is in one ledger. They are forgotten when that ledger is deleted.
 #[derive(Clone, Debug)]
 struct AbortedInLedger {
     ledger: i64,
@@ -90,7 +95,7 @@ impl Buffer {
     }
 
     /// Records an entry that was just written to the log or read from it. Call this in log order for every entry that
-    /// has a role.
+    /// is a transaction's message or marker; `role` says which.
     pub fn stored(&mut self, role: Role, position: Position) {
         match role {
             // A broker accepted this message too late. It shares the outcome of the transaction's other messages.

@@ -1,4 +1,8 @@
-//! The transaction coordinator, which decides the outcome of transactions.
+//! The transaction coordinator, which decides the outcome (commit or abort) of transactions.
+//!
+//! It is a state machine without I/O: its driver writes its records to a log and notifies the participants (the topics
+//! and subscriptions that a transaction has used). A transaction id consists of the coordinator's id and a sequence
+//! that the coordinator counts up.
 
 #[cfg(test)]
 mod tests;
@@ -60,6 +64,7 @@ pub struct Coordinator {
     retries: BTreeSet<(u64, u64)>,
     /// The records that are being written, in order.
     writing: VecDeque<Writing>,
+    /// True after [`Event::LogLost`]. All requests are refused from then on.
     is_lost: bool,
     pub counters: Counters,
 }
@@ -71,15 +76,20 @@ pub struct Counters {
     pub committed: u64,
     pub aborted: u64,
     pub timed_out: u64,
+    /// Number of log records written.
     pub records: u64,
     /// Histogram of transaction durations: one bucket up to each of [`DURATIONS_MS`], and one for longer ones.
     pub durations: [u64; DURATIONS_MS.len() + 1],
 }
 
+/// A transaction whose final record is not durable yet.
 #[derive(Debug)]
 struct Transaction {
+    /// The role that began the transaction. If set, other roles cannot see the transaction.
     owner: Option<Arc<str>>,
+    /// The start of the transaction, in Unix milliseconds.
     opened_ms: u64,
+    /// The timeout: the transaction is aborted if it is still open this long after its start.
     ttl_ms: u64,
     participants: BTreeSet<Participant>,
     /// The memory that this transaction counts against [`MAX_BYTES`].
@@ -91,16 +101,20 @@ struct Transaction {
     waiting: Vec<RequestId>,
 }
 
+/// The state of a transaction. See the table at [`Coordinator`].
 #[derive(Debug)]
 enum State {
+    /// The first record is being written.
     Beginning,
     Open,
+    /// The record with the outcome is being written.
     Deciding(Outcome),
     Notifying {
         outcome: Outcome,
         /// The participants that have not applied the outcome yet, each with whether a notification is in flight.
         left: BTreeMap<Participant, bool>,
     },
+    /// All participants have applied the outcome, and the final record is being written.
     Ended(Outcome),
 }
 
@@ -148,6 +162,7 @@ pub enum Event {
         participant: Participant,
         succeeded: bool,
     },
+    /// The timer has fired; see [`Coordinator::next_time_ms`].
     TimePasses,
 }
 
@@ -215,6 +230,7 @@ impl std::fmt::Display for Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub id: TxnId,
+    /// When the record was written, in Unix milliseconds.
     pub written_ms: u64,
     /// The newest sequence that was issued.
     pub newest: u64,
@@ -232,12 +248,14 @@ pub enum Step {
     JoinTopics(Vec<Arc<str>>),
     /// Pairs of topic and subscription name.
     JoinSubscriptions(Vec<(Arc<str>, Arc<str>)>),
+    /// A change of the transaction's status.
     Move {
         from: Status,
         to: Status,
     },
 }
 
+/// A record that is being written for the transaction with this sequence.
 #[derive(Debug)]
 struct Writing {
     sequence: u64,

@@ -1,4 +1,4 @@
-//! A compact set of transaction ids.
+//! A compact set of transaction ids, for remembering large numbers of aborted or committed transactions.
 
 use std::collections::BTreeMap;
 
@@ -18,21 +18,25 @@ pub struct IdSet {
 enum Block {
     /// A sorted list.
     Sparse(Vec<u16>),
+    /// A bitmap, with the number of set bits.
     Dense {
         bits: Box<[u64; BLOCK_WORDS]>,
         count: u32,
     },
 }
 
+/// Number of lower bits of the sequence that distinguish the ids within a block.
 const BLOCK_BITS: u32 = 16;
 const BLOCK_WORDS: usize = 1 << (BLOCK_BITS - 6);
 /// With more ids than this, a bitmap is smaller than a list.
 const MAX_SPARSE: usize = 4096;
 
+/// Returns the key of an id's block, and the id's lower bits.
 fn split(id: TxnId) -> ((u64, u64), u16) {
     ((id.coordinator, id.sequence >> BLOCK_BITS), id.sequence as u16)
 }
 
+/// Returns the index of the bitmap word that holds `low`, and the mask of its bit.
 fn word(low: u16) -> (usize, u64) {
     (usize::from(low >> 6), 1 << (low & 63))
 }
@@ -170,6 +174,7 @@ impl Block {
     }
 }
 
+/// Iterates over the bitmap positions of the set bits in the word at index `at`.
 fn ones(at: usize, mut word: u64) -> impl Iterator<Item = u16> {
     std::iter::from_fn(move || {
         let bit = (word != 0).then(|| word.trailing_zeros())?;

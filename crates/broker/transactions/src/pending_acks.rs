@@ -1,4 +1,7 @@
 //! Pending acknowledgements: the acknowledgements on a subscription that take effect when their transaction commits.
+//!
+//! This is a state machine without I/O. The caller writes its records to the subscription's pending-ack log, and
+//! applies committed acknowledgements to the cursor (the subscription's stored acknowledgement state).
 
 mod part;
 #[cfg(test)]
@@ -46,6 +49,7 @@ pub struct PendingAcks {
     low_water_marks: BTreeMap<u64, u64>,
 }
 
+/// A pending acknowledgement, by transaction `by`, of all entries before `through` and of `part` of that entry.
 #[derive(Clone, Debug)]
 struct Cumulative {
     by: TxnId,
@@ -53,17 +57,22 @@ struct Cumulative {
     part: EntryPart,
 }
 
+/// A transaction that has acknowledged messages on this subscription.
 #[derive(Clone, Debug, Default)]
 struct Transaction {
+    /// The entries in which it holds individually acknowledged messages.
     entries: BTreeSet<Position>,
+    /// The position of its first record in the pending-ack log.
     first_record: Option<Position>,
     state: State,
 }
 
+/// The state of a transaction. See the table at [`PendingAcks`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Holding,
+    /// The end records are being written.
     Ending(Outcome),
     /// The transaction is committed, but its acknowledgements may not be durable in the cursor yet.
     Applying,
@@ -417,10 +426,12 @@ impl Acks {
 }
 
 impl Cumulative {
+    /// Returns whether this acknowledgement includes any message of `part` of the entry at `position`.
     fn reaches(&self, position: Position, part: &EntryPart) -> bool {
         position < self.through || position == self.through && self.part.overlaps(part)
     }
 
+    /// Returns whether a cumulative acknowledgement up to `position` and `part` would acknowledge more than this one.
     fn is_before(&self, position: Position, part: &EntryPart) -> bool {
         self.through < position || self.through == position && !self.part.covers(part)
     }

@@ -1,4 +1,7 @@
 //! Decides which brokers may own a namespace's bundles, and which of them is best. No I/O.
+//!
+//! Isolation policies reserve brokers for namespaces. Namespaces of one anti-affinity group are spread over failure
+//! domains (sets of brokers that may fail together) and over brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +16,15 @@ pub struct Isolation(pub Vec<Rule>);
 pub struct Rule {
     pub name: String,
     namespaces: Patterns,
+    /// The brokers that are reserved for these namespaces.
     primary: Patterns,
+    /// The brokers that are used as well while fewer than `min_primaries` primary brokers are running.
     secondary: Patterns,
     min_primaries: usize,
 }
 
 impl Isolation {
-    /// Compiles the policies. One with an invalid regular expression is skipped and reported to `unreadable`.
+    /// Compiles the policies. One with an invalid regular expression is skipped and reported to `on_invalid`.
     pub fn new(policies: &IsolationPolicies, mut unreadable: impl FnMut(BrokerError)) -> Isolation {
         Isolation(
             policies

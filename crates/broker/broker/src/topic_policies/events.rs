@@ -1,4 +1,7 @@
 //! Policy events as messages: decoding them from entries, and publishing them.
+//!
+//! An event holds all topic-level policies of one topic, and is stored in the `__change_events` topic of its namespace.
+//! That topic may be served by this broker or by another one.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Reads the policy events of a namespace from the beginning, and keeps following them for as long as the namespace has
 //! topics on this broker.
+//!
+//! Each event is a message of the namespace's `__change_events` topic, and holds the topic-level policies of one topic.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PERMITS: u32 = 100;
 
 impl Broker {
+    /// Reads and applies the namespace's policy events until the namespace is deleted.
     pub(super) async fn follow(self, name: NamespaceName, followed: Arc<FollowedNamespace>) {
         // Both branches may be cancelled at any time: the policies that were read stay in effect.
         tokio::select! {
@@ -209,6 +212,7 @@ fn cannot_read(owner: &NamespaceEphemeralData, error: &dyn std::error::Error) ->
     BrokerError::new(BrokerErrorKind::Unknown, message)
 }
 
+/// Builds the request for a non-durable consumer that reads the topic from the beginning.
 fn reader(topic: &TopicName, outbox: &Arc<Outbox>) -> NewConsumer {
     NewConsumer {
         topic: topic.clone(),

@@ -1,8 +1,6 @@
-//! Topic-level policies. They are read from and written to the `__change_events` topic of each namespace that this
-//! broker serves.
-//!
-//! Opening a topic waits until its policies are known, but only for a limited time: a namespace must not become
-//! unavailable because its policies cannot be read.
+//! To follow a namespace means to read these events and keep applying new ones. Opening a topic waits until its
+//! policies are known, but only for a limited time: a namespace must not become unavailable because its policies cannot
+//! be read.
 
 mod events;
 mod following;
@@ -39,6 +37,7 @@ pub(crate) struct FollowedNamespaces {
 
 /// The policy state of a namespace that has topics on this broker.
 pub(crate) struct FollowedNamespace {
+    /// The policies in effect for the namespace's topics.
     pub(crate) in_force: Arc<EffectivePolicies>,
     progress: watch::Sender<Progress>,
     /// Serializes policy changes, so that each one starts from the result of the previous one.
@@ -47,6 +46,7 @@ pub(crate) struct FollowedNamespace {
     deleted: Notify,
 }
 
+/// How far the policy events of a namespace have been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     /// The policies are being loaded, and topics wait for them.
@@ -139,6 +139,7 @@ impl Broker {
         self.config().topic_policies && !self.is_heartbeat(name)
     }
 
+    /// Returns the namespace's policy state, and starts following the namespace if this broker does not do so yet.
     fn followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<FollowedNamespace> {
         let followed = {
             let mut all = self.inner().followed.all.lock();
@@ -281,6 +282,8 @@ impl Broker {
         self.readable(topic, &namespace).await
     }
 
+    /// Returns the policy state of the topic's namespace. Fails with `ServiceNotReady` unless all stored policies have
+    /// been read.
     async fn readable(&self, topic: &TopicName, namespace: &Namespace) -> Result<Arc<FollowedNamespace>, BrokerError> {
         let name = topic.namespace();
         let followed = self.followed(&name, namespace);

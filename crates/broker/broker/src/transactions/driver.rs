@@ -1,5 +1,6 @@
-//! The driver of a transaction coordinator: it provides the state machine with the clock, its log and access to the
-//! topics.
+//! The driver of a transaction coordinator, which issues transaction ids and decides whether each transaction commits
+//! or aborts. The driver provides the [`Coordinator`] state machine with the clock, its log and access to the
+//! participants (the topics and subscriptions that a transaction has used).
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -28,6 +29,7 @@ const LAST_RECORD_MS: u64 = 5;
 
 /// A result that the driver's own tasks send back to it.
 enum TaskResult {
+    /// A participant was sent the outcome. The flag is false if the notification must be retried.
     Notified(TxnId, Participant, bool),
     /// Ids below this value may be issued. `None` means that the reservation could not be written.
     Reserved(Option<u64>),
@@ -40,6 +42,7 @@ pub(super) enum CoordinatorCommand {
     Active(oneshot::Sender<Vec<ActiveTransaction>>),
 }
 
+/// The task that runs one coordinator.
 pub(super) struct CoordinatorDriver {
     broker: Broker,
     id: u64,
@@ -47,12 +50,17 @@ pub(super) struct CoordinatorDriver {
     log: RecordLog,
     /// Effects that remain to be performed, initially those of the recovery.
     effects: Vec<Effect>,
+    /// The reply channels of the requests that have not been answered yet.
     waiting: HashMap<RequestId, oneshot::Sender<Result<TxnId, CoordinatorRefusal>>>,
+    /// Number of requests received so far, which provides their ids.
     requests: u64,
+    /// The topic that holds the log.
     topic: TopicName,
     /// Ids below this value may be issued.
     reserved: u64,
+    /// True while a new reservation of ids is being written.
     is_reserving: bool,
+    /// Start and end of the recovery, in Unix milliseconds.
     recovered_ms: (u64, u64),
 }
 

@@ -1,5 +1,7 @@
-//! Tracks which transaction ids exist. A transaction that was never issued would never be ended, and readers would wait
-//! for it forever.
+//! Tracks which transaction ids the coordinators have issued, so that a standalone broker can refuse any other id. A
+//! transaction that was never issued would never be ended, and readers would wait for it forever.
+//!
+//! An id consists of the coordinator's number and a sequence that the coordinator counts up.
 
 use std::collections::HashMap;
 
@@ -21,6 +23,7 @@ impl IssuedIds {
         *known = newest.max(*known);
     }
 
+    /// Returns false if the id is known not to have been issued.
     pub(super) fn may_have(&self, id: TxnId) -> bool {
         self.newest.get(&id.coordinator).map_or(!self.is_complete, |newest| Some(id.sequence) <= *newest)
     }

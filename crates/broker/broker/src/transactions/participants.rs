@@ -1,4 +1,5 @@
-//! Delivers the outcome of a transaction to its participants, on this broker and on others.
+//! Delivers the outcome (commit or abort) of a transaction to its participants, on this broker and on others. The
+//! participants are the topics to which it published and the subscriptions on which it acknowledged messages.
 
 use std::collections::hash_map::Entry;
 

@@ -19,12 +19,15 @@ use crate::serving::{Broker, Creation};
 pub(super) struct RecordLog {
     producer: ProducerHandle,
     consumer: ConsumerHandle,
+    /// The queue on which the topic delivers write receipts and close notices.
     outbox: Arc<Outbox>,
+    /// Items taken from `outbox` that have not been handled yet.
     arrived: VecDeque<Outgoing>,
+    /// Number of records sent so far, which provides their sequence ids.
     written: u64,
     /// Records that are written together with the next record that a request waits for.
     held_back: Vec<Vec<u8>>,
-    /// The Unix time at which the held-back records are written at the latest.
+    /// The Unix time, in milliseconds, at which the held-back records are written at the latest.
     flush_ms: Option<u64>,
 }
 

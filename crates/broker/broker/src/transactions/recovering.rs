@@ -1,4 +1,7 @@
-//! Recovers a transaction coordinator from its log.
+//! Recovers a transaction coordinator when it starts, by replaying the unacknowledged records of its log.
+//!
+//! Pulsar may have written several records in one entry. In that case the state is written again, with one record per
+//! entry.
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;

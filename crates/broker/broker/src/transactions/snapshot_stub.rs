@@ -1,8 +1,6 @@
-//! Signals to Pulsar (Java) brokers that a topic has transactions.
-//!
 //! Pulsar's brokers assume that a topic without a transaction buffer snapshot has no transactions, and would deliver
-//! aborted or uncommitted messages. Each such topic therefore gets an empty snapshot, which makes them read the whole
-//! log. Hulse's brokers never read snapshots.
+//! aborted or uncommitted messages. Each topic with transactions therefore gets an empty snapshot, which makes them
+//! read the whole log. Writing it is called announcing the topic. Hulse's brokers never read snapshots.
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system};
 use policies::events::Event;

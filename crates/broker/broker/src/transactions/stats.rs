@@ -19,10 +19,11 @@ use crate::serving::{Broker, Creation};
 /// The state of one running transaction coordinator.
 #[derive(Clone, Debug)]
 pub struct CoordinatorStats {
-    /// The newest sequence that was issued.
+    /// The newest sequence (the coordinator's counter within a transaction id) that was issued.
     pub newest: Option<u64>,
     /// Every transaction with a smaller sequence has ended on all participants.
     pub oldest: u64,
+    /// Number of transactions that are open, committing or aborting.
     pub active: u64,
     pub counters: Counters,
     /// Start and end of the coordinator's recovery, in Unix milliseconds.
@@ -34,9 +35,12 @@ pub struct CoordinatorStats {
 pub struct ActiveTransaction {
     pub id: TxnId,
     pub status: Status,
+    /// The role of the client that began the transaction.
     pub owner: Option<Arc<str>>,
+    /// The start of the transaction, in Unix milliseconds.
     pub opened_ms: u64,
     pub age_ms: u64,
+    /// The timeout: a transaction that is still open this long after its start is aborted.
     pub ttl_ms: u64,
     pub participants: Vec<Participant>,
 }

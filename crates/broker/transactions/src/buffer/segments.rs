@@ -1,4 +1,7 @@
-//! Segmented snapshots, for a topic with more aborted transactions than one record can hold.
+//! Segmented snapshots of a transaction buffer, for a topic with more aborted transactions than one record can hold.
+//!
+//! The snapshot then consists of segments, each a record with a fixed number of aborted transaction ids, and one index
+//! record. The index lists the segments and holds the remainder: the ids that do not fill a segment yet.
 
 use pulsar_proto::TxnId;
 
@@ -36,12 +39,14 @@ pub struct WrittenSegment {
 /// segment is written, the index holds its transactions together with the remainder.
 #[derive(Clone, Debug)]
 pub struct Segments {
+    /// Number of transactions per segment.
     capacity: usize,
     next_sequence: u64,
     /// The written segments, oldest first.
     listed: Vec<WrittenSegment>,
     /// The segments that are being written, oldest first.
     unwritten: Vec<Segment>,
+    /// The aborted transactions that do not fill a segment yet.
     rest: Vec<TxnId>,
 }
 

@@ -1,4 +1,5 @@
-//! The pending-ack log, which records the acknowledgements that transactions have made on a subscription.
+//! The format of the pending-ack log, which records the acknowledgements that transactions have made on a subscription.
+//! The protobuf messages are Pulsar's.
 
 use prost::Message;
 use pulsar_proto::proto::command_ack::AckType;
@@ -20,8 +21,10 @@ struct Entry {
     operation: Option<i32>,
     #[prost(enumeration = "AckType", optional, tag = "2")]
     ack_type: Option<i32>,
+    /// The transaction's sequence: the lower half of its id.
     #[prost(uint64, optional, tag = "3")]
     least_bits: Option<u64>,
+    /// The transaction's coordinator: the upper half of its id.
     #[prost(uint64, optional, tag = "4")]
     most_bits: Option<u64>,
     #[prost(message, repeated, tag = "5")]
@@ -50,6 +53,7 @@ struct Batch {
     entries: Vec<Entry>,
 }
 
+/// The kind of a record: an acknowledgement, or the end of its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 enum Operation {

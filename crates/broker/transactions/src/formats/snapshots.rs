@@ -1,5 +1,7 @@
-//! Transaction buffer snapshots. The values are Avro, with a hand-written codec because a topic may have a million
-//! aborted transactions.
+//! Transaction buffer snapshots, which store a topic's aborted transactions so that its next owner need not replay the
+//! whole log. A large snapshot may be split into an index and segments, each a message with a group of aborted
+//! transactions. The values are Avro, with a hand-written codec because a topic may have a million aborted
+//! transactions.
 //!
 //! The last message with a given key is the valid one. A message without a value is a tombstone.
 
@@ -140,6 +142,7 @@ pub fn read_index(value: &[u8]) -> Result<Index, FormatError> {
 /// The index of the non-null branch in the Avro union of every optional value.
 const PRESENT: i64 = 1;
 
+/// Appends values in Avro's binary encoding.
 struct Writer(Vec<u8>);
 
 impl Writer {
@@ -180,6 +183,7 @@ impl Writer {
     }
 }
 
+/// Decodes Avro's binary encoding from the bytes that remain.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {

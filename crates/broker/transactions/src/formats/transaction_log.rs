@@ -1,4 +1,4 @@
-//! The format of a transaction coordinator's log.
+//! The format of a transaction coordinator's log: converts between [`Record`]s and Pulsar's protobuf messages.
 
 use prost::Message;
 use pulsar_proto::TxnId;
@@ -22,8 +22,10 @@ pub fn ledger_name(coordinator: u64) -> String {
 struct Entry {
     #[prost(enumeration = "Operation", optional, tag = "1")]
     operation: Option<i32>,
+    /// The transaction's sequence: the lower half of its id.
     #[prost(uint64, optional, tag = "2")]
     least_bits: Option<u64>,
+    /// The transaction's coordinator: the upper half of its id.
     #[prost(uint64, optional, tag = "3")]
     most_bits: Option<u64>,
     #[prost(enumeration = "TxnStatus", optional, tag = "4")]
@@ -40,6 +42,7 @@ struct Entry {
     start_time: Option<u64>,
     #[prost(uint64, optional, tag = "10")]
     last_modification_time: Option<u64>,
+    /// The newest sequence that the coordinator had issued.
     #[prost(uint64, optional, tag = "11")]
     max_local_txn_id: Option<u64>,
     #[prost(string, optional, tag = "12")]
@@ -53,6 +56,7 @@ struct Batch {
     entries: Vec<Entry>,
 }
 
+/// The kind of a record; each corresponds to one [`Step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 enum Operation {
@@ -62,6 +66,7 @@ enum Operation {
     Update = 3,
 }
 
+/// The stored form of [`Status`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 enum TxnStatus {

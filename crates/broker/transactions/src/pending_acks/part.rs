@@ -1,4 +1,5 @@
-//! A subset of the messages of an entry.
+//! A subset of the messages of an entry. An entry may hold a batch of messages, of which a transaction may acknowledge
+//! only some.
 
 /// The messages of an entry that an acknowledgement refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,6 +13,7 @@ pub enum EntryPart {
 /// they sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchSubset {
+    /// Number of messages in the batch.
     batch: u32,
     /// A set bit marks a message that is not in the subset. At least one bit is set, and the last word is not zero.
     excluded: Box<[u64]>,
@@ -103,6 +105,7 @@ impl EntryPart {
         }
     }
 
+    /// Adds the messages of `other` to this part.
     pub(super) fn add(&mut self, other: &EntryPart) {
         let (EntryPart::Partial(own), EntryPart::Partial(other)) = (&*self, other) else {
             *self = EntryPart::Whole;
