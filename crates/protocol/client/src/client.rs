@@ -60,11 +60,14 @@ pub struct Client {
     inner: Arc<Inner>,
 }
 
+/// The state that all clones of a [`Client`] share.
 struct Inner {
     url: ServiceUrl,
     options: ClientOptions,
     slots: Mutex<ConnectionPool>,
+    /// The index of the service URL's host to try first: the last one that was reachable.
     next_host: AtomicUsize,
+    /// A counter that distributes producers and consumers round-robin over a broker's connections.
     next_connection: AtomicUsize,
     next_id: AtomicU64,
 }
@@ -72,6 +75,7 @@ struct Inner {
 #[derive(Default)]
 struct ConnectionPool {
     closed: bool,
+    /// The connections by broker and by index, which is below `connections_per_broker`.
     by_target: FxHashMap<(Target, usize), Arc<ConnectionSlot>>,
 }
 
@@ -231,7 +235,7 @@ impl Client {
     }
 
     /// Runs `attempt` and retries it while the server reports that it is not ready, up to the operation timeout. Used
-    /// when a producer or consumer is first opened.
+    /// when a producer or consumer is first opened. `doing` completes the error message "cannot {doing} {topic}".
     pub(crate) async fn retry<T, F>(
         &self,
         doing: &'static str,

@@ -56,6 +56,7 @@ pub enum RequestError {
 pub enum OpenError {
     #[error(transparent)]
     Name(#[from] NameError),
+    /// A request failed. `doing` names the operation, such as "subscribe to".
     #[error("cannot {doing} {topic}")]
     Request { doing: &'static str, topic: String, source: RequestError },
     #[error("no topic was specified")]

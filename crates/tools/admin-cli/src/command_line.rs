@@ -1,4 +1,5 @@
-//! Parses a command line into a verb and its values, following the rules of `pulsar-admin`'s parser.
+//! Parses a command line (`[GLOBAL OPTIONS] GROUP VERB …`) into a verb and its values, following the rules of
+//! `pulsar-admin`'s parser. A verb is a subcommand, such as `list` in the group `topics`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -61,10 +62,12 @@ pub(crate) struct Invocation {
 }
 
 impl Invocation {
+    /// Returns the string value of `name`, or an empty string if it has none.
     pub(crate) fn text(&self, name: &str) -> &str {
         self.values.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 
+    /// Returns whether the flag `name` is set.
     pub(crate) fn is(&self, name: &str) -> bool {
         self.values.get(name) == Some(&Value::Bool(true))
     }
@@ -141,6 +144,7 @@ struct MatchedOption<'a, 'w> {
     attached: Option<&'w str>,
 }
 
+/// Parses the words that follow a verb into the values of its options and arguments.
 struct VerbParser<'a> {
     verb: &'a Verb,
     now_ms: i64,

@@ -2,6 +2,7 @@
 
 use http_client::StatusCode;
 
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     /// The command line is invalid.
@@ -22,6 +23,7 @@ pub(crate) enum Failure {
     /// A server-side operation that the verb waited for has failed.
     #[error("{0}")]
     Failed(String),
+    /// The async runtime cannot be created, or the answer to a confirmation prompt cannot be read.
     #[error("cannot start")]
     Start(#[source] std::io::Error),
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+/// A JSON whitespace style.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Style {
     /// `"a" : 1`, with arrays on one line. Most verbs of `pulsar-admin` print this style.

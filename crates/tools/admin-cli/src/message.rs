@@ -9,7 +9,7 @@ use crate::print::line;
 use crate::server::Reply;
 use crate::values;
 
-/// A single message, which may be part of a batch.
+/// A single message, which may be part of a batch. All times are in Unix milliseconds.
 #[derive(Debug)]
 pub(crate) struct Message {
     /// The position of the entry, as `LEDGER:ENTRY`.
@@ -18,8 +18,11 @@ pub(crate) struct Message {
     publish_time: i64,
     event_time: i64,
     deliver_at: Option<i64>,
+    /// The marker type, if this is a marker: a message that the broker writes for its own use.
     marker: Option<String>,
+    /// The timestamp from the broker entry metadata.
     broker_time: Option<i64>,
+    /// The message index from the broker entry metadata.
     index: Option<String>,
     properties: Map<String, Value>,
     payload: Vec<u8>,

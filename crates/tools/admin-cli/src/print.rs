@@ -104,6 +104,7 @@ fn json(text: &str, style: Style) -> String {
     restyle(text, style).unwrap_or_else(|| text.to_owned())
 }
 
+/// Formats one list item: a string without quotes, and anything else as JSON.
 fn one(item: &RawValue) -> String {
     serde_json::from_str(item.get()).unwrap_or_else(|_| json(item.get(), Style::Wide))
 }

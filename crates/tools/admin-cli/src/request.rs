@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::table::{Action, Guard, Template};
 use crate::values;
 
+/// An admin API request, ready to be sent to any host.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Request {
     pub(crate) method: &'static str,
@@ -30,7 +31,8 @@ impl Request {
 }
 
 impl Invocation {
-    /// Returns the action of the first step whose guards match the given values.
+    /// Returns the action to perform. A verb lists alternative steps, each with guards (conditions on the given
+    /// options); the first step whose guards all hold is chosen.
     pub(crate) fn action(&self) -> Result<&Action, Failure> {
         let holds = |guard: &Guard| match guard {
             Guard::Given(name) => self.values.get(name).is_some_and(|value| *value != Value::Bool(false)),
@@ -87,6 +89,7 @@ impl Invocation {
         }
     }
 
+    /// Replaces each `{x}` in `template`. Returns `None` if one of them has no value.
     fn filled(&self, template: &str) -> Option<String> {
         let mut out = String::new();
         let mut rest = template;

@@ -45,6 +45,7 @@ pub(crate) trait Server {
     fn pause(&mut self) -> impl Future<Output = ()>;
 }
 
+/// The [`Server`] implementation that sends requests to a real cluster.
 pub(crate) struct HttpServer {
     /// The base URLs (`http://HOST:PORT`) of brokers or proxies. If one is unreachable, the next is tried.
     base_urls: Vec<String>,
@@ -133,6 +134,7 @@ fn refusal(answer: &HttpResponse) -> Failure {
     Failure::Refused { status: answer.status, reason }
 }
 
+/// Returns whether the server responded with 404 Not Found.
 pub(crate) fn is_missing(failure: &Failure) -> bool {
     matches!(failure, Failure::Refused { status: StatusCode::NOT_FOUND, .. })
 }

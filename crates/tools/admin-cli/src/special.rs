@@ -1,4 +1,5 @@
-//! The verbs that send several requests or post-process the response.
+//! The verbs (subcommands of `hulse admin`) that need code of their own, because they send several requests or
+//! post-process the response. The verb table (`verbs/*.txt`) refers to each as `! NAME`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -272,7 +273,7 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     /// Prints the status of a background operation on the server (compaction or offload), optionally waiting for it to
-    /// finish.
+    /// finish. `segment` is the last part of the URL path; `what` and `doing` name the operation in the output.
     async fn status(&mut self, segment: &str, what: &str, doing: &str) -> Result<(), Failure> {
         let path = format!("/{{persistent}}/{segment}");
         let mut status = self.get(&path).await?;

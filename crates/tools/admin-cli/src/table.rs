@@ -43,28 +43,35 @@ const GROUPS: [&str; 5] = [
     include_str!("verbs/compute.txt"),
 ];
 
+/// A group of verbs (subcommands), such as `topics`.
 #[derive(Debug)]
 pub(crate) struct Group {
     /// The group's name followed by its aliases.
     pub(crate) names: Vec<&'static str>,
     pub(crate) about: &'static str,
+    /// The unparsed table lines that define the group's verbs.
     lines: Vec<&'static str>,
 }
 
+/// A subcommand within a group, such as `list` in `topics list`.
 #[derive(Debug, Default)]
 pub(crate) struct Verb {
     pub(crate) names: Vec<String>,
     pub(crate) about: String,
     pub(crate) is_hidden: bool,
+    /// The names of the positional arguments.
     pub(crate) arguments: Vec<&'static str>,
     pub(crate) options: Vec<Opt>,
     /// The request body templates of the included option sets, by set name.
     pub(crate) bodies: Vec<(&'static str, &'static str)>,
+    /// The alternative actions. The first one whose guards hold is performed.
     pub(crate) steps: Vec<Step>,
     pub(crate) output: Output,
+    /// The confirmation prompt, which `--force` skips.
     pub(crate) question: Option<&'static str>,
 }
 
+/// A command-line option of a verb.
 #[derive(Clone, Debug)]
 pub(crate) struct Opt {
     pub(crate) names: Vec<&'static str>,
@@ -84,12 +91,14 @@ impl Opt {
     }
 }
 
+/// An action together with the conditions under which it is chosen.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) guards: Vec<Guard>,
     pub(crate) act: Action,
 }
 
+/// A condition on the value of the named option.
 #[derive(Debug)]
 pub(crate) enum Guard {
     Given(&'static str),
@@ -97,11 +106,14 @@ pub(crate) enum Guard {
     Is(&'static str, &'static str),
 }
 
+/// What a verb does when it runs.
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Send these requests in order.
     Send(Vec<Template>),
+    /// Fail with this usage error.
     Refuse(&'static str),
+    /// Run the function with this name in `special.rs`.
     Special(&'static str),
 }
 
@@ -173,6 +185,7 @@ impl Group {
 #[derive(Default)]
 struct GroupParser {
     verbs: Vec<Verb>,
+    /// The argument name and base path from the latest `at` line, which policy verbs use.
     at: (&'static str, &'static str),
     is_global: bool,
     is_hidden: bool,

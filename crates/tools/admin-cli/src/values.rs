@@ -19,6 +19,7 @@ pub(crate) enum Kind {
     Count,
     /// A 64-bit integer.
     Long,
+    /// Comma-separated 64-bit integers.
     Longs,
     Double,
     /// A size such as `10M` or `-1`, converted to bytes.
@@ -29,7 +30,9 @@ pub(crate) enum Kind {
     Megabytes,
     /// A duration such as `3h` or `-1`, converted to seconds.
     Seconds,
+    /// A duration, converted to minutes.
     Minutes,
+    /// A duration, converted to milliseconds.
     Millis,
     /// A duration before now, converted to Unix milliseconds.
     Ago,
@@ -46,6 +49,7 @@ pub(crate) enum Kind {
     /// `LEDGER:ENTRY`, a position in the partition named by the topic argument.
     Position,
     Topic,
+    /// The name of a persistent topic.
     Persistent,
     Namespace,
     Package,

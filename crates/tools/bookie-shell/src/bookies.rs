@@ -22,7 +22,8 @@ pub(crate) async fn read_only(store: &dyn MetadataStore) -> Result<Vec<BookieId>
     Ok(names.into_iter().map(BookieId).collect())
 }
 
-/// Lists all bookies that have a cookie, whether or not they are running.
+/// Lists all bookies that have a cookie (the identity record that a bookie stores at its first start), whether or not
+/// they are running.
 pub(crate) async fn all(store: &dyn MetadataStore) -> Result<Vec<BookieId>, Failure> {
     let path = LedgersRoot::default().cookies();
     let names = store.children(&path).await.map_err(failed("list", &path))?;

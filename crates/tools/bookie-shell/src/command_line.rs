@@ -29,6 +29,7 @@ pub(crate) struct CommandArgs {
     pub(crate) arguments: Vec<String>,
 }
 
+/// The options that precede the command name and apply to every command.
 const COMMON: [Opt; 4] = [
     Opt { short: "", long: "conf", takes: Takes::Value, about: "Configuration file of a bookie" },
     Opt { short: "", long: "set", takes: Takes::Value, about: "KEY=VALUE; overrides the configuration file" },

@@ -4,12 +4,14 @@ use bookkeeper_proto::LedgerId;
 
 use crate::Failure;
 
+/// The formats selected by `-ledgeridformat` and `-entryformat`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Formats {
     pub(crate) ledger: LedgerFormat,
     pub(crate) entry: EntryFormat,
 }
 
+/// The notation in which ledger ids are printed and parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum LedgerFormat {
     #[default]
@@ -19,6 +21,7 @@ pub(crate) enum LedgerFormat {
     Uuid,
 }
 
+/// The notation in which entry payloads are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum EntryFormat {
     #[default]

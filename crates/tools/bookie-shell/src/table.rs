@@ -12,6 +12,7 @@ pub(crate) struct Command {
     pub(crate) act: Action,
 }
 
+/// A command-line option.
 #[derive(Debug)]
 pub(crate) struct Opt {
     /// The short name, or `""` if there is only a long name.
@@ -21,12 +22,14 @@ pub(crate) struct Opt {
     pub(crate) about: &'static str,
 }
 
+/// Whether an option takes a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Takes {
     Nothing,
     Value,
 }
 
+/// Identifies the function in `commands` that implements a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Help,

@@ -10,7 +10,7 @@
 //!
 //! - To change an option or an output line, start in the module of that command under `client`, `perf` or `tokens`.
 //! - To add a single-dash option with several letters (`-xy`), start in `options`.
-//! - To change the connection, TLS and authentication options, including those that are rejected, start in `access`.
+//! - To change the connection, TLS and authentication options, including those that are rejected, start in `connection_args`.
 
 #![deny(
     clippy::print_stdout,

@@ -57,6 +57,8 @@ pub(super) async fn establish(
     Ok(Established { socket: Socket::Tls(Box::new(socket)), buffer, max_message_bytes, auth_data })
 }
 
+/// Sends CONNECT and answers challenges until CONNECTED arrives. Returns the bytes received after that frame, the
+/// server's maximum message size, and the accepted authentication data.
 async fn exchange_connect(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     target: &Target,

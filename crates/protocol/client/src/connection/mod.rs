@@ -59,6 +59,7 @@ pub(crate) enum ToProducer {
 pub(crate) enum ToConsumer {
     Message(CommandMessage, PayloadBlock),
     EndOfTopic,
+    /// The broker closed the consumer or the connection was lost. The consumer must resubscribe.
     Gone,
 }
 
@@ -68,16 +69,19 @@ pub(crate) trait Route<E>: Send + Sync {
     fn on_event(&self, event: E);
 }
 
+/// A handle to an open connection. It is cheap to clone, and all clones share the socket.
 #[derive(Clone)]
 pub(crate) struct Connection {
     inner: Arc<Inner>,
 }
 
+/// The state shared by the handles and the connection's task.
 struct Inner {
     address: String,
     max_message_bytes: usize,
     request_timeout: Duration,
     outgoing: Mutex<Outgoing>,
+    /// Wakes the writer when `outgoing` has new data or the connection is closing.
     outgoing_ready: Notify,
     routes: Mutex<Routes>,
     next_request_id: AtomicU64,
@@ -89,6 +93,7 @@ struct Inner {
     closing: AtomicBool,
 }
 
+/// The recipients of incoming frames, by request id, producer id and consumer id.
 #[derive(Default)]
 struct Routes {
     /// Whether the connection is lost. No more events are delivered and no more routes can be registered.
@@ -218,6 +223,7 @@ impl Connection {
     }
 }
 
+/// The connection's task: reads, writes and refreshes authentication until one of them ends, then notifies all routes.
 async fn run(
     inner: Arc<Inner>,
     (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
@@ -263,6 +269,7 @@ async fn refresh_authentication(inner: &Inner, mut auth_data: Bytes) -> String {
     }
 }
 
+/// Reads and routes frames until the connection fails, and returns the reason.
 async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: BytesMut) -> String {
     let decoder = FrameDecoder::new(inner.max_message_bytes);
     loop {
@@ -292,6 +299,7 @@ async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: Byt
     }
 }
 
+/// Writes queued output and keep-alive pings until the connection fails or is closed, and returns the reason.
 async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
     let mut asked = false;

@@ -23,6 +23,7 @@ impl Outgoing {
         encode_command(command, &mut self.tail);
     }
 
+    /// Queues a SEND frame. `head` is everything that precedes the payload.
     pub(super) fn block(&mut self, head: &[u8], payload: Bytes) {
         self.tail.extend_from_slice(head);
         if payload.len() < COPY_THRESHOLD_BYTES {

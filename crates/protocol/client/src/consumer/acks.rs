@@ -29,6 +29,7 @@ pub(super) enum AckCommand {
 /// The number of acknowledgements that fills a group, as in Pulsar's clients.
 const MAX_GROUP_SIZE: usize = 1000;
 
+/// The pending acknowledgements of one partition's consumer, and the state of its partly acknowledged batches.
 #[derive(Debug)]
 pub(super) struct Acks {
     grouping: Grouping,
@@ -38,17 +39,21 @@ pub(super) struct Acks {
     batches: FxHashMap<Entry, Batch>,
     /// The entries in `batches` that have had a message acknowledged since the last command.
     touched: Vec<Entry>,
+    /// The time at which the pending acknowledgements must be sent, if there are any.
     due: Option<Instant>,
 }
 
 /// The position of an entry: ledger id and entry id.
 pub(super) type Entry = (i64, i64);
 
+/// The acknowledgement state of one batch.
 #[derive(Debug)]
 struct Batch {
     unacked: BitSet,
     partition: i32,
+    /// The number of messages in the batch.
     size: u32,
+    /// Whether the entry is listed in `Acks::touched`.
     touched: bool,
 }
 

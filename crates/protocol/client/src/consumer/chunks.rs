@@ -15,6 +15,7 @@ pub(super) struct Chunk<'a> {
     pub(super) uuid: &'a str,
     /// The index of the chunk, counted from 0.
     pub(super) index: i32,
+    /// The number of chunks of the whole message.
     pub(super) count: i32,
     pub(super) id: Id,
 }
@@ -36,6 +37,7 @@ pub(super) enum ChunkOutcome {
 /// and later redelivered.
 const MAX_PARTIAL_MESSAGES: usize = 10;
 
+/// The reassembly buffer of one partition's consumer.
 #[derive(Debug)]
 pub(super) struct Chunks {
     limit_bytes: usize,
@@ -46,6 +48,7 @@ pub(super) struct Chunks {
     whole: FxHashMap<Entry, Vec<Id>>,
 }
 
+/// A message whose last chunk has not arrived yet, with the payload and ids of its chunks so far.
 #[derive(Debug)]
 struct PartialMessage {
     uuid: String,

@@ -1,5 +1,8 @@
-//! The driver of one partition's consumer. It holds the state machine's lock and the connection, reads the clock, and
-//! runs the task that resubscribes.
+//! The driver of one partition's consumer: it performs the I/O that the state machine asks for. It holds the state
+//! machine's lock and the connection, reads the clock, and runs the task that resubscribes.
+//!
+//! Each attempt to subscribe has a number, its *epoch*, so that late events from an earlier connection can be ignored.
+//! This is unrelated to the protocol's `consumer_epoch`, which counts redelivery requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,11 +54,13 @@ pub(super) struct PartitionConsumer {
     ended: AtomicBool,
 }
 
+/// The part of a [`PartitionConsumer`] that is guarded by its lock.
 struct State {
     machine: ConsumerStateMachine,
     /// The connection of the current epoch.
     connection: Option<Connection>,
     effects: Vec<Effect>,
+    /// The time at which the background task must call the state machine's `on_time`.
     wake_at: Option<Instant>,
     /// The latest epoch whose connection was lost.
     lost_epoch: Option<u64>,

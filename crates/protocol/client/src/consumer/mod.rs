@@ -124,6 +124,7 @@ pub enum Acknowledged {
 /// acknowledgements may be lost and their messages redelivered.
 pub struct Consumer {
     partitions: Vec<Arc<PartitionConsumer>>,
+    /// Notified when any partition has a message or an error to deliver.
     arrived: Arc<Notify>,
     /// The index of the partition that is polled first.
     next_partition: AtomicUsize,

@@ -1,5 +1,8 @@
 //! The state machine of a consumer of one topic or partition: message delivery, permits, acknowledgements and the
-//! position to resume from. This module does no I/O.
+//! position to resume from. This module does no I/O. A permit allows the server to send one more message.
+//!
+//! An `epoch` numbers the driver's attempts to subscribe, so that events from an earlier connection are ignored. The
+//! *consumer epoch* is a different counter, which belongs to the protocol and counts redelivery requests.
 //!
 //! **Invariant:** permits granted minus messages received never exceeds the receiver queue size.
 //!
@@ -31,6 +34,7 @@ use crate::message::{EntryInfo, Message, MessageId};
 #[derive(Debug, Clone)]
 pub(super) struct PartitionConfig {
     pub(super) topic: Arc<str>,
+    /// The index of this topic or partition in the consumer's list.
     pub(super) part: u32,
     /// The maximum number of messages in flight or buffered. At least 1.
     pub(super) receiver_queue: u32,
@@ -38,6 +42,7 @@ pub(super) struct PartitionConfig {
     pub(super) redelivery_delay: Duration,
     /// Whether the subscription is shared, so that entries may go to other consumers after a reconnection.
     pub(super) is_shared: bool,
+    /// The maximum size of a payload after reassembling chunks and decompressing.
     pub(super) max_message_bytes: usize,
 }
 
@@ -73,6 +78,7 @@ impl Start {
 /// An action for the driver. Effects must be performed in order.
 #[derive(Debug, PartialEq)]
 pub(super) enum Effect {
+    /// Grant the server this many more permits.
     Flow {
         permits: u32,
     },
@@ -99,9 +105,11 @@ enum ConnectionState {
     Closed(ReceiveError),
 }
 
+/// Decides what one partition's consumer delivers to the application and sends to the server.
 pub(super) struct ConsumerStateMachine {
     rules: PartitionConfig,
     link: ConnectionState,
+    /// The received entries that have not been decoded yet, oldest first.
     queue: VecDeque<(CommandMessage, PayloadBlock)>,
     current: Option<CurrentBatch>,
     /// The number of consumed messages whose permits have not yet been returned to the server.
@@ -116,6 +124,7 @@ pub(super) struct ConsumerStateMachine {
     consumer_epoch: u64,
     /// The position to resume from. Set only for readers and other non-durable consumers.
     start: Option<Start>,
+    /// The earliest wake-up already requested from the driver.
     wake_at: Option<Instant>,
 }
 
@@ -123,6 +132,7 @@ pub(super) struct ConsumerStateMachine {
 struct CurrentBatch {
     entry: Arc<EntryInfo>,
     id: Id,
+    /// The number of messages in the batch.
     size: u32,
     next_index: u32,
     messages: BatchReader,
@@ -554,6 +564,7 @@ enum DecodedEntry {
     Chunk,
 }
 
+/// The reason why an entry cannot be delivered.
 enum Unreadable {
     /// The entry is corrupt, and no client will ever be able to read it.
     Corrupt(ValidationError, String),
@@ -561,6 +572,7 @@ enum Unreadable {
     Unsupported(String),
 }
 
+/// The result of taking the next message from a batch.
 enum Unpacked {
     Message(Message),
     /// A message that must not be delivered, with the number of permits that it used up.

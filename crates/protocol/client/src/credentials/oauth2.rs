@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::CredentialsError;
 use super::plugin::{PluginError, file};
 
+/// An OAuth2 client for one issuer (authorization server).
 pub(super) struct OAuth2 {
     issuer: String,
     /// The URL of the issuer's discovery document, which lists its endpoints.
@@ -37,6 +38,7 @@ enum KeySource {
 
 struct CachedToken {
     token: String,
+    /// The time from which the token is no longer used, shortly before it expires.
     until: Instant,
 }
 

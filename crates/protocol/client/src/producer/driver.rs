@@ -1,5 +1,8 @@
-//! The driver of one partition's producer. It holds the state machine's lock and the connection, reads the clock, and
-//! runs the task that reopens the producer.
+//! The driver of one partition's producer: it performs the I/O that the state machine asks for. It holds the state
+//! machine's lock and the connection, reads the clock, and runs the task that reopens the producer.
+//!
+//! Each attempt to open the producer has a number, its *epoch*, so that late events from an earlier connection can be
+//! ignored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +24,13 @@ use crate::error::{OpenError, RequestError, SendError};
 use crate::message::OutgoingMessage;
 use crate::time::{earliest, now, wait_until};
 
+/// The channel on which the caller of `send` waits for its message's outcome.
 type Waiter = oneshot::Sender<Result<Id, SendError>>;
 
 /// A producer of one topic or partition.
 pub(super) struct PartitionProducer {
     topic: TopicName,
+    /// The partition index, or 0 for a non-partitioned topic.
     index: u32,
     producer_id: u64,
     /// The name chosen by the application. A name assigned by the server is kept in the state machine.
@@ -39,11 +44,13 @@ pub(super) struct PartitionProducer {
     wake_task: Notify,
 }
 
+/// The part of a [`PartitionProducer`] that is guarded by its lock.
 struct State {
     machine: ProducerStateMachine<Waiter>,
     /// The connection of the current epoch.
     connection: Option<Connection>,
     effects: Vec<Effect<Waiter>>,
+    /// The time at which the background task must call the state machine's `on_time`.
     wake_at: Option<Instant>,
     /// The latest epoch whose connection was lost.
     lost_epoch: Option<u64>,
@@ -60,6 +67,7 @@ pub(super) struct Pushed {
     pub(super) should_yield: bool,
 }
 
+/// The number of bytes that a sender queues on the connection before it yields to other tasks.
 const YIELD_AFTER_BYTES: usize = 128 << 10;
 
 /// Routes the events of one connection to the producer, tagged with that connection's epoch.

@@ -19,13 +19,14 @@ pub(super) struct Router {
     partitions: u32,
     /// The current partition for messages without a key.
     next: u32,
+    /// The number of messages routed to partition `next` since its turn began.
     in_turn: u32,
     turn_messages: u32,
 }
 
 impl Router {
-    /// Creates a router that starts at partition `first` (modulo the count) and sends `turn_messages` messages to each
-    /// partition in rotation.
+    /// Creates a router that starts at partition `first` (modulo the count) and sends `messages_per_turn` messages to
+    /// each partition in rotation.
     pub(super) fn new(routing: Routing, partitions: u32, first: u32, turn_messages: u32) -> Self {
         let partitions = partitions.max(1);
         Router { routing, partitions, next: first % partitions, in_turn: 0, turn_messages: turn_messages.max(1) }

@@ -1,6 +1,9 @@
 //! The state machine of a producer of one topic or partition: batching, sending, resending and receipts. This module
 //! does no I/O.
 //!
+//! An *entry* is what one SEND frame carries: a batch or a single message. An `epoch` numbers the driver's attempts to
+//! open the producer, so that events from an earlier connection are ignored.
+//!
 //! **Invariant:** messages are sent in sequence id order, and their outcomes are reported in that order, exactly once.
 //! The only exception is an entry that is too large even after compression, which fails immediately and is never sent.
 //!
@@ -45,6 +48,7 @@ impl Default for Batching {
 #[derive(Debug, Clone)]
 pub(super) struct PartitionConfig {
     pub(super) producer_id: u64,
+    /// The partition index as it appears in message ids: -1 for a non-partitioned topic.
     pub(super) partition: i32,
     pub(super) batching: Option<Batching>,
     pub(super) compression: CompressionType,
@@ -63,6 +67,7 @@ pub(super) enum Effect<W> {
         head: Bytes,
         payload: Bytes,
     },
+    /// Report this outcome to the application.
     Done(Completion<W>),
     /// Call [`ProducerStateMachine::on_time`] no later than this time.
     WakeAt(Instant),
@@ -75,6 +80,7 @@ pub(super) enum Effect<W> {
 pub(super) struct Completion<W> {
     pub(super) first_sequence_id: u64,
     pub(super) messages: u32,
+    /// The total payload size of the messages, before compression.
     pub(super) bytes: usize,
     /// The id of the entry (without a batch index), or the error.
     pub(super) outcome: Result<Id, SendError>,
@@ -120,15 +126,20 @@ enum ConnectionState {
     Closed(SendError),
 }
 
+/// Decides when one partition's messages are sent and what their outcome is. `W` is a waiter: the driver's handle for
+/// returning an outcome to a caller.
 pub(super) struct ProducerStateMachine<W> {
     rules: PartitionConfig,
     link: ConnectionState,
+    /// The producer name that the server confirmed. It is empty until the first connection.
     name: String,
     max_message_bytes: usize,
     next_sequence_id: u64,
     open: Option<OpenBatch<W>>,
     pending: VecDeque<PendingEntry<W>>,
+    /// The number of messages in the open batch and in `pending`.
     held_messages: usize,
+    /// The payload bytes of the messages in the open batch and in `pending`, before compression.
     held_bytes: usize,
     /// The earliest wake-up already requested from the driver.
     wake_at: Option<Instant>,
@@ -140,6 +151,7 @@ pub(super) struct ProducerStateMachine<W> {
 struct OpenBatch<W> {
     batch: BatchBuilder,
     first_sequence_id: u64,
+    /// The total payload size of the messages, without their metadata.
     body_bytes: usize,
     metadata: MessageMetadata,
     opened_at: Now,
@@ -150,9 +162,12 @@ struct OpenBatch<W> {
 struct PendingEntry<W> {
     first_sequence_id: u64,
     messages: u32,
+    /// The total payload size of the messages, without metadata and before compression.
     body_bytes: usize,
+    /// The encoded SEND frame up to the payload.
     head: Bytes,
     payload: Bytes,
+    /// The start of the send timeout: the time at which the entry's first message was accepted.
     sealed_at: Instant,
     attachments: Attachments<W>,
 }
@@ -438,6 +453,7 @@ impl<W> ProducerStateMachine<W> {
         }
     }
 
+    /// Handles the server's SEND_ERROR for the entry that starts at `sequence_id`.
     pub(super) fn refused(
         &mut self,
         epoch: u64,

@@ -10,6 +10,7 @@ use super::pulsar::TOPICS_PATH;
 use super::{java_servers, kafka, now, with_timeout};
 use crate::run::{self, Failed, block_on};
 
+/// Writes a backlog of `megabytes`, then measures how fast and at what CPU cost it is consumed.
 pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let messages = plan.messages_of(megabytes);
     block_on(with_timeout("filling", plan.fill(messages)))?;

@@ -1,5 +1,5 @@
-//! The baseline server, which does the minimum for a durable message: receive it, fsync it, send the receipt and
-//! deliver it.
+//! The baseline server (`floor` in commands and result tables), which does the minimum for a durable message: receive
+//! it, fsync it, send the receipt and deliver it. It gives benchmarks a lower bound on the cost of a message.
 //!
 //! It implements just enough of the Pulsar protocol to accept the same load as a real server. The thread of a
 //! producer's connection does all the work from one buffer: one read, one direct synchronous write, and one write to
@@ -79,6 +79,7 @@ pub(crate) fn syncs_per_second(folder: &Path) -> io::Result<f64> {
     Ok(f64::from(syncs) / (now() - started).as_secs_f64())
 }
 
+/// The circular data file. Every write to it is synchronous.
 struct Log {
     file: File,
     offset: usize,
@@ -92,11 +93,13 @@ struct ClientSocket {
 
 #[derive(Default)]
 struct Topic {
+    /// The number of entries published so far, which is also the next entry id.
     entries: u64,
     /// The consumers of each subscription, with their ids. Entries are delivered round-robin.
     subscriptions: BTreeMap<String, Vec<(Arc<ClientSocket>, u64)>>,
 }
 
+/// A MESSAGE frame that is sent to a consumer once its entry is durable.
 struct Delivery {
     to: Arc<ClientSocket>,
     /// The range of the MESSAGE header in [`Connection::heads`].
@@ -105,11 +108,14 @@ struct Delivery {
     entry: Range<usize>,
 }
 
+/// The state of the thread that serves one client connection.
 struct Connection {
     outlet: Arc<ClientSocket>,
     topics: Arc<Mutex<HashMap<String, Arc<Mutex<Topic>>>>>,
     producers: BTreeMap<u64, Arc<Mutex<Topic>>>,
+    /// The encoded receipts and responses that are still to be sent to this client.
     answers: BytesMut,
+    /// The encoded MESSAGE headers of `deliveries`.
     heads: BytesMut,
     deliveries: Vec<Delivery>,
 }

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+/// One benchmark scenario, as named on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Case {
     name: String,
@@ -14,6 +15,7 @@ pub(crate) struct Case {
     pub(crate) disturbance: Option<Disturbance>,
 }
 
+/// The activity that a case measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
     /// Messages are produced and consumed at the same time.
@@ -30,15 +32,17 @@ pub(crate) enum Workload {
     Create {
         topics: u64,
     },
+    /// No client is connected; only the server's startup and idle resource use are measured.
     Idle,
 }
 
+/// How fast the producers publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PublishMode {
     /// A fixed rate, in batches of the messages that are due within a millisecond. Latency is measured from when a
     /// batch was due, so a late generator does not lower the rate.
     Rate { messages_per_second: u64 },
-    /// The maximum rate that the window and the consumers allow.
+    /// The maximum rate that the limit on unconfirmed messages and the consumers allow.
     Full,
     /// One message at a time, each sent after the receipt of the previous one.
     Single,
@@ -58,17 +62,26 @@ pub(crate) struct Topology {
     pub(crate) is_batched: bool,
 }
 
-/// An operation that runs concurrently with a flow, to measure its effect on latency.
+/// An operation that runs concurrently with a [`Workload::Flow`], to measure its effect on latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disturbance {
+    /// The measured topic is unloaded repeatedly.
     Unload,
+    /// The whole namespace is unloaded repeatedly.
     UnloadBundles,
+    /// Ledgers roll over after this many entries.
     Rollover { entries: u64 },
+    /// Another topic of this size is compacted.
     Compaction { megabytes: u64 },
+    /// Another topic of this size is truncated.
     Trimming { megabytes: u64 },
+    /// A backlog of this size is read from another topic.
     CatchUp { megabytes: u64 },
+    /// `/metrics` is fetched repeatedly while this many other topics are loaded.
     Scrapes { topics: u64 },
+    /// This many topics are created.
     NewTopics { topics: u64 },
+    /// This many clients disconnect and reconnect at once.
     Reconnects { clients: u64 },
 }
 

@@ -1,5 +1,6 @@
-//! Operations that disturb a running flow. Unloads and rollovers affect the flow's own topic; all others use separate
-//! topics on the same server.
+//! Operations that disturb a running flow (a benchmark that produces and consumes at the same time), to measure their
+//! effect on its latency. Unloads and rollovers affect the flow's own topic; all others use separate topics on the same
+//! server.
 
 use std::time::Duration;
 
@@ -14,9 +15,11 @@ use super::raw_connection::RawConnection;
 use super::{now, pulsar, with_timeout};
 use crate::run::{self, Failed, failed};
 
+/// A disturbance whose topics, data and connections have been set up, so that it is ready to run.
 pub(crate) struct PreparedDisturbance<'a> {
     disturbance: Disturbance,
     plan: &'a Plan,
+    /// The plan for the separate topics that the disturbance uses.
     neighbour: Plan,
     /// Producers that keep their topics loaded.
     producers: Vec<Producer>,

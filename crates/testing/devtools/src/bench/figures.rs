@@ -27,13 +27,16 @@ pub(crate) enum RatioReference {
     FirstCase,
 }
 
+/// A column of the result table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Column {
     title: &'static str,
+    /// Whether the column also shows the spread over the rounds and a ratio to the reference row.
     is_compared: bool,
 }
 
 impl Figures {
+    /// Adds a value that is shown without spread or ratio.
     pub(crate) fn show(&mut self, title: &'static str, value: f64) {
         self.values.push((Column { title, is_compared: false }, value));
     }

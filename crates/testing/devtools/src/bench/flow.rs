@@ -1,5 +1,6 @@
 //! Runs a case that produces and consumes at the same time. Producers run on one thread, consumers on another, and the
-//! measurement and any disturbance on the caller's thread.
+//! measurement and any disturbance (a concurrent operation such as an unload) on the caller's thread. A *window* is a
+//! period whose latencies are recorded together.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
@@ -76,6 +77,7 @@ impl Shutdown {
     }
 }
 
+/// Measures one window without a disturbance, after the warm-up.
 async fn steady(load: &Load, mode: PublishMode) -> Result<Figures, Failed> {
     let plan = &load.plan;
     sleep(plan.warmup).await;

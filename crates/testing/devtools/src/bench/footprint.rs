@@ -12,6 +12,7 @@ use super::server::Server;
 use super::{now, pulsar, with_timeout};
 use crate::run::{Failed, block_on};
 
+/// Measures an empty server. `healthy_after` is its startup time.
 pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Failed> {
     let mut figures = Figures::default();
     figures.compare("healthy after ms", ms(healthy_after));
@@ -52,7 +53,7 @@ pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Fi
     Ok(figures)
 }
 
-/// Leaves the server idle for one window and returns its CPU use in percent of a core.
+/// Leaves the server idle for the plan's measured time and returns its CPU use in percent of a core.
 async fn idle_cpu_percent(plan: &Plan) -> Result<f64, Failed> {
     tokio::time::sleep(plan.warmup).await;
     let meter = Meter::start(&plan.target.pids)?;

@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(crate) size: u64,
     /// The number of messages per batch at full load.
     pub(crate) batch_messages: u64,
-    /// The maximum number of messages that await a receipt. It is unrelated to the measurement [`Windows`].
+    /// The maximum number of messages that await a receipt.
     pub(crate) window: u64,
     pub(crate) receiver_queue: u32,
     pub(crate) acks: Acks,
@@ -58,7 +58,9 @@ pub(crate) struct Load {
     pub(crate) published: AtomicU64,
     /// The number of messages received, summed over all subscriptions.
     pub(crate) consumed: AtomicU64,
+    /// The latencies from the time when a message was due until its receipt.
     pub(crate) publish: Mutex<Windows>,
+    /// The latencies from the time when a message was due until a consumer received it.
     pub(crate) end_to_end: Mutex<Windows>,
     /// Wakes the schedule when a counter or the clock has advanced.
     progress: Notify,
@@ -73,10 +75,13 @@ pub(crate) struct Windows {
     pub(crate) timeline: Timeline,
 }
 
+/// Messages for one topic that are due to be sent at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Batch {
+    /// The index of the topic or Kafka partition.
     pub(crate) topic: usize,
     pub(crate) messages: u64,
+    /// The time at which the messages were due, in microseconds since the [`Load`] was created.
     pub(crate) due_us: u64,
 }
 
@@ -220,7 +225,7 @@ impl Windows {
 }
 
 impl Schedule<'_> {
-    /// Waits until the next batch is due and [`Plan::window`] allows it. Never returns once the message limit is
+    /// Waits until the next batch is due and [`Plan::max_in_flight`] allows it. Never returns once the message limit is
     /// reached.
     pub(crate) async fn next(&mut self) -> Batch {
         let (load, plan) = (self.load, &self.load.plan);

@@ -2,8 +2,9 @@
 //! use.
 //!
 //! Read first: [`case::Case`] (the workload), [`runner`] (the order of runs), [`flow`] (one run) and [`figures`] (the
-//! result table). [`baseline`] is the baseline server, which only receives, fsyncs and sends. [`bookie`] benchmarks
-//! bookies over their own wire protocol. The results describe only the machine on which they were measured.
+//! result table). [`baseline`] is the baseline server, called `floor` in commands and tables, which only receives,
+//! fsyncs and sends. [`bookie`] benchmarks bookies over their own wire protocol. The results describe only the machine
+//! on which they were measured.
 //!
 //! - To change which cases a suite runs, start in `suites`.
 //! - To change the generated load, start in `load`.
@@ -133,6 +134,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
 }
 
 impl Args {
+    /// Returns the groups of cases to run. Each is printed as one result table.
     fn subjects(&self) -> Vec<Subject> {
         match &self.suites[..] {
             [] => vec![Subject {

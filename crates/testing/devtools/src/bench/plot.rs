@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-/// The worst latency in each time slot of a run. Times are in microseconds since the start of the first window.
+/// The worst latency in each time slot of a run. Times are in microseconds since the start of the measurement.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timeline {
     /// For each slot, the highest latency of a message that was due in it, or 0 if none was due.
     worst_us: Vec<u64>,
+    /// The period in which a disturbance, such as an unload or a compaction, was running.
     pub(crate) disturbed_us: Option<Range<u64>>,
 }
 

@@ -96,7 +96,7 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
         // Only the first failure is reported.
         Err(error) => drop(failure.try_send(Failed(format!("a message was not stored: {error}")))),
     };
-    // The limits are high because the schedule ends the batches and enforces the window.
+    // The limits are high because the schedule ends the batches and limits the messages in flight.
     let batching = Batching { max_messages: 1000, max_bytes: 4 << 20, max_delay: Duration::from_secs(1) };
     let options = ProducerOptions {
         batching: plan.shape.is_batched.then_some(batching),

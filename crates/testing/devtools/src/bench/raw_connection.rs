@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::run::{Failed, failed};
 
+/// A TCP connection on which the caller queues commands and reads responses one at a time.
 pub(crate) struct RawConnection {
     /// Encoded commands that are sent in one write at the next receive.
     pub(crate) unsent: BytesMut,

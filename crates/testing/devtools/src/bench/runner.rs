@@ -15,13 +15,16 @@ use super::target::{Kind, Target};
 use super::{Args, backlog, flow, footprint, java_servers, now, plot};
 use crate::run::{self, Failed, block_on, failed};
 
+/// A server to benchmark, with its label in the result tables.
 pub(crate) struct ServerUnderTest {
     pub(crate) label: String,
     pub(crate) entry: ServerSource,
 }
 
+/// How a server is started, or where it is already running.
 pub(crate) enum ServerSource {
     Hulse { binary: String },
+    /// The baseline server, which only receives, fsyncs and sends.
     Floor,
     Java(Kind),
     Running(Target),
@@ -29,6 +32,7 @@ pub(crate) enum ServerSource {
 
 /// The runs of one case on one server.
 struct CaseRun<'a> {
+    /// The index of the [`Subject`], the result table to which the runs belong.
     subject: usize,
     case: &'a Case,
     entry: &'a ServerSource,

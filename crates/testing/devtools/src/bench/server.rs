@@ -23,6 +23,7 @@ pub(crate) struct Server {
     started: Instant,
 }
 
+/// The data directory and the ports reserved for one server.
 pub(crate) struct ServerResources {
     pub(crate) folder: ScratchDir,
     /// Ports that were free when they were chosen. The first is for clients and the second for HTTP.

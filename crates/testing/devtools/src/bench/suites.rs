@@ -18,14 +18,17 @@ pub(crate) enum Suite {
     Calm,
 }
 
+/// A group of cases that run on the same servers and are printed as one result table.
 pub(crate) struct Subject {
     pub(crate) title: &'static str,
     pub(crate) servers: &'static [Kind],
+    /// The row to which the table's ratios refer.
     pub(crate) versus: RatioReference,
     pub(crate) cases: Vec<Case>,
 }
 
 pub(crate) const ALL: &[Kind] = &[Hulse, Floor, Pulsar, Kafka, KafkaNoSync];
+/// The servers that fsync before they confirm a message.
 const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
 
 const SHAPES: &str = "size-1024 size-100 partitions-16 partitions-16+size-100 partitions-100 subscriptions-2 subscriptions-5 \

@@ -35,6 +35,7 @@ pub(crate) struct Target {
     pub(crate) pids: Vec<u32>,
     /// The admin URL (`http://host:port`), if it is known.
     pub(crate) web: Option<String>,
+    /// The server's data directory, if the benchmark started the server.
     pub(crate) folder: Option<PathBuf>,
 }
 

@@ -36,14 +36,18 @@ pub(crate) struct Args {
     functions: bool,
 }
 
+/// The contents of `instructions.json`.
 #[derive(Serialize, Deserialize)]
 struct Expected {
     /// The compiler version. The counts do not apply to another version, which generates different code.
     compiler: String,
+    /// How far a count may differ from the expected one, in percent.
     tolerated_percent: u64,
+    /// The instructions per message, by case name.
     instructions: BTreeMap<String, u64>,
 }
 
+/// The parameters of one server run under callgrind.
 #[derive(Clone, Copy)]
 struct Run {
     subscription: SubType,
@@ -52,6 +56,7 @@ struct Run {
     at_least: Duration,
 }
 
+/// How a measured count compares with the expected one, allowing for the tolerance.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Fewer,

@@ -11,6 +11,7 @@ pub(super) const FORMAT: [&str; 4] =
 /// because they select code according to the processor.
 pub(super) struct Profile<'a>(HashMap<(&'a str, &'a str), Instruction<'a>>);
 
+/// One machine instruction: the function that contains it and how often it was executed.
 #[derive(Default, Clone, Copy)]
 struct Instruction<'a> {
     function: &'a str,

@@ -109,6 +109,7 @@ pub(super) fn prompt(order: &str) -> Outcome {
     }
 }
 
+/// A metadata session and bookie connections, from which ledger clients are created.
 pub(super) struct Client {
     pub(super) store: Arc<dyn MetadataStore>,
     pub(super) bookies: Arc<RegisteredBookies>,

@@ -44,7 +44,8 @@ pub(super) async fn expect_fenced(mut writer: OpenLedger<'_>) -> Outcome {
     refused(writer.close().await, is_fenced, "an add to a recovered ledger")
 }
 
-/// Returns the ledger's fragments from its metadata.
+/// Returns the ledger's segments from its metadata. A segment, which BookKeeper also calls a fragment, is a range of
+/// entries with one ensemble.
 pub(super) async fn segments(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<Segment>> {
     let metadata = ledgers.metadata(ledger).await?;
     Ok(metadata.ok_or_else(|| NotPassed::Failed(format!("no ledger {ledger}")))?.segments)

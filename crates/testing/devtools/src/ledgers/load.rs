@@ -114,11 +114,13 @@ impl Load {
     }
 }
 
+/// A result that arrives asynchronously and is passed to the ledger writer.
 enum LoadEvent {
     Added(Vec<AddDone>),
     EnsembleChanged(EnsembleChangeOutcome),
 }
 
+/// Forwards the bookies' add responses to the load's task.
 struct CompletionSink(UnboundedSender<LoadEvent>);
 
 impl AddSink for CompletionSink {

@@ -84,6 +84,7 @@ async fn until_fewer(ledgers: &Ledgers, bookie: &BookieId, held: Vec<LedgerId>) 
     }
 }
 
+/// Returns the ledgers among `candidates` that still have `bookie` in one of their ensembles.
 async fn still_with(ledgers: &Ledgers, bookie: &BookieId, of: Vec<LedgerId>) -> Outcome<Vec<LedgerId>> {
     let mut held = Vec::new();
     for ledger in of {

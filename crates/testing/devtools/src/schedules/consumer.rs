@@ -17,6 +17,7 @@ use super::topic::{SHARED, Subscription, Topic};
 
 /// A handle to one consumer that runs in its own task.
 pub(crate) struct ConsumerHandle {
+    /// 0 while the consumer should keep running, then the [`LeaveMode`] in which it must leave.
     leave: Arc<AtomicU8>,
     task: JoinHandle<()>,
 }
@@ -46,12 +47,14 @@ impl ConsumerHandle {
     }
 }
 
+/// One subscribed consumer, which acts randomly and reports each action to the subscription's model.
 struct ConsumerTask {
     topic: Arc<Topic>,
     subscription: Subscription,
     id: u32,
     consumer: Consumer,
     random: SmallRng,
+    /// The received messages that the consumer has not yet acknowledged.
     held: Vec<(MessageId, MessagePosition)>,
 }
 

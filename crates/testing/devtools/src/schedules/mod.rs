@@ -1,5 +1,6 @@
 //! Randomized tests against a real server. Consumers join, leave, stall, acknowledge and negatively acknowledge, while
-//! topics are unloaded and the server is killed.
+//! topics are unloaded and the server is killed. A *schedule* is one such random sequence of actions, derived from a
+//! seed.
 //!
 //! Read first: [`model`], which defines the delivery guarantees and checks them. [`case`] derives the configuration
 //! from a seed, [`topic`] is one topic under test with its producers, [`consumer`] implements the consumers' behaviour,

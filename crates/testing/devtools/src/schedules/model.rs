@@ -3,6 +3,9 @@
 //!
 //! Consumers observe events with a delay. A rule is therefore applied only to messages that certainly left the server
 //! after the event that they would contradict; [`Consumer`] explains how that is determined.
+//!
+//! A consumer *holds* a message that was delivered to it until the server takes the message back in order to redeliver
+//! it (a *takeback*). All times are ticks of a logical clock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -33,6 +36,7 @@ pub(crate) enum Order {
     Nothing,
 }
 
+/// The guarantees of a subscription type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) order: Order,
@@ -48,6 +52,7 @@ pub(crate) struct Violation {
     pub(crate) messages: Vec<MessageNumber>,
 }
 
+/// The record of what was sent, delivered and acknowledged on one subscription.
 pub(crate) struct Model {
     rules: Rules,
     /// A logical clock that orders the events.
@@ -59,6 +64,7 @@ pub(crate) struct Model {
     /// The copies that have no confirmed acknowledgement.
     unconfirmed: BTreeSet<MessagePosition>,
     consumers: HashMap<u32, Consumer>,
+    /// The tick at which the server last exited.
     restarted_at: u64,
     /// Whether the server is taking back the messages of all consumers, from [`Self::begin_takeback`] until that has
     /// finished.
@@ -66,13 +72,17 @@ pub(crate) struct Model {
     pub(crate) history: History,
 }
 
+/// A message that was given to a producer.
 struct Message {
     /// The ordering scope (partition or key) of the message, if it has one.
     order_scope: Option<String>,
+    /// The position from the producer's receipt, once that has arrived.
     stored_at: Option<MessagePosition>,
+    /// The positions at which consumers have received the message.
     copies: Vec<MessagePosition>,
 }
 
+/// One stored copy of a message that has been delivered at least once.
 struct Copy {
     number: MessageNumber,
     holders: Vec<Holder>,
@@ -82,6 +92,7 @@ struct Copy {
     confirmed: Option<Confirmed>,
 }
 
+/// A consumer to which a copy was delivered, and the tick of that delivery.
 #[derive(Clone, Copy)]
 struct Holder {
     consumer: u32,
@@ -90,6 +101,7 @@ struct Holder {
     returning: bool,
 }
 
+/// The server's receipt for an acknowledgement: the tick and the connection at which it arrived.
 #[derive(Clone, Copy)]
 struct Confirmed {
     at: u64,
@@ -104,6 +116,7 @@ struct Confirmed {
 struct Consumer {
     connection: u32,
     joined_at: u64,
+    /// The tick at which the consumer's queue was last seen empty.
     empty_at: u64,
     /// The messages that the consumer has negatively acknowledged. The server may have taken back the whole batch while
     /// the consumer still receives the rest of it.

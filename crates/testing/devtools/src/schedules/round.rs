@@ -1,4 +1,5 @@
-//! Runs all topics of one seed concurrently on one server, which is repeatedly stopped or killed and restarted.
+//! Runs one schedule, the random test that a seed determines: all its topics run concurrently on one server, which is
+//! repeatedly stopped or killed and restarted.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -118,7 +119,9 @@ async fn restart(
 /// The producers and consumers of one topic.
 struct TopicClients {
     producers: Vec<Producer>,
+    /// The consumer of the audit subscription, which reads every message as a reference.
     audit: ConsumerHandle,
+    /// The current consumers of the subscription under test.
     members: Vec<ConsumerHandle>,
     /// The number of consumers created so far.
     joined: u32,

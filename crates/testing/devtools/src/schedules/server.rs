@@ -25,7 +25,9 @@ pub(crate) struct Server {
 /// The way in which the server is terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Termination {
+    /// SIGKILL.
     Kill,
+    /// SIGTERM, for a clean shutdown.
     Stop,
 }
 
@@ -144,6 +146,7 @@ fn free_ports() -> impl Iterator<Item = u16> {
     all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
 }
 
+/// A minimal HTTP client for the server's admin API.
 #[derive(Clone, Copy)]
 pub(crate) struct AdminClient {
     port: u16,

@@ -33,6 +33,7 @@ impl Subscription {
     }
 }
 
+/// The state that all tasks working on one topic share.
 pub(crate) struct Topic {
     pub(crate) case: Case,
     pub(crate) rest: AdminClient,
@@ -87,6 +88,7 @@ impl Topic {
         format!("/admin/v2/persistent/public/default/{}{rest}", self.case.topic())
     }
 
+    /// Calls `act` with the subscription's locked model.
     pub(crate) fn with<T>(&self, subscription: Subscription, act: impl FnOnce(&mut Model) -> T) -> T {
         let mut model = locked(&self.models[subscription as usize]);
         model.history.now_ms = u64::try_from((now() - self.began).as_millis()).unwrap_or(u64::MAX);
@@ -107,10 +109,12 @@ impl Topic {
         self.fails(&format!("{} (subscription `{}`)\n{history}", broken.what, subscription.name()));
     }
 
+    /// Records a test failure, unless there already is one.
     pub(crate) fn fails(&self, why: &str) {
         locked(&self.failure).get_or_insert_with(|| format!("{}: {why}", self.case));
     }
 
+    /// Returns the recorded failure, if there is one.
     pub(crate) fn check(&self) -> Result<(), Failed> {
         locked(&self.failure).clone().map_or(Ok(()), |why| Err(Failed(why)))
     }
@@ -148,12 +152,15 @@ impl Topic {
         }
     }
 
+    /// Tells both models that the server starts taking back all unacknowledged messages for redelivery. Returns each
+    /// model's logical time before that.
     pub(crate) fn begin_takeback(&self, why: &'static str) -> [u64; 2] {
         let began = Subscription::ALL.map(|subscription| self.with(subscription, |model| model.now()));
         self.with_both(|model| model.begin_takeback(None, why));
         began
     }
 
+    /// Tells both models that the server has exited.
     pub(crate) fn ended(&self) {
         self.with_both(Model::ended);
     }

@@ -1,4 +1,5 @@
-//! Commands that inspect and control auto-recovery: under-replicated ledgers, the auditor and the recovery delay.
+//! Commands that inspect and control auto-recovery: under-replicated ledgers, the auditor (the elected process that
+//! detects lost bookies) and the recovery delay.
 
 use auto_recovery::UnderReplication;
 

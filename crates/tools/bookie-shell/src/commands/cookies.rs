@@ -1,4 +1,5 @@
-//! Commands that create, read, update, delete and generate bookie cookies.
+//! Commands that create, read, update, delete and generate bookie cookies. A cookie records a bookie's id, its
+//! directories and the cluster's instance id, and is kept in the metadata store and in the bookie's directories.
 
 use std::fs;
 

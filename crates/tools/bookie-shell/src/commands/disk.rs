@@ -1,4 +1,8 @@
 //! Commands that inspect the files of a stopped Hulse bookie.
+//!
+//! A *segment* is one data file. The bookie appends to log segments, which the output calls journal files, and
+//! compaction writes sorted segments, ordered by ledger. BookKeeper's term "entry log" in commands and output refers to
+//! a segment.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

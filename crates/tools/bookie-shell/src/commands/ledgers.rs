@@ -122,8 +122,8 @@ pub(super) async fn read(store: &dyn MetadataStore, ledger: LedgerId) -> Result<
     }
 }
 
-/// Returns whether `bookie` may hold entries of the ledger. An empty ledger has none, nor does a fragment that starts
-/// after the last entry of a closed ledger.
+/// Returns whether `bookie` may hold entries of the ledger. An empty ledger has none, nor does a `segment` (a range of
+/// entries with one ensemble) that starts after the last entry of a closed ledger.
 fn has_entries_on(metadata: &LedgerMetadata, bookie: &BookieId) -> bool {
     metadata.segments.iter().any(|segment| {
         let may_hold = match metadata.state {

@@ -48,6 +48,7 @@ pub async fn run(invocation: &Invocation, settings: &Settings, console: &mut Con
     }
 }
 
+/// Runs a command that needs the metadata store, after connecting to it.
 async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
     let uri = call.settings.metadata.as_ref().ok_or_else(no_metadata)?;
     if uri.ledgers_root != LEDGERS_ROOT {

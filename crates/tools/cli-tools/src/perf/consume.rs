@@ -90,6 +90,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
     run::run(Kind::Consume, &arguments.common, arguments.num_io_threads, limit, work)
 }
 
+/// The parameters of the run, shared by all worker threads.
 struct Plan {
     arguments: Arguments,
     /// The topic and subscription of each consumer.

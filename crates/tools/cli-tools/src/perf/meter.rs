@@ -10,6 +10,7 @@ pub(super) struct Counts {
     pub(super) messages: u64,
     /// The total payload size of the counted messages.
     pub(super) bytes: u64,
+    /// The number of messages that could not be sent or decoded.
     pub(super) failed: u64,
     pub(super) acknowledged: u64,
     /// The latencies in microseconds.

@@ -148,10 +148,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
 }
 
+/// The parameters of the run, shared by all worker threads.
 struct Plan {
     arguments: Arguments,
     topics: Vec<String>,
+    /// The payloads from which each message takes one at random.
     payloads: Vec<Bytes>,
+    /// Whether any message has failed.
     failed: AtomicBool,
 }
 

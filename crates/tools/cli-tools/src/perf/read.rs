@@ -47,6 +47,7 @@ pub struct Arguments {
     num_io_threads: u32,
 }
 
+/// The parameters of the run, shared by all worker threads.
 struct Plan {
     arguments: Arguments,
     topics: Vec<String>,

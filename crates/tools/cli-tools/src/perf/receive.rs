@@ -39,8 +39,8 @@ impl MessageBudget {
 /// How often an idle consumer checks whether the run is over.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Receives messages until the run is over. `next` waits for a message. `keep` is called for each message within the
-/// budget and returns whether it acknowledged the message.
+/// Receives messages until the run is over. `next` waits for a message. `acknowledge` is called for each message within
+/// the budget and returns whether it acknowledged the message.
 pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     control: &Control,
     meter: &Meter,

@@ -64,6 +64,7 @@ pub(super) fn aggregated(kind: Kind, json: bool, counts: &Counts, took: Duration
     format!("Aggregated throughput stats --- {throughput}\nAggregated latency stats --- {latency}")
 }
 
+/// Throughput per second: successful messages, payload megabits, failed messages and acknowledgements.
 struct Rates {
     messages: f64,
     mbit: f64,

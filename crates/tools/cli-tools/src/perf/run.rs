@@ -29,6 +29,7 @@ pub(super) struct Thread {
 /// Synchronizes the start and the end of all worker threads.
 #[derive(Clone)]
 pub(super) struct Control {
+    /// Whether the run has ended, so that the threads must stop.
     over: Arc<AtomicBool>,
     /// The start time of the run, set once all threads are ready.
     begin: watch::Receiver<Option<Instant>>,
@@ -122,6 +123,7 @@ where
     end
 }
 
+/// Collects the threads' counters on the main thread and prints the statistics of each interval.
 struct Reporter<'a> {
     kind: Kind,
     common: &'a Common,
@@ -130,6 +132,7 @@ struct Reporter<'a> {
     start: Instant,
 }
 
+/// The measurements of the whole run.
 struct Total {
     counts: Counts,
     took: Duration,

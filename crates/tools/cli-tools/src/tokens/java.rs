@@ -9,6 +9,7 @@ pub(super) fn text(json: &[u8]) -> Option<String> {
     serde_json::from_slice(json).ok().map(|Text(text)| text)
 }
 
+/// Any JSON value, deserialized directly into its Java notation.
 struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {
@@ -17,6 +18,7 @@ impl<'de> Deserialize<'de> for Text {
     }
 }
 
+/// The serde visitor that builds a [`Text`].
 struct AnyValue;
 
 impl<'de> Visitor<'de> for AnyValue {

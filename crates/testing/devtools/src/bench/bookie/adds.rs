@@ -31,6 +31,7 @@ pub(super) struct Written {
     pub(super) first_ledger: i64,
     pub(super) ledgers: u64,
     pub(super) entries: u64,
+    /// The payload size of each entry in bytes.
     pub(super) size: u32,
 }
 
@@ -40,6 +41,7 @@ pub(super) struct Outcome {
     pub(super) latencies: Latencies,
     pub(super) entries: u64,
     pub(super) bytes: u64,
+    /// The length of the measured window: the period after the warm-up in which adds are counted.
     pub(super) window: Duration,
 }
 
@@ -48,18 +50,22 @@ pub(super) struct Load {
     inner: Arc<Inner>,
 }
 
+/// The load's settings and counters, shared with the callback that receives the bookie's responses.
 struct Inner {
     me: Weak<Inner>,
     bookie: RemoteBookie,
     key: MasterKey,
     payload: Bytes,
     payload_crc: u32,
+    /// The maximum number of adds in flight.
     writers: u32,
+    /// The fixed rate in adds per second, or `None` for the maximum.
     rate: Option<u64>,
     first_ledger: i64,
     ledgers: u64,
     sent: AtomicU64,
     answered: AtomicU64,
+    /// The total number of adds after which no more are sent.
     stop_after: AtomicU64,
     started: Instant,
     is_measured: AtomicBool,
@@ -70,6 +76,7 @@ struct Inner {
     state: Mutex<State>,
 }
 
+/// The measurements so far, and the first error.
 #[derive(Default)]
 struct State {
     outcome: Outcome,

@@ -117,10 +117,14 @@ struct Case {
 #[derive(Debug, Clone)]
 struct Figures {
     adds: Outcome,
+    /// The resource use of the bookie during the measured period.
     server: Usage,
+    /// The resource use of this process during the measured period.
     generator: Usage,
     rss_bytes: u64,
+    /// The bytes written to the block device given by `--device`.
     device_bytes: Option<u64>,
+    /// The bytes that the concurrent readers read during the measured period.
     read_bytes: u64,
     catch_up: Option<CatchUp>,
 }
@@ -209,6 +213,7 @@ fn run_case(args: &Args, case: Case, target: &Target) -> Result<Figures, Failed>
     })
 }
 
+/// The cumulative counters at the start or the end of the measured period.
 struct Snapshot {
     server: Usage,
     generator: Usage,

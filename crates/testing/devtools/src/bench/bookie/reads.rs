@@ -92,6 +92,7 @@ pub(super) struct Readers {
     thread: JoinHandle<Result<(), Failed>>,
 }
 
+/// The stop flag and the byte counter that the readers share with their handle.
 struct Shared {
     is_over: AtomicBool,
     read_bytes: AtomicU64,

@@ -10,6 +10,7 @@ use crate::bench::figures::median;
 pub(super) struct Row {
     pub(super) case: Case,
     pub(super) runs: Vec<Vec<Figures>>,
+    /// The results of `fio` for this case, one per round, if it was run.
     pub(super) syncs: Vec<SyncLatency>,
 }
 

@@ -63,6 +63,7 @@ pub(super) fn produce(topic: &str, batches: &[Batch], payload: &[u8], now_ms: u6
     });
 }
 
+/// Checks the response to [`produce`] for errors.
 pub(super) fn produced(mut answer: &[u8]) -> Result<(), Failed> {
     skip_topic(&mut answer);
     for _ in 0..answer.get_u32() {
@@ -178,10 +179,12 @@ fn request(Api(key, version): Api, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec
     });
 }
 
+/// Writes `body` preceded by its length as four bytes.
 fn sized(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     prefixed(out, |body| body.len() as u32, body);
 }
 
+/// Writes `body` preceded by four bytes that `prefix` computes from it.
 fn prefixed(out: &mut Vec<u8>, prefix: fn(&[u8]) -> u32, body: impl FnOnce(&mut Vec<u8>)) {
     out.put_u32(0);
     let start = out.len();
