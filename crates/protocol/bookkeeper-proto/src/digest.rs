@@ -59,6 +59,7 @@ impl std::fmt::Debug for MasterKey {
 #[derive(Clone)]
 pub enum Digester {
     Crc32,
+    /// The HMAC key, derived from the ledger's password.
     Hmac([u8; 20]),
     Crc32c,
     Dummy,
@@ -112,8 +113,8 @@ impl Digester {
         }
     }
 
-    /// Computes the digest over `header ++ prefix ++ payload`. `crc` is the payload's CRC-32C, so a CRC-32C digest does
-    /// not read the payload.
+    /// Computes the digest over `header ++ prefix ++ payload`. `crc` is the payload's CRC-32C and `past` is the `Shift`
+    /// for its length, so a CRC-32C digest does not read the payload.
     pub(crate) fn digest_of_entry(
         &self,
         header: &[u8],

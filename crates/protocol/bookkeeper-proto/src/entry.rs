@@ -17,7 +17,8 @@ use crate::{DigestType, Digester, EntryId, LedgerId};
 /// The length of an [`EntryHeader`] in bytes.
 pub const ENTRY_HEADER_LEN: usize = 32;
 
-/// The longest prefix an [`EntryBuf`] takes beside its header and digest.
+/// The longest prefix (payload bytes that are copied into the head) that an [`EntryBuf`] takes beside its header and
+/// digest.
 pub const MAX_PREFIX_LEN: usize = HEAD_LEN - ENTRY_HEADER_LEN - 20;
 
 const HEAD_LEN: usize = 128;

@@ -1,5 +1,5 @@
-//! The nodes under the ledgers root other than ledger metadata: their paths, and the content that cluster
-//! initialization writes.
+//! The nodes that BookKeeper keeps under the ledgers root in the metadata store, other than ledger metadata: their
+//! paths, and the content that cluster initialization writes.
 
 use std::fmt;
 

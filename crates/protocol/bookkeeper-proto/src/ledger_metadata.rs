@@ -52,7 +52,8 @@ pub enum LedgerState {
     Closed { last_entry: EntryId, length: u64 },
 }
 
-/// The bookies that hold the entries from `first_entry` up to the next segment's.
+/// One ensemble of a ledger: the bookies that hold the entries from `first_entry` up to the next segment's.
+/// BookKeeper's metadata calls this a segment; it is not a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Segment {
     pub first_entry: EntryId,
@@ -216,6 +217,7 @@ pub(crate) struct LedgerMetadataFormat {
     pub(crate) c_token: Option<i64>,
 }
 
+/// A [`Segment`] as stored.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SegmentFormat {
     #[prost(string, repeated, tag = "1")]
@@ -224,6 +226,7 @@ pub(crate) struct SegmentFormat {
     pub(crate) first_entry_id: i64,
 }
 
+/// One key and value of the custom metadata as stored.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct CustomFormat {
     #[prost(string, optional, tag = "1")]

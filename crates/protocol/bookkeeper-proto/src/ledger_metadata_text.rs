@@ -1,4 +1,5 @@
-//! Version 2 of the ledger metadata: the message as protobuf text.
+//! Parses version 2 of BookKeeper's ledger metadata, which is the `LedgerMetadataFormat` message in protobuf text
+//! format. Hulse reads this version but does not write it.
 
 use crate::ledger_metadata::{
     CustomFormat, LedgerMetadataError, LedgerMetadataFormat, STATE_CLOSED, STATE_IN_RECOVERY, STATE_OPEN,

@@ -1,4 +1,5 @@
-//! Finds all ledgers under a root: decides which nodes to list, and interprets their children.
+//! Finds all ledgers under the ledgers root in the metadata store: decides which nodes to list, and interprets their
+//! children. `ledger_path` describes the short and the long form of their paths.
 
 use crate::LedgerId;
 use crate::ledger_path::{self, RootChild};
@@ -25,9 +26,11 @@ pub enum AcceptedPaths {
     PossiblePaths,
 }
 
+/// The position of a node in the tree.
 #[derive(Clone, Copy, Debug)]
 enum Depth {
     Root,
+    /// A directory with this many levels of directories between it and the ledgers.
     Directories(usize),
 }
 

@@ -15,7 +15,7 @@ pub struct AddOp {
     /// Whether ledger recovery writes the entry, which is then accepted although the ledger is fenced.
     pub recovery: bool,
     pub bytes: EntryBuf,
-    /// An opaque tag that the bookie returns in [`AddDone`].
+    /// An opaque tag of the sender. The bookie only returns it in [`AddDone`].
     pub owner: u64,
     /// The ensemble slot that the entry was sent to. The bookie only returns it in [`AddDone`].
     pub slot: EnsembleSlotId,

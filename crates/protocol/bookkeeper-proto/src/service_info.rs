@@ -73,6 +73,7 @@ impl ServiceInfo {
     }
 }
 
+/// The protobuf message that stores a [`ServiceInfo`].
 #[derive(Clone, PartialEq, Message)]
 struct ServiceInfoFormat {
     #[prost(message, repeated, tag = "6")]
@@ -81,6 +82,7 @@ struct ServiceInfoFormat {
     properties: BTreeMap<String, String>,
 }
 
+/// The protobuf message that stores an [`Endpoint`].
 #[derive(Clone, PartialEq, Message)]
 struct EndpointFormat {
     #[prost(string, required, tag = "1")]

@@ -61,6 +61,7 @@ impl<'a> Reader<'a> {
         self.word().map(Some)
     }
 
+    /// Consumes the opening brace of a nested message.
     pub(crate) fn open(&mut self) -> Result<(), TextError> {
         self.skip_blank();
         self.take(':'); // Optional before a message.
@@ -73,6 +74,7 @@ impl<'a> Reader<'a> {
         word.parse().map_err(|_| text_error(format!("`{word}`: expected a number")))
     }
 
+    /// Parses an enum value, given by name or by number, and returns its number.
     pub(crate) fn one_of(&mut self, names: &[(&str, i32)]) -> Result<i32, TextError> {
         let word = self.value()?;
         let known = names.iter().find(|(name, number)| *name == word || number.to_string() == word);

@@ -1,5 +1,5 @@
-//! Admission control for adds while a log's disk fills up. The bookie's `Storage`, which owns the logs of all
-//! directories, sets the admission level, and the log checks it for every add.
+//! Admission control for adds while a log's disk fills up. `Storage`, which owns the bookie's logs (one per log
+//! directory), sets the admission level, and the log checks it for every add.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -36,10 +36,11 @@ impl Admission {
 /// Invariant: the reason is set before the admission level that it explains.
 pub(crate) struct AdmissionGate {
     admission: AtomicU8,
+    /// Why the admission level refuses some adds.
     reason: Mutex<Arc<str>>,
-    /// Why the log itself refuses entries, regardless of the admission level.
+    /// Why the log itself refuses entries, regardless of the admission level: its disk is full, or a write has failed.
     log_refuses: Mutex<Option<Arc<str>>>,
-    /// The callback that runs when `log_refuses` changes.
+    /// The callback that runs when `log_refusal` changes.
     on_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -85,8 +86,8 @@ impl AdmissionGate {
         self.log_refuses.lock().clone()
     }
 
-    /// Registers `on_log`, which is called from the log thread whenever [`AdmissionGate::log_refuses`] changes. May be
-    /// called only once.
+    /// Registers a callback that the log thread calls whenever [`AdmissionGate::log_refusal`] changes. May be called
+    /// only once.
     pub(crate) fn watch_log(&self, on_log: impl Fn() + Send + Sync + 'static) {
         assert!(self.on_log.set(Box::new(on_log)).is_ok(), "a log belongs to one storage");
     }

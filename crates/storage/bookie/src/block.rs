@@ -1,4 +1,7 @@
-//! Pooled, aligned buffers for commits and direct reads. A buffer is reused once no slice refers to it.
+//! Pooled, aligned buffers for the log's writes (commits) and for reads with direct I/O. A buffer is reused once no
+//! slice refers to it.
+//!
+//! A [`Block`] is one such buffer, of any length. The constant [`BLOCK`] is the alignment that direct I/O requires.
 
 use std::sync::{Arc, Weak};
 
@@ -54,6 +57,7 @@ impl BlockPool {
 #[derive(Debug)]
 pub(crate) struct Block {
     bytes: Vec<u8>,
+    /// The index of the first aligned address in `bytes`, where the content begins.
     start: usize,
     pool: Weak<BlockPool>,
 }

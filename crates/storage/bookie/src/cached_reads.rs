@@ -1,4 +1,5 @@
-//! Reads that never wait for a disk.
+//! Reads that are served from memory only (recent commits and the read-ahead cache), for callers that must not block on
+//! a disk.
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 use bytes::Bytes;

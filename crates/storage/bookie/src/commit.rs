@@ -1,4 +1,7 @@
-//! Builds one commit: header, records and padding in one aligned buffer. The payload is copied here, and nowhere else.
+//! Builds one commit, the unit that the log writes and fsyncs: header, records and padding in one aligned buffer. The
+//! payload is copied here, and nowhere else.
+//!
+//! Each record is a fixed-size *head* followed by a body. `format.rs` describes the layout.
 
 use std::sync::Arc;
 
@@ -11,7 +14,8 @@ use crate::format::{
     COMMIT_HEADER_LEN, CommitHeader, LedgerHash, RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentStamp, round_up,
 };
 
-/// Builds a commit that changes nothing. Its presence on disk proves that the previous commit was durable.
+/// Builds a commit that changes nothing and holds only its trail, the list of the ledgers that the preceding commits
+/// wrote to. Its presence on disk proves that the previous commit was durable.
 pub(crate) fn empty(stamp: SegmentStamp, sequence: u64, mut trail: Trail, pool: &Arc<BlockPool>) -> Bytes {
     let trail = trail.encode(sequence, 0);
     let mut buffer = CommitBuffer::new(stamp, 0, RECORD_HEAD_LEN + trail.len(), pool);
@@ -23,16 +27,21 @@ pub(crate) fn empty(stamp: SegmentStamp, sequence: u64, mut trail: Trail, pool: 
 #[derive(Debug)]
 pub(crate) struct CommitBuffer {
     buffer: Block,
+    /// The final length of the commit in bytes, padding included.
     capacity: usize,
+    /// The identity of the segment file that the commit is written to, which seeds the checksums.
     stamp: SegmentStamp,
+    /// A one-byte hash of the content. It distinguishes these records from those of an earlier commit that was torn at
+    /// the same offset.
     mark: u8,
+    /// The number of records so far.
     records: u32,
     /// The checksum of the record heads so far, seeded by the segment's stamp.
     heads: Option<u32>,
 }
 
 impl CommitBuffer {
-    /// Creates a buffer for records totalling `record_bytes`, heads included. `mark` is written into every record head.
+    /// Creates a buffer for records totalling `record_bytes`, heads included. `tag` is written into every record head.
     pub(crate) fn new(stamp: SegmentStamp, mark: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
         let capacity = round_up((COMMIT_HEADER_LEN + record_bytes) as u64) as usize;
         let mut buffer = Block::with_capacity(capacity, pool);

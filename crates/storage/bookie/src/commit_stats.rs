@@ -1,9 +1,11 @@
-//! Metrics on the latency and size of commits. They are recorded by the thread that currently owns the log.
+//! Metrics on the latency and size of commits (one write and one fsync of a batch of requests). They are recorded by
+//! the thread that currently owns the log.
 
 use std::time::Duration;
 
 use crate::histogram::{Distribution, Histogram};
 
+/// The live histograms behind [`CommitStats`], whose fields document them.
 #[derive(Debug, Default)]
 pub(crate) struct CommitCounters {
     pub(crate) queue_us: Histogram,

@@ -1,5 +1,8 @@
-//! Moves live entries out of mostly dead or heavily interleaved segments into sorted segments, so that the old segments
-//! can be freed.
+//! Compaction: moves live entries out of mostly dead or heavily interleaved segments into sorted segments, so that the
+//! old segments can be freed.
+//!
+//! A *segment* is one file of the log; it is *sealed* once it takes no more writes. An entry is *live* until its ledger
+//! is deleted, and *dead* afterwards. The *sorted tier* is the directory of the segments that compaction writes.
 //!
 //! One merge has these steps:
 //! 1. Some sealed segments are chosen as sources (`choice.rs`) and marked, so that they are not freed meanwhile.
@@ -69,7 +72,9 @@ pub struct Compactor {
     shared: Arc<Shared>,
     throttle: CompactionThrottle,
     phase: Phase,
+    /// The minor or major compaction in progress. It consists of any number of merges.
     run: Option<CompactionRun>,
+    /// When each periodic compaction is next due. All times here are [`CompactionNow::monotonic`] values.
     due: BTreeMap<CompactionKind, Duration>,
     /// After a failure, no merge outside a minor or major compaction starts before this time.
     retry_at: Duration,
@@ -81,9 +86,11 @@ pub struct Compactor {
     interleaved: BTreeSet<SegmentId>,
 }
 
+/// What the compactor is doing with the current merge.
 enum Phase {
     Idle,
     Merging(Box<Merge>),
+    /// The new segment is durable, and reads are being switched to it.
     Switching(Box<Switch>),
     /// It is unknown whether the last sorted segment is durable. Only a restart can resolve that.
     Stopped,
@@ -92,8 +99,10 @@ enum Phase {
 /// One minor or major compaction.
 struct CompactionRun {
     kind: CompactionKind,
+    /// Segments whose live fraction is below this value are merged.
     threshold: f64,
     began: Duration,
+    /// The run starts no further merge once it has lasted this long.
     max_time: Option<Duration>,
     /// Segments with this id or a higher one were created after the run began and are not part of it.
     end: SegmentId,
@@ -334,7 +343,8 @@ impl Compactor {
         }
     }
 
-    /// Sorts interleaved segments once there are enough of them to make each ledger's runs much longer.
+    /// Sorts interleaved segments once there are enough of them to make each ledger's contiguous stretches of entries
+    /// much longer.
     fn merge_interleaved(&mut self) -> bool {
         let live_bytes =
             |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live_bytes);

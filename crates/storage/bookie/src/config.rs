@@ -1,4 +1,6 @@
-//! The settings of one log.
+//! The settings of one log, the append-only store of a bookie's entries. The log is a directory of *segment* files and
+//! is written in *commits* (one write and one fsync each). Compaction moves entries to the *sorted tier*, a second
+//! directory of segments.
 
 use std::path::PathBuf;
 

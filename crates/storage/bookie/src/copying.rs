@@ -1,4 +1,4 @@
-//! Copies a snapshot of the log to another disk while the log keeps running.
+//! Copies a snapshot of the log's segment files to another disk, for a backup, while the log keeps running.
 //!
 //! The segments of the snapshot are *pinned*: a segment is neither removed nor recycled until it has been copied, even
 //! if its entries are deleted. The copy opens like the log would after a crash at the time of the snapshot.
@@ -55,6 +55,7 @@ pub struct LogCopy {
     current: Option<FileCopy>,
 }
 
+/// A pinned segment that has not been copied completely yet.
 struct SegmentToCopy {
     id: SegmentId,
     tier: Tier,

@@ -16,6 +16,7 @@ pub(crate) struct CorruptRange {
     pub(crate) offset: u64,
     /// The length of the range, in bytes.
     pub(crate) len: u64,
+    /// The ledgers whose records the range may have held.
     pub(crate) suspects: SuspectLedgers,
     pub(crate) content: CorruptContent,
 }
@@ -101,6 +102,7 @@ const MIN_LISTED: usize = 32;
 /// Bytes of a commit for each ledger that its trail may list: a trail costs at most 1/64 of a long commit.
 const BYTES_PER_LISTED: usize = 1024;
 const MAX_LISTED: usize = 1024;
+/// The encoded size of one listed ledger, in bytes.
 const LISTED_LEN: usize = 16;
 
 impl Trail {

@@ -1,5 +1,5 @@
-//! The driver of the state machine and the compactor: their two threads, and a bounded queue in front of the state
-//! machine.
+//! The driver of the log's state machine (`BookieStateMachine`) and of the compactor: their two threads, and a bounded
+//! queue in front of the state machine. To *post* a request is to put it into that queue.
 
 mod load;
 mod log;
@@ -30,8 +30,10 @@ use crate::{
 pub struct Bookie {
     reader: BookieReader,
     queue: Arc<Queue>,
+    /// The log thread.
     thread: Mutex<Option<JoinHandle<()>>>,
     compaction: Mutex<Option<JoinHandle<()>>>,
+    /// Tells the compaction thread to stop.
     stops: Arc<AtomicBool>,
 }
 

@@ -1,4 +1,4 @@
-//! The errors and the result of opening a log.
+//! The errors and the result of opening a bookie's log, a directory of append-only *segment* files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,6 +56,7 @@ pub struct Corruption {
 /// What was found when a log was opened. The caller is responsible for logging the corruption.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovered {
+    /// The number of log segments, sorted ones excluded.
     pub segments: usize,
     /// Segments of the sorted tier.
     pub sorted_segments: usize,

@@ -1,7 +1,8 @@
 //! The on-disk format of the log. Every integer is little-endian; every block is [`BLOCK`] bytes. This module does no
 //! I/O.
 //!
-//! A segment is one file: header block, commits (each starting on a block), index, padding, footer in the last block.
+//! A segment is one file: header block, commits (each starting on a block), index, padding, footer in the last block. A
+//! *commit* is the records that are written and fsynced together.
 //!
 //! Header block:
 //!
@@ -30,7 +31,7 @@
 //! | 24 | 4 | length of header and records, without the padding to the block |
 //! | 28 | 4 | number of records |
 //! | 32 | 4 | stamped checksum of all record heads in order |
-//! | 36 | 1 | mark: folded from the checksums of all bodies |
+//! | 36 | 1 | tag: folded from the checksums of all bodies |
 //! | 37 | 3 | zero |
 //!
 //! Record head, followed by the body:
@@ -38,14 +39,14 @@
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 1 | kind: 1 entry, 2 ledger state, 3 freed segment, 4 trail, 5 sorted segments; with 16 set: an entry written by recovery |
-//! | 1 | 1 | the commit's mark |
+//! | 1 | 1 | the commit's tag |
 //! | 2 | 2 | hash of the ledger id of an entry or a state |
 //! | 4 | 4 | length of the body |
 //! | 8 | 4 | CRC-32C of the body, not stamped: an entry brings it along |
 //! | 12 | 4 | stamped checksum of bytes 0..12 |
 //!
 //! The *trail*, the first record of a commit, lists the ledgers that the preceding commits wrote to. The hash in a
-//! record head shows which of these ledgers a record with a corrupt body belonged to. The *mark* distinguishes the
+//! record head shows which of these ledgers a record with a corrupt body belonged to. The *tag* distinguishes the
 //! records of a commit from those of an earlier commit that was torn at the same offset.
 //!
 //! The last commit may be followed by an *end marker*: an empty commit that holds only its trail. It proves that the
@@ -90,6 +91,7 @@ impl std::fmt::Display for SegmentId {
 /// The identity of a segment (log number and generation), and the checksum seed derived from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentStamp {
+    /// The random number that all segments of one log share.
     pub(crate) log: u64,
     pub(crate) generation: SegmentId,
     seed: u32,
@@ -125,6 +127,7 @@ pub(crate) struct Header {
     pub(crate) version: u32,
     pub(crate) log: u64,
     pub(crate) generation: SegmentId,
+    /// The sequence number of the segment's first commit.
     pub(crate) first_sequence: u64,
     pub(crate) previous: Option<SegmentId>,
     pub(crate) segment_bytes: u64,
@@ -241,10 +244,13 @@ pub(crate) fn ranges_of(sorted: &[SegmentId]) -> Vec<(u64, u64)> {
     ranges
 }
 
+/// The header of a commit; the module documentation gives its layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CommitHeader {
     pub(crate) sequence: u64,
+    /// The length of the header and the records in bytes, without padding.
     pub(crate) len: u32,
+    /// The number of records.
     pub(crate) records: u32,
     pub(crate) heads: u32,
     pub(crate) mark: u8,
@@ -292,23 +298,31 @@ impl From<LedgerId> for LedgerHash {
     }
 }
 
+/// What the body of a record holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum RecordKind {
     Entry = 1,
+    /// A [`StateRecord`].
     State = 2,
+    /// The id of a segment that was freed.
     Freed = 3,
+    /// The ledgers that the preceding commits wrote to.
     Trail = 4,
+    /// The ids of new sorted segments.
     Sorted = 5,
 }
 
+/// The fixed-size part before a record's body; the module documentation gives its layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RecordHead {
     pub(crate) kind: RecordKind,
+    /// Whether ledger recovery wrote the entry.
     pub(crate) recovery: bool,
     pub(crate) mark: u8,
     /// `None` if the record does not belong to a ledger.
     pub(crate) ledger: Option<LedgerHash>,
+    /// The length of the body, in bytes.
     pub(crate) len: u32,
     pub(crate) body_crc: u32,
 }
@@ -428,6 +442,7 @@ pub(crate) fn decode_ids(body: &[u8]) -> Option<Vec<SegmentId>> {
 /// | 56 | 8 | zero |
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Footer {
+    /// The offset where the commits end and the index begins, in bytes.
     pub(crate) end: u64,
     pub(crate) summary_len: u64,
     pub(crate) summary_checksum: u32,

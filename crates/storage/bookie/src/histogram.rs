@@ -1,4 +1,4 @@
-//! Distributions that one thread records and any thread reads.
+//! Lock-free histograms for the log's latency and size metrics. One thread records, and any thread reads.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -7,7 +7,7 @@ const EXACT: u64 = 8;
 /// Buckets per power of two above [`EXACT`]. Values are resolved to within an eighth.
 const PER_DOUBLING: u64 = 8;
 const SUB_BITS: u32 = PER_DOUBLING.trailing_zeros();
-/// Values from here on share the last bucket.
+/// Values of 2 to this power and above share the last bucket.
 const MAX_BITS: u32 = 40;
 const BUCKETS: usize = (EXACT + (MAX_BITS - SUB_BITS) as u64 * PER_DOUBLING) as usize;
 

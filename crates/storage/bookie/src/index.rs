@@ -1,5 +1,5 @@
-//! The index of one segment, which maps entries to their locations. A *run* is the entries of one ledger in one
-//! segment.
+//! The index of one segment (a file of the log), which maps entries to their locations. A *run* is the entries of one
+//! ledger in one segment.
 //!
 //! The index of the active segment is in memory (one [`OpenRun`] per ledger). Sealing writes the index into the file
 //! after the last commit, and only one [`SealedRun`] per ledger stays in memory ([`SealedRuns`]).
@@ -31,9 +31,11 @@ pub(crate) struct Location {
 /// Invariant: `others` holds neither an entry that `slots` covers nor the entry directly after them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
+    /// The id of the entry in `slots[0]`.
     first: i64,
     /// Entries `first..first + slots.len()`.
     slots: Vec<Location>,
+    /// The entries outside the range of `slots`, by id.
     others: BTreeMap<i64, Location>,
 }
 
@@ -230,9 +232,13 @@ impl OpenRun {
 pub(crate) struct SealedRun {
     pub(crate) first: EntryId,
     pub(crate) last: EntryId,
+    /// The highest LAC in the headers of the run's entries.
     pub(crate) lac: EntryId,
+    /// The total length of the run's records.
     pub(crate) bytes: u64,
+    /// The number of entries, which is the number of slots in the table.
     pub(crate) count: u32,
+    /// The checksum of the encoded table.
     pub(crate) checksum: u32,
     /// The offset of the table in the file, in bytes.
     pub(crate) table_at: u64,

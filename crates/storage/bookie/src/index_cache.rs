@@ -1,4 +1,5 @@
-//! The cache of sealed segments' index tables.
+//! The cache of index tables. A *table* maps the entries of one ledger in one segment file to their offsets; once the
+//! segment is sealed, its tables are on disk and are read on demand.
 //!
 //! A long table is cached page by page, so that a miss costs the same however many entries a segment has.
 
@@ -15,6 +16,7 @@ use crate::state::SharedTable;
 /// The table of a ledger in a segment.
 pub(crate) type TableKey = (SegmentId, LedgerId);
 
+/// Recently used tables and pages, within a memory limit.
 pub(crate) struct IndexCache {
     /// Whole tables (part `None`), and pages keyed by their first entry.
     tables: Cache<Option<EntryId>, SharedTable>,

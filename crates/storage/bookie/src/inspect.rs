@@ -34,6 +34,7 @@ pub struct SegmentFile {
     header: Result<HeaderInfo, &'static str>,
 }
 
+/// The header fields that both kinds of segment have.
 #[derive(Clone, Copy, Debug)]
 struct HeaderInfo {
     stamp: SegmentStamp,

@@ -1,4 +1,8 @@
-//! Recovers the log's state from its files at startup.
+//! Recovers the log's in-memory state from its segment files at startup.
+//!
+//! A *sealed* segment ends with an index, which is loaded. Any other segment is scanned commit by commit (a commit is
+//! the records that were written and fsynced together). The segments that compaction wrote form the *sorted tier* and
+//! are read in `open/sorted.rs`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -62,7 +66,8 @@ pub(crate) enum Action {
     RefuseForeign,
 }
 
-/// Decides how to load a segment. `is_ours` means that a footer or a commit in it carries this log's stamp.
+/// Decides how to load a segment. `is_ours` means that a footer or a commit in it has checksums seeded with this log's
+/// number.
 pub(crate) fn action_for(header: HeaderFinding, has_footer: bool, is_newest: bool, is_ours: bool) -> Action {
     match (header, has_footer, is_newest, is_ours) {
         (HeaderFinding::Valid, true, _, _) => Action::LoadIndex,
@@ -76,6 +81,7 @@ pub(crate) fn action_for(header: HeaderFinding, has_footer: bool, is_newest: boo
     }
 }
 
+/// A log segment whose header has been read, but not its content.
 struct DiscoveredSegment {
     id: SegmentId,
     file: Arc<dyn DiskFile>,
@@ -86,7 +92,9 @@ struct DiscoveredSegment {
 /// What the newest log segment records about the other segments.
 struct Tail {
     header: Header,
+    /// The segments that its commits record as freed.
     freed: Vec<SegmentId>,
+    /// The sorted segments that its commits record as created.
     announced: Vec<SegmentId>,
 }
 
@@ -181,6 +189,7 @@ pub(crate) fn open(
 pub(crate) enum LogFinding {
     /// No segment.
     Empty,
+    /// The number that identifies the log.
     Number(u64),
     /// There are segments, but none has a valid header.
     Unreadable,

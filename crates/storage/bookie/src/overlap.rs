@@ -1,4 +1,5 @@
-//! Finds the segments of a ledger that may hold an entry, without checking each of them.
+//! Narrows down which segments (files of the log) may hold an entry of a ledger, by binary search instead of checking
+//! each of them.
 
 use bookkeeper_proto::EntryId;
 

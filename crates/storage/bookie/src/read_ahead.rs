@@ -19,20 +19,26 @@ pub(crate) struct ReadAhead {
     tracks: Mutex<ReadAheadState>,
 }
 
+/// The read-ahead state of all ledgers.
 #[derive(Default)]
 struct ReadAheadState {
     by_ledger: FxHashMap<LedgerId, LedgerReadAhead>,
     /// Ledgers in the order of their reads from disk, for eviction. A ledger that was read again appears several times.
     order: VecDeque<(LedgerId, u64)>,
+    /// Counts the reads from disk. An item of `order` is current if it has its ledger's `read_number`.
     read_number: u64,
+    /// The total size of the cached entries.
     bytes: usize,
 }
 
+/// The read-ahead state of one ledger.
 struct LedgerReadAhead {
+    /// The entry that a sequential reader would request next.
     next: EntryId,
     /// Bytes to read at once. Doubles with each read that continues where the previous one ended.
     window_bytes: usize,
     entries: VecDeque<(EntryId, RecordPosition, Bytes)>,
+    /// The number of this ledger's latest read from disk.
     read_number: u64,
 }
 

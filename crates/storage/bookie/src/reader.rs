@@ -1,4 +1,9 @@
-//! Reads entries from any thread, concurrently with the log thread.
+//! Reads entries from any thread, concurrently with the thread that writes the log, and defines the state that they
+//! share.
+//!
+//! A read looks the entry up in the index of a *segment* (a file of the log, identified by its `SegmentStamp`), and
+//! gets its bytes from a cache or from the file. Segments that compaction wrote form the *sorted tier*. A freed
+//! segment's file may be *recycled* for a new segment during a read, which is then retried.
 
 use std::collections::VecDeque;
 use std::io;
@@ -41,7 +46,9 @@ pub(crate) struct Shared {
     /// The id of the next segment of either tier. Ids are never reused.
     next_id: AtomicU64,
     pub(crate) compaction: CompactionControl,
+    /// The files of freed segments that are still to be removed.
     pub(crate) garbage: Garbage,
+    /// The segments that a running backup still has to copy.
     pub(crate) pinned_segments: PinnedSegments,
     /// A callback waiting for the log to advance. It is called after the next commit has become visible.
     pub(crate) at_next_commit: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -54,6 +61,7 @@ pub(crate) struct Shared {
     span_cache: SpanCache,
 }
 
+/// A cached handle of a segment file.
 struct OpenFile {
     segment: SegmentId,
     mode: OpenMode,

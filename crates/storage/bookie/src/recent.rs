@@ -1,4 +1,5 @@
-//! A cache of the most recent commits. Tailing reads are served as slices of them.
+//! A cache of the log's most recent commits (the buffers that it wrote). Tailing reads, which follow closely behind the
+//! writer, are served as slices of them.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -15,11 +16,14 @@ const UNREAD_BYTES: usize = 256 << 10;
 /// After a read, the full size limit applies until this many times the limit has been written.
 const ROUNDS_AFTER_READ: usize = 16;
 
+/// The most recent commits, within a size limit that shrinks while no reader uses them.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     /// Segment, offset in it, bytes; oldest first.
     commits: VecDeque<(SegmentId, u64, Bytes)>,
+    /// The total size of `commits`.
     bytes: usize,
+    /// Whether a lookup happened since the last commit.
     was_asked: AtomicBool,
     /// The full size limit applies until this many more bytes have been committed.
     wanted_for_bytes: usize,

@@ -1,4 +1,6 @@
-//! Scans the commits of one segment: the log's tail at startup, and any segment whose index is missing.
+//! Scans the commits of one segment file: the log's tail at startup, and any segment whose index is missing. A *commit*
+//! is the records that were written and fsynced together. The scan distinguishes a last commit that a crash tore from
+//! corruption, and salvages the intact records around corrupt ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,9 +20,11 @@ use crate::index::{Location, OpenRun};
 /// The result of scanning a segment's commits.
 #[derive(Debug)]
 pub(crate) struct Scanned {
+    /// The locations of the entries, by ledger.
     pub(crate) runs: FxHashMap<LedgerId, OpenRun>,
     /// The last state of each ledger that has one here.
     pub(crate) states: BTreeMap<LedgerId, StateRecord>,
+    /// The segments that the commits record as freed.
     pub(crate) freed: Vec<SegmentId>,
     /// The sorted segments that the commits record, in log order.
     pub(crate) sorted: Vec<SegmentId>,
@@ -37,7 +41,9 @@ pub(crate) struct Scanned {
     pub(crate) torn: Option<(u64, u64)>,
     /// The ledgers that the last commits wrote to.
     pub(crate) trail: Trail,
+    /// The number of intact entry records.
     pub(crate) entries: u64,
+    /// The total length of the bodies of the ledger state records.
     pub(crate) state_bytes: u64,
 }
 
@@ -78,6 +84,7 @@ struct Record {
     is_intact: bool,
 }
 
+/// A commit whose header is intact. Its records may not be.
 struct Commit {
     header: CommitHeader,
     records: Vec<Record>,
@@ -212,7 +219,8 @@ fn read_commit(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64, limit: u6
     Ok(Some(Commit { header, records, gaps }))
 }
 
-/// Returns the first intact trail at or after `from`.
+/// Returns the first intact trail (a commit's list of the ledgers that the preceding commits wrote to) at or after
+/// `from`.
 fn next_trail(window: &mut Window<'_>, stamp: &SegmentStamp, from: u64, limit: u64) -> io::Result<Option<Trail>> {
     for at in (from..limit).step_by(BLOCK) {
         let Some(commit) = read_commit(window, stamp, at, limit)? else { continue };

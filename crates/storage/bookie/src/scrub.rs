@@ -1,8 +1,8 @@
 //! Scrubbing: verifies the checksums of long-lived data before a client needs it.
 //!
-//! A pass checks the sealed segments one by one: header, all commits, and index. The caller supplies a rate-limited
-//! file. A normal read also detects a corrupt entry, but scrubbing finds the corruption while other bookies still have
-//! their replicas.
+//! A pass checks the sealed segments (the log's files that take no more writes) one by one: header, all commits, and
+//! index. The caller supplies a rate-limited file. A normal read also detects a corrupt entry, but scrubbing finds the
+//! corruption while other bookies still have their replicas.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The compact in-memory form of a sealed segment's runs.
+//! The compact in-memory form of a sealed segment's runs. A *run* summarizes the entries of one ledger in one segment
+//! file: their id range, and where their index table is.
 //!
 //! Each segment has one row per ledger for as long as the segment exists, so a backlog over ten thousand topics has
 //! millions of rows. Rows are therefore delta-encoded into about 15 bytes each, and a lookup decodes a few of them.

@@ -19,6 +19,7 @@ pub(crate) struct SpanCache {
     read_locks: [Mutex<()>; 8],
 }
 
+/// The content of the cache.
 #[derive(Default)]
 struct CachedSpans {
     /// The cached spans, oldest first.
@@ -26,8 +27,10 @@ struct CachedSpans {
     bytes: usize,
 }
 
+/// Bytes of a segment file.
 struct Span {
     segment: SegmentId,
+    /// The offset of `block` in the file, in bytes.
     from: u64,
     block: Bytes,
 }

@@ -1,5 +1,9 @@
 //! The log's in-memory state: ledgers, segments, and which segments hold records of which ledgers. Plain data, without
 //! I/O or locks.
+//!
+//! A *segment* is one file of the log. The *active* one receives writes, and a *sealed* one ends with its index. A
+//! *run* is the entries of one ledger in one segment. An entry is *live* until its ledger is deleted, and *dead*
+//! afterwards. A *state record* stores a ledger's master key, fence, explicit LAC and deletion (its tombstone).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -33,6 +37,7 @@ pub(crate) struct Ledger {
     pub(crate) explicit_lac: Option<Box<Bytes>>,
     /// The highest LAC in the headers of its entries.
     pub(crate) header_lac: EntryId,
+    /// The highest entry that the log holds.
     pub(crate) last: EntryId,
     /// The position of the record of `last`, or some position before it.
     pub(crate) last_at: (SegmentId, u32),
@@ -145,6 +150,7 @@ pub(crate) struct Segment {
     pub(crate) file_bytes: u64,
     /// Where its commits end.
     pub(crate) end: u64,
+    /// The sequence number of its last commit.
     pub(crate) last_sequence: u64,
     pub(crate) index: Index,
     /// Length of the records of entries whose ledgers are not deleted.

@@ -1,5 +1,8 @@
 //! The log's single writer, which turns requests into commits. It is synchronous and uses no threads or clocks, so the
 //! simulator can run it unchanged.
+//!
+//! A *commit* is a batch of records that is appended to the *active segment* (the log's current file) with one write
+//! and one fsync. `plan.rs` decides what a commit contains, and `segments.rs` opens, seals and frees segments.
 
 use std::collections::VecDeque;
 use std::io;
@@ -153,13 +156,17 @@ pub(crate) struct Writer {
     pub(crate) stamp: SegmentStamp,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) file_bytes: u64,
+    /// The offset of the next commit, in bytes.
     pub(crate) end: u64,
+    /// The number of entries in the segment, for estimating the size of its index.
     pub(crate) entries: u64,
+    /// The total length of the segment's ledger state records, for the same estimate.
     pub(crate) state_bytes: u64,
     /// Whether all blocks of the file are allocated, so that a full disk cannot make a write fail.
     pub(crate) is_allocated: bool,
     /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
     pub(crate) written_to: u64,
+    /// Whether prefilling is under way. Once it is far enough ahead, it pauses until half of that distance is used.
     pub(crate) is_prefilling: bool,
     /// Bytes written since the last check of the free disk space.
     pub(crate) unchecked_bytes: u64,
@@ -176,6 +183,7 @@ pub(crate) struct FreeFile {
     pub(crate) former_ledgers: Option<Vec<LedgerId>>,
 }
 
+/// Whether the log accepts writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Mode {
     Writable,
@@ -188,20 +196,28 @@ enum Mode {
 /// The single writer of one log. It decides requests, writes group commits and manages segments.
 pub struct BookieStateMachine {
     pub(crate) shared: Arc<Shared>,
+    /// The random number that identifies the log.
     pub(crate) log: u64,
+    /// The active segment, if there is one.
     pub(crate) writer: Option<Writer>,
+    /// The sequence number of the next commit.
     pub(crate) next_sequence: u64,
+    /// The newest log segment, which the header of the next one names as its predecessor.
     pub(crate) previous: Option<SegmentId>,
+    /// The files that are waiting for reuse.
     pub(crate) free: VecDeque<FreeFile>,
     /// Whether dead segments are kept for reuse. False while the log is idle.
     pub(crate) pools_segments: bool,
     /// How many dead segments to keep; see [`BookieStateMachine::set_expected_bytes`].
     pool_segments: usize,
+    /// Whether a collection, which frees the segments without live entries, may have work to do.
     pub(crate) may_collect: bool,
     /// Whether the last collection reached its work limit and left dead segments.
     has_more_to_free: bool,
     /// The reclaimable bytes at the time that an early minor compaction was last requested.
     early_compaction_bytes: u64,
+    /// The ledgers that the last commits wrote to. Each commit stores this list, to narrow down what corruption
+    /// affects.
     pub(crate) trail: Trail,
     mode: Mode,
     spare: Arc<BlockPool>,
@@ -553,9 +569,12 @@ impl std::fmt::Debug for BookieStateMachine {
     }
 }
 
+/// Why a commit failed.
 #[derive(Clone, Debug)]
 enum WriteError {
+    /// The commit certainly had no effect, for this reason.
     NotWritten(Arc<str>),
+    /// The write or the fsync failed, so the commit may or may not be on disk.
     Unknown { segment: SegmentId, file: Arc<str>, detail: Arc<str> },
 }
 

@@ -1,8 +1,9 @@
-//! Counters and statistics of one log.
+//! Counters and statistics of one log, the append-only store in one of a bookie's log directories. A log consists of
+//! *segment* files; those that compaction wrote form its *sorted tier*.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The counters of one bookie. They are read one by one, so a snapshot may be slightly inconsistent.
+/// The live counters behind [`Stats`]. They are read one by one, so a snapshot may be slightly inconsistent.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) commits: AtomicU64,
@@ -17,6 +18,7 @@ pub(crate) struct Counters {
     pub(crate) queue_bytes: AtomicU64,
     pub(crate) queue_requests: AtomicU64,
     pub(crate) free_segments: AtomicU64,
+    /// 1 while the log refuses entries, otherwise 0.
     pub(crate) read_only: AtomicU64,
     /// The size of the segments that were freed without a merge, because all their ledgers were deleted.
     pub(crate) reclaimed_by_deletion_bytes: AtomicU64,
@@ -35,6 +37,7 @@ impl Counters {
 /// What a bookie has done since it was opened, and what it holds now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
+    /// The number of durable commits, each a batch of records with one write and one fsync.
     pub commits: u64,
     /// Fsyncs of files and directories, including those of commits.
     pub syncs: u64,
@@ -44,12 +47,19 @@ pub struct Stats {
     pub entry_bytes: u64,
     /// All bytes that the log wrote to disk.
     pub written_bytes: u64,
+    /// The number of entries returned to readers.
     pub reads: u64,
+    /// The number of disk reads for entries. One may cover several entries.
     pub reads_from_disk: u64,
+    /// The number of reads that found a corrupt entry.
     pub damaged_reads: u64,
+    /// The number of commits whose write or fsync failed with an unknown outcome.
     pub write_failures: u64,
+    /// The size of the requests that are waiting for the log thread.
     pub queue_bytes: u64,
+    /// The number of requests that are waiting for the log thread.
     pub queue_requests: u64,
+    /// The number of ledgers that are not deleted.
     pub ledgers: u64,
     /// Segments of the log that hold commits.
     pub segments: u64,

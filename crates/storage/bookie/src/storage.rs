@@ -1,8 +1,12 @@
-//! Combines all log directories of a node into one storage.
+//! [`Storage`], the entry store of a bookie, which combines all of the node's log directories (`Folder` in the code).
 //!
 //! Each directory is an independent log ([`Bookie`]) with its own thread and usually its own disk. A ledger lives in
-//! one directory, so that its fence and its adds are ordered. A known ledger stays in its directory. A new one is
-//! assigned by its id to one of the directories that accept entries.
+//! one directory, so that its fence and its adds are ordered. A known ledger stays in its directory; that assignment is
+//! its *route*. A new one is assigned by its id to one of the directories that accept entries.
+//!
+//! Each directory holds a *members file* that lists all directories and an upper bound of the ledger ids. Raising that
+//! bound *announces* the ids below it. A ledger is created only after its id is announced, so that it is known which
+//! ledgers a lost directory may have held.
 
 mod config;
 mod disk_use;
@@ -40,12 +44,12 @@ use crate::{
     Priority, Request, RequestCallback, ScrubFinding, Stats,
 };
 
-/// Every fsync that a storage issues in addition to those of its logs. Skipping any of them can hide what a lost
+/// Every fsync that a [`Storage`] issues in addition to those of its logs. Skipping any of them can hide what a lost
 /// directory held.
 pub const STORAGE_SYNC_POINTS: [SyncPoint; 1] = [SYNC_MEMBERS];
 
-/// The storage of one node. Requests are posted to the log thread of the ledger's directory; reads run on the caller's
-/// thread.
+/// The entry store of one bookie, over all its log directories. Requests are posted to the log thread of the ledger's
+/// directory; reads run on the caller's thread.
 ///
 /// [`Storage::close`] drains and stops it, and so does dropping it.
 pub struct Storage {
@@ -72,18 +76,22 @@ pub struct FolderStats {
     pub scrub: ScrubStats,
 }
 
+/// The state that a [`Storage`], its readers and its maintenance thread share.
 struct Shared {
     folders: Vec<Folder>,
     /// Member directories that are lost and therefore not in use.
     lost: Vec<LostMember>,
     routes: Arc<Routes>,
+    /// The announced bound of ledger ids, and the requests that wait for it to be raised.
     new_ledgers: NewLedgers,
     health: Health,
 }
 
+/// A log directory that is in use.
 struct Folder {
     /// The directory's path as configured.
     path: String,
+    /// The number that identifies the directory in the members file.
     number: u64,
     disk: Arc<dyn Disk>,
     bookie: Bookie,
@@ -506,8 +514,10 @@ enum RoutingResult {
 /// held.
 struct PostBatch<'a> {
     shared: &'a Shared,
+    /// Whether each directory received a request, so that its log thread must be woken.
     touched: Vec<bool>,
     refused: Vec<Refused>,
+    /// The requests that went to no directory, with the reason.
     others: Vec<(NotRouted, Request)>,
 }
 

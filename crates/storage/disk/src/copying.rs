@@ -15,8 +15,11 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub struct FileCopy {
     from: Arc<dyn DiskFile>,
     to: Arc<dyn DiskFile>,
+    /// The offset of the next chunk, in bytes.
     at: u64,
+    /// The offset at which copying stops, in bytes.
     end: u64,
+    /// The final length of the destination.
     file_bytes: u64,
     buf: AlignedBuf,
 }

@@ -20,6 +20,7 @@ pub struct RealDisk {
     root: PathBuf,
     /// Holds the directory's lock. The kernel releases the lock when the process ends, even if it crashes.
     _lock: File,
+    /// Whether the file system supports direct I/O, once that has been probed.
     direct: OnceLock<bool>,
 }
 
@@ -244,9 +245,11 @@ impl Disk for RealDisk {
     }
 }
 
+/// An open file of a [`RealDisk`].
 #[derive(Debug)]
 struct RealFile {
     file: File,
+    /// Whether the file was opened with `O_DIRECT`.
     direct: bool,
 }
 

@@ -1,4 +1,5 @@
-//! A compact encoding of which entries of a ledger a bookie holds.
+//! A compact encoding of which entries of a ledger a bookie holds. A *run* is a range of consecutive entries, and a
+//! *group* is a series of equally long runs at equal distances.
 //!
 //! | offset | size | field |
 //! |---|---|---|
@@ -20,7 +21,7 @@ use crate::EntryId;
 const HEADER_LEN: usize = 64;
 const GROUP_LEN: usize = 24;
 
-/// Equal runs of consecutive entries at equal distances.
+/// One group: equal runs of consecutive entries at equal distances.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryRuns {
     /// Where the first run begins.

@@ -1,4 +1,5 @@
-//! The format of an explicit LAC.
+//! The format of an explicit LAC: a last-add-confirmed entry id that a writer sends on its own, rather than in the
+//! header of its next entry.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,7 +1,7 @@
 //! Both versions of the wire protocol between a bookie and its clients, without I/O.
 //!
 //! The types [`Request`] and [`Response`] serve both versions. An [`Envelope`] records the version of a request, and
-//! therefore that of its response. A server splits frames with [`FrameCutter`], decodes them with [`decode_request`]
+//! therefore that of its response. A server splits frames with [`FrameSplitter`], decodes them with [`decode_request`]
 //! and responds with [`encode_response`]. A client uses [`encode_request`] (or [`encode_add`], for an entry whose head
 //! and payload are separate) and [`decode_response`]. Encoding writes to an [`Output`], which keeps small heads in one
 //! buffer and entries as slices, for vectored writes. Decoding returns slices of the frame and copies nothing.
@@ -84,9 +84,10 @@ pub fn decode_request(frame: Bytes) -> Result<RequestFrame, WireError> {
     }
 }
 
-/// Reads the body of a frame that a bookie sent.
+/// Decodes the body of a frame that a bookie sent.
+///
 /// # Errors
-/// [`WireError`]: close the connection.
+/// [`WireError`]; the caller must close the connection.
 pub fn decode_response(frame: Bytes) -> Result<ResponseFrame, WireError> {
     match frame.first() {
         Some(&V3_FIRST_BYTE) => v3::decode_response(&frame),

@@ -1,4 +1,6 @@
-//! The write buffer of a connection: encoded heads in one buffer, with entries as slices between them.
+//! The write buffer of a connection, for vectored writes. The *head* buffer holds everything that is copied (frame
+//! headers, fields and small payloads); large payloads stay slices of their own buffers and are written between its
+//! parts.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -21,6 +23,7 @@ pub struct Output {
     parts: VecDeque<OutputPart>,
     /// The number of bytes of `head` after the last part.
     tail: usize,
+    /// The total number of bytes still to be written.
     len: usize,
 }
 

@@ -15,6 +15,7 @@ pub(super) struct Field<'a> {
     value: Value<'a>,
 }
 
+/// The value of a field, by wire type.
 #[derive(Clone, Copy)]
 enum Value<'a> {
     Varint(u64),

@@ -1,4 +1,5 @@
-//! Versions 0 to 2: fixed fields after a header word.
+//! The codec for versions 0 to 2 of the bookie protocol: fixed fields after a header word. The numbers after field
+//! names below are sizes in bytes.
 //!
 //! | header bits | content |
 //! |---|---|
@@ -33,6 +34,7 @@ const KEY_LEN: usize = 20;
 /// Header word, status, ledger, entry.
 const RESPONSE_LEN: usize = 24;
 
+/// The decoded header word.
 struct Header {
     version: u8,
     opcode: u32,

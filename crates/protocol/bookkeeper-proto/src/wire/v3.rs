@@ -1,5 +1,5 @@
-//! Version 3 of the protocol, which uses protobuf. READ and ADD are encoded and decoded by hand, and the other
-//! operations by generated code.
+//! The codec for version 3 of the bookie protocol, which uses protobuf. READ and ADD are encoded and decoded by hand,
+//! and the other ("rare") operations by generated code.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -27,9 +27,11 @@ const DEFERRED_SYNC: i32 = 1;
 const TOTAL_DISK: i64 = 1;
 const FREE_DISK: i64 = 2;
 
+/// BookKeeper's `BKPacketHeader` message.
 struct Header {
     version: i32,
     operation: Operation,
+    /// The transaction id, which matches a response to its request.
     txn: u64,
     priority: u32,
 }
@@ -572,6 +574,8 @@ enum Piece<'a> {
     Payload(&'a Bytes),
 }
 
+/// Appends a frame whose top-level message has `pieces` as its nested message in field `number`. Large payloads are not
+/// copied.
 fn put_nested(
     txn: u64,
     operation: Operation,

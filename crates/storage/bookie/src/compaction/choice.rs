@@ -1,4 +1,5 @@
-//! Chooses the segments to merge next. This module has no I/O and no state.
+//! Chooses the segments (files of the log) that compaction merges next, mainly by their *usage*: the fraction of a
+//! segment that holds live entries, those of ledgers that are not deleted. This module has no I/O and no state.
 
 use crate::format::SegmentId;
 use crate::sorted::MAX_SOURCES;
@@ -36,6 +37,7 @@ pub(super) enum Selection<'a> {
     These(&'a [SegmentId]),
 }
 
+/// The bounds on the size of one merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Limits {
     /// The maximum live bytes per merge. A single segment may exceed it.

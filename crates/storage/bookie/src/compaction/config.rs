@@ -1,4 +1,6 @@
-//! Compaction settings.
+//! The settings of compaction, which copies the *live* entries (those of ledgers that are not deleted) out of the log's
+//! segment files so that the files can be freed. One *merge* rewrites several segments into one segment of the *sorted
+//! tier*, ordered by ledger and entry.
 
 use std::time::Duration;
 

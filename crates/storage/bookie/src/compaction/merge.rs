@@ -1,8 +1,8 @@
-//! One merge: reads the live entries of its source segments and writes them, sorted, to one file. Memory is bounded,
-//! and each step does a small unit of work.
+//! One merge of compaction: reads the live entries (those of ledgers that are not deleted) of its source segment files
+//! and writes them, sorted, to one new file. Memory is bounded, and each step does a small unit of work.
 //!
-//! The live entries are processed in windows that fit into memory. The entries of the next ledgers are looked up in the
-//! sources' indexes, read source by source in offset order, and written in order of ledger and entry.
+//! The live entries are processed in *windows*, batches that fit into memory. The entries of the next ledgers are
+//! looked up in the sources' indexes, read source by source in offset order, and written in order of ledger and entry.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -51,19 +51,26 @@ pub(super) struct Merged {
     pub(super) sources: BTreeSet<SegmentId>,
     /// All ledgers that had entries in the sources, sorted.
     pub(super) ledgers: Vec<LedgerId>,
+    /// The number of entries in the new segment.
     pub(super) entries: u64,
 }
 
+/// A merge in progress.
 pub(super) struct Merge {
     shared: Arc<Shared>,
     reader: BookieReader,
     pool: Arc<BlockPool>,
+    /// The identity of the new segment.
     stamp: SegmentStamp,
+    /// The temporary path of the output file.
     unfinished: PathBuf,
     /// The source segments, oldest first.
     sources: Vec<Source>,
+    /// The ids of `sources`.
     ids: BTreeSet<SegmentId>,
+    /// All ledgers with entries in the sources, sorted.
     ledgers: Vec<LedgerId>,
+    /// The index in `ledgers` of the next ledger to look up.
     next_ledger: usize,
     /// The remaining entries of the last ledger that was looked up, in order.
     planned: VecDeque<PlannedEntry>,
@@ -72,6 +79,7 @@ pub(super) struct Merge {
     stage: Stage,
 }
 
+/// What the next step does. Planning, reading and writing repeat for each window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Opening,
@@ -84,9 +92,12 @@ enum Stage {
     Renaming,
 }
 
+/// A segment that is being merged.
 struct Source {
     stamp: SegmentStamp,
+    /// The key that orders segments from oldest to newest content; see `Segment::by_age`.
     age: (SegmentId, SegmentId),
+    /// No record in the segment was first written before this log segment.
     oldest: SegmentId,
     file: Option<Arc<dyn DiskFile>>,
     name: String,
@@ -98,6 +109,7 @@ struct PlannedEntry {
     ledger: LedgerId,
     entry: EntryId,
     location: Location,
+    /// The index of the source in `Merge::sources`.
     source: u32,
 }
 
@@ -114,23 +126,32 @@ struct WindowEntry {
 #[derive(Default)]
 struct Window {
     picks: Vec<WindowEntry>,
+    /// The bodies of the entries, one after another.
     arena: Vec<u8>,
-    /// Indexes into `picks`, ordered by source and offset.
+    /// Indexes into `entries`, ordered by source and offset.
     reads: Vec<u32>,
+    /// The index in `reads` of the next entry to read.
     next_read: usize,
+    /// The index in `entries` of the next entry to write.
     next_write: usize,
 }
 
 /// The file that is being written.
 struct Output {
     file: Option<Arc<dyn DiskFile>>,
+    /// The offset of the next commit, in bytes.
     end: u64,
+    /// The sequence number of the last commit written, or 0 if there is none.
     sequence: u64,
+    /// The ledgers that the last commits wrote to. Each commit stores this list, to narrow down what corruption
+    /// affects.
     trail: Trail,
+    /// The index of the entries written so far.
     runs: FxHashMap<LedgerId, OpenRun>,
     entries: u64,
     /// Offset, length and checksum of everything that was written.
     pieces: Vec<(u64, usize, u32)>,
+    /// The header and the index, once they have been written.
     finished: Option<(SortedHeader, SealedRuns)>,
 }
 

@@ -99,9 +99,12 @@ impl CompactionStatus {
 /// The state through which the log, the compactor and operators communicate.
 #[derive(Default)]
 pub(crate) struct CompactionControl {
+    /// Whether a compactor exists. Without one, the log removes the files of freed segments itself.
     is_attached: AtomicBool,
+    /// Whether the log has been asked to free the segments that are no longer needed.
     collect: AtomicBool,
     is_early_minor_requested: AtomicBool,
+    /// Whether the sorted tier's directory is known to be durable.
     has_folder: AtomicBool,
     status: Mutex<CompactionStatus>,
     is_wake_pending: Mutex<bool>,
@@ -204,14 +207,16 @@ impl CompactionControl {
     }
 }
 
-/// Files of freed segments that are still to be removed. Until the removal is durable, they count as holders of their
-/// ledgers' records.
+/// Files of freed segments that are still to be removed. Until the removal is durable, a crash could bring them back,
+/// so the tombstones of the ledgers with records in them must be kept.
 #[derive(Default)]
 pub(crate) struct Garbage(Mutex<Vec<GarbageFile>>);
 
+/// A file to be removed.
 pub(super) struct GarbageFile {
     pub(super) tier: Tier,
     pub(super) name: String,
+    /// The ledgers with records in the file.
     pub(super) mentioned: Vec<LedgerId>,
 }
 

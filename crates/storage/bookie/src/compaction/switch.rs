@@ -1,5 +1,6 @@
-//! Switches reads from the sources of a merge to the new sorted segment, a few ledgers at a time so that the lock is
-//! held only briefly. During the switch each ledger is served from one of the two, and both hold the same entries.
+//! The last phase of a compaction merge: switches reads from the merged segment files (the sources) to the new sorted
+//! segment, a few ledgers at a time so that the lock is held only briefly. During the switch each ledger is served from
+//! one of the two, and both hold the same entries.
 
 use std::sync::Arc;
 
@@ -12,16 +13,20 @@ use crate::state::{CompactionRole, Segment};
 
 const LEDGERS_PER_STEP: usize = 256;
 
+/// A switch in progress.
 pub(super) struct Switch {
     merged: Merged,
+    /// The id of the new segment, or 0 if the merge wrote none.
     id: SegmentId,
+    /// The file size of the new segment.
     new_bytes: u64,
     stage: Stage,
 }
 
+/// What the next step does.
 enum Stage {
-    /// The new segment is being counted as a holder of these ledgers, so that no tombstone that its records need is
-    /// dropped.
+    /// The new segment is being added to the count of segments that hold records of each of these ledgers
+    /// (`Ledger::holders`), so that no tombstone that its records need is dropped.
     Holding(Vec<LedgerId>),
     /// The ledgers from this index on have not been switched yet.
     Moving(usize),

@@ -1,4 +1,5 @@
-//! Estimates of the log's recent load and commit latency, which schedule deferred work and inline commits.
+//! Estimates of the log's recent load and commit latency. They decide when deferred work runs (such as *prefilling* the
+//! segment file with zeros), and whether a caller may write a commit *inline*, on its own thread.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +22,11 @@ const FAST_COMMITS_REQUIRED: u32 = 8;
 
 /// The log's write rate, measured per second.
 pub(super) struct WriteRate {
+    /// The start of the current measurement period.
     began: Instant,
+    /// Bytes written in the current period.
     bytes: u64,
+    /// Whether the rate in the previous period was below [`QUIET_BYTES_PER_SECOND`].
     is_quiet: bool,
 }
 
@@ -48,7 +52,9 @@ impl WriteRate {
 
 /// Detects idle periods and forecasts the load.
 pub(super) struct IdleDetector {
+    /// The start of the current period.
     began: Instant,
+    /// Bytes that arrived in the current period.
     bytes: u64,
     /// Whether no request has arrived since the log was last reported idle.
     pub(super) is_idle: bool,

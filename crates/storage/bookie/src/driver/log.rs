@@ -1,7 +1,9 @@
-//! Runs the state machine: normally on the log thread, or for one commit on a caller's thread that borrows the log.
+//! Runs the log's state machine: normally on the log thread, or for one *inline* commit on a caller's thread that
+//! borrows the log.
 //!
-//! The log thread lends the log only while it sleeps after a commit, until it is time to write the end marker. The disk
-//! has therefore responded a moment ago, and other pending work is delayed no longer than that.
+//! The log thread lends the log only while it sleeps after a commit, until it is time to write the end marker (an empty
+//! commit that proves that the last one was durable). The disk has therefore responded a moment ago, and other pending
+//! work is delayed no longer than that.
 //!
 //! Invariant: only the thread that currently owns the log takes requests from the queue, so requests are committed in
 //! the order in which they were posted.
@@ -46,8 +48,11 @@ pub(super) enum LogOwnership {
 pub(super) struct Log {
     state_machine: BookieStateMachine,
     reader: BookieReader,
+    /// When the state machine's deferred work (`tick`) should run next.
     next_tick: NextTick,
+    /// When the last retry of a read-only log ran.
     ticked: Instant,
+    /// When the last commit ended.
     committed: Instant,
     write_rate: WriteRate,
     idle_detector: IdleDetector,

@@ -1,4 +1,5 @@
-//! The bounded queue in front of the log.
+//! The bounded queue of requests in front of the log's state machine. The log thread takes them in batches, one per
+//! commit.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -9,6 +10,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::log::LogOwnership;
 use crate::{BookieConfig, Request};
 
+/// The queue, shared by the log thread and the threads that post requests.
 pub(super) struct Queue {
     waiting: Mutex<QueueState>,
     /// Signalled when there is work. Only the log thread waits on it.
@@ -20,14 +22,16 @@ pub(super) struct QueueState {
     pub(super) requests: VecDeque<Request>,
     /// The arrival times of the requests, each with the number of requests that arrived together.
     arrivals: VecDeque<(Instant, u64)>,
+    /// The total size of `requests`; see `Request::queue_bytes`.
     pub(super) bytes: usize,
     max_requests: usize,
     max_bytes: usize,
     pub(super) is_closed: bool,
     /// Whether the log thread sleeps and must be woken.
     pub(super) is_idle: bool,
-    /// Whether the log should tick although no request was posted.
+    /// Whether the log should do its deferred work (`tick`) although no request was posted.
     pub(super) wants_tick: bool,
+    /// Which thread owns the log. A caller may borrow it to commit on its own thread.
     pub(super) loan: LogOwnership,
 }
 
@@ -168,6 +172,7 @@ pub(crate) struct Refused {
     why: Refusal,
 }
 
+/// Why the queue did not accept a request.
 enum Refusal {
     Full,
     /// The bookie is closed. This request had no effect, but the caller cannot assume that for requests posted earlier.

@@ -1,4 +1,4 @@
-//! Recovers the sorted tier's state from its files at startup.
+//! Recovers the state of the sorted tier (the directory of the segment files that compaction writes) at startup.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,6 +17,7 @@ use crate::state::{CompactionRole, Segment};
 use crate::state_machine::BookieStateMachine;
 use crate::{BookieConfig, Corruption, OpenError, Recovered};
 
+/// A sorted segment whose header has been read, but not its content.
 pub(super) struct FoundSorted {
     id: SegmentId,
     path: PathBuf,
@@ -31,7 +32,9 @@ pub(super) struct LoadedSorted {
     pub(super) segment: Segment,
     /// The segments that this one replaces. If they still exist, their entries are dead.
     pub(super) supersedes: Vec<SegmentId>,
+    /// The segment's index, if it is intact.
     summary: Option<Summary>,
+    /// The result of scanning the segment, if its index is corrupt.
     scanned: Option<Scanned>,
 }
 

@@ -1,4 +1,5 @@
-//! Plans one commit: decides each request, and completes the requests once the commit's outcome is known.
+//! Plans one commit (a batch of records that the log writes with one fsync): decides each request, and completes the
+//! requests once the commit's outcome is known.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,16 +14,23 @@ use crate::state::{Ledger, LogState};
 
 /// What remains to be done for a request once the commit's outcome is known. Steps are in the order of the requests.
 pub(super) enum Step {
+    /// An accepted add. `at` is the offset of its record in the commit, set when the commit is encoded.
     Added { op: AddOp, sink: Arc<dyn AddSink>, at: usize },
+    /// An add that fails whatever the commit's outcome.
     Refused { done: AddDone, sink: Arc<dyn AddSink> },
+    /// Another kind of request that was accepted. Its callback gets the commit's outcome.
     Call { ledger: LedgerId, done: RequestCallback },
+    /// Another kind of request that was refused. Its callback gets `result`.
     CallWith { result: Result<(), BookieError>, done: RequestCallback },
 }
 
+/// A record that the commit will contain.
 pub(super) enum Record {
     /// An entry, identified by the index of its [`Step::Added`].
     Entry(usize),
+    /// A ledger's master key, fence, explicit LAC and deletion flag.
     State(StateRecord),
+    /// Records that this segment file is freed.
     Freed(SegmentId),
     /// Records that these sorted segments exist.
     Sorted(Vec<SegmentId>),
@@ -41,7 +49,9 @@ pub(super) struct Plan {
     pub(super) records: Vec<Record>,
     /// The size of the records, heads included.
     pub(super) bytes: usize,
+    /// The total length of the bodies of the state records.
     pub(super) state_bytes: u64,
+    /// The number of entry records.
     pub(super) entries: u64,
     /// Ledgers with a state record among the records.
     pub(super) saving: FxHashSet<LedgerId>,
@@ -51,7 +61,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns the commit's mark, a one-byte hash that usually differs between commits with different content.
+    /// Returns the commit's tag, a one-byte hash that usually differs between commits with different content.
     pub(super) fn mark(&self) -> u8 {
         let mark = self.records.iter().fold(0u32, |mark, record| {
             let body = match record {
@@ -202,6 +212,8 @@ impl BookieStateMachine {
         }
     }
 
+    /// Checks the master key and applies `change`, which returns whether it altered the ledger. Plans a state record
+    /// unless that state is already durable.
     fn decide_change(
         &self,
         state: &mut LogState,

@@ -1,5 +1,9 @@
 //! The life cycle of log segments: opening, sealing, freeing and recycling them, and what happens when there is no disk
 //! space for another.
+//!
+//! A *segment* is one file of the log. The *active* one receives commits until it is *sealed* with its index. A segment
+//! is *dead* once the ledgers of all its entries are deleted or compaction has moved the entries. A *collection* frees
+//! dead segments: their files are removed, or kept in a *pool* for reuse.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,8 +33,8 @@ const PREFILL_BYTES: u64 = 4 << 20;
 const PREFILL_STEP_BYTES: u64 = 256 << 10;
 /// Reclaiming less than this does not justify sealing a segment or compacting ahead of schedule.
 const MIN_RECLAIM_BYTES: u64 = 3 << 20;
-/// One collection frees segments totalling about this many [rows](Segment::rows), which takes a few milliseconds. With
-/// interleaved ledgers, thousands of segments can become dead at once.
+/// One collection frees segments until their [ledger counts](Segment::ledger_count), here called rows, total about this
+/// many, which takes a few milliseconds. With interleaved ledgers, thousands of segments can become dead at once.
 const FREED_ROWS: usize = 50_000;
 /// The fixed cost of freeing one segment, expressed in rows.
 const ROWS_PER_FILE: usize = 500;

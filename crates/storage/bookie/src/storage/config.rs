@@ -1,4 +1,5 @@
-//! The settings of a storage, and the result and errors of opening one.
+//! The settings of a `Storage` (a bookie's entry store over all its log directories), and the result and errors of
+//! opening one.
 
 use std::sync::Arc;
 
@@ -58,8 +59,8 @@ impl StorageConfig {
 pub struct LogFolder {
     /// The path as written in the configuration, for messages and metrics.
     pub path: String,
-    /// The opened directory, or why it cannot be used. It holds the members file and, in its subdirectory
-    /// [`BookieConfig::folder`], the log.
+    /// The opened directory, or why it cannot be used. It holds the members file (the list of all log directories) and,
+    /// in its subdirectory [`BookieConfig::folder`], the log.
     pub disk: Result<Arc<dyn Disk>, Arc<str>>,
 }
 

@@ -1,5 +1,6 @@
-//! Decides which directories accept entries as their disks fill and empty, and when the whole storage is read-only.
-//! This module has no I/O and no clock: measurements come in, and admission levels and the storage's state come out.
+//! Decides which of a bookie's log directories accept entries as their disks fill and empty, and when the *storage*
+//! (all directories together) is read-only. This module has no I/O and no clock: measurements come in, and admission
+//! levels (which adds a directory accepts) and the storage's state come out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,6 +132,7 @@ impl StorageState {
     }
 }
 
+/// The latest known condition of one log directory.
 #[derive(Debug, Default)]
 struct Folder {
     path: String,
@@ -140,6 +142,7 @@ struct Folder {
     unmeasured: Option<Arc<str>>,
     /// Why the log itself refuses entries.
     log_refuses: Option<Arc<str>>,
+    /// Whether the directory's list of log directories (`storage.members`) cannot be written.
     refuses_new_ledgers: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Feeds disk usage and the state of each log into the `DiskUse` state machine, and passes its decisions on to the logs
-//! and to watchers.
+//! Feeds the disk usage and the log's state of each log directory into the `DiskUse` state machine, which decides which
+//! adds are accepted, and passes its decisions on to the logs and to watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,12 +11,14 @@ use super::disk_use::{DiskSpace, DiskUse, DiskUseConfig, Event, StorageState};
 
 type Watch = Box<dyn Fn(&Arc<StorageState>) + Send>;
 
+/// Which adds the log directories currently accept, and the callbacks that watch this.
 pub(super) struct Health {
     decisions: Mutex<Decisions>,
     /// Locked separately from `decisions`, so that a watcher can read it during its callback.
     state: Mutex<Arc<StorageState>>,
 }
 
+/// The state machine and its watchers, under one lock so that watchers see the changes in order.
 struct Decisions {
     disk_use: DiskUse,
     watches: Vec<Watch>,

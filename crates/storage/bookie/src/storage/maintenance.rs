@@ -1,8 +1,10 @@
-//! The storage's maintenance thread, which announces ledger ids to all directories and checks disk usage periodically.
+//! The maintenance thread of a bookie's `Storage`, which announces ledger ids to all log directories and checks disk
+//! usage periodically.
 //!
-//! Before a ledger is created, all directories must have recorded an id above its own; this is called *announcing* the
-//! id. If the ledger's directory is lost, the others can then distinguish the ledgers that may have been in it from new
-//! ones. Ids are announced in advance, so a new ledger rarely has to wait.
+//! Before a ledger is created, all directories must have recorded an id above its own in their *members file*
+//! (`storage.members`, the list of all log directories); this is called *announcing* the id. If the ledger's directory
+//! is lost, the others can then distinguish the ledgers that may have been in it from new ones. Ids are announced in
+//! advance, so a new ledger rarely has to wait.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,14 +21,17 @@ use crate::Request;
 
 /// The bound of the announced ledger ids, and the requests that wait for it to be raised.
 pub(super) struct NewLedgers {
+    /// The exclusive upper bound of the announced ids.
     below: AtomicI64,
     /// A ledger with this id or a higher one triggers the next announcement. `MAX` while one has been requested.
     announce_threshold: AtomicI64,
     queue: Mutex<Queue>,
     arrived: Condvar,
+    /// The maximum total size of the waiting requests.
     queue_bytes: usize,
 }
 
+/// The requests that wait for an announcement, and the other work for the maintenance thread.
 #[derive(Default)]
 struct Queue {
     requests: VecDeque<Request>,
@@ -122,9 +127,13 @@ fn announce_threshold(below: i64) -> i64 {
     below.saturating_sub(IDS_AHEAD / 2)
 }
 
+/// What the maintenance thread does next.
 enum Task {
+    /// Announce the ids up to and beyond this one.
     Announce(i64),
+    /// Recompute which adds are accepted, because a log's condition has changed.
     Refresh,
+    /// Check disk usage.
     Measure,
     Stop,
 }

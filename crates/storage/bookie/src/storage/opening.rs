@@ -1,5 +1,5 @@
-//! Opens the directories of a storage: inspects them all, decides which belong to it, opens their logs, and updates
-//! every members file.
+//! Opens the log directories of a bookie: inspects them all, decides which are *members* of this bookie's `Storage`,
+//! opens their logs, and updates every *members file* (the copy of the list of members that each directory holds).
 
 use std::collections::HashSet;
 use std::io;
@@ -15,6 +15,7 @@ use crate::{Bookie, BookieConfig, OpenError, Recovered};
 
 /// A directory that is in use.
 pub(super) struct OpenedFolder {
+    /// The number that identifies the directory in the members file.
     pub(super) number: u64,
     pub(super) path: String,
     pub(super) disk: Arc<dyn Disk>,
@@ -31,14 +32,17 @@ pub(super) struct LostMember {
     pub(super) below: i64,
 }
 
+/// The result of opening all log directories.
 pub(super) struct Opened {
     pub(super) members: Members,
     pub(super) folders: Vec<OpenedFolder>,
     pub(super) lost: Vec<LostMember>,
+    /// What was found in each directory, for the caller to report.
     pub(super) found: Vec<FoundFolder>,
 }
 
-/// How many ledger ids are announced in advance, so that few new ledgers have to wait.
+/// How far beyond the highest ledger id the bound in the members files is set, so that few new ledgers have to wait for
+/// it to be raised.
 pub(super) const IDS_AHEAD: i64 = 1024;
 
 pub(super) fn open(

@@ -1,5 +1,9 @@
-//! Decides at startup which of the configured directories are used, and what is known about the others. This module
+//! Decides at startup which of the configured log directories are used, and what is known about the others. This module
 //! does no I/O.
+//!
+//! A *storage* is the set of one bookie's log directories, identified by a random number. A *member* is one of these
+//! directories. Each holds a *members file* with the list of all members, so that a missing or foreign directory is
+//! detected.
 
 use std::sync::Arc;
 
@@ -56,8 +60,10 @@ pub(super) struct FolderFinding {
     pub(super) content: FolderContent,
 }
 
+/// What a directory holds.
 #[derive(Clone, Debug)]
 pub(super) enum FolderContent {
+    /// The directory cannot be opened or read, for this reason.
     Unusable(Arc<str>),
     Found(MembersFileFinding, LogFinding),
 }
@@ -100,6 +106,7 @@ pub(super) enum FolderDecision {
     Lost(LostFolder),
 }
 
+/// The result of [`reconcile`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Reconciled {
     /// The new member list, including joining directories and with lost ones flagged.
@@ -190,7 +197,9 @@ pub(super) fn reconcile(
     Ok(Reconciled { members, decisions, lost })
 }
 
+/// Which member a directory is, judging only by its own content.
 enum FolderIdentity {
+    /// The directory is the member with this number.
     Member(u64),
     /// The directory is empty.
     Unassigned,

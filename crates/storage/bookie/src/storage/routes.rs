@@ -1,4 +1,5 @@
-//! Maps each ledger to the directory that it lives in.
+//! Maps each ledger to the log directory that it lives in (its *route*), for a bookie with several directories. The map
+//! is split into shards by ledger id, each with its own lock.
 
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,6 +21,7 @@ pub(crate) struct Routes {
     shards: Vec<RwLock<FxHashMap<LedgerId, Route>>>,
 }
 
+/// The directory of one ledger.
 #[derive(Debug)]
 struct Route {
     folder: FolderIndex,
@@ -79,7 +81,7 @@ impl Routes {
     }
 
     /// Removes the route of a ledger that is deleted or was never created, unless another request has used the route
-    /// after request number `posted`.
+    /// after the one with `request_number`.
     pub(crate) fn forget(&self, ledger: LedgerId, posted: u32) {
         let mut shard = self.shard(ledger).write();
         if shard.get(&ledger).is_some_and(|route| route.posted.load(Ordering::Relaxed) == posted) {

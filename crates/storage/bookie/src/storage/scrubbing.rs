@@ -1,4 +1,6 @@
-//! The rate-limited background thread that scrubs one directory for corruption, and its statistics.
+//! The rate-limited background thread that *scrubs* one log directory, and its statistics. Each *pass* verifies the
+//! checksums of all sealed segments (the log's files that take no more writes), to find corruption before a client
+//! needs the data.
 
 use std::io;
 use std::sync::Arc;

@@ -52,6 +52,7 @@ impl CrashModel {
         }
     }
 
+    /// Whether a block is torn, so that it survives as a mix of sectors from two of its versions.
     pub(super) fn tears(&self, rng: &mut SmallRng) -> bool {
         match self {
             CrashModel::LoseAll | CrashModel::KeepAll => false,

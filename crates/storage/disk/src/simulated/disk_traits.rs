@@ -125,6 +125,7 @@ impl Disk for SimDisk {
     }
 }
 
+/// An open file of a [`SimDisk`].
 #[derive(Debug)]
 struct SimFile {
     disk: SimDisk,

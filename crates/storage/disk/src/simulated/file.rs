@@ -16,6 +16,7 @@ type Block = [u8; BLOCK];
 /// The content of one file: what readers see, what is durable, and every intermediate state that a crash may leave.
 #[derive(Clone, Default)]
 pub(super) struct FileContent {
+    /// The blocks that were ever written, by block number.
     blocks: BTreeMap<u64, BlockVersions>,
     /// Blocks with versions that were not fsynced.
     dirty: BTreeSet<u64>,

@@ -1,4 +1,4 @@
-//! The entries of a simulated directory.
+//! The entries of a simulated directory, tracked so that a crash can lose the changes that were not fsynced.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,7 @@ pub(super) struct Folder {
     unsynced: Vec<Change>,
 }
 
+/// One change to the entries of a directory.
 #[derive(Clone)]
 enum Change {
     Link {

@@ -85,22 +85,30 @@ pub enum Fault {
     Io,
 }
 
+/// The content, fault schedule and counters that all handles of one simulated disk share.
 struct State {
     nodes: BTreeMap<Inode, Node>,
     next_inode: u64,
     rng: SmallRng,
+    /// All operations so far. The index of an operation is its number.
     ops: Vec<Op>,
+    /// The running hash that [`SimDisk::trace`] returns.
     trace: DefaultHasher,
+    /// The number of the operation during which the machine crashes.
     crash_at: Option<u64>,
     crashed: bool,
+    /// The sync points at which an fsync does nothing.
     skipped: BTreeSet<SyncPoint>,
+    /// The number of fsyncs at each sync point.
     syncs: BTreeMap<SyncPoint, u64>,
+    /// The faults still to be injected, by operation number.
     faults: BTreeMap<u64, Fault>,
     capacity_bytes: Option<u64>,
     written_bytes: u64,
     read_bytes: u64,
 }
 
+/// What an inode refers to.
 #[derive(Clone)]
 enum Node {
     File(FileContent),
@@ -288,6 +296,7 @@ impl State {
         if self.crashed { Err(io::Error::other(Crashed)) } else { Ok(()) }
     }
 
+    /// Records an operation under the next number, and returns the outcome that is scheduled for that number.
     fn count(&mut self, op: Op) -> io::Result<OpOutcome> {
         self.check_not_crashed()?;
         let number = self.ops.len() as u64;
