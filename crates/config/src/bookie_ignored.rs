@@ -184,11 +184,11 @@ const PREFIXES: &[(&str, &str)] = &[
 /// Classifies an ignored `key` that is set to `value`. Unsupported security keys never get here, because they prevent
 /// startup.
 pub(crate) fn classify(key: &str, value: &str) -> IgnoredKey {
-    if let Some((_, neutral, absent)) = TABLE.iter().find(|(name, ..)| *name == key) {
+    if let Some((_, neutral, classification)) = TABLE.iter().find(|(name, ..)| *name == key) {
         let is_neutral = value.is_empty() || (!neutral.is_empty() && value == *neutral);
-        return match absent {
+        return match classification {
             IgnoredKey::Unsupported(why) if is_neutral => IgnoredKey::NotNeeded(why),
-            absent => *absent,
+            classification => *classification,
         };
     }
     if !pulsar_keys::contains(key) {

@@ -133,7 +133,7 @@ pub fn broker_config(keys: &ServingKeys, budget: &Budget) -> BrokerConfig {
 fn deduplication(keys: &ServingKeys) -> DeduplicationConfig {
     let seconds = |number| limit(number).map(|seconds| Duration::from_secs(u64::from(seconds)));
     DeduplicationConfig {
-        is_on: keys.deduplication_enabled,
+        is_enabled: keys.deduplication_enabled,
         snapshot_entries: u64::from(keys.deduplication_entries_interval.0),
         snapshot_interval: seconds(keys.deduplication_snapshot_interval_seconds),
         snapshot_check_interval: seconds(keys.deduplication_snapshot_frequency_in_seconds),
@@ -169,7 +169,7 @@ fn inactive_topics(keys: &ServingKeys) -> Option<InactiveTopics> {
             InactiveTopicMode::SubscriptionsCaughtUp => InactiveMode::CaughtUp,
         },
         check_interval: Duration::from_secs(u64::from(check_interval)),
-        after: Duration::from_secs(u64::from(after)),
+        max_inactive_duration: Duration::from_secs(u64::from(after)),
     })
 }
 

@@ -57,7 +57,7 @@ impl Values {
     /// key may be a secret.
     pub fn warnings(&self) -> Vec<String> {
         if self.process == ProcessKind::Bookie {
-            let line = |(key, _, absent)| match absent {
+            let line = |(key, _, classification)| match classification {
                 IgnoredKey::NotNeeded(_) => None,
                 IgnoredKey::Unsupported(why) => Some(format!("{key} has no effect: {why}")),
                 IgnoredKey::Unknown(meant) => Some(no_such_key(key, meant)),
@@ -78,18 +78,18 @@ impl Values {
 /// Describes what a key means to each kind of process. Returns an error message if the key is unknown.
 pub fn explain(key: &str) -> Result<String, String> {
     let mut meanings: Vec<(Vec<&str>, String)> = Vec::new();
-    for of in ProcessKind::value_variants() {
-        let Some([_, default, unit, meaning]) = of.rows().into_iter().find(|row| row[0] == key) else { continue };
+    for process in ProcessKind::value_variants() {
+        let Some([_, default, unit, meaning]) = process.rows().into_iter().find(|row| row[0] == key) else { continue };
         let mut text = format!("{meaning}\n    default: {}", if default.is_empty() { "empty" } else { default });
         if !unit.is_empty() {
             text += &format!("\n    unit: {unit}");
         }
-        if matches!(of, ProcessKind::Standalone | ProcessKind::Broker) && DYNAMIC_KEYS.contains(&key) {
+        if matches!(process, ProcessKind::Standalone | ProcessKind::Broker) && DYNAMIC_KEYS.contains(&key) {
             text += "\n    can be changed at runtime: hulse admin brokers update-dynamic-config";
         }
         match meanings.iter_mut().find(|(_, known)| *known == text) {
-            Some((processes, _)) => processes.push(of.name()),
-            None => meanings.push((vec![of.name()], text)),
+            Some((processes, _)) => processes.push(process.name()),
+            None => meanings.push((vec![process.name()], text)),
         }
     }
     if !meanings.is_empty() {

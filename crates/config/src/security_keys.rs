@@ -180,7 +180,7 @@ pub(crate) struct Refusal {
 /// Returns the reason to reject `key=value` in a process that does not use the key, or `None` if it can be ignored
 /// safely. `is_off` returns whether a key was explicitly set to `false`.
 pub(crate) fn refusal(key: &str, value: &str, is_off: impl Fn(&str) -> bool) -> Option<Refusal> {
-    let rows = TABLE.iter().flat_map(|protection| protection.keys.iter().map(move |row| (protection, row)));
+    let rows = TABLE.iter().flat_map(|group| group.keys.iter().map(move |row| (group, row)));
     let (SecurityKeyGroup { why, switch, .. }, (_, neutral)) = rows.into_iter().find(|(_, (name, _))| *name == key)?;
     if value.is_empty() || value.eq_ignore_ascii_case(neutral) || switch.is_some_and(is_off) {
         return None;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use auto_recovery::Stats;
 use bookie_server::cluster;
-use bookie_server::http::{self, AutoRecoveryPages};
+use bookie_server::http::{self, AutoRecoveryHttpContext};
 use bookie_server::identity::{IdentitySettings, ThisMachine};
 use clap::Parser;
 use hulse_config::{Bookie as Keys, ProcessKind, Values};
@@ -33,46 +33,48 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let keys = Keys::parse(&values)?;
     args.log.start();
     log_ignored_keys(&values);
-    process::start_and_serve(async |operator| serve(&keys, operator).await)
+    process::start_and_serve(async |shutdown| serve(&keys, shutdown).await)
 }
 
-async fn serve(keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
-    let site = ClusterSettings::from_keys(keys)?;
+async fn serve(keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
+    let cluster_settings = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys)?;
     let ports = HttpPorts::bind(keys)?;
     // Use the id that a bookie with this configuration would have. That bookie need not be running, here or elsewhere,
     // and no client connects to this address, so loopback is allowed.
-    let settings = IdentitySettings { allow_loopback: true, ..site.identity.clone() };
+    let settings = IdentitySettings { allow_loopback: true, ..cluster_settings.identity.clone() };
     let identity = settings.identity(&ThisMachine, keys.bookie_port)?;
-    let store = metadata::connect(&site.metadata.store, &site.connect_options).await?;
-    let cluster = cluster::join(&*store, &site.root, site.layout).await?;
+    let store = metadata::connect(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
     let stats = Arc::new(Stats::default());
-    let departures = BookieDecommissioner {
+    let decommissioner = BookieDecommissioner {
         store: store.clone(),
         root: cluster.root.clone(),
         worker: config.worker.clone(),
         remote: Ok(remote.clone()),
     };
     let daemon = recovery_daemon::start(&store, &cluster.root, remote, config, &stats).await?;
-    let counted = stats.clone();
-    let pages = AutoRecoveryPages {
+    let metrics_stats = stats.clone();
+    let pages = AutoRecoveryHttpContext {
         store: store.clone(),
         root: cluster.root,
-        removal: Arc::new(departures),
+        removal: Arc::new(decommissioner),
         settings: keys.runtime.clone().into(),
-        metrics: Arc::new(move || recovery_daemon::families(&counted).into_iter().chain(process_metrics()).collect()),
+        metrics: Arc::new(move || {
+            recovery_daemon::families(&metrics_stats).into_iter().chain(process_metrics()).collect()
+        }),
     };
-    let web = ports.serve(http::auto_recovery_pages(pages.clone()), http::auto_recovery_metrics(pages))?;
+    let web = ports.serve(http::auto_recovery_router(pages.clone()), http::auto_recovery_metrics(pages))?;
 
     cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
     cli_tools::print_line(&format!("  recovery  {}", identity.id));
-    cli_tools::print_line(&format!("  metadata  {}", site.metadata));
+    cli_tools::print_line(&format!("  metadata  {}", cluster_settings.metadata));
     if let Some(address) = web.address {
         cli_tools::print_line(&format!("  admin     http://{address}/api/v1/autorecovery/status"));
     }
 
-    let signal = operator.wait().await;
+    let signal = shutdown.wait().await;
     info!(signal, "stopping the server");
     daemon.stop().await;
     web.stop().await;

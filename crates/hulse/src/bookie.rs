@@ -24,7 +24,7 @@ use bookie_server::cluster::{self, Cluster};
 use bookie_server::cookies;
 use bookie_server::garbage::{Collector, GarbageConfig, GarbageTask, Intervals};
 use bookie_server::health::{Health, HealthConfig, State};
-use bookie_server::http::{self, Lifecycle, Pages};
+use bookie_server::http::{self, BookieHttpContext, Lifecycle};
 use bookie_server::identity::ThisMachine;
 use bookie_server::registration::{Registrar, RegistrationConfig};
 use bookie_server::wire::{Server, WireStats};
@@ -84,7 +84,7 @@ pub(crate) enum StartError {
 /// The reason why the process shut itself down.
 #[derive(Debug, Error)]
 #[error("the bookie cannot accept writes ({reason}), and readOnlyModeEnabled=false does not allow read-only mode")]
-struct EndError {
+struct ReadOnlyDisabledError {
     reason: Arc<str>,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let keys = Keys::parse(&values)?;
     args.log.start();
     log_ignored_keys(&values);
-    process::start_and_serve(async |operator| serve(&args, &keys, operator).await)
+    process::start_and_serve(async |shutdown| serve(&args, &keys, shutdown).await)
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -111,10 +111,10 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
 /// Logs suspicious values and the keys that the bookie ignores, with the reasons.
 pub(crate) fn log_ignored_keys(values: &Values) {
     values.suspicious_values().iter().for_each(|doubt| warn!("{doubt}"));
-    let mut needless: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, value, absent) in values.ignored_bookie_keys() {
-        match absent {
-            IgnoredKey::NotNeeded(why) => needless.entry(why).or_default().push(key),
+    let mut not_needed: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (key, value, classification) in values.ignored_bookie_keys() {
+        match classification {
+            IgnoredKey::NotNeeded(why) => not_needed.entry(why).or_default().push(key),
             IgnoredKey::Unsupported(why) => {
                 warn!(key, value, why, "this configuration key asks for an unsupported feature and is ignored")
             }
@@ -122,31 +122,31 @@ pub(crate) fn log_ignored_keys(values: &Values) {
             IgnoredKey::Unknown(None) => warn!(key, "unknown configuration key"),
         }
     }
-    for (why, keys) in needless {
+    for (why, keys) in not_needed {
         info!(keys = keys.join(", "), why, "these configuration keys have no effect in Hulse");
     }
 }
 
-async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(), AnyError> {
-    let site = ClusterSettings::from_keys(keys)?;
+async fn serve(args: &Args, keys: &Keys, shutdown: ShutdownSignal) -> Result<(), AnyError> {
+    let cluster_settings = ClusterSettings::from_keys(keys)?;
     let remote = remote_config(keys).map_err(|error| cli_tools::chain(&error));
     if keys.auto_recovery_daemon_enabled {
         remote.as_ref().map_err(String::clone)?;
     }
-    let (reserved, address) = bind(keys, &site)?;
+    let (reserved, address) = bind(keys, &cluster_settings)?;
     // Bind the ports before opening the storage, so that a port conflict fails before a lengthy log recovery.
     let web = web::HttpPorts::bind(keys)?;
-    let identity = site.identity.identity(&ThisMachine, address.port())?;
-    let store = metadata::connect(&site.metadata.store, &site.connect_options).await?;
-    if matches!(site.metadata.store, Address::Memory { .. }) {
+    let identity = cluster_settings.identity.identity(&ThisMachine, address.port())?;
+    let store = metadata::connect(&cluster_settings.metadata.store, &cluster_settings.connect_options).await?;
+    if matches!(cluster_settings.metadata.store, Address::Memory { .. }) {
         warn!("metadata is kept in memory only; this single-bookie cluster is lost when the process exits");
-        cluster::initialize(&*store, &site.root, &uuid::Uuid::new_v4().to_string()).await?;
+        cluster::initialize(&*store, &cluster_settings.root, &uuid::Uuid::new_v4().to_string()).await?;
     }
-    let cluster = cluster::join(&*store, &site.root, site.layout).await?;
+    let cluster = cluster::join(&*store, &cluster_settings.root, cluster_settings.layout).await?;
 
     let mut folders = Folders::open(keys, args.without_lost_folders || args.accept_lost_folders)?;
     let cookie = folders.cookie(keys, &identity.id, cluster.instance_id.clone());
-    let (settings, port) = (site.identity.clone(), address.port());
+    let (settings, port) = (cluster_settings.identity.clone(), address.port());
     let other_ids = async move {
         let asking = tokio::task::spawn_blocking(move || settings.other_ids(&ThisMachine, port));
         // An unresponsive DNS resolver must not block startup: the cookies in the directories give the same
@@ -178,19 +178,19 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
     let server = starting.await??;
     drop(reserved);
 
-    let entry = RegistrationConfig {
+    let registration = RegistrationConfig {
         root: cluster.root.clone(),
         bookie: identity.id.clone(),
         info: service_info(keys, &identity.host, address.port(), has_tls),
         // The metadata store expires a session up to two ticks late, and this restart may have taken only milliseconds.
-        session_timeout: site.connect_options.session_timeout + Duration::from_secs(5),
+        session_timeout: cluster_settings.connect_options.session_timeout + Duration::from_secs(5),
     };
     let mut states = health.watch();
-    let registrar = Registrar::register(Arc::clone(&store), entry, states.borrow_and_update().mode()).await?;
+    let registrar = Registrar::register(Arc::clone(&store), registration, states.borrow_and_update().mode()).await?;
     let garbage = collect_garbage(keys, Arc::clone(&store), cluster.clone(), identity.id.clone(), Arc::clone(&storage));
     let lifecycle = Arc::new(Lifecycle::default());
     let config = recovery_daemon::settings(keys, &identity.id, &identity.host);
-    let departures = BookieDecommissioner {
+    let decommissioner = BookieDecommissioner {
         store: store.clone(),
         root: cluster.root.clone(),
         worker: config.worker.clone(),
@@ -201,14 +201,14 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
         true => Some(recovery_daemon::start(&store, &cluster.root, remote.clone()?, config, &recovery_stats).await?),
         false => None,
     };
-    let counted = recovery.is_some().then_some(recovery_stats);
+    let metrics_stats = recovery.is_some().then_some(recovery_stats);
     let more_metrics = move || {
-        let recovery = counted.iter().flat_map(|stats| recovery_daemon::families(stats));
+        let recovery = metrics_stats.iter().flat_map(|stats| recovery_daemon::families(stats));
         recovery.chain(web::process_metrics()).collect()
     };
-    let pages = Pages {
+    let pages = BookieHttpContext {
         bookie: identity.id.clone(),
-        removal: Arc::new(departures),
+        removal: Arc::new(decommissioner),
         peers: Arc::new(peers::RemotePeers { store: Arc::clone(&store), root: cluster.root.clone(), remote }),
         store,
         root: cluster.root,
@@ -222,19 +222,19 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
         folders: folders.paths().into(),
         more_metrics: Arc::new(more_metrics),
     };
-    let web = web.serve(http::bookie_pages(pages.clone()), http::bookie_metrics(pages))?;
+    let web = web.serve(http::bookie_router(pages.clone()), http::bookie_metrics(pages))?;
     lifecycle.is_ready.store(true, Ordering::Relaxed);
 
     cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
     cli_tools::print_line(&format!("  bookie    {} at {}:{}", identity.id, identity.host, address.port()));
-    cli_tools::print_line(&format!("  metadata  {}", site.metadata));
+    cli_tools::print_line(&format!("  metadata  {}", cluster_settings.metadata));
     if let Some(address) = web.address {
         cli_tools::print_line(&format!("  admin     http://{address}/api/v1/bookie/state"));
     }
 
     // Either branch shuts the process down, so nothing is lost when the other one is dropped.
     let reason = tokio::select! {
-        signal = operator.wait() => {
+        signal = shutdown.wait() => {
             info!(signal, "stopping the server");
             None
         }
@@ -256,7 +256,7 @@ async fn serve(args: &Args, keys: &Keys, operator: ShutdownSignal) -> Result<(),
     info!("server stopped");
     match reason {
         None => Ok(()),
-        Some(reason) => Err(EndError { reason }.into()),
+        Some(reason) => Err(ReadOnlyDisabledError { reason }.into()),
     }
 }
 
@@ -289,7 +289,7 @@ fn collect_garbage(
         reads_per_second: keys.gc_metadata_op_rate_limit.0,
     };
     let intervals = Intervals {
-        dead: keys.gc_wait_time.0.map(Duration::from_millis),
+        deleted_ledgers: keys.gc_wait_time.0.map(Duration::from_millis),
         over_replicated: keys.gc_overreplicated_ledger_wait_time.0.map(Duration::from_millis),
     };
     GarbageTask::start(Collector::new(store, cluster, bookie, storage, config), intervals)
@@ -300,8 +300,8 @@ const OTHER_IDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Binds the port without listening on it. Until the bookie serves, connections are refused, so clients try another
 /// bookie at once.
-fn bind(keys: &Keys, site: &ClusterSettings) -> Result<(socket2::Socket, SocketAddr), AnyError> {
-    let listening = site.identity.listening_address(&ThisMachine)?;
+fn bind(keys: &Keys, cluster_settings: &ClusterSettings) -> Result<(socket2::Socket, SocketAddr), AnyError> {
+    let listening = cluster_settings.identity.listening_address(&ThisMachine)?;
     let address = SocketAddr::new(listening.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()), keys.bookie_port);
     let failed = |source| StartError::Listen { key: "bookiePort", address, source };
     let socket =

@@ -54,12 +54,14 @@ pub(crate) struct Args {
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let values = Values::read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
-    let (serving, keys, offer) =
+    let (serving, keys, listener_config) =
         (ServingKeys::parse(&values)?, Cluster::parse(&values)?, ListenerConfig::parse(&values)?);
     let bookie_tls = BookieTls::parse(&values)?;
     args.log.start();
     values.warn_about_unused_keys();
-    process::start_and_serve(async |operator| serve(&args, &serving, &keys, &offer, &bookie_tls, operator).await)
+    process::start_and_serve(async |shutdown| {
+        serve(&args, &serving, &keys, &listener_config, &bookie_tls, shutdown).await
+    })
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -73,19 +75,19 @@ async fn serve(
     args: &Args,
     serving: &ServingKeys,
     keys: &Cluster,
-    offer: &ListenerConfig,
+    listener_config: &ListenerConfig,
     bookie_tls: &BookieTls,
-    operator: ShutdownSignal,
+    shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
-    let site = ClusterSettings::from_keys(keys)?;
+    let cluster_settings = ClusterSettings::from_keys(keys)?;
     let tls_to_bookies = outbound_tls::to_bookies(bookie_tls)?;
-    let ports = Ports::bind(keys.bind_address.0, serving, offer)?;
+    let ports = Ports::bind(keys.bind_address.0, serving, listener_config)?;
     let host = advertised_host(&keys.advertised_address, ports.address)?;
-    let stores = Stores::connect(&site, keys).await?;
-    stores.check_cluster(&site).await?;
+    let stores = Stores::connect(&cluster_settings, keys).await?;
+    stores.check_cluster(&cluster_settings).await?;
 
     let budget = Budget::divide(args.limit.memory_limit);
-    let bookies = bookies::connect(&stores, &site, &host, serving, keys, tls_to_bookies, &budget).await?;
+    let bookies = bookies::connect(&stores, &cluster_settings, &host, serving, keys, tls_to_bookies, &budget).await?;
     let cache = CacheBudget::new(budget.entry_cache as u64).with_read_budget(budget.read_cache as u64);
     let explicit_lac_interval = match keys.explicit_lac_interval_ms {
         0 => None,
@@ -99,31 +101,31 @@ async fn serve(
         cache: Arc::new(cache.without_blocks()),
     };
     let deployment = Deployment {
-        cluster: site.cluster.clone(),
+        cluster: cluster_settings.cluster.clone(),
         host,
         is_standalone: false,
         web_sockets: keys.web_sockets,
         transactions: keys.transactions,
-        metadata_url: site.metadata.to_string(),
-        configuration_url: site.configuration.to_string(),
+        metadata_url: cluster_settings.metadata.to_string(),
+        configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),
         runtime: [
             &serving.runtime[..],
-            &offer.tls.runtime,
-            &offer.broker_client_tls.runtime,
-            &offer.limits.runtime,
-            &offer.authentication.keys.runtime,
+            &listener_config.tls.runtime,
+            &listener_config.broker_client_tls.runtime,
+            &listener_config.limits.runtime,
+            &listener_config.authentication.keys.runtime,
             &bookie_tls.runtime,
             &keys.runtime,
         ]
         .concat(),
     };
-    let front = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
-    front.announce(&format!("cluster   {} at {}", site.cluster, site.metadata));
+    let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
+    running.announce(&format!("cluster   {} at {}", cluster_settings.cluster, cluster_settings.metadata));
 
-    let signal = operator.wait().await;
+    let signal = shutdown.wait().await;
     info!(signal, "stopping the server");
-    front.stop().await;
+    running.stop().await;
     stores.close().await;
     bookies.close();
     info!("server stopped");

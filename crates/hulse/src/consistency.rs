@@ -114,7 +114,8 @@ pub(crate) async fn open(
     let (metadata, opened_log) = std::thread::scope(|threads| {
         let mut is_open = has_store.lock();
         // If no thread can be spawned, the log is opened after the store.
-        let log_thread = takes_long(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
+        let log_thread =
+            should_open_in_parallel(&*disk).then(|| std::thread::Builder::new().spawn_scoped(threads, open_log).ok());
         let metadata =
             EmbeddedStore::open(Arc::clone(&disk), Path::new(STORE_FOLDER), Arc::new(now_ms), Mode::Threaded);
         *is_open = metadata.is_ok();
@@ -123,16 +124,17 @@ pub(crate) async fn open(
     });
     let metadata = Arc::new(metadata?);
     // This ledger client has no bookies: it is only used for ledger metadata.
-    let catalogue = Ledgers::new(metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng());
-    check_log_is_there(&*disk, root, &*metadata, &catalogue, accepted).await.map_err(mismatch)?;
+    let ledger_client =
+        Ledgers::new(metadata.clone(), Vec::new(), Default::default(), rand::rngs::StdRng::from_os_rng());
+    check_log_is_there(&*disk, root, &*metadata, &ledger_client, accepted).await.map_err(mismatch)?;
     let (bookie, recovered) = opened_log.unwrap_or_else(open_log)?;
     recovery_report::report(&recovered, "subscriptions stop where messages may be missing");
-    check(&bookie, &metadata, &catalogue, accepted).await.map_err(mismatch)?;
+    check(&bookie, &metadata, &ledger_client, accepted).await.map_err(mismatch)?;
     Ok((metadata, Arc::new(bookie)))
 }
 
 /// Returns whether there is a log and the store is large enough that opening both in parallel pays off.
-fn takes_long(disk: &dyn Disk) -> bool {
+fn should_open_in_parallel(disk: &dyn Disk) -> bool {
     let store = disk.open(&store_file(), OpenMode::Read).and_then(|file| file.len());
     store.is_ok_and(|bytes| bytes >= LARGE_STORE_BYTES)
         && disk.list(Path::new("log")).is_ok_and(|names| has_segment(&names))
@@ -283,12 +285,12 @@ async fn check(
     {
         // The ledger was either deleted or never known to this store. Ids only grow, so allocating a new one tells the
         // two cases apart.
-        let mut drawn = ledgers.allocate_id().await?;
-        while drawn <= newest && accepted.metadata {
-            drawn = ledgers.allocate_id().await?;
+        let mut allocated = ledgers.allocate_id().await?;
+        while allocated <= newest && accepted.metadata {
+            allocated = ledgers.allocate_id().await?;
         }
-        if drawn <= newest {
-            return Err(MismatchError::OlderMetadata { ledger: newest, given_out: drawn });
+        if allocated <= newest {
+            return Err(MismatchError::OlderMetadata { ledger: newest, given_out: allocated });
         }
     }
     if commits < recorded {

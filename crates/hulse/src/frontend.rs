@@ -119,24 +119,26 @@ struct PortSecurity {
 }
 
 impl PortSecurity {
-    fn new(keys: &ServingKeys, offer: &ListenerConfig) -> Result<PortSecurity, PortError> {
-        let further = &keys.bind_addresses.0;
+    fn new(keys: &ServingKeys, listener_config: &ListenerConfig) -> Result<PortSecurity, PortError> {
+        let additional = &keys.bind_addresses.0;
         let is_advertised = |name| keys.advertised_listeners.by_name.contains_key(name);
-        if let Some(port) = further.iter().find(|port| !port.is_web && !is_advertised(&port.listener)) {
+        if let Some(port) = additional.iter().find(|port| !port.is_web && !is_advertised(&port.listener)) {
             return Err(PortError::NotAdvertised { listener: port.listener.clone() });
         }
-        let secured = || further.iter().filter(|port| port.is_tls);
-        let for_pulsar = offer.tls.broker_service_port_tls.0.is_some() || secured().any(|port| !port.is_web);
-        let for_web = offer.limits.web_service_port_tls.0.is_some() || secured().any(|port| port.is_web);
-        tls_ports::check_tls_port_exists(&offer.tls, for_pulsar || for_web)?;
+        let additional_tls = || additional.iter().filter(|port| port.is_tls);
+        let for_pulsar =
+            listener_config.tls.broker_service_port_tls.0.is_some() || additional_tls().any(|port| !port.is_web);
+        let for_web =
+            listener_config.limits.web_service_port_tls.0.is_some() || additional_tls().any(|port| port.is_web);
+        tls_ports::check_tls_port_exists(&listener_config.tls, for_pulsar || for_web)?;
         Ok(PortSecurity {
-            authentication: offer.authentication.listener_authentication()?,
+            authentication: listener_config.authentication.listener_authentication()?,
             between_brokers: outbound_tls::to_brokers(
-                &offer.broker_client_tls,
-                offer.authentication.own_credentials()?,
+                &listener_config.broker_client_tls,
+                listener_config.authentication.own_credentials()?,
             )?,
-            pulsar_tls: for_pulsar.then(|| tls_ports::server_tls(&offer.tls)).transpose()?,
-            web_tls: for_web.then(|| tls_ports::server_tls(&offer.tls.for_https())).transpose()?,
+            pulsar_tls: for_pulsar.then(|| tls_ports::server_tls(&listener_config.tls)).transpose()?,
+            web_tls: for_web.then(|| tls_ports::server_tls(&listener_config.tls.for_https())).transpose()?,
         })
     }
 }
@@ -144,27 +146,32 @@ impl PortSecurity {
 impl Ports {
     /// Binds all ports. Call this before opening the storage, so that a port conflict fails before a lengthy log
     /// recovery.
-    pub(crate) fn bind(address: IpAddr, keys: &ServingKeys, offer: &ListenerConfig) -> Result<Ports, PortError> {
+    pub(crate) fn bind(
+        address: IpAddr,
+        keys: &ServingKeys,
+        listener_config: &ListenerConfig,
+    ) -> Result<Ports, PortError> {
         let max_files = process::max_open_files();
-        let PortSecurity { pulsar_tls, web_tls, authentication, between_brokers } = PortSecurity::new(keys, offer)?;
-        let clear = || listen(address, keys.broker_service_port, "brokerServicePort");
-        let clear_web = || listen(address, keys.web_service_port, "webServicePort");
-        let secured = |port: Option<u16>, key, tls: &Option<ServerTls>| -> Result<_, PortError> {
+        let PortSecurity { pulsar_tls, web_tls, authentication, between_brokers } =
+            PortSecurity::new(keys, listener_config)?;
+        let bind_plaintext = || listen(address, keys.broker_service_port, "brokerServicePort");
+        let bind_plaintext_web = || listen(address, keys.web_service_port, "webServicePort");
+        let bind_tls = |port: Option<u16>, key, tls: &Option<ServerTls>| -> Result<_, PortError> {
             port.zip(tls.clone()).map(|(port, tls)| Ok((listen(address, port, key)?, tls))).transpose()
         };
         let mut ports = Ports {
             address,
             authentication,
             between_brokers,
-            pulsar: offer.has_plaintext_port.then(clear).transpose()?,
-            pulsar_tls: secured(offer.tls.broker_service_port_tls.0, "brokerServicePortTls", &pulsar_tls)?,
-            web: offer.has_plaintext_web_port.then(clear_web).transpose()?,
-            web_tls: secured(offer.limits.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
+            pulsar: listener_config.has_plaintext_port.then(bind_plaintext).transpose()?,
+            pulsar_tls: bind_tls(listener_config.tls.broker_service_port_tls.0, "brokerServicePortTls", &pulsar_tls)?,
+            web: listener_config.has_plaintext_web_port.then(bind_plaintext_web).transpose()?,
+            web_tls: bind_tls(listener_config.limits.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
             named: BTreeMap::new(),
             extra_web: Vec::new(),
-            web_limits: offer.limits.http_limits(max_files),
-            max_half_open: offer.limits.half_open(max_files),
-            text_limits: offer.limits.text_limits(),
+            web_limits: listener_config.limits.http_limits(max_files),
+            max_half_open: listener_config.limits.half_open(max_files),
+            text_limits: listener_config.limits.text_limits(),
         };
         for port in &keys.bind_addresses.0 {
             let listener =
@@ -181,8 +188,8 @@ impl Ports {
 }
 
 /// Runs the configuration checks of [`Ports::bind`] and [`Frontend::open`] without binding any port.
-pub(crate) fn check(keys: &ServingKeys, offer: &ListenerConfig) -> Result<(), AnyError> {
-    PortSecurity::new(keys, offer)?;
+pub(crate) fn check(keys: &ServingKeys, listener_config: &ListenerConfig) -> Result<(), AnyError> {
+    PortSecurity::new(keys, listener_config)?;
     hulse_config::first_listener(keys)?;
     Ok(())
 }
@@ -205,7 +212,7 @@ fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Builds the WebSocket service. It uses a client of this broker, which connects when the first session starts and
 /// looks up other brokers' topics through it.
-fn sockets(keys: &ServingKeys, own: &str, options: ClientOptions) -> Result<WebSockets, UrlError> {
+fn sockets(keys: &ServingKeys, own_url: &str, options: ClientOptions) -> Result<WebSockets, UrlError> {
     let settings = websocket::Settings {
         max_frame_bytes: keys.web_socket_max_frame_bytes.0 as usize,
         idle_timeout: Duration::from_millis(keys.web_socket_idle_timeout_ms.0.into()),
@@ -214,7 +221,7 @@ fn sockets(keys: &ServingKeys, own: &str, options: ClientOptions) -> Result<WebS
             .filter(|every| *every > 0)
             .map(Duration::from_secs),
     };
-    Ok(WebSockets::new(Client::new(own.parse()?, options), settings))
+    Ok(WebSockets::new(Client::new(own_url.parse()?, options), settings))
 }
 
 /// Returns the URL at which this process reaches its own plaintext port.
@@ -247,20 +254,20 @@ impl Frontend {
             let port = listener.map(TcpListener::local_addr).transpose()?.map(|address| address.port());
             Ok::<_, std::io::Error>(port.map(|port| format!("{scheme}://{host}:{port}")))
         };
-        let clear = url("pulsar", ports.pulsar.as_ref())?;
-        let secured = url("pulsar+ssl", ports.pulsar_tls.as_ref().map(|(listener, _)| listener))?;
-        let clear_web = url("http", ports.web.as_ref())?;
-        let secured_web = url("https", ports.web_tls.as_ref().map(|(listener, _)| listener))?;
-        let own_web = clear_web.as_ref().or(secured_web.as_ref()).and_then(|url| url.split_once("://"));
+        let plaintext_url = url("pulsar", ports.pulsar.as_ref())?;
+        let tls_url = url("pulsar+ssl", ports.pulsar_tls.as_ref().map(|(listener, _)| listener))?;
+        let http_url = url("http", ports.web.as_ref())?;
+        let https_url = url("https", ports.web_tls.as_ref().map(|(listener, _)| listener))?;
+        let own_web = http_url.as_ref().or(https_url.as_ref()).and_then(|url| url.split_once("://"));
         let Listener { broker_service_url, broker_service_url_tls, broker_http_url, broker_https_url } =
             hulse_config::first_listener(keys)?.cloned().unwrap_or_default();
         let (cluster, broker_id) =
             (deployment.cluster, own_web.map_or_else(|| host.clone(), |(_, own)| own.to_owned()));
-        let service_url_tls = broker_service_url_tls.or(secured);
+        let service_url_tls = broker_service_url_tls.or(tls_url);
         // Without a plaintext port, the TLS address is used for everything.
-        let service_url = broker_service_url.or(clear).or_else(|| service_url_tls.clone()).unwrap_or_default();
-        let web_service_url_tls = broker_https_url.or(secured_web);
-        let web_service_url = broker_http_url.or(clear_web).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
+        let service_url = broker_service_url.or(plaintext_url).or_else(|| service_url_tls.clone()).unwrap_or_default();
+        let web_service_url_tls = broker_https_url.or(https_url);
+        let web_service_url = broker_http_url.or(http_url).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
         let listener_count = 1 + ports.named.len();
         let budget = Budget { publish_buffer: budget.publish_buffer / listener_count, ..*budget };
         let configure = move |keys: &ServingKeys| BrokerConfig {
@@ -284,15 +291,15 @@ impl Frontend {
             Err(error) => Err(error.to_string()),
         };
         broker.follow_settings(DynamicSettings { keys: DYNAMIC_KEYS, configure: Box::new(configure) }).await?;
-        let secured = broker.config().service_url_tls.clone().filter(|_| ports.between_brokers.tls.is_some());
-        let clear = ports.pulsar.as_ref().map(TcpListener::local_addr).transpose()?.map(local_url);
-        let sockets = match secured.or(clear).filter(|_| web_sockets) {
+        let own_tls_url = broker.config().service_url_tls.clone().filter(|_| ports.between_brokers.tls.is_some());
+        let own_plaintext_url = ports.pulsar.as_ref().map(TcpListener::local_addr).transpose()?.map(local_url);
+        let sockets = match own_tls_url.or(own_plaintext_url).filter(|_| web_sockets) {
             Some(own) => Some(sockets(keys, &own, ports.between_brokers.clone())?),
             None => None,
         };
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
         let pulsar_config = PulsarListenerConfig {
-            texts: ports.text_limits,
+            text_limits: ports.text_limits,
             authentication: pulsar_authentication,
             server_version: format!("Pulsar Server{PULSAR_VERSION}"),
             standalone: is_standalone,
@@ -302,9 +309,9 @@ impl Frontend {
                 half_open: ports.max_half_open.map(|all| all.div_ceil(listener_count)),
             },
         };
-        let clear = ports.pulsar.map(|listener| Port { listener, tls: None });
-        let secured = ports.pulsar_tls.map(|(listener, tls)| Port { listener, tls: Some(tls) });
-        let pulsar_ports = clear.into_iter().chain(secured).collect();
+        let plaintext_port = ports.pulsar.map(|listener| Port { listener, tls: None });
+        let tls_port = ports.pulsar_tls.map(|(listener, tls)| Port { listener, tls: Some(tls) });
+        let pulsar_ports = plaintext_port.into_iter().chain(tls_port).collect();
         let mut listeners = vec![PulsarListener::serve(broker.clone(), pulsar_config.clone(), pulsar_ports)?];
         for (listener, ports) in ports.named {
             listeners.push(PulsarListener::serve(
@@ -335,11 +342,15 @@ impl Frontend {
             connections.into_iter().chain(more_samples()).chain(samples::process()).collect()
         })
         .with_websockets(sockets.clone());
-        let clear = ports.web.map(|listener| (listener, None));
-        let secured = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
+        let http_port = ports.web.map(|listener| (listener, None));
+        let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
-        let web_ports =
-            clear.into_iter().chain(secured).chain(ports.extra_web).map(listener).collect::<std::io::Result<_>>()?;
+        let web_ports = http_port
+            .into_iter()
+            .chain(https_port)
+            .chain(ports.extra_web)
+            .map(listener)
+            .collect::<std::io::Result<_>>()?;
         let (stop_web, web_stopped) = oneshot::channel::<()>();
         let web = tokio::spawn(async move {
             admin::serve(web_ports, ports.web_limits, admin, async {

@@ -161,8 +161,8 @@ fn main() -> ExitCode {
             exit_code(config_command::run(command))
         }
         Command::Keys => {
-            for (at, of) in hulse_config::ProcessKind::value_variants().iter().enumerate() {
-                let (process, rows) = (of.name(), of.rows());
+            for (at, kind) in hulse_config::ProcessKind::value_variants().iter().enumerate() {
+                let (process, rows) = (kind.name(), kind.rows());
                 let gap = if at == 0 { "" } else { "\n" };
                 if !cli_tools::print_line(&format!(
                     "{gap}# hulse {process}\n{}",

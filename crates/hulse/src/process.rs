@@ -97,15 +97,15 @@ pub(crate) fn start_and_serve(
     let runtime = runtime()?;
     let result = runtime.block_on(async {
         let (signal_sender, receiver) = oneshot::channel();
-        let listens = Rc::new(Cell::new(false));
-        let mut serving = pin!(serving(ShutdownSignal { listens: listens.clone(), receiver }));
+        let is_waiting = Rc::new(Cell::new(false));
+        let mut serving = pin!(serving(ShutdownSignal { is_waiting: is_waiting.clone(), receiver }));
         // Poll the signal first, so that its handler is installed from the very beginning.
         let signal = tokio::select! {
             biased;
             signal = stop_signal() => signal?,
             result = &mut serving => return result,
         };
-        if !listens.get() {
+        if !is_waiting.get() {
             info!(signal, "stopped during startup");
             return Ok(());
         }
@@ -121,14 +121,14 @@ pub(crate) fn start_and_serve(
 /// The handle through which a running server learns of SIGTERM or SIGINT.
 pub(crate) struct ShutdownSignal {
     /// Whether the server has finished starting and waits for the signal.
-    listens: Rc<Cell<bool>>,
+    is_waiting: Rc<Cell<bool>>,
     receiver: oneshot::Receiver<&'static str>,
 }
 
 impl ShutdownSignal {
     /// Waits for a shutdown signal and returns its name. Call this once the server is serving.
     pub(crate) async fn wait(self) -> &'static str {
-        self.listens.set(true);
+        self.is_waiting.set(true);
         match self.receiver.await {
             Ok(signal) => signal,
             Err(_) => std::future::pending().await,

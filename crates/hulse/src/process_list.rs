@@ -26,13 +26,13 @@ fn masked(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut is_value = false;
     let mask = |argument: &&[u8]| {
         let pair = argument.strip_prefix(b"--set=").unwrap_or(argument);
-        let sign = pair.iter().position(|byte| *byte == b'=');
-        let hidden = match sign {
+        let equals_at = pair.iter().position(|byte| *byte == b'=');
+        let hidden = match equals_at {
             _ if is_value => argument.len(),
-            Some(sign) if names_secret(&pair[..sign]) => pair.len() - sign - 1,
+            Some(equals_at) if names_secret(&pair[..equals_at]) => pair.len() - equals_at - 1,
             _ => 0,
         };
-        is_value = sign.is_none() && argument.starts_with(b"-") && names_secret(argument);
+        is_value = equals_at.is_none() && argument.starts_with(b"-") && names_secret(argument);
         [&argument[..argument.len() - hidden], &vec![b'*'; hidden]].concat()
     };
     arguments.iter().map(mask).collect()
@@ -46,11 +46,11 @@ fn overwrite(given: &[u8], masked: &[u8]) -> io::Result<()> {
     let start = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(48 - 3)?.parse().ok());
     let start = start.ok_or(io::ErrorKind::Unsupported)?;
     let memory = std::fs::File::options().read(true).write(true).open("/proc/self/mem")?;
-    let mut there = vec![0; given.len()];
-    memory.read_exact_at(&mut there, start)?;
+    let mut current = vec![0; given.len()];
+    memory.read_exact_at(&mut current, start)?;
     // Only the expected bytes are replaced, by the same number of bytes, and nothing borrows them because the arguments
     // were copied.
-    if there == given { memory.write_all_at(masked, start) } else { Err(io::ErrorKind::Unsupported.into()) }
+    if current == given { memory.write_all_at(masked, start) } else { Err(io::ErrorKind::Unsupported.into()) }
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let values = Values::read(ProcessKind::Proxy, args.conf.as_deref(), &args.sets)?;
     args.log.start();
     values.warn_about_unused_keys();
-    process::start_and_serve(async |operator| serve(ProxyConfig::from_values(&values)?, operator).await)
+    process::start_and_serve(async |shutdown| serve(ProxyConfig::from_values(&values)?, shutdown).await)
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -78,7 +78,7 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
 
 async fn serve(
     ProxyConfig { keys, settings, store, ports }: ProxyConfig,
-    operator: ShutdownSignal,
+    shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
     debug!(keys = ?keys.runtime, "starting");
     let mut ready = concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready").to_owned();
@@ -99,7 +99,7 @@ async fn serve(
     let proxy = proxy::Proxy::start(settings, store.clone(), listeners)?;
     cli_tools::print_line(&ready);
 
-    let signal = operator.wait().await;
+    let signal = shutdown.wait().await;
     info!(signal, "stopping the server");
     proxy.stop().await;
     if let Some(store) = store {
@@ -111,11 +111,13 @@ async fn serve(
 
 impl ProxyConfig {
     fn from_values(values: &Values) -> Result<ProxyConfig, AnyError> {
-        let (keys, offer) = (Keys::parse(values)?, ListenerConfig::parse(values)?);
+        let (keys, listener_config) = (Keys::parse(values)?, ListenerConfig::parse(values)?);
         let store = store(&keys)?;
-        let own =
-            Credentials::from_plugin(&offer.authentication.keys.own_plugin, &offer.authentication.keys.own_parameters)
-                .map_err(hulse_config::OwnCredentialsError::from)?;
+        let own_credentials = Credentials::from_plugin(
+            &listener_config.authentication.keys.own_plugin,
+            &listener_config.authentication.keys.own_parameters,
+        )
+        .map_err(hulse_config::OwnCredentialsError::from)?;
         let switch = ("tlsEnabledWithBroker", keys.tls_with_brokers.0);
         let count = |number| hulse_config::limit(number).map(|count| count as usize);
         let max_files = process::max_open_files();
@@ -127,30 +129,30 @@ impl ProxyConfig {
                 networks: keys.allowed_networks.clone(),
                 ports: keys.allowed_ports.clone(),
             },
-            authentication: authentication(&keys, &offer, own.clone())?,
-            tls: outbound_tls::to_brokers_with_switch(switch, &offer.broker_client_tls, own)?.tls,
+            authentication: authentication(&keys, &listener_config, own_credentials.clone())?,
+            tls: outbound_tls::to_brokers_with_switch(switch, &listener_config.broker_client_tls, own_credentials)?.tls,
             connect_timeout: milliseconds(keys.connect_timeout_ms),
             http_timeout: milliseconds(keys.http_timeout_ms),
             threads: count(keys.threads),
             connections: proxy::ConnectionLimits {
                 total: count(keys.max_connections),
                 per_address: count(keys.max_connections_per_ip),
-                idle: offer.limits.half_open(max_files),
+                idle: listener_config.limits.half_open(max_files),
             },
-            web_limits: offer.limits.http_limits(max_files),
+            web_limits: listener_config.limits.http_limits(max_files),
             max_lookups: keys.max_lookups.0 as usize,
             web_sockets: keys.web_sockets,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
             has_metrics: keys.has_metrics,
             process_samples: || samples::process().iter().map(|one| (one.name, one.kind, one.value)).collect(),
         };
-        let [clear, clear_web] = keys.plaintext_ports(values);
-        let (tls, web_tls) = server_tls(&keys, &offer)?.unzip();
+        let [plaintext_port, plaintext_web_port] = keys.plaintext_ports(values);
+        let (tls, web_tls) = server_tls(&keys, &listener_config)?.unzip();
         let ports = [
-            (Protocol::Binary, "servicePort", clear, None),
+            (Protocol::Binary, "servicePort", plaintext_port, None),
             (Protocol::Binary, "servicePortTls", keys.service_port_tls.0, tls),
-            (Protocol::Web, "webServicePort", clear_web, None),
-            (Protocol::Web, "webServicePortTls", offer.limits.web_service_port_tls.0, web_tls),
+            (Protocol::Web, "webServicePort", plaintext_web_port, None),
+            (Protocol::Web, "webServicePortTls", listener_config.limits.web_service_port_tls.0, web_tls),
         ];
         let ports =
             ports.into_iter().filter_map(|(protocol, key, port, tls)| Some((protocol, key, port?, tls))).collect();
@@ -178,16 +180,16 @@ fn store(keys: &Keys) -> Result<Option<(Address, ConnectOptions)>, AnyError> {
 }
 
 fn brokers(keys: &Keys, protocol: Protocol, has_store: bool) -> Result<Vec<BrokerAddress>, SettingsError> {
-    let (clear, secured) = match protocol {
+    let (plaintext, tls) = match protocol {
         Protocol::Binary => (("brokerServiceURL", &keys.broker_url), ("brokerServiceURLTLS", &keys.broker_url_tls)),
         Protocol::Web => {
             (("brokerWebServiceURL", &keys.broker_web_url), ("brokerWebServiceURLTLS", &keys.broker_web_url_tls))
         }
     };
     let ((key, url), is_tls) = match keys.tls_with_brokers.0 {
-        Some(true) => (secured, true),
-        None if !secured.1.is_empty() => return Err(SettingsError::SwitchNotSet { key: secured.0 }),
-        Some(false) | None => (clear, false),
+        Some(true) => (tls, true),
+        None if !tls.1.is_empty() => return Err(SettingsError::SwitchNotSet { key: tls.0 }),
+        Some(false) | None => (plaintext, false),
     };
     let scheme = protocol.scheme(is_tls);
     match url.as_str() {
@@ -197,12 +199,16 @@ fn brokers(keys: &Keys, protocol: Protocol, has_store: bool) -> Result<Vec<Broke
     }
 }
 
-fn authentication(keys: &Keys, offer: &ListenerConfig, own: Credentials) -> Result<Option<Authentication>, AnyError> {
-    let Some((binary, web)) = offer.authentication.listener_authentication()? else {
+fn authentication(
+    keys: &Keys,
+    listener_config: &ListenerConfig,
+    own: Credentials,
+) -> Result<Option<Authentication>, AnyError> {
+    let Some((binary, web)) = listener_config.authentication.listener_authentication()? else {
         if own.method() != "none" {
             return Err(SettingsError::IdentityWithoutAuthentication { key: "brokerClientAuthenticationPlugin" }.into());
         }
-        if keys.tls_with_brokers.0 == Some(true) && !offer.broker_client_tls.certificates.is_empty() {
+        if keys.tls_with_brokers.0 == Some(true) && !listener_config.broker_client_tls.certificates.is_empty() {
             return Err(SettingsError::IdentityWithoutAuthentication { key: "brokerClientCertificateFilePath" }.into());
         }
         return Ok(None);
@@ -222,11 +228,14 @@ fn authentication(keys: &Keys, offer: &ListenerConfig, own: Credentials) -> Resu
 }
 
 /// Builds the TLS settings for the binary protocol and for HTTPS. Returns `None` if there is no TLS port.
-fn server_tls(keys: &Keys, offer: &ListenerConfig) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
-    if keys.service_port_tls.0.or(offer.limits.web_service_port_tls.0).is_some() {
-        return Ok(Some((tls_ports::server_tls(&offer.tls)?, tls_ports::server_tls(&offer.tls.for_https())?)));
+fn server_tls(keys: &Keys, listener_config: &ListenerConfig) -> Result<Option<(ServerTls, ServerTls)>, AnyError> {
+    if keys.service_port_tls.0.or(listener_config.limits.web_service_port_tls.0).is_some() {
+        return Ok(Some((
+            tls_ports::server_tls(&listener_config.tls)?,
+            tls_ports::server_tls(&listener_config.tls.for_https())?,
+        )));
     }
-    match tls_ports::key_requiring_tls(&offer.tls).or(keys.tls_enabled.then_some("tlsEnabledInProxy")) {
+    match tls_ports::key_requiring_tls(&listener_config.tls).or(keys.tls_enabled.then_some("tlsEnabledInProxy")) {
         Some(key) => Err(SettingsError::NoTlsPort { key }.into()),
         None => Ok(None),
     }

@@ -75,12 +75,12 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
     let values = Values::read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
-    let (serving, keys, offer) =
+    let (serving, keys, listener_config) =
         (ServingKeys::parse(&values)?, Standalone::parse(&values)?, ListenerConfig::parse(&values)?);
     args.log.start();
     values.warn_about_unused_keys();
     args.original.warn_about_unused_ports();
-    process::block_on(serve(&args, &serving, &keys, &offer))
+    process::block_on(serve(&args, &serving, &keys, &listener_config))
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -88,8 +88,13 @@ pub(crate) fn check(values: &Values) -> Result<(), AnyError> {
     frontend::check(&ServingKeys::parse(values)?, &ListenerConfig::parse(values)?)
 }
 
-async fn serve(args: &Args, serving: &ServingKeys, keys: &Standalone, offer: &ListenerConfig) -> Result<(), AnyError> {
-    let ports = Ports::bind(keys.bind_address.0, serving, offer)?;
+async fn serve(
+    args: &Args,
+    serving: &ServingKeys,
+    keys: &Standalone,
+    listener_config: &ListenerConfig,
+) -> Result<(), AnyError> {
+    let ports = Ports::bind(keys.bind_address.0, serving, listener_config)?;
     let budget = Budget::divide(args.limit.memory_limit);
     let storage = Storage::open(args, serving, keys, &budget).await?;
     let metadata_url =
@@ -105,10 +110,10 @@ async fn serve(args: &Args, serving: &ServingKeys, keys: &Standalone, offer: &Li
         bookies: vec![BOOKIE.to_owned()],
         runtime: [
             &serving.runtime[..],
-            &offer.tls.runtime,
-            &offer.broker_client_tls.runtime,
-            &offer.limits.runtime,
-            &offer.authentication.keys.runtime,
+            &listener_config.tls.runtime,
+            &listener_config.broker_client_tls.runtime,
+            &listener_config.limits.runtime,
+            &listener_config.authentication.keys.runtime,
             &keys.runtime,
         ]
         .concat(),

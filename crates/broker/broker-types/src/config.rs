@@ -34,13 +34,13 @@ pub struct InactiveTopics {
     /// `brokerDeleteInactiveTopicsFrequencySeconds`
     pub check_interval: Duration,
     /// `brokerDeleteInactiveTopicsMaxInactiveDurationSeconds`
-    pub after: Duration,
+    pub max_inactive_duration: Duration,
 }
 
 impl Default for InactiveTopics {
     fn default() -> Self {
         let minute = Duration::from_secs(60);
-        Self { mode: InactiveMode::WithoutSubscriptions, check_interval: minute, after: minute }
+        Self { mode: InactiveMode::WithoutSubscriptions, check_interval: minute, max_inactive_duration: minute }
     }
 }
 
@@ -55,7 +55,7 @@ pub struct TransactionsConfig {
 #[derive(Clone, Debug)]
 pub struct DeduplicationConfig {
     /// `brokerDeduplicationEnabled`: the default for namespaces without a policy.
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// `brokerDeduplicationEntriesInterval`: a snapshot is written after this many entries.
     pub snapshot_entries: u64,
     /// `brokerDeduplicationSnapshotIntervalSeconds`: a snapshot is also written after this time, unless the namespace
@@ -73,7 +73,7 @@ pub struct DeduplicationConfig {
 impl Default for DeduplicationConfig {
     fn default() -> Self {
         Self {
-            is_on: false,
+            is_enabled: false,
             snapshot_entries: 1000,
             snapshot_interval: Some(Duration::from_secs(120)),
             snapshot_check_interval: Some(Duration::from_secs(120)),
@@ -310,13 +310,14 @@ impl BrokerConfig {
                     InactiveMode::WithoutSubscriptions => InactiveTopicDeleteMode::DeleteWhenNoSubscriptions,
                     InactiveMode::CaughtUp => InactiveTopicDeleteMode::DeleteWhenSubscriptionsCaughtUp,
                 },
-                max_inactive_duration_seconds: u32::try_from(inactive.after.as_secs()).unwrap_or(u32::MAX),
+                max_inactive_duration_seconds: u32::try_from(inactive.max_inactive_duration.as_secs())
+                    .unwrap_or(u32::MAX),
                 delete_while_inactive: self.inactive_topics.is_some(),
             },
-            deduplication: self.deduplication.is_on,
+            deduplication: self.deduplication.is_enabled,
             deduplication_snapshot_interval: self.deduplication.snapshot_interval,
             delayed_delivery: DelayedDelivery {
-                is_on: self.delayed_delivery.is_some(),
+                is_enabled: self.delayed_delivery.is_some(),
                 tick: Duration::from_millis(self.delayed_delivery.map_or(1000, |limits| limits.tick_ms)),
                 max_delay: self.max_delivery_delay,
             },
@@ -329,7 +330,7 @@ impl BrokerConfig {
             auto_subscription_creation: self.allow_auto_subscription_creation,
             ..Effective::default()
         };
-        Defaults { cluster: self.cluster.clone(), in_force: effective }
+        Defaults { cluster: self.cluster.clone(), effective }
     }
 }
 

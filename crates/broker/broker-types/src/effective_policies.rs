@@ -42,7 +42,7 @@ impl EffectivePolicies {
         if is_system(topic) {
             return state.system_topics.clone();
         }
-        match state.topic_policies.in_force(topic) {
+        match state.topic_policies.effective(topic) {
             Some(own) => Arc::new(state.namespace.of_topic(own)),
             None => state.namespace.clone(),
         }

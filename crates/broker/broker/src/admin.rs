@@ -185,8 +185,8 @@ impl Broker {
         // Operations on all topics of a namespace must skip the transaction logs, except when the namespace is being
         // deleted.
         topics.retain(|topic| known.policies.deleted || !is_pending_ack_log(topic) && !is_coordinator_log(topic));
-        let shown = topics.iter().filter(|topic| include_system_topics || !is_system(topic));
-        let mut names: Vec<String> = shown.map(ToString::to_string).collect();
+        let listed = topics.iter().filter(|topic| include_system_topics || !is_system(topic));
+        let mut names: Vec<String> = listed.map(ToString::to_string).collect();
         names.sort_unstable();
         Ok(names)
     }

@@ -27,14 +27,14 @@ pub struct DynamicSettings {
 pub(crate) struct CurrentSettings {
     pub config: Arc<BrokerConfig>,
     /// The overrides from which `config` was built.
-    changes: SettingOverrides,
+    overrides: SettingOverrides,
     /// The broker-wide publish and dispatch rate limiters.
     limits: SharedLimits,
 }
 
 impl CurrentSettings {
     pub(crate) fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
-        Self { config: Arc::new(config.clone()), changes: SettingOverrides::new(), limits }
+        Self { config: Arc::new(config.clone()), overrides: SettingOverrides::new(), limits }
     }
 
     /// Applies a new configuration. A rate limiter whose rates did not change is kept, so traffic that it has already
@@ -47,7 +47,7 @@ impl CurrentSettings {
         if config.rates.dispatch != self.config.rates.dispatch {
             self.limits.dispatch = new.dispatch;
         }
-        (self.config, self.changes) = (config, changes);
+        (self.config, self.overrides) = (config, changes);
     }
 }
 
@@ -56,8 +56,8 @@ impl DynamicSettings {
     fn apply(&self, stored: &SettingOverrides) -> Result<(Arc<BrokerConfig>, SettingOverrides), String> {
         let mut changes = stored.clone();
         changes.retain(|key, value| {
-            let alone = SettingOverrides::from([(key.clone(), value.clone())]);
-            let refusal = self.keys.contains(&key.as_str()).then(|| (self.configure)(&alone).err());
+            let single_override = SettingOverrides::from([(key.clone(), value.clone())]);
+            let refusal = self.keys.contains(&key.as_str()).then(|| (self.configure)(&single_override).err());
             if let Some(Some(why)) = &refusal {
                 tracing::warn!(key, why, "ignoring an invalid value of a dynamic setting");
             }
@@ -68,7 +68,7 @@ impl DynamicSettings {
     }
 }
 
-const READ_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_secs(3);
+const RELOAD_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl Broker {
     /// Returns the current settings. Those that cannot change at run time are also in [`Self::config`].
@@ -77,10 +77,10 @@ impl Broker {
     }
 
     /// Applies the stored overrides and keeps applying later changes. Call this once, before the listeners start.
-    pub async fn follow_settings(&self, changing: DynamicSettings) -> Result<(), BrokerError> {
+    pub async fn follow_settings(&self, dynamic: DynamicSettings) -> Result<(), BrokerError> {
         let mut watch = self.inner().tenancy.watch_changed_settings();
         // If this is called twice, the first value is kept.
-        let _ = self.inner().dynamic_settings.set(changing);
+        let _ = self.inner().dynamic_settings.set(dynamic);
         self.reload_settings().await?;
         let broker = self.clone();
         self.spawn_on(0, move || async move {
@@ -92,7 +92,7 @@ impl Broker {
                     if error.kind == BrokerErrorKind::InvalidArgument {
                         break;
                     }
-                    tokio::time::sleep(READ_AGAIN_AFTER).await;
+                    tokio::time::sleep(RELOAD_RETRY_DELAY).await;
                 }
             }
         });
@@ -104,18 +104,18 @@ impl Broker {
         // effect.
         let _reload_guard = self.inner().settings_reload_lock.lock().await;
         let stored = self.changed_settings().await?;
-        let Some(changing) = self.inner().dynamic_settings.get() else { return Ok(()) };
+        let Some(dynamic) = self.inner().dynamic_settings.get() else { return Ok(()) };
         let (config, changes) =
-            changing.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+            dynamic.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
         {
-            let mut in_force = self.inner().settings.write();
-            if in_force.changes == changes {
+            let mut current = self.inner().settings.write();
+            if current.overrides == changes {
                 return Ok(());
             }
             tracing::info!(?changes, "settings changed");
-            in_force.change(config.clone(), changes, self.all_shards().len());
+            current.change(config.clone(), changes, self.all_shards().len());
             // This is posted under the lock so that all shards end up with the same limits.
-            let shared = &in_force.limits;
+            let shared = &current.limits;
             self.all_shards().iter().for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
         }
         self.inner().tenancy.set_limits(limits(&config));
@@ -126,7 +126,7 @@ impl Broker {
 
     /// Returns the keys that this broker can change at run time.
     pub fn dynamic_keys(&self) -> &'static [&'static str] {
-        self.inner().dynamic_settings.get().map_or(&[], |changing| changing.keys)
+        self.inner().dynamic_settings.get().map_or(&[], |dynamic| dynamic.keys)
     }
 
     /// Returns all overrides stored for this cluster, whichever broker wrote them.
@@ -135,8 +135,8 @@ impl Broker {
     }
 
     /// Returns the overrides that are in effect on this broker.
-    pub fn changes_in_force(&self) -> SettingOverrides {
-        self.inner().settings.read().changes.clone()
+    pub fn overrides_in_effect(&self) -> SettingOverrides {
+        self.inner().settings.read().overrides.clone()
     }
 
     /// Overrides a setting on all brokers. A `value` of `None` restores each broker's own configured value.
@@ -144,13 +144,14 @@ impl Broker {
     /// # Errors
     /// `PreconditionFailed` if the key cannot be changed at run time; `InvalidArgument` if the value is invalid.
     pub async fn change_setting(&self, key: &str, value: Option<&str>) -> Result<(), BrokerError> {
-        let Some(changing) = self.inner().dynamic_settings.get().filter(|changing| changing.keys.contains(&key)) else {
+        let Some(dynamic) = self.inner().dynamic_settings.get().filter(|changing| changing.keys.contains(&key)) else {
             let message = format!("setting `{key}` cannot be changed while a broker runs");
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         };
         if let Some(value) = value {
-            let alone = SettingOverrides::from([(key.to_owned(), value.to_owned())]);
-            (changing.configure)(&alone).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
+            let single_override = SettingOverrides::from([(key.to_owned(), value.to_owned())]);
+            (dynamic.configure)(&single_override)
+                .map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
         }
         self.inner().tenancy.change_setting(key, value).await?;
         // Reload now, so that the caller sees its own change.

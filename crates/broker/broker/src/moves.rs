@@ -17,15 +17,15 @@ impl Broker {
     /// Announces that topics are about to move. Call this before closing them, and keep the returned guard until their
     /// next owner can open them.
     pub(crate) fn begin_move(&self, topics: MovingTopics) -> Move {
-        let begun = Move::default();
+        let guard = Move::default();
         // With several advertised listeners, only the client's own lookup determines which address it needs.
         if !self.config().listeners.is_empty() {
-            return begun;
+            return guard;
         }
         for shard in self.all_shards() {
-            shard.post(Command::Moving { topics: topics.clone(), end: begun.end() });
+            shard.post(Command::Moving { topics: topics.clone(), end: guard.end() });
         }
-        begun
+        guard
     }
 
     /// Waits for a move to end and returns the topic's new owner. Returns `None` if the owner is unknown or its address

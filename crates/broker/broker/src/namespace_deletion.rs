@@ -32,11 +32,11 @@ impl Broker {
     }
 
     async fn mark_deleted(&self, namespace: &NamespaceName, deleted: bool) -> Result<(), BrokerError> {
-        let mark = |policies: &mut Policies| {
+        let set_deleted = |policies: &mut Policies| {
             policies.deleted = deleted;
             Ok::<(), BrokerError>(())
         };
-        self.update_namespace(namespace, mark).await
+        self.update_namespace(namespace, set_deleted).await
     }
 
     async fn check_empty(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {

@@ -175,7 +175,7 @@ impl Broker {
     }
 
     async fn unload_part(&self, part: &TopicName) -> Result<(), BrokerError> {
-        if let Some(other) = self.other_owner(part).await? {
+        if let Some(other) = self.redirect_to_owner(part).await? {
             return Err(other);
         }
         let (reply, answer) = oneshot::channel();

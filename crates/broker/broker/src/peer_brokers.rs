@@ -79,13 +79,18 @@ impl Broker {
 
 /// Chooses the URL at which to contact another broker. A broker that is configured to use TLS never falls back to
 /// plaintext.
-pub fn peer_url<'a>(peers: &dyn PeerBrokers, clear: &'a str, secured: Option<&'a str>) -> Result<&'a str, BrokerError> {
-    match (peers.client_options().tls, secured) {
-        (None, _) => Ok(clear),
-        (Some(_), Some(secured)) => Ok(secured),
+pub fn peer_url<'a>(
+    peers: &dyn PeerBrokers,
+    plaintext_url: &'a str,
+    tls_url: Option<&'a str>,
+) -> Result<&'a str, BrokerError> {
+    match (peers.client_options().tls, tls_url) {
+        (None, _) => Ok(plaintext_url),
+        (Some(_), Some(tls_url)) => Ok(tls_url),
         (Some(_), None) => {
-            let message =
-                format!("the broker at {clear} has no address for TLS, and brokerClientTlsEnabled asks for one");
+            let message = format!(
+                "the broker at {plaintext_url} has no address for TLS, and brokerClientTlsEnabled asks for one"
+            );
             Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))
         }
     }

@@ -59,7 +59,7 @@ impl Broker {
         &self,
         caller: &Caller,
         permission: Permission,
-        object: Resource<'_>,
+        resource: Resource<'_>,
     ) -> Result<(), AuthorizationError> {
         if !self.is_authorization_enabled() {
             return Ok(());
@@ -70,15 +70,15 @@ impl Broker {
         if authorization.decide(caller, permission, ResourceContext::default()).is_ok() {
             return Ok(());
         }
-        let (topic, subscription) = match object {
+        let (topic, subscription) = match resource {
             Resource::Topic(topic) => (Some(topic), None),
             Resource::Subscription(topic, subscription) => (Some(topic), Some(subscription)),
             Resource::Cluster | Resource::Tenant(_) | Resource::Namespace(_) => (None, None),
         };
-        let of_topic = topic.map(TopicName::namespace);
-        let namespace = if let Resource::Namespace(name) = object { Some(name) } else { of_topic.as_ref() };
+        let topic_namespace = topic.map(TopicName::namespace);
+        let namespace = if let Resource::Namespace(name) = resource { Some(name) } else { topic_namespace.as_ref() };
         let tenant =
-            if let Resource::Tenant(name) = object { Some(name) } else { namespace.map(NamespaceName::tenant) };
+            if let Resource::Tenant(name) = resource { Some(name) } else { namespace.map(NamespaceName::tenant) };
         let tenancy = &self.inner().tenancy;
         let tenant = match tenant {
             Some(name) => tenancy.cached_tenant(name).await?,
@@ -88,7 +88,7 @@ impl Broker {
             Some(name) => tenancy.namespace(name).await?,
             None => None,
         };
-        let facts = ResourceContext {
+        let context = ResourceContext {
             tenant: tenant.as_deref(),
             grants: namespace.as_deref().and_then(|namespace| namespace.grants()),
             topic,
@@ -96,7 +96,7 @@ impl Broker {
                 .is_some_and(|topic| is_system(topic) || topic.namespace().as_str() == SYSTEM_NAMESPACE),
             subscription,
         };
-        Ok(authorization.decide(caller, permission, facts)?)
+        Ok(authorization.decide(caller, permission, context)?)
     }
 
     /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the

@@ -31,15 +31,15 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BrokerChoice {
     /// No broker has been chosen yet, so this one may ask another to take the bundle.
-    Open,
+    Undecided,
     /// This broker has already been chosen. It never passes the bundle on, so requests cannot loop.
-    Made,
+    ThisBroker,
 }
 
 impl Broker {
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
     pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
-        self.resolve_owner(topic, BrokerChoice::Open).await
+        self.resolve_owner(topic, BrokerChoice::Undecided).await
     }
 
     /// Like [`Self::owner`], with `choice` saying whether another broker may be asked to take the bundle.
@@ -91,7 +91,7 @@ impl Broker {
             return Ok(Some(other));
         }
         let isolation = self.isolation().await?;
-        let group = namespace.local.anti_affinity_group().filter(|_| choice == BrokerChoice::Open);
+        let group = namespace.local.anti_affinity_group().filter(|_| choice == BrokerChoice::Undecided);
         if isolation.0.is_empty() && group.is_none() {
             return Ok(None);
         }
@@ -100,7 +100,7 @@ impl Broker {
         brokers.entry(config.broker_id.clone()).or_default();
         let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
         let mut allowed = isolation.allowed(name.as_str(), &running);
-        allowed.retain(|id| choice == BrokerChoice::Open || *id == config.broker_id);
+        allowed.retain(|id| choice == BrokerChoice::Undecided || *id == config.broker_id);
         let load = match group {
             Some(group) => self.anti_affinity_load(&name, &group, &brokers).await?,
             None => AntiAffinityLoad::default(),
@@ -130,14 +130,14 @@ impl Broker {
     /// `excluded`.
     async fn anti_affinity_load(
         &self,
-        of: &NamespaceName,
+        excluded: &NamespaceName,
         group: &str,
         brokers: &BTreeMap<String, WebAddress>,
     ) -> Result<AntiAffinityLoad, BrokerError> {
         let (tenancy, mut load) = (&self.inner().tenancy, AntiAffinityLoad::default());
         for name in tenancy.all_namespaces().await? {
             let Some(other) = tenancy.namespace(&name).await? else { continue };
-            if name == *of || other.local.anti_affinity_group().as_deref() != Some(group) {
+            if name == *excluded || other.local.anti_affinity_group().as_deref() != Some(group) {
                 continue;
             }
             let mut owners = BTreeSet::new();
@@ -179,7 +179,9 @@ impl Broker {
         let _move = self.begin_move(MovingTopics::Bundle(bundle.clone()));
         self.inner().ownership.unload(&bundle).await;
         match topic {
-            Some(topic) if to == self.config().broker_id => drop(self.resolve_owner(&topic, BrokerChoice::Made).await?),
+            Some(topic) if to == self.config().broker_id => {
+                drop(self.resolve_owner(&topic, BrokerChoice::ThisBroker).await?)
+            }
             Some(topic) => self.ask_to_take_bundle(&brokers[to], &topic).await?,
             None => return Ok(()),
         }
@@ -236,18 +238,18 @@ impl Broker {
             return Ok(());
         }
         let moved = Patterns::namespaces_to_unload(before.get(name), policy);
-        let mut stayed = Vec::new();
-        for namespace in tenancy.all_namespaces().await?.iter().filter(|namespace| moved.has(namespace.as_str())) {
+        let mut not_unloaded = Vec::new();
+        for namespace in tenancy.all_namespaces().await?.iter().filter(|namespace| moved.matches(namespace.as_str())) {
             let failed =
                 self.unload_namespace(namespace).await.err().filter(|error| error.kind != BrokerErrorKind::NotFound);
-            stayed.extend(failed.map(|error| format!("{namespace} ({error})")));
+            not_unloaded.extend(failed.map(|error| format!("{namespace} ({error})")));
         }
-        if stayed.is_empty() {
+        if not_unloaded.is_empty() {
             return Ok(());
         }
         Err(not_ready(format!(
             "the policy is stored, but these namespaces have yet to be unloaded: {}",
-            stayed.join(", ")
+            not_unloaded.join(", ")
         )))
     }
 
@@ -268,10 +270,10 @@ impl Broker {
         name: &str,
         domain: &FailureDomain,
     ) -> Result<(), BrokerError> {
-        for (other, has) in self.failure_domains(cluster).await? {
-            let twice: Vec<&str> = has.brokers.intersection(&domain.brokers).map(String::as_str).collect();
-            if other != name && !twice.is_empty() {
-                let message = format!("[{}] already exists in {other}", twice.join(", "));
+        for (other, other_domain) in self.failure_domains(cluster).await? {
+            let in_both: Vec<&str> = other_domain.brokers.intersection(&domain.brokers).map(String::as_str).collect();
+            if other != name && !in_both.is_empty() {
+                let message = format!("[{}] already exists in {other}", in_both.join(", "));
                 return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
             }
         }

@@ -51,7 +51,7 @@ use crate::topic_policies::FollowedNamespaces;
 use crate::transactions::Coordinators;
 
 /// Maximum number of inactive topics whose deletion is in progress at once.
-const MAX_RETIRED: usize = 1024;
+const MAX_PENDING_DELETIONS: usize = 1024;
 
 /// The tenant of the heartbeat namespaces, which are named after brokers and used for their health checks.
 pub(crate) const HEARTBEAT_TENANT: &str = "pulsar";
@@ -174,7 +174,7 @@ impl Broker {
         let shards: Arc<[Arc<Mailbox>]> = (0..shards(&config)).map(|_| Arc::default()).collect();
         let count = shards.len();
         let outbound = Arc::new(OutboundBudget::new(config.max_outbound_bytes, shards.clone()));
-        let us = NamespaceEphemeralData {
+        let own_addresses = NamespaceEphemeralData {
             native_url: config.service_url.clone(),
             native_url_tls: config.service_url_tls.clone(),
             http_url: config.web_service_url.clone(),
@@ -182,10 +182,13 @@ impl Broker {
             disabled: false,
             advertised_listeners: config.listeners.clone(),
         };
-        let ownership =
-            Arc::new(OwnershipDriver::new(store, &us, shards.iter().map(|shard| shard.clone() as _).collect()));
+        let ownership = Arc::new(OwnershipDriver::new(
+            store,
+            &own_addresses,
+            shards.iter().map(|shard| shard.clone() as _).collect(),
+        ));
         let limits = SharedLimits::new(config.rates.publish, config.rates.dispatch, count);
-        let (retired, mut retiring) = mpsc::channel(MAX_RETIRED);
+        let (deletions_tx, mut deletions_rx) = mpsc::channel(MAX_PENDING_DELETIONS);
         let (mut ended, mut threads) = (Vec::new(), Vec::new());
         for (index, mailbox) in shards.iter().enumerate() {
             let env = Env {
@@ -195,8 +198,8 @@ impl Broker {
                 outbound: outbound.clone(),
                 limits: limits.clone(),
                 shard: index,
-                retired: retired.clone(),
-                publishes: PublishLatencies::default(),
+                inactive_deletions: deletions_tx.clone(),
+                publish_latencies: PublishLatencies::default(),
             };
             let thread = start_shard(index, count, env, storage.clone())?;
             ended.push(thread.ended);
@@ -233,7 +236,7 @@ impl Broker {
         // All background tasks below end when shard 0 stops.
         let cleaner = broker.clone();
         broker.spawn_on(0, move || async move {
-            while let Some(InactiveTopicDeletion { topic, deleted }) = retiring.recv().await {
+            while let Some(InactiveTopicDeletion { topic, deleted }) = deletions_rx.recv().await {
                 // The partitions of a topic share one schema and one set of policies, which are kept for partitions
                 // that are recreated.
                 if topic.is_partition() || !matches!(deleted.await, Ok(Ok(()))) {
@@ -276,9 +279,9 @@ impl Broker {
                     Some(name) = newly_followed.recv() => ChangedNamespaces::Namespace(name),
                 };
                 let result = match changed {
-                    ChangedNamespaces::Nothing => Ok(()),
+                    ChangedNamespaces::NoNamespace => Ok(()),
                     ChangedNamespaces::Namespace(name) => policy_broker.push_namespace_policies(&[name]).await,
-                    ChangedNamespaces::Anything => match tenancy.all_namespaces().await {
+                    ChangedNamespaces::AllNamespaces => match tenancy.all_namespaces().await {
                         Ok(names) => policy_broker.push_namespace_policies(&names).await,
                         Err(error) => Err(error),
                     },
@@ -424,7 +427,7 @@ impl Broker {
     /// `TopicNotFound` if the namespace does not exist; `TooManyRequests`; `NotAllowed` for a transaction coordinator
     /// if transactions are disabled here and no other broker owns it.
     pub async fn lookup(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        let found = self.find(topic, BrokerChoice::Open).await?;
+        let found = self.find(topic, BrokerChoice::Undecided).await?;
         let Some(listener) = &self.listener else { return Ok(found) };
         let missing = || format!("the broker of {topic} has no `{listener}` among its advertisedListeners");
         found.for_listener(listener).ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
@@ -433,7 +436,7 @@ impl Broker {
     /// Like [`Self::lookup`], after another broker has chosen this one: only an isolation policy keeps it from taking
     /// an unowned bundle.
     pub async fn lookup_authoritative(&self, topic: &TopicName) -> Result<Lookup, BrokerError> {
-        self.find(topic, BrokerChoice::Made).await
+        self.find(topic, BrokerChoice::ThisBroker).await
     }
 
     async fn find(&self, topic: &TopicName, choice: BrokerChoice) -> Result<Lookup, BrokerError> {
@@ -473,7 +476,7 @@ impl Broker {
         let namespace = self.namespace_of(topic).await?;
         if topic.is_partition() {
             return match self.may_exist(topic, &namespace, Creation::Never).await? {
-                Existence::Allowed => Ok(0),
+                Existence::Partition => Ok(0),
                 Existence::Unknown { auto } if auto && auto_create => Ok(0),
                 Existence::Unknown { .. } if self.is_stored_or_open(topic).await? => Ok(0),
                 Existence::Unknown { .. } => Err(topic_not_found(topic)),
@@ -536,8 +539,8 @@ impl Broker {
         check_not_coordinator_log(&topic)?;
         let creation = if request.force_topic_creation { Creation::IfAllowed } else { Creation::Never };
         self.check_schema_of_consumer(&request, creation).await?;
-        let can_be_alone = !matches!(request.sub_type, SubscriptionType::Shared | SubscriptionType::Failover);
-        let again = can_be_alone.then(|| request.clone());
+        let may_conflict = !matches!(request.sub_type, SubscriptionType::Shared | SubscriptionType::Failover);
+        let retry_request = may_conflict.then(|| request.clone());
         let mut attempt = request;
         loop {
             let ask = |reply| TopicRequest::Subscribe { request: Box::new(attempt), reply };
@@ -547,17 +550,17 @@ impl Broker {
                 }
                 result => return result,
             };
-            let Some(same) = again.as_ref() else { return Err(refused) };
-            let (subscription, sub_type) = (same.subscription.clone(), same.sub_type);
-            let keys = same.key_shared.clone();
+            let Some(original) = retry_request.as_ref() else { return Err(refused) };
+            let (subscription, sub_type) = (original.subscription.clone(), original.sub_type);
+            let keys = original.key_shared.clone();
             let ask = |reply| TopicRequest::ConflictingConsumer { subscription, sub_type, keys, reply };
             match self.ask_topic(&topic, Creation::Never, ask).await {
                 // The liveness check closes a dead connection, and its consumers with it.
-                Ok(Some(rival))
-                    if rival.id() != same.outbox.id()
-                        && !rival.is_alive(self.inner.config.connection_liveness_check_timeout).await =>
+                Ok(Some(other_connection))
+                    if other_connection.id() != original.outbox.id()
+                        && !other_connection.is_alive(self.inner.config.connection_liveness_check_timeout).await =>
                 {
-                    attempt = same.clone();
+                    attempt = original.clone();
                 }
                 Ok(_) | Err(_) => return Err(refused),
             }
@@ -596,7 +599,7 @@ impl Broker {
         }
         let may_create = match (creation, self.may_exist(topic, &namespace, creation).await?) {
             (Creation::Always, _) => true,
-            (_, Existence::Allowed) => true,
+            (_, Existence::Partition) => true,
             // Brokers need these system topics regardless of the auto-creation policy.
             (Creation::IfAllowed, Existence::Unknown { auto }) => {
                 auto || [CHANGE_EVENTS, SNAPSHOTS].contains(&topic.local_name())
@@ -607,7 +610,7 @@ impl Broker {
         if create {
             self.check_topic_limit(topic, &namespace).await?;
         }
-        let policies = self.in_force(topic, &namespace).await;
+        let policies = self.load_effective_policies(topic, &namespace).await;
         Ok(OwnershipGrant { term, tenure, namespace, policies, create })
     }
 
@@ -685,7 +688,7 @@ impl Broker {
         let base = topic.partitioned_topic();
         match (self.inner.tenancy.partitioned(&base).await?, topic.partition_index()) {
             (None, _) => Ok(Existence::Unknown { auto }),
-            (Some(metadata), Some(index)) if index < metadata.partitions => Ok(Existence::Allowed),
+            (Some(metadata), Some(index)) if index < metadata.partitions => Ok(Existence::Partition),
             (Some(metadata), Some(_)) => {
                 let count = metadata.partitions;
                 let message = format!("Illegal topic partition name {topic} with max allowed {count} partitions");
@@ -747,7 +750,7 @@ impl Broker {
     }
 
     /// Returns the redirect error if another broker owns the topic. Never acquires the bundle.
-    pub(crate) async fn other_owner(&self, topic: &TopicName) -> Result<Option<BrokerError>, BrokerError> {
+    pub(crate) async fn redirect_to_owner(&self, topic: &TopicName) -> Result<Option<BrokerError>, BrokerError> {
         Ok(self.other_owner_of(topic).await?.map(|other| served_elsewhere_error(topic, &other)))
     }
 
@@ -806,7 +809,7 @@ pub(crate) enum Creation {
 /// What can be told about a topic's existence from its name and the partitioned-topic metadata.
 enum Existence {
     /// The topic is a partition of a partitioned topic, and is created on first use.
-    Allowed,
+    Partition,
     /// Only the topic's managed ledger can tell. `auto` is true if the topic may be auto-created.
     Unknown { auto: bool },
 }

@@ -56,7 +56,7 @@ impl Broker {
         let mut groups: BTreeMap<TopicGroup, Vec<TopicBatch>> = BTreeMap::new();
         for batch in self.open_topics().await {
             let shard = batch.shard;
-            for (key, topic) in self.inspect_batch(batch, |survey, key| Some((key, survey.name(key)?))).await {
+            for (key, topic) in self.inspect_batch(batch, |inspector, key| Some((key, inspector.name(key)?))).await {
                 let bundle = match self.bundle_of(&topic).await {
                     // The topic's namespace was deleted in the meantime.
                     Err(error) if error.kind == BrokerErrorKind::TopicNotFound => continue,
@@ -76,19 +76,19 @@ impl Broker {
 
     /// Returns the metrics of each topic in a batch.
     pub async fn metrics_of(&self, batch: TopicBatch, detail: MetricsDetail) -> Vec<TopicMetrics> {
-        self.inspect_batch(batch, move |survey, key| survey.metrics(key, detail)).await
+        self.inspect_batch(batch, move |inspector, key| inspector.metrics(key, detail)).await
     }
 
     /// Returns the load of each topic in a batch.
     pub async fn loads_of(&self, batch: TopicBatch) -> Vec<TopicLoad> {
-        self.inspect_batch(batch, |survey, key| survey.load(key)).await
+        self.inspect_batch(batch, |inspector, key| inspector.load(key)).await
     }
 
     /// Returns the publish statistics, summed over all topics.
     pub async fn publishes(&self) -> PublishLatencyStats {
         let mut all = PublishLatencyStats::default();
         for shard in
-            self.ask_shards(|reply| Command::Inspect(Box::new(|survey| _ = reply.send(survey.publishes())))).await
+            self.ask_shards(|reply| Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.publishes())))).await
         {
             all.since_start.merge(&shard.since_start);
             all.recent.merge(&shard.recent);
@@ -105,9 +105,9 @@ impl Broker {
         // never yield.
         tokio::task::yield_now().await;
         let (reply, answer) = oneshot::channel();
-        self.all_shards()[batch.shard].post(Command::Inspect(Box::new(move |survey| {
+        self.all_shards()[batch.shard].post(Command::Inspect(Box::new(move |inspector| {
             let mut found = Vec::with_capacity(batch.count());
-            found.extend(batch.keys.iter().filter_map(|key| inspect(survey, *key)));
+            found.extend(batch.keys.iter().filter_map(|key| inspect(inspector, *key)));
             drop(reply.send(found));
         })));
         answer.await.unwrap_or_default()

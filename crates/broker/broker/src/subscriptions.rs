@@ -205,13 +205,13 @@ impl Broker {
     /// delivered.
     async fn seek_to(&self, topic: &TopicName, to: ResetTo) -> Result<SeekTo, BrokerError> {
         let ResetTo { position, batch_index, excluded } = to;
-        let single = [Position::EARLIEST, Position::LATEST].contains(&position);
+        let is_earliest_or_latest = [Position::EARLIEST, Position::LATEST].contains(&position);
         let first = u32::try_from(batch_index).unwrap_or(0) + u32::from(excluded && batch_index >= 0);
         let entry = if batch_index >= 0 { self.read_entry(topic, EntryChoice::At(position)).await? } else { None };
         Ok(match entry.map(|entry| entry.facts.messages) {
-            _ if single => SeekTo::Position { position, ack_set: None },
+            _ if is_earliest_or_latest => SeekTo::Position { position, ack_set: None },
             Some(count) if first < count => {
-                SeekTo::Position { position, ack_set: (first > 0).then(|| bits(first, count)) }
+                SeekTo::Position { position, ack_set: (first > 0).then(|| bit_set(first, count)) }
             }
             Some(_) => SeekTo::Position { position: position.next_entry(), ack_set: None },
             None if excluded => SeekTo::Position { position: position.next_entry(), ack_set: None },
@@ -315,9 +315,10 @@ impl Broker {
         let max_bytes = self.config().max_message_bytes * 8;
         let Some(entry) = entry else { return Ok(None) };
         let mut message = StoredMessage::of(&entry, max_bytes)?;
-        let about = message.metadata.txnid_most_bits.zip(message.metadata.txnid_least_bits);
-        let about = about.map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
-        let ask = |reply| TopicRequest::Transactions { about, from: about.map(|_| entry.position), reply };
+        let transaction = message.metadata.txnid_most_bits.zip(message.metadata.txnid_least_bits);
+        let transaction = transaction.map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
+        let ask =
+            |reply| TopicRequest::Transactions { about: transaction, from: transaction.map(|_| entry.position), reply };
         let known = self.ask_topic(topic, Creation::Never, ask).await?;
         (message.is_aborted, message.is_held_back) = (known.is_aborted, entry.position > known.last_readable);
         Ok(Some(message))
@@ -435,7 +436,7 @@ struct RestPosition {
 }
 
 /// Returns a bit set in which the bits `first..end` are set.
-fn bits(first: u32, end: u32) -> Box<[i64]> {
+fn bit_set(first: u32, end: u32) -> Box<[i64]> {
     let mut words = vec![0u64; end.div_ceil(64) as usize];
     (first..end).for_each(|bit| words[bit as usize / 64] |= 1 << (bit % 64));
     words.into_iter().map(|word| word as i64).collect()
@@ -455,8 +456,8 @@ mod tests {
 
     #[test]
     fn bit_sets_have_the_layout_of_java() {
-        assert_eq!(*bits(0, 3), [0b111]);
-        assert_eq!(*bits(2, 5), [0b11100]);
-        assert_eq!(*bits(63, 66), [i64::MIN, 0b11]);
+        assert_eq!(*bit_set(0, 3), [0b111]);
+        assert_eq!(*bit_set(2, 5), [0b11100]);
+        assert_eq!(*bit_set(63, 66), [i64::MIN, 0b11]);
     }
 }

@@ -77,7 +77,7 @@ pub fn coordinators_topic() -> TopicName {
 }
 
 /// Returns the topic that holds a coordinator's log.
-fn log_of(coordinator: u64) -> TopicName {
+fn log_topic(coordinator: u64) -> TopicName {
     TopicName::parse(&format!("persistent://pulsar/system/__transaction_log_{coordinator}"))
         .expect("the topic name is valid")
 }
@@ -101,7 +101,7 @@ impl Broker {
     /// Returns false if no coordinator has issued the id. Only a standalone broker can know that; any other returns
     /// true.
     pub fn may_have_transaction(&self, id: TxnId) -> bool {
-        !self.config().initializes_cluster || self.inner().coordinators.issued_ids.lock().may_have(id)
+        !self.config().initializes_cluster || self.inner().coordinators.issued_ids.lock().may_be_issued(id)
     }
 
     /// Returns the number of transaction coordinators in the cluster.
@@ -135,7 +135,7 @@ impl Broker {
         if id >= u64::from(self.coordinators().await?) {
             return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("there is no coordinator {id}")));
         }
-        let log = log_of(id);
+        let log = log_topic(id);
         if let (_, Owner::Other(other)) = self.owner(&log).await? {
             return Err(served_elsewhere_error(&log, &other));
         }
@@ -144,11 +144,11 @@ impl Broker {
             return Ok(());
         }
         let driver = CoordinatorDriver::start(self, id, config.max_active).await?;
-        let (running, asked) = mpsc::channel(MAX_WAITING);
-        coordinators.running.lock().insert(id, running);
+        let (commands_tx, commands_rx) = mpsc::channel(MAX_WAITING);
+        coordinators.running.lock().insert(id, commands_tx);
         coordinators.started.notify_one();
         // The task ends when its log is closed, which happens with the broker's other topics.
-        self.spawn_on(self.shard_index(&log), move || driver.run(asked));
+        self.spawn_on(self.shard_index(&log), move || driver.run(commands_rx));
         Ok(())
     }
 
@@ -192,7 +192,7 @@ impl Broker {
     async fn resume_coordinators(&self) -> Result<u32, BrokerError> {
         let (mut logs, mut failed) = (0, None);
         for id in (0..self.coordinators().await?).map(u64::from) {
-            if self.inner().coordinators.runs(id) || self.is_stored_or_open(&log_of(id)).await? {
+            if self.inner().coordinators.runs(id) || self.is_stored_or_open(&log_topic(id)).await? {
                 logs += 1;
                 let begun = self.connect_coordinator(id).await;
                 failed = begun.err().filter(|error| error.redirect_to.is_none()).or(failed);

@@ -59,9 +59,9 @@ pub(crate) fn filter_batch(
     match filtered {
         _ if left == 0 => Ok(Remainder::Nothing),
         None => Ok(Remainder::Everything),
-        Some(thinned) => {
+        Some(filtered) => {
             let encoded = block.metadata().map_err(|_| Unreadable)?;
-            Ok(Remainder::Some(build(encoded, metadata.compression, payload.len(), &thinned.freeze())))
+            Ok(Remainder::Some(build(encoded, metadata.compression, payload.len(), &filtered.freeze())))
         }
     }
 }

@@ -88,11 +88,11 @@ impl FirstPass {
 
     /// Processes the next entry. `block` is the entry as stored, with or without broker entry metadata.
     pub fn process(&mut self, at: MessageId, block: &Bytes) -> Result<(), CompactionError> {
-        let (newest, share) = (&mut self.newest, self.subset);
+        let (newest, subset) = (&mut self.newest, self.subset);
         self.walk.next(at, block, |KeyedMessage { key, number, kind }| {
             let key = Key::of(key);
             match kind {
-                _ if !share.has(key) => {}
+                _ if !subset.has(key) => {}
                 Kind::Value => drop(newest.insert(key, number)),
                 Kind::Tombstone => drop(newest.remove(&key)),
                 Kind::EarlierChunk => {}
@@ -105,8 +105,8 @@ impl FirstPass {
                 return Err(CompactionError::TooManyKeys { max_keys: keys_per_pass * MAX_PASSES });
             };
             self.remaining_subsets.push(others);
-            let share = self.subset;
-            self.newest.retain(|key, _| share.has(*key));
+            let subset = self.subset;
+            self.newest.retain(|key, _| subset.has(*key));
         }
         // The bitmap of messages may use no more memory than the keys.
         let max_messages = (keys_per_pass * BYTES_PER_KEY) as u64 * 8;

@@ -123,9 +123,9 @@ impl Summary {
         let (mut positions, mut first, mut entries) = (Positions::default(), Position::LATEST, 0);
         let (mut ledger, mut end) = (0, 0);
         while !rest.is_empty() {
-            let further = number(rest, (i64::MAX - ledger) as u64)? as i64;
-            ledger += further;
-            let before = if further == 0 { end } else { 0 };
+            let ledger_delta = number(rest, (i64::MAX - ledger) as u64)? as i64;
+            ledger += ledger_delta;
+            let before = if ledger_delta == 0 { end } else { 0 };
             let start = before + number(rest, MAX_ENTRY_ID.saturating_sub(before as u64))? as i64;
             let count = number(rest, (MAX_ENTRIES - entries) as u64)?;
             if count == 0 {
@@ -168,8 +168,8 @@ impl Summary {
 
 /// Encodes the value of [`PROPERTY`]; `None` if there are no ledgers.
 pub fn write_ledger_ids(ledgers: &BTreeSet<LedgerId>) -> Option<String> {
-    let names: Vec<String> = ledgers.iter().map(|ledger| ledger.0.to_string()).collect();
-    (!names.is_empty()).then(|| names.join(","))
+    let ids: Vec<String> = ledgers.iter().map(|ledger| ledger.0.to_string()).collect();
+    (!ids.is_empty()).then(|| ids.join(","))
 }
 
 /// Decodes the value of [`PROPERTY`], ignoring items that are not valid ledger ids.

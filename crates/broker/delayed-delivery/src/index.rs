@@ -34,7 +34,7 @@ pub struct Index {
     /// The open bucket. It is not stored, because its entries can be found in the log again.
     open: BTreeSet<Delay>,
     buckets: BTreeMap<BucketId, Bucket>,
-    last_number: BucketId,
+    last_bucket_id: BucketId,
     /// Buckets that the reader has not passed, by their first positions.
     ahead: BTreeSet<(Position, BucketId)>,
     /// The buckets that the reader has passed, ordered by [`Bucket::head`].

@@ -113,7 +113,7 @@ impl Packages {
     /// Reads one chunk of the content. `index` runs from 0 to below [`Package::entries`].
     pub async fn entry(&self, package: &Package, index: i64) -> Result<Bytes, BrokerError> {
         let read = self.ledgers.read(LedgerId(package.ledger), EntryId(index), EntryId(index), usize::MAX).await;
-        Ok(read.map_err(|error| failed(&error))?.first().map(|entry| entry.payload()).unwrap_or_default())
+        Ok(read.map_err(|error| ledger_error(&error))?.first().map(|entry| entry.payload()).unwrap_or_default())
     }
 
     /// Stores a new package version. Fails with `AlreadyExists`, because a version is never replaced. `confirm` is
@@ -131,7 +131,7 @@ impl Packages {
             ("pulsar/package", name.to_string()),
         ];
         let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
-        let open = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
+        let open = self.ledgers.write(custom).await.map_err(|error| ledger_error(&error))?;
         let (ledger, path) = (open.ledger().0, name.path());
         let entries = content.len().div_ceil(ENTRY_BYTES) as i64;
         let package = Package { ledger, entries, bytes: content.len() as u64, metadata };
@@ -140,7 +140,7 @@ impl Packages {
             Ok(_) => {
                 Err(BrokerError::new(BrokerErrorKind::Persistence, format!("the ledger of {name} has ended early")))
             }
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(ledger_error(&error)),
         };
         let error = match node {
             Ok(node) => match self.store.put(&path, node, Expected::Absent).await {
@@ -282,7 +282,7 @@ async fn fill(mut ledger: OpenLedger<'_>, mut content: Bytes) -> Result<EntryId,
     ledger.close().await
 }
 
-fn failed(error: &(dyn std::error::Error + 'static)) -> BrokerError {
+fn ledger_error(error: &(dyn std::error::Error + 'static)) -> BrokerError {
     BrokerError::new(
         BrokerErrorKind::Persistence,
         format!("cannot access the ledger of a package: {}", ErrorChain(error)),

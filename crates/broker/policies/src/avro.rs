@@ -22,7 +22,7 @@ const SPARE_VALUES: usize = 1024;
 #[error("{0}")]
 pub struct AvroError(String);
 
-fn wrong<T>(what: impl Into<String>) -> Result<T, AvroError> {
+fn invalid<T>(what: impl Into<String>) -> Result<T, AvroError> {
     Err(AvroError(what.into()))
 }
 
@@ -89,7 +89,7 @@ impl Schema {
         let mut reader = Reader { schema: self, bytes, values_left: bytes.len() + SPARE_VALUES };
         let value = reader.value(&self.root, 0)?;
         if !reader.bytes.is_empty() {
-            return wrong(format!("{} bytes follow the value", reader.bytes.len()));
+            return invalid(format!("{} bytes follow the value", reader.bytes.len()));
         }
         Ok(value)
     }
@@ -110,11 +110,11 @@ impl Schema {
             (Kind::Boolean, Value::Bool(flag)) => to.push(u8::from(*flag)),
             (Kind::Int, Value::Number(number)) => match number.as_i64().filter(|one| i32::try_from(*one).is_ok()) {
                 Some(number) => write_long(number, to),
-                None => return wrong(format!("{number} is not a 32-bit integer")),
+                None => return invalid(format!("{number} is not a 32-bit integer")),
             },
             (Kind::Long, Value::Number(number)) => match number.as_i64() {
                 Some(number) => write_long(number, to),
-                None => return wrong(format!("{number} is not a 64-bit integer")),
+                None => return invalid(format!("{number} is not a 64-bit integer")),
             },
             (Kind::Float, Value::Number(number)) => {
                 to.extend_from_slice(&(number.as_f64().unwrap_or_default() as f32).to_le_bytes());
@@ -155,7 +155,7 @@ impl Schema {
                 }
                 return Err(last);
             }
-            (kind, value) => return wrong(format!("{value} is not of type {kind:?}")),
+            (kind, value) => return invalid(format!("{value} is not of type {kind:?}")),
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Schema {
             }
             (Named::Enum(symbols), Value::String(text)) => {
                 let Some(index) = symbols.iter().position(|symbol| symbol == text) else {
-                    return wrong(format!("`{text}` is not one of {}", symbols.join(", ")));
+                    return invalid(format!("`{text}` is not one of {}", symbols.join(", ")));
                 };
                 write_long(index as i64, to);
                 Ok(())
@@ -180,12 +180,12 @@ impl Schema {
             (Named::Fixed(length), Value::String(text)) => {
                 let bytes = from_latin(text)?;
                 if bytes.len() != *length {
-                    return wrong(format!("{} bytes where there must be {length}", bytes.len()));
+                    return invalid(format!("{} bytes where there must be {length}", bytes.len()));
                 }
                 to.extend_from_slice(&bytes);
                 Ok(())
             }
-            (_, value) => wrong(format!("{value} does not match the type in the schema")),
+            (_, value) => invalid(format!("{value} does not match the type in the schema")),
         }
     }
 }
@@ -222,7 +222,7 @@ struct Parser {
 impl Parser {
     fn kind(&mut self, json: &Value, namespace: &str, depth: usize) -> Result<Kind, AvroError> {
         if depth > MAX_DEPTH {
-            return wrong("the types of the schema are nested too deeply");
+            return invalid("the types of the schema are nested too deeply");
         }
         match json {
             Value::String(name) => self.by_name(name, namespace),
@@ -231,7 +231,7 @@ impl Parser {
                 Ok(Kind::Union(kinds.collect::<Result<_, _>>()?))
             }
             Value::Object(object) => self.object(object, namespace, depth),
-            other => wrong(format!("{other} is not an Avro type")),
+            other => invalid(format!("{other} is not an Avro type")),
         }
     }
 
@@ -249,7 +249,7 @@ impl Parser {
                 let found = self.names.get(&full_name(name, namespace)).or_else(|| self.names.get(name));
                 match found {
                     Some(index) => Kind::Named(*index),
-                    None => return wrong(format!("the schema has no type `{name}`")),
+                    None => return invalid(format!("the schema has no type `{name}`")),
                 }
             }
         })
@@ -262,7 +262,7 @@ impl Parser {
             Some("array") => Ok(Kind::Array(Box::new(self.kind(part("items"), namespace, depth + 1)?))),
             Some("map") => Ok(Kind::Map(Box::new(self.kind(part("values"), namespace, depth + 1)?))),
             Some(kind @ ("record" | "error" | "enum" | "fixed")) => {
-                let Some(name) = part("name").as_str() else { return wrong(format!("a type `{kind}` has no name")) };
+                let Some(name) = part("name").as_str() else { return invalid(format!("a type `{kind}` has no name")) };
                 let name = full_name(name, part("namespace").as_str().unwrap_or(namespace));
                 let index = self.named.len();
                 self.names.insert(name.clone(), index);
@@ -276,7 +276,7 @@ impl Parser {
                     }
                     "fixed" => match part("size").as_u64().and_then(|size| usize::try_from(size).ok()) {
                         Some(size) => Named::Fixed(size),
-                        None => return wrong(format!("`{name}` has no size")),
+                        None => return invalid(format!("`{name}` has no size")),
                     },
                     _ => Named::Record(self.fields(part("fields"), namespace, depth)?),
                 };
@@ -290,7 +290,7 @@ impl Parser {
     fn fields(&mut self, fields: &Value, namespace: &str, depth: usize) -> Result<Vec<Field>, AvroError> {
         let mut all = Vec::new();
         for field in fields.as_array().into_iter().flatten() {
-            let Some(name) = field.get("name").and_then(Value::as_str) else { return wrong("a field has no name") };
+            let Some(name) = field.get("name").and_then(Value::as_str) else { return invalid("a field has no name") };
             let kind = self.kind(field.get("type").unwrap_or(&Value::Null), namespace, depth + 1)?;
             all.push(Field { name: name.to_owned(), kind });
         }
@@ -313,18 +313,18 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn value(&mut self, kind: &Kind, depth: usize) -> Result<Value, AvroError> {
         if depth > MAX_DEPTH {
-            return wrong("the values are nested too deeply");
+            return invalid("the values are nested too deeply");
         }
         match self.values_left.checked_sub(1) {
             Some(left) => self.values_left = left,
-            None => return wrong("more values than their bytes can hold"),
+            None => return invalid("more values than their bytes can hold"),
         }
         Ok(match kind {
             Kind::Null => Value::Null,
             Kind::Boolean => Value::Bool(self.take(1)?[0] != 0),
             Kind::Int => match i32::try_from(self.long()?) {
                 Ok(number) => number.into(),
-                Err(_) => return wrong("a number has more than 32 bits"),
+                Err(_) => return invalid("a number has more than 32 bits"),
             },
             Kind::Long => self.long()?.into(),
             Kind::Float => finite(f64::from(f32::from_le_bytes(self.array()?)))?,
@@ -357,7 +357,7 @@ impl<'a> Reader<'a> {
                 let branch = self.long()?;
                 match usize::try_from(branch).ok().and_then(|branch| kinds.get(branch)) {
                     Some(kind) => self.value(kind, depth + 1)?,
-                    None => return wrong(format!("a union has no type {branch}")),
+                    None => return invalid(format!("a union has no type {branch}")),
                 }
             }
             Kind::Named(index) => self.named(&self.schema.named[*index], depth)?,
@@ -381,7 +381,7 @@ impl<'a> Reader<'a> {
                 let index = self.long()?;
                 match usize::try_from(index).ok().and_then(|index| symbols.get(index)) {
                     Some(symbol) => Value::String(symbol.clone()),
-                    None => return wrong(format!("an enum has no symbol {index}")),
+                    None => return invalid(format!("an enum has no symbol {index}")),
                 }
             }
             Named::Fixed(length) => latin(self.take(*length)?),
@@ -394,7 +394,7 @@ impl<'a> Reader<'a> {
                 self.bytes = rest;
                 Ok(taken)
             }
-            None => wrong("the bytes end within a value"),
+            None => invalid("the bytes end within a value"),
         }
     }
 
@@ -413,19 +413,19 @@ impl<'a> Reader<'a> {
                 return Ok((number >> 1) as i64 ^ -((number & 1) as i64));
             }
         }
-        wrong("a number has more than 64 bits")
+        invalid("a number has more than 64 bits")
     }
 
     fn length(&mut self) -> Result<usize, AvroError> {
         let length = self.long()?;
-        usize::try_from(length).or_else(|_| wrong(format!("{length} is not a valid length")))
+        usize::try_from(length).or_else(|_| invalid(format!("{length} is not a valid length")))
     }
 
     fn text(&mut self) -> Result<String, AvroError> {
         let length = self.length()?;
         match std::str::from_utf8(self.take(length)?) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => wrong("a string is not valid UTF-8"),
+            Err(_) => invalid("a string is not valid UTF-8"),
         }
     }
 
@@ -443,7 +443,7 @@ impl<'a> Reader<'a> {
 fn finite(number: f64) -> Result<Value, AvroError> {
     match Number::from_f64(number) {
         Some(number) => Ok(Value::Number(number)),
-        None => wrong("a number is not finite"),
+        None => invalid("a number is not finite"),
     }
 }
 

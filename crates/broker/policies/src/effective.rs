@@ -25,7 +25,7 @@ pub struct Defaults {
     /// The broker's `clusterName`. It selects this cluster's value of namespace policies that differ by cluster.
     pub cluster: String,
     /// The policies that result from the settings alone.
-    pub in_force: Effective,
+    pub effective: Effective,
 }
 
 /// The policies in effect for a topic. A limit of `None` means unlimited.
@@ -86,7 +86,7 @@ pub struct Effective {
 /// The settings for messages that have a delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayedDelivery {
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// The precision of delivery times.
     pub tick: Duration,
     /// Messages with a longer delay are refused. `None` means no limit.
@@ -119,7 +119,7 @@ impl Default for Effective {
             bookie_affinity: None,
             deduplication: false,
             deduplication_snapshot_interval: Some(Duration::from_secs(120)),
-            delayed_delivery: DelayedDelivery { is_on: true, tick: Duration::from_secs(1), max_delay: None },
+            delayed_delivery: DelayedDelivery { is_enabled: true, tick: Duration::from_secs(1), max_delay: None },
             publish_rate: None,
             dispatch_rate: None,
             subscription_dispatch_rate: None,
@@ -154,15 +154,15 @@ struct DelayedDeliveryPolicies {
 impl Defaults {
     /// Returns the effective policies for those topics of a namespace that have no topic-level policies.
     pub fn in_namespace(&self, policies: &Policies) -> Effective {
-        let mut all = self.in_force.clone();
-        limit(&mut all.max_producers, policies.max_producers_per_topic);
-        limit(&mut all.max_consumers, policies.max_consumers_per_topic);
-        limit(&mut all.max_consumers_per_subscription, policies.max_consumers_per_subscription);
-        limit(&mut all.max_subscriptions, policies.max_subscriptions_per_topic);
-        limit(&mut all.max_unacked_per_consumer, policies.max_unacked_messages_per_consumer);
-        limit(&mut all.max_unacked_per_subscription, policies.max_unacked_messages_per_subscription);
+        let mut all = self.effective.clone();
+        set_limit(&mut all.max_producers, policies.max_producers_per_topic);
+        set_limit(&mut all.max_consumers, policies.max_consumers_per_topic);
+        set_limit(&mut all.max_consumers_per_subscription, policies.max_consumers_per_subscription);
+        set_limit(&mut all.max_subscriptions, policies.max_subscriptions_per_topic);
+        set_limit(&mut all.max_unacked_per_consumer, policies.max_unacked_messages_per_consumer);
+        set_limit(&mut all.max_unacked_per_subscription, policies.max_unacked_messages_per_subscription);
         all.retention = policies.retention_policies.clone().or(all.retention);
-        seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
+        set_seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
         if let Some(minutes) = policies.subscription_expiration_time_minutes {
             let minutes = u64::try_from(minutes).ok().filter(|minutes| *minutes > 0);
             all.subscription_expiration = minutes.map(|minutes| Duration::from_secs(minutes * 60));
@@ -172,9 +172,9 @@ impl Defaults {
         set(&mut all.inactive_topics, policies.inactive_topic_policies);
         all.persistence = policies.persistence.clone().or(all.persistence);
         set(&mut all.deduplication, policies.deduplication_enabled);
-        seconds(&mut all.deduplication_snapshot_interval, policies.deduplication_snapshot_interval_seconds);
+        set_seconds(&mut all.deduplication_snapshot_interval, policies.deduplication_snapshot_interval_seconds);
         if let Some(delayed) = untyped::<DelayedDeliveryPolicies>(policies, "delayed_delivery_policies") {
-            all.delayed_delivery.is_on = delayed.active;
+            all.delayed_delivery.is_enabled = delayed.active;
             all.delayed_delivery.set_tick(Some(delayed.tick_time));
             all.delayed_delivery.set_max_delay(Some(delayed.max_delivery_delay_in_millis));
         }
@@ -185,14 +185,14 @@ impl Defaults {
         }
         // `clusterDispatchRate` is the name in older versions. It applies only if `topicDispatchRate` has no value for
         // this cluster.
-        let has_first = of_cluster::<Value>(policies, "topicDispatchRate", cluster).is_some();
-        let rate = dispatch(if has_first { "topicDispatchRate" } else { "clusterDispatchRate" });
+        let has_topic_rate = of_cluster::<Value>(policies, "topicDispatchRate", cluster).is_some();
+        let rate = dispatch(if has_topic_rate { "topicDispatchRate" } else { "clusterDispatchRate" });
         all.dispatch_rate = rate.or(all.dispatch_rate);
         all.subscription_dispatch_rate = dispatch("subscriptionDispatchRate").or(all.subscription_dispatch_rate);
         all.replicator_dispatch_rate = dispatch("replicatorDispatchRate").or(all.replicator_dispatch_rate);
         let subscribe = of_cluster(policies, "clusterSubscribeRate", cluster).and_then(SubscribeRate::if_limiting);
         all.subscribe_rate = subscribe.or(all.subscribe_rate);
-        threshold(&mut all.compaction_threshold_bytes, policies.compaction_threshold);
+        set_threshold(&mut all.compaction_threshold_bytes, policies.compaction_threshold);
         all.set_subscription_types(&policies.subscription_types_enabled);
         set(&mut all.schema_compatibility, schema_compatibility(policies));
         all.schema_validation_enforced |= untyped(policies, "schema_validation_enforced").unwrap_or(false);
@@ -212,22 +212,22 @@ impl Effective {
     #[must_use]
     pub fn of_topic(&self, policies: &TopicPolicies) -> Self {
         let mut all = self.clone();
-        limit(&mut all.max_producers, policies.max_producer_per_topic);
-        limit(&mut all.max_consumers, policies.max_consumer_per_topic);
-        limit(&mut all.max_consumers_per_subscription, policies.max_consumers_per_subscription);
-        limit(&mut all.max_subscriptions, policies.max_subscriptions_per_topic);
-        limit(&mut all.max_unacked_per_consumer, policies.max_unacked_messages_on_consumer);
-        limit(&mut all.max_unacked_per_subscription, policies.max_unacked_messages_on_subscription);
-        limit(&mut all.max_message_bytes, policies.max_message_size);
+        set_limit(&mut all.max_producers, policies.max_producer_per_topic);
+        set_limit(&mut all.max_consumers, policies.max_consumer_per_topic);
+        set_limit(&mut all.max_consumers_per_subscription, policies.max_consumers_per_subscription);
+        set_limit(&mut all.max_subscriptions, policies.max_subscriptions_per_topic);
+        set_limit(&mut all.max_unacked_per_consumer, policies.max_unacked_messages_on_consumer);
+        set_limit(&mut all.max_unacked_per_subscription, policies.max_unacked_messages_on_subscription);
+        set_limit(&mut all.max_message_bytes, policies.max_message_size);
         all.retention = policies.retention_policies.clone().or(all.retention);
-        seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
+        set_seconds(&mut all.message_ttl, policies.message_ttl_in_seconds);
         set(&mut all.backlog_size, policies.back_log_quota_map.destination_storage);
         set(&mut all.backlog_age, policies.back_log_quota_map.message_age);
         set(&mut all.inactive_topics, policies.inactive_topic_policies);
         all.persistence = policies.persistence.clone().or(all.persistence);
         set(&mut all.deduplication, policies.deduplication_enabled);
-        seconds(&mut all.deduplication_snapshot_interval, policies.deduplication_snapshot_interval_seconds);
-        set(&mut all.delayed_delivery.is_on, policies.delayed_delivery_enabled);
+        set_seconds(&mut all.deduplication_snapshot_interval, policies.deduplication_snapshot_interval_seconds);
+        set(&mut all.delayed_delivery.is_enabled, policies.delayed_delivery_enabled);
         all.delayed_delivery.set_tick(policies.delayed_delivery_tick_time_millis);
         all.delayed_delivery.set_max_delay(policies.delayed_delivery_max_delay_in_millis);
         all.publish_rate = policies.publish_rate.and_then(PublishRate::if_limiting).or(all.publish_rate);
@@ -240,7 +240,7 @@ impl Effective {
             by_name.filter_map(|(name, policy)| Some((name.clone(), dispatch(policy.dispatch_rate)?))).collect();
         all.replicator_dispatch_rate = dispatch(policies.replicator_dispatch_rate).or(all.replicator_dispatch_rate);
         all.subscribe_rate = policies.subscribe_rate.and_then(SubscribeRate::if_limiting).or(all.subscribe_rate);
-        threshold(&mut all.compaction_threshold_bytes, policies.compaction_threshold);
+        set_threshold(&mut all.compaction_threshold_bytes, policies.compaction_threshold);
         all.set_subscription_types(&policies.subscription_types_enabled);
         set(&mut all.schema_compatibility, defined(policies.schema_compatibility_strategy.as_deref()));
         set(&mut all.schema_validation_enforced, policies.schema_validation_enforced);
@@ -306,21 +306,21 @@ fn set<T>(field: &mut T, value: Option<T>) {
 }
 
 /// Applies a limit. A negative value keeps that of the lower layer, and 0 means unlimited.
-fn limit(field: &mut Option<u32>, value: Option<impl TryInto<u32>>) {
+fn set_limit(field: &mut Option<u32>, value: Option<impl TryInto<u32>>) {
     if let Some(value) = value.and_then(|value| value.try_into().ok()) {
         *field = Some(value).filter(|value| *value > 0);
     }
 }
 
 /// Applies a duration in seconds. A negative value keeps that of the lower layer, and 0 gives `None`.
-fn seconds(field: &mut Option<Duration>, value: Option<impl TryInto<u32>>) {
+fn set_seconds(field: &mut Option<Duration>, value: Option<impl TryInto<u32>>) {
     if let Some(value) = value.and_then(|value| value.try_into().ok()) {
         *field = (value > 0).then(|| Duration::from_secs(u64::from(value)));
     }
 }
 
 /// Applies a threshold. A negative value keeps that of the lower layer, and 0 gives `None`.
-fn threshold(field: &mut Option<u64>, value: Option<i64>) {
+fn set_threshold(field: &mut Option<u64>, value: Option<i64>) {
     if let Some(value) = value.and_then(|value| u64::try_from(value).ok()) {
         *field = Some(value).filter(|value| *value > 0);
     }
@@ -375,7 +375,11 @@ mod tests {
     fn merged(topic: Value, namespace: Value) -> Effective {
         let defaults = Defaults {
             cluster: "here".into(),
-            in_force: Effective { max_producers: Some(9), compaction_threshold_bytes: Some(9), ..Effective::default() },
+            effective: Effective {
+                max_producers: Some(9),
+                compaction_threshold_bytes: Some(9),
+                ..Effective::default()
+            },
         };
         let namespace: Policies = serde_json::from_value(namespace).unwrap();
         let topic: TopicPolicies = serde_json::from_value(topic).unwrap();

@@ -170,7 +170,7 @@ impl TopicPoliciesTable {
 
     /// Returns the policies that apply to a topic or one of its partitions: the local ones, or else the global ones.
     /// The two are never merged.
-    pub fn in_force(&self, topic: &TopicName) -> Option<&Arc<TopicPolicies>> {
+    pub fn effective(&self, topic: &TopicName) -> Option<&Arc<TopicPolicies>> {
         self.get(topic, Scope::Local).or_else(|| self.get(topic, Scope::Global))
     }
 
@@ -281,7 +281,7 @@ mod tests {
         let topic = name("non-persistent://t/n/x/y-partition-z");
         let event = Event::set(&topic, &many(), "a", schema()).unwrap();
         let (table, _) = read(&event);
-        assert_eq!(**table.in_force(&topic).unwrap(), many());
+        assert_eq!(**table.effective(&topic).unwrap(), many());
     }
 
     #[test]
@@ -330,7 +330,7 @@ mod tests {
                 let max = policies.and_then(|policies| policies.max_producer_per_topic);
                 max.map_or("-".to_owned(), |max| max.to_string())
             };
-            let found = format!("{} {}", max(table.in_force(&topic)), max(table.get(&topic, Scope::Global)));
+            let found = format!("{} {}", max(table.effective(&topic)), max(table.get(&topic, Scope::Global)));
             assert_eq!(found, expected, "{events}");
         };
         check("L1", "1 -");
@@ -363,13 +363,13 @@ mod tests {
         let event = Event::set(&topic, &policies, "a", &newer).unwrap();
         let mut table = TopicPoliciesTable::default();
         table.apply(&event.key, event.value.as_deref(), &newer).unwrap();
-        assert_eq!(**table.in_force(&topic).unwrap(), policies);
+        assert_eq!(**table.effective(&topic).unwrap(), policies);
         assert!(table.apply(&event.key, event.value.as_deref(), schema()).is_err(), "it cannot be read with ours");
-        assert_eq!(**table.in_force(&topic).unwrap(), policies, "and changes nothing then");
+        assert_eq!(**table.effective(&topic).unwrap(), policies, "and changes nothing then");
 
         // Writing with the built-in schema loses the new fields and nothing else.
         let event = Event::set(&topic, &policies, "a", schema()).unwrap();
-        assert_eq!(**read(&event).0.in_force(&topic).unwrap(), many());
+        assert_eq!(**read(&event).0.effective(&topic).unwrap(), many());
     }
 
     #[test]

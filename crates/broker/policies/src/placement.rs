@@ -75,9 +75,9 @@ impl IsolationPolicy {
             Value::String(text) => text.parse::<usize>().ok(),
             other => other.as_u64()?.try_into().ok(),
         };
-        let is_whole =
+        let is_valid =
             self.auto_failover_policy["policy_type"] == "min_available" && number("usage_threshold").is_some();
-        number("min_limit").filter(|_| is_whole)
+        number("min_limit").filter(|_| is_valid)
     }
 }
 

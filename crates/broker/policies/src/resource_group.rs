@@ -30,14 +30,14 @@ impl Default for ResourceGroup {
 impl ResourceGroup {
     /// Applies the values that `with` sets. As in Pulsar, -1 means "unchanged".
     pub fn update(&mut self, with: ResourceGroup) {
-        fn given<T: PartialEq + From<i8>>(new: Option<T>, old: &mut Option<T>) {
+        fn set_if_given<T: PartialEq + From<i8>>(new: Option<T>, old: &mut Option<T>) {
             if let Some(new) = new.filter(|new| *new != T::from(-1)) {
                 *old = Some(new);
             }
         }
-        given(with.publish_rate_in_msgs, &mut self.publish_rate_in_msgs);
-        given(with.publish_rate_in_bytes, &mut self.publish_rate_in_bytes);
-        given(with.dispatch_rate_in_msgs, &mut self.dispatch_rate_in_msgs);
-        given(with.dispatch_rate_in_bytes, &mut self.dispatch_rate_in_bytes);
+        set_if_given(with.publish_rate_in_msgs, &mut self.publish_rate_in_msgs);
+        set_if_given(with.publish_rate_in_bytes, &mut self.publish_rate_in_bytes);
+        set_if_given(with.dispatch_rate_in_msgs, &mut self.dispatch_rate_in_msgs);
+        set_if_given(with.dispatch_rate_in_bytes, &mut self.dispatch_rate_in_bytes);
     }
 }

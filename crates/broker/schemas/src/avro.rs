@@ -91,9 +91,9 @@ impl Avro {
     /// A human-readable description of the problem.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
         let value: Value = serde_json::from_slice(text).map_err(|error| format!("not JSON: {error}"))?;
-        let mut reader = Reader { named: Vec::new(), by_name: HashMap::new() };
-        let root = reader.read(&value, "")?;
-        Ok(Self { root, named: reader.named })
+        let mut parser = Parser { named: Vec::new(), by_name: HashMap::new() };
+        let root = parser.read(&value, "")?;
+        Ok(Self { root, named: parser.named })
     }
 
     fn name(&self, index: usize) -> &Named {
@@ -110,12 +110,12 @@ impl Avro {
 }
 
 /// Collects the named types while a schema is parsed.
-struct Reader {
+struct Parser {
     named: Vec<Named>,
     by_name: HashMap<String, usize>,
 }
 
-impl Reader {
+impl Parser {
     fn read(&mut self, value: &Value, namespace: &str) -> Result<Type, String> {
         match value {
             Value::String(name) => self.by_reference(name, namespace),
@@ -196,12 +196,12 @@ impl Reader {
     fn declare(&mut self, object: &Map<String, Value>, namespace: &str) -> Result<(usize, String), String> {
         let name = text(object, "name")?;
         let given = object.get("namespace").and_then(Value::as_str).unwrap_or(namespace);
-        let full_name = full(name, given);
+        let full_name = qualified_name(name, given);
         let own = full_name.rsplit_once('.').map_or("", |(own, _)| own).to_owned();
         if primitive(name).is_some() {
             return Err(format!("`{name}` is the name of a primitive type"));
         }
-        let aliases = strings(object, "aliases").map(|alias| full(alias, &own)).collect();
+        let aliases = strings(object, "aliases").map(|alias| qualified_name(alias, &own)).collect();
         let index = self.named.len();
         if self.by_name.insert(full_name.clone(), index).is_some() {
             return Err(format!("`{full_name}` is defined twice"));
@@ -214,7 +214,7 @@ impl Reader {
         if let Some(primitive) = primitive(name) {
             return Ok(Type::Primitive(primitive));
         }
-        let found = self.by_name.get(&full(name, namespace)).or_else(|| self.by_name.get(name));
+        let found = self.by_name.get(&qualified_name(name, namespace)).or_else(|| self.by_name.get(name));
         found.map(|index| Type::Named(*index)).ok_or_else(|| format!("undefined name `{name}`"))
     }
 }
@@ -233,7 +233,7 @@ fn primitive(name: &str) -> Option<Primitive> {
     })
 }
 
-fn full(name: &str, namespace: &str) -> String {
+fn qualified_name(name: &str, namespace: &str) -> String {
     if name.contains('.') || namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
 }
 
@@ -278,7 +278,7 @@ impl Resolution<'_> {
             (Type::Array(reader), Type::Array(writer)) | (Type::Map(reader), Type::Map(writer)) => {
                 self.check(reader, writer, deeper)
             }
-            (Type::Primitive(reader), Type::Primitive(writer)) if reads(*reader, *writer) => Ok(()),
+            (Type::Primitive(reader), Type::Primitive(writer)) if can_read_primitive(*reader, *writer) => Ok(()),
             (Type::Named(reader), Type::Named(writer)) => {
                 let pair = (*reader, *writer);
                 if !self.assumed.insert(pair) {
@@ -299,7 +299,7 @@ impl Resolution<'_> {
         let (reader, writer) = (reading.name(reader), writing.name(writer));
         // Records are compared by their fields regardless of their names, as Pulsar's parser does.
         let same = matches!((&reader.shape, &writer.shape), (Shape::Record(_), Shape::Record(_)))
-            || simple(&reader.full_name) == simple(&writer.full_name)
+            || unqualified_name(&reader.full_name) == unqualified_name(&writer.full_name)
             || reader.aliases.contains(&writer.full_name);
         if !same {
             return Err(format!("`{}` is not `{}`", writer.full_name, reader.full_name));
@@ -340,7 +340,7 @@ impl Resolution<'_> {
 }
 
 /// Returns whether the types are equal, or Avro promotes the writer's type to the reader's.
-fn reads(reader: Primitive, writer: Primitive) -> bool {
+fn can_read_primitive(reader: Primitive, writer: Primitive) -> bool {
     use Primitive::{Bytes, Double, Float, Int, Long, String};
     match (reader, writer) {
         (Long, Int) | (Float, Int | Long) | (Double, Int | Long | Float) | (Bytes, String) | (String, Bytes) => true,
@@ -349,7 +349,7 @@ fn reads(reader: Primitive, writer: Primitive) -> bool {
 }
 
 /// Returns a name without its namespace, which is allowed to change.
-fn simple(name: &str) -> &str {
+fn unqualified_name(name: &str) -> &str {
     name.rsplit_once('.').map_or(name, |(_, simple)| simple)
 }
 

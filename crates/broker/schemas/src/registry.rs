@@ -59,7 +59,7 @@ impl SchemaRegistry {
     pub async fn versions(&self, id: &str) -> Result<Vec<SchemaVersion>, BrokerError> {
         let Some(found) = self.storage.locate(id).await? else { return Ok(Vec::new()) };
         let mut all = self.read_all(id, &found).await?;
-        let dead = all.len() - alive(&all).len();
+        let dead = all.len() - since_last_deletion(&all).len();
         Ok(all.split_off(dead))
     }
 
@@ -79,14 +79,14 @@ impl SchemaRegistry {
     /// Finds the version that has this definition.
     pub async fn find(&self, id: &str, schema: &Schema) -> Result<Option<i64>, BrokerError> {
         check_data(schema)?;
-        Ok(same(&self.versions(id).await?, schema))
+        Ok(find_same_version(&self.versions(id).await?, schema))
     }
 
     /// Returns the version that has this definition, registering it if necessary. Durable on return.
     ///
     /// # Errors
     /// `InvalidSchema`; `IncompatibleSchema` if the rules do not allow the new version.
-    pub async fn put(&self, id: &str, schema: &Schema, allowed: SchemaRules) -> Result<i64, BrokerError> {
+    pub async fn put(&self, id: &str, schema: &Schema, schema_rules: SchemaRules) -> Result<i64, BrokerError> {
         check_data(schema)?;
         loop {
             let found = self.storage.locate(id).await?;
@@ -94,14 +94,14 @@ impl SchemaRegistry {
                 Some(found) => self.read_all(id, found).await?,
                 None => Vec::new(),
             };
-            let alive = alive(&all);
-            if let Some(version) = same(alive, schema) {
+            let alive = since_last_deletion(&all);
+            if let Some(version) = find_same_version(alive, schema) {
                 return Ok(version);
             }
-            if !allowed.auto_update {
+            if !schema_rules.auto_update {
                 return Err(incompatible("Schema not found and schema auto updating is disabled."));
             }
-            rules::may_follow(alive, schema, allowed.compatibility).map_err(incompatible)?;
+            rules::may_follow(alive, schema, schema_rules.compatibility).map_err(incompatible)?;
             let hash = Bytes::copy_from_slice(&Sha256::digest(&schema.data));
             let new = SchemaVersion { version: 0, registered_ms: now_ms(), deleted: false, schema: schema.clone() };
             if let Appended::Version(version) = self.storage.append(id, found.as_ref(), &new, hash).await? {
@@ -171,12 +171,12 @@ fn check_data(schema: &Schema) -> Result<(), BrokerError> {
 }
 
 /// Returns the versions since the last deletion.
-fn alive(all: &[SchemaVersion]) -> &[SchemaVersion] {
+fn since_last_deletion(all: &[SchemaVersion]) -> &[SchemaVersion] {
     let from = all.iter().rposition(|version| version.deleted).map_or(0, |deleted| deleted + 1);
     &all[from..]
 }
 
-fn same(all: &[SchemaVersion], schema: &Schema) -> Option<i64> {
+fn find_same_version(all: &[SchemaVersion], schema: &Schema) -> Option<i64> {
     all.iter().find(|version| rules::is_same(&version.schema, schema)).map(|version| version.version)
 }
 

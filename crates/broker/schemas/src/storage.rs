@@ -72,14 +72,14 @@ impl SchemaStorage {
         let Some(node) = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))? else {
             return Ok(None);
         };
-        let locator = SchemaLocator::decode(node.value).map_err(|error| broken(id, &error.to_string()))?;
+        let locator = SchemaLocator::decode(node.value).map_err(|error| read_error(id, &error.to_string()))?;
         Ok(Some(VersionedLocator { locator, node_version: node.stat.version }))
     }
 
     /// Reads the version that is stored at a location.
     pub(super) async fn read(&self, id: &str, location: SchemaLocation) -> Result<SchemaVersion, BrokerError> {
         let info = self.info(id, location).await?;
-        let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| broken(id, "unknown type"))?;
+        let kind = SchemaType::from_wire(info.kind - 1).ok_or_else(|| read_error(id, "unknown type"))?;
         let properties = info.props.iter().map(|pair| (pair.key.clone(), pair.value.clone())).collect();
         Ok(SchemaVersion {
             version: location.version,
@@ -95,10 +95,10 @@ impl SchemaStorage {
         }
         let entry = EntryId(location.entry);
         let read = self.ledgers.read(LedgerId(location.ledger), entry, entry, usize::MAX).await;
-        let views = read.map_err(|error| broken(id, &error.to_string()))?;
+        let views = read.map_err(|error| read_error(id, &error.to_string()))?;
         let payload = views.first().map(|view| view.payload()).unwrap_or_default();
         let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
-        let info = Arc::new(decoded.map_err(|error| broken(id, &error.to_string()))?);
+        let info = Arc::new(decoded.map_err(|error| read_error(id, &error.to_string()))?);
         let mut cache = self.cache.lock();
         let bytes = info.schema.len() + CACHED_OVERHEAD;
         if cache.bytes + bytes > MAX_CACHED_BYTES {
@@ -215,6 +215,6 @@ fn path_of(id: &str) -> String {
     format!("/schemas/{id}")
 }
 
-fn broken(id: &str, why: &str) -> BrokerError {
+fn read_error(id: &str, why: &str) -> BrokerError {
     BrokerError::new(BrokerErrorKind::Metadata, format!("cannot read schema `{id}`: {why}"))
 }

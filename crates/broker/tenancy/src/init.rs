@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::{Tenancy, TenancyLimits, encode, metadata_error};
 
 /// Default number of bundles of a new namespace: enough to spread it over the brokers of a cluster.
-const BUNDLES: u32 = 16;
+const DEFAULT_BUNDLES: u32 = 16;
 
 /// Describes a cluster to initialize before its brokers start.
 #[derive(Clone, Debug)]
@@ -47,8 +47,12 @@ pub async fn initialize_cluster(
             _ => {}
         }
     }
-    let limits =
-        TenancyLimits { default_bundles: BUNDLES, max_tenants: None, max_namespaces_per_tenant: None, threads: 1 };
+    let limits = TenancyLimits {
+        default_bundles: DEFAULT_BUNDLES,
+        max_tenants: None,
+        max_namespaces_per_tenant: None,
+        threads: 1,
+    };
     let tenancy = Tenancy::new(configuration, cluster.name.clone(), limits);
     let name = &cluster.name;
     tenancy.create_object(&format!("/admin/clusters/{name}"), &cluster.data).await?;
@@ -68,8 +72,8 @@ pub async fn initialize_cluster(
     }
     let bundles = |count| Policies { bundles: Some(Bundles::even(count).data()), ..tenancy.default_policies() };
     for (path, count) in [
-        ("/admin/policies/public/default", cluster.default_namespace_bundles.unwrap_or(BUNDLES)),
-        ("/admin/policies/pulsar/system", BUNDLES),
+        ("/admin/policies/public/default", cluster.default_namespace_bundles.unwrap_or(DEFAULT_BUNDLES)),
+        ("/admin/policies/pulsar/system", DEFAULT_BUNDLES),
     ] {
         let add_this_cluster = |policies: &mut Policies| add_this_cluster(&mut policies.replication_clusters);
         tenancy.create_or_change(path, &bundles(count), add_this_cluster).await?;

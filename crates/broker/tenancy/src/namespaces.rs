@@ -18,9 +18,9 @@ use super::{Tenancy, metadata_error};
 
 /// The namespaces whose policies a metadata event may have changed.
 pub enum ChangedNamespaces {
-    Nothing,
+    NoNamespace,
     Namespace(NamespaceName),
-    Anything,
+    AllNamespaces,
 }
 
 /// Watches all metadata that the namespace cache depends on. The nodes may be in two stores, one of which several
@@ -38,7 +38,7 @@ impl PoliciesWatch {
     }
 }
 
-pub(crate) fn local_path(namespace: impl std::fmt::Display) -> String {
+pub(crate) fn local_policies_path(namespace: impl std::fmt::Display) -> String {
     format!("/admin/local-policies/{namespace}")
 }
 
@@ -50,7 +50,7 @@ pub(super) fn not_found(what: &str, name: &str) -> BrokerError {
     BrokerError::new(BrokerErrorKind::NotFound, format!("{what} `{name}` does not exist"))
 }
 
-fn exists(what: &str, name: &str) -> BrokerError {
+fn already_exists(what: &str, name: &str) -> BrokerError {
     BrokerError::new(BrokerErrorKind::AlreadyExists, format!("{what} `{name}` already exists"))
 }
 
@@ -66,8 +66,8 @@ fn check_count_limit(what: &str, limit: Option<u32>, present: usize) -> Result<(
 }
 
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), BrokerError> {
-    let fine = |c: char| c.is_ascii_alphanumeric() || "-=:._".contains(c);
-    if name.is_empty() || !name.chars().all(fine) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-=:._".contains(c);
+    if name.is_empty() || !name.chars().all(is_allowed) {
         let message = format!("{what} name `{name}` is not valid: letters, digits and `-=:._` are allowed");
         return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
     }
@@ -113,11 +113,11 @@ impl Tenancy {
         name: &NamespaceName,
         policies: &Policies,
     ) -> Result<(LocalPolicies, Bundles), BrokerError> {
-        let path = local_path(name);
+        let path = local_policies_path(name);
         loop {
             let found = self.read::<LocalPolicies>(&path).await?.map(|(local, _)| local);
-            let first = policies.bundles.as_ref().filter(|data| !data.boundaries.is_empty());
-            let data = found.as_ref().and_then(|local| local.bundles.as_ref()).or(first);
+            let initial = policies.bundles.as_ref().filter(|data| !data.boundaries.is_empty());
+            let data = found.as_ref().and_then(|local| local.bundles.as_ref()).or(initial);
             let bundles = data.map_or(Ok(Bundles::even(1)), Bundles::parse).map_err(|reason| {
                 BrokerError::new(BrokerErrorKind::Metadata, format!("cannot use `{path}`: {reason}"))
             })?;
@@ -139,7 +139,7 @@ impl Tenancy {
         name: &NamespaceName,
         change: &(dyn Fn(&mut LocalPolicies) -> Result<(), BrokerError> + Sync),
     ) -> Result<(), BrokerError> {
-        let path = local_path(name);
+        let path = local_policies_path(name);
         loop {
             let (mut local, version) = self.read(&path).await?.ok_or_else(|| not_found("namespace", name.as_str()))?;
             change(&mut local)?;
@@ -184,21 +184,21 @@ impl Tenancy {
             // A resource group does not list its namespaces, so any namespace may be affected.
             Some(path) if path.starts_with(RESOURCE_GROUPS) => {
                 cache.clear();
-                ChangedNamespaces::Anything
+                ChangedNamespaces::AllNamespaces
             }
             Some(path) => {
                 let below =
                     path.strip_prefix("/admin/policies/").or_else(|| path.strip_prefix("/admin/local-policies/"));
-                let Some(namespace) = below else { return ChangedNamespaces::Nothing };
+                let Some(namespace) = below else { return ChangedNamespaces::NoNamespace };
                 cache.remove(namespace);
                 tenants.remove(namespace);
                 // The path may also be that of a tenant, which does not parse as a namespace name.
-                NamespaceName::parse(namespace).map_or(ChangedNamespaces::Nothing, ChangedNamespaces::Namespace)
+                NamespaceName::parse(namespace).map_or(ChangedNamespaces::NoNamespace, ChangedNamespaces::Namespace)
             }
             None => {
                 cache.clear();
                 tenants.clear();
-                ChangedNamespaces::Anything
+                ChangedNamespaces::AllNamespaces
             }
         }
     }
@@ -241,7 +241,7 @@ impl Tenancy {
         check_name("cluster", cluster)?;
         match self.create_object(&format!("/admin/clusters/{cluster}"), data).await? {
             true => Ok(()),
-            false => Err(exists("cluster", cluster)),
+            false => Err(already_exists("cluster", cluster)),
         }
     }
 
@@ -278,8 +278,8 @@ impl Tenancy {
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         for tenant in self.tenants().await? {
-            let old_form = format!("/admin/policies/{tenant}/{cluster}");
-            if self.read::<Policies>(&old_form).await?.is_none() && !self.children(&old_form).await?.is_empty() {
+            let legacy_path = format!("/admin/policies/{tenant}/{cluster}");
+            if self.read::<Policies>(&legacy_path).await?.is_none() && !self.children(&legacy_path).await?.is_empty() {
                 let message = format!("cluster `{cluster}` has namespaces of tenant `{tenant}`");
                 return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
             }
@@ -331,13 +331,13 @@ impl Tenancy {
     pub async fn create_tenant(&self, tenant: &str, info: &TenantInfo) -> Result<(), BrokerError> {
         self.check_tenant(tenant, info).await?;
         if self.tenant(tenant).await?.is_some() {
-            return Err(exists("tenant", tenant));
+            return Err(already_exists("tenant", tenant));
         }
         let limit = self.limits.read().max_tenants;
         check_count_limit("tenants", limit, self.tenants().await?.len())?;
         match self.create_object(&format!("/admin/policies/{tenant}"), info).await? {
             true => Ok(()),
-            false => Err(exists("tenant", tenant)),
+            false => Err(already_exists("tenant", tenant)),
         }
     }
 
@@ -396,7 +396,7 @@ impl Tenancy {
             return Err(not_found("tenant", namespace.tenant()));
         }
         if self.read::<Policies>(&policies_path(namespace)).await?.is_some() {
-            return Err(exists("namespace", namespace.as_str()));
+            return Err(already_exists("namespace", namespace.as_str()));
         }
         let limit = self.limits.read().max_namespaces_per_tenant;
         if limit.is_some() {
@@ -419,7 +419,7 @@ impl Tenancy {
         };
         match self.create_object(&policies_path(namespace), &policies).await? {
             true => Ok(()),
-            false => Err(exists("namespace", namespace.as_str())),
+            false => Err(already_exists("namespace", namespace.as_str())),
         }
     }
 
@@ -457,7 +457,7 @@ impl Tenancy {
             format!("/admin/partitioned-topics/{}", namespace.as_str()),
             format!("/managed-ledgers/{}", namespace.as_str()),
             format!("{}/{namespace}", crate::resource_quotas::QUOTAS),
-            local_path(namespace),
+            local_policies_path(namespace),
             path,
         ] {
             self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;

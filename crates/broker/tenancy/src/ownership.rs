@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::namespaces::local_path;
+use crate::namespaces::local_policies_path;
 
 /// The value of a bundle's ownership node: the addresses of its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,9 +266,14 @@ pub struct OwnershipDriver {
 }
 
 impl OwnershipDriver {
-    /// Creates the driver. `us` holds this broker's addresses and becomes the value of its ownership nodes.
-    pub fn new(store: Arc<dyn MetadataStore>, us: &NamespaceEphemeralData, shards: Vec<Arc<dyn BundleHost>>) -> Self {
-        let own_node_value = serde_json::to_vec(us).expect("plain struct with string keys always encodes").into();
+    /// Creates the driver. `own_addresses` holds this broker's addresses and becomes the value of its ownership nodes.
+    pub fn new(
+        store: Arc<dyn MetadataStore>,
+        own_addresses: &NamespaceEphemeralData,
+        shards: Vec<Arc<dyn BundleHost>>,
+    ) -> Self {
+        let own_node_value =
+            serde_json::to_vec(own_addresses).expect("plain struct with string keys always encodes").into();
         Self {
             state_machine: Mutex::new(Ownership::new()),
             store,
@@ -385,12 +390,12 @@ impl OwnershipDriver {
         let mut watch = self.store.watch("/namespace");
         async move {
             while let Some(change) = watch.next().await {
-                let suspects = match &change {
+                let maybe_lost = match &change {
                     Change::Deleted { path } => Bundle::from_owner_path(path).into_iter().collect(),
                     Change::Resync => self.state_machine.lock().bundles.keys().cloned().collect(),
                     Change::Created { .. } | Change::Modified { .. } | Change::ChildrenChanged { .. } => Vec::new(),
                 };
-                for bundle in suspects {
+                for bundle in maybe_lost {
                     self.unload_if_node_lost(&bundle).await;
                 }
             }
@@ -505,8 +510,8 @@ impl OwnershipDriver {
     /// A broker that has not yet seen a split finds the parent bundle unowned while other brokers own its parts. The
     /// new boundaries are stored before the parent is released, so checking them after creating the node detects this.
     async fn acquire(&self, bundle: &Bundle) -> Result<NodeOwner, BrokerError> {
-        let held = self.take_node(bundle).await?;
-        if matches!(held, NodeOwner::Us) && self.is_split(bundle).await? {
+        let node_owner = self.take_node(bundle).await?;
+        if matches!(node_owner, NodeOwner::Us) && self.is_split(bundle).await? {
             // If the deletion fails, the node belongs to a bundle that is no longer requested, and disappears with the
             // session.
             let _ = self.store.delete(&bundle.owner_path(), Expected::Any).await;
@@ -515,11 +520,11 @@ impl OwnershipDriver {
                 format!("bundle `{bundle}` has been split"),
             ));
         }
-        Ok(held)
+        Ok(node_owner)
     }
 
     async fn is_split(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
-        let path = local_path(bundle.namespace());
+        let path = local_policies_path(bundle.namespace());
         let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
         let stored = node.and_then(|node| serde_json::from_slice::<LocalPolicies>(&node.value).ok()?.bundles);
         Ok(stored.is_some_and(|data| Bundles::parse(&data).is_ok_and(|bundles| bundles.is_split(bundle))))
@@ -572,7 +577,7 @@ mod tests {
 
     use super::*;
 
-    /// Input: `wN`: request N wants the owner; `us`, `other`, `fail`: the store's answer; `uN`: request N unloads the
+    /// Input: `wN`: request N wants the owner; `own_addresses`, `other`, `fail`: the store's answer; `uN`: request N unloads the
     /// bundle; `released`: the release completes; `lost`: the session is lost.
     ///
     /// Expected effects: `acquire`, `N=us`, `N=other`, `N!` (failed), `release`, `N.` (unloaded), `close`.
@@ -661,7 +666,7 @@ mod tests {
         let store = Arc::new(metadata::MemoryStore::default());
         let driver = Arc::new(OwnershipDriver::new(store.clone(), &NamespaceEphemeralData::default(), Vec::new()));
         let local = LocalPolicies { bundles: Some(Bundles::even(2).data()), ..LocalPolicies::default() };
-        store.put(&local_path("t/n"), crate::encode(&local), Expected::Any).await.unwrap();
+        store.put(&local_policies_path("t/n"), crate::encode(&local), Expected::Any).await.unwrap();
         let [whole, part] = [1, 2].map(|count| Bundles::even(count).of("t/n", 0));
         assert_eq!(driver.owner(&whole).await.err().map(|error| error.kind), Some(BrokerErrorKind::ServiceNotReady));
         assert!(store.get(&whole.owner_path()).await.unwrap().is_none());

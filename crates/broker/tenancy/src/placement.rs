@@ -35,9 +35,9 @@ impl Tenancy {
             Some(policy) => all.insert(name.to_owned(), policy.clone()).as_ref() != Some(policy),
             None => all.remove(name).is_some(),
         };
-        let mut first = IsolationPolicies::new();
-        change(&mut first);
-        self.create_or_change(&isolation_path(cluster), &first, change).await
+        let mut initial = IsolationPolicies::new();
+        change(&mut initial);
+        self.create_or_change(&isolation_path(cluster), &initial, change).await
     }
 
     /// Returns the cluster's failure domains by name.

@@ -31,8 +31,8 @@ impl Tenancy {
             Some(value) => changes.insert(key.to_owned(), value.to_owned()).as_deref() != Some(value),
             None => changes.remove(key).is_some(),
         };
-        let mut first = BTreeMap::new();
-        change(&mut first);
-        self.create_or_change(PATH, &first, change).await
+        let mut initial = BTreeMap::new();
+        change(&mut initial);
+        self.create_or_change(PATH, &initial, change).await
     }
 }

@@ -108,7 +108,7 @@ fn cursor(stored: StoredCursor) -> (String, StoredCursorInfo) {
     let info = stored.info;
     let ranges = info.individual_deleted_messages.iter();
     let ranges = ranges.map(|range| StoredRange { from: range.lower_endpoint.into(), to: range.upper_endpoint.into() });
-    let shown = StoredCursorInfo {
+    let cursor_info = StoredCursorInfo {
         version: stored.stat.version,
         creation_date: iso(stored.stat.created_ms),
         modification_date: iso(stored.stat.modified_ms),
@@ -119,5 +119,5 @@ fn cursor(stored: StoredCursor) -> (String, StoredCursorInfo) {
             .map(|(ledger_id, entry_id)| StoredPosition { ledger_id, entry_id }),
         individual_deleted_messages: Some(ranges.collect::<Vec<_>>()).filter(|ranges| !ranges.is_empty()),
     };
-    (stored.name, shown)
+    (stored.name, cursor_info)
 }

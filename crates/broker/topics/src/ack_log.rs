@@ -35,7 +35,7 @@ use crate::topic::log_stats;
 const TOPIC_PROPERTY: &str = "hulse.topic";
 
 /// The size limit of one read while the log is recovered.
-const READ: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
+const READ_LIMIT: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 
 /// The task of one pending-ack log, which the shard spawns. When the command channel is dropped, the task ends
 /// immediately without closing the log.
@@ -87,12 +87,16 @@ pub(crate) enum AckLogEvent {
 }
 
 /// Returns the names of the topic's cursors that have a pending-ack log.
-pub(crate) async fn find(context: &Context, topic: &TopicName, of: &ManagedLedger) -> Result<Vec<String>, OpenError> {
+pub(crate) async fn find(
+    context: &Context,
+    topic: &TopicName,
+    ledger: &ManagedLedger,
+) -> Result<Vec<String>, OpenError> {
     let check = async |name: &str| {
         let found = log_owner(context, topic, name).await?;
         Ok((found == LogOwner::ThisTopic).then(|| name.to_owned()))
     };
-    Ok(try_join_all(of.cursors().map(|(_, name)| check(name))).await?.into_iter().flatten().collect())
+    Ok(try_join_all(ledger.cursors().map(|(_, name)| check(name))).await?.into_iter().flatten().collect())
 }
 
 /// Deletes a log that is not open. A log that cannot be deleted contains only acknowledgements of open transactions.
@@ -197,9 +201,9 @@ impl AckLog {
     /// Handles commands until the backoff has elapsed. Returns `None` when it is time to retry opening the log.
     async fn wait_for_retry(&mut self, backoff: Backoff, error: &BrokerError) -> Option<ExitAction> {
         while !backoff.is_due(self.now.monotonic_ms) {
-            let Some((now, order)) = self.commands.recv().await else { return Some(ExitAction::Keep) };
+            let Some((now, command)) = self.commands.recv().await else { return Some(ExitAction::Keep) };
             self.now = now;
-            match order {
+            match command {
                 AckLogCommand::Close => return Some(ExitAction::Keep),
                 AckLogCommand::Delete => return Some(ExitAction::Delete),
                 AckLogCommand::Stats(reply) => drop(reply.send(Err(error.clone()))),
@@ -238,10 +242,10 @@ impl AckLog {
                 }
                 next = self.commands.recv() => next,
             };
-            let Some((now, order)) = next else { return ExitAction::Keep };
+            let Some((now, command)) = next else { return ExitAction::Keep };
             log.now = now;
             let (ledger, out) = (&mut log.ledger, &mut log.effects);
-            match order {
+            match command {
                 AckLogCommand::Write(record) => {
                     let payload = Bytes::from(pending_ack_log::write(&record));
                     let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token: 0 };
@@ -261,7 +265,7 @@ impl AckLog {
                 AckLogCommand::Tick => ledger.tick(now, out),
                 AckLogCommand::Close | AckLogCommand::Delete if closing.is_some() => {}
                 AckLogCommand::Close | AckLogCommand::Delete => {
-                    closing = Some(if matches!(order, AckLogCommand::Delete) {
+                    closing = Some(if matches!(command, AckLogCommand::Delete) {
                         ExitAction::Delete
                     } else {
                         ExitAction::Keep
@@ -359,11 +363,11 @@ impl LogDriver {
             let entries = match self.read(from).await {
                 Ok(entries) => entries,
                 Err(error) => {
-                    let behind = self.ledger.skip_lost(self.now, cursor, from, &error, &mut self.effects);
-                    let behind = behind.ok_or_else(|| failed(self.ledger.name(), &error))?;
+                    let resume_at = self.ledger.skip_lost(self.now, cursor, from, &error, &mut self.effects);
+                    let resume_at = resume_at.ok_or_else(|| failed(self.ledger.name(), &error))?;
                     tracing::error!(log = self.ledger.name(), position = %from, error = %ErrorChain(&error),
                         "pending-ack log entries are lost; the messages they acknowledged will be redelivered (autoSkipNonRecoverableData)");
-                    from = behind;
+                    from = resume_at;
                     continue;
                 }
             };
@@ -380,7 +384,7 @@ impl LogDriver {
 
     /// Reads the next entries. Returns an empty vector at the end of the log.
     async fn read(&mut self, from: Position) -> Result<Vec<Entry>, ReadError> {
-        match self.ledger.read(0, from, READ, &mut self.effects) {
+        match self.ledger.read(0, from, READ_LIMIT, &mut self.effects) {
             Read::Ready(entries) => Ok(entries),
             Read::AtEnd => Ok(Vec::new()),
             Read::Pending => loop {

@@ -33,9 +33,7 @@ pub(crate) enum BackgroundTask {
     /// Reads from a compacted ledger.
     Read(ReadCompacted),
     /// Deletes an obsolete compacted ledger.
-    Delete {
-        ledger: LedgerId,
-    },
+    Delete { ledger: LedgerId },
 }
 
 /// The result of a [`BackgroundTask`].
@@ -44,9 +42,19 @@ pub(crate) enum BackgroundTaskResult {
     LedgerIdAllocated(Result<LedgerId, LedgerError>),
     /// The new compacted ledger and the number of messages removed.
     Compacted(Result<(CompactedLedger, u64), CompactingError>),
-    Opened { ledger: LedgerId, result: Result<CompactedLedger, CompactedError> },
-    Read { reader: u64, from: Position, result: Result<CompactedEntries, CompactedError> },
-    Deleted { ledger: LedgerId, result: Result<(), LedgerError> },
+    Opened {
+        ledger: LedgerId,
+        result: Result<CompactedLedger, CompactedError>,
+    },
+    Read {
+        reader: u64,
+        from: Position,
+        result: Result<CompactedEntries, CompactedError>,
+    },
+    Deleted {
+        ledger: LedgerId,
+        result: Result<(), LedgerError>,
+    },
 }
 
 impl BackgroundTask {

@@ -377,7 +377,7 @@ impl SubscriptionRequest {
 
 impl TopicRequest {
     /// Whether the request makes sense only on a persistent topic.
-    pub(crate) fn needs_entries(&self) -> bool {
+    pub(crate) fn needs_persistent_topic(&self) -> bool {
         match self {
             TopicRequest::CreateProducer { .. }
             | TopicRequest::Subscribe { .. }

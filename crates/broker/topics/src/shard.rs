@@ -157,7 +157,7 @@ impl Completions {
 }
 
 /// The state of a topic that this shard knows by name.
-enum Slot {
+enum TopicSlot {
     /// The topic is being opened; these requests wait for it.
     Loading(Vec<(OwnershipGrant, TopicRequest)>),
     /// The topic is open under this key.
@@ -167,18 +167,18 @@ enum Slot {
 }
 
 fn topics_with_prefix(
-    names: &mut BTreeMap<TopicName, Slot>,
+    names: &mut BTreeMap<TopicName, TopicSlot>,
     text: String,
-) -> impl Iterator<Item = (&TopicName, &mut Slot)> {
+) -> impl Iterator<Item = (&TopicName, &mut TopicSlot)> {
     let from = names.range_mut::<str, _>((Bound::Included(text.as_str()), Bound::Unbounded));
     from.take_while(move |(name, _)| name.as_str().starts_with(&text))
 }
 
 fn topics_of_namespace<'a>(
-    names: &'a mut BTreeMap<TopicName, Slot>,
+    names: &'a mut BTreeMap<TopicName, TopicSlot>,
     domain: Domain,
     namespace: &'a NamespaceName,
-) -> impl Iterator<Item = (&'a TopicName, &'a mut Slot)> {
+) -> impl Iterator<Item = (&'a TopicName, &'a mut TopicSlot)> {
     // Names that include a cluster may have the same prefix.
     topics_with_prefix(names, format!("{}://{}/", domain.as_str(), namespace.as_str()))
         .filter(|(name, _)| name.namespace_str() == namespace.as_str())
@@ -264,7 +264,7 @@ struct Shard<G> {
     /// Adds that go to one bookie together, so that they share a commit.
     adds: Adds,
     /// Sorted by name, so that the topics of a namespace and the partitions of a topic are adjacent.
-    names: BTreeMap<TopicName, Slot>,
+    names: BTreeMap<TopicName, TopicSlot>,
     /// Topics that failed to open. Requests get the cached error until the backoff has elapsed.
     failed: FxHashMap<TopicName, FailedOpening>,
     /// Topics waiting to be opened because the limit of concurrent loads is reached.
@@ -280,7 +280,7 @@ struct Shard<G> {
     /// Topics whose entry caches are not empty.
     caching: Vec<u64>,
     /// The cache's expiry epoch when the topics' caches were last swept.
-    swept: u64,
+    swept_epoch: u64,
     effects: Effects,
     /// The effects being performed, while new effects are collected in `effects`.
     performing: Effects,
@@ -290,7 +290,7 @@ struct Shard<G> {
     /// Lets one topic be compacted at a time, with all of this shard's compaction memory.
     compacting: Rc<Semaphore>,
     /// The number of shards in the broker.
-    count: usize,
+    shard_count: usize,
     /// The least recently used topics without clients are closed beyond this number.
     max_unused_topics: usize,
     /// When inactive topics were last checked for, in monotonic milliseconds.
@@ -310,10 +310,10 @@ struct Shard<G> {
 
 impl<G: ShardRuntime> Shard<G> {
     /// Creates shard number `index` of `count`.
-    fn new(index: usize, count: usize, mut env: Env, context: Context, runtime: G) -> Self {
-        env.config = per_shard_config(env.config, count);
+    fn new(index: usize, shard_count: usize, mut env: Env, context: Context, runtime: G) -> Self {
+        env.config = per_shard_config(env.config, shard_count);
         let sink: Arc<dyn AddSink> = env.mailbox.clone();
-        let max_unused_topics = (env.config.max_unused_topics / count).max(1);
+        let max_unused_topics = (env.config.max_unused_topics / shard_count).max(1);
         let session = context.metadata.session().current();
         let session_left_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX) / 2;
         Self {
@@ -337,12 +337,12 @@ impl<G: ShardRuntime> Shard<G> {
             dirty: Vec::new(),
             resumed_reading: FxHashSet::default(),
             caching: Vec::new(),
-            swept: 0,
+            swept_epoch: 0,
             effects: Effects::new(),
             performing: Effects::new(),
             background_tasks: Vec::new(),
             compacting: Rc::new(Semaphore::new(1)),
-            count,
+            shard_count,
             session_left_ms,
             term: 0,
             unloaded: FxHashMap::default(),
@@ -466,16 +466,16 @@ impl<G: ShardRuntime> Shard<G> {
             Command::Added(done) => self.added(done, now),
             Command::Open { topic, grant, request } => self.open(topic, grant, request, now),
             Command::Unload { topic, reply } => match self.names.get_mut(&topic) {
-                Some(Slot::Open(key)) => {
+                Some(TopicSlot::Open(key)) => {
                     let key = *key;
                     self.with_topic(key, now, |topic, ctx| topic.close(reply, ctx));
                 }
                 // Queue the close after the waiting requests; there is always at least one.
-                Some(Slot::Loading(waiting)) if !waiting.is_empty() => {
+                Some(TopicSlot::Loading(waiting)) if !waiting.is_empty() => {
                     let grant = waiting[0].0.clone();
                     waiting.push((grant, TopicRequest::Close { reply }));
                 }
-                Some(Slot::Loading(_) | Slot::Deleting) => {
+                Some(TopicSlot::Loading(_) | TopicSlot::Deleting) => {
                     let message = format!("topic {topic} is being deleted");
                     drop(reply.send(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))));
                 }
@@ -493,7 +493,7 @@ impl<G: ShardRuntime> Shard<G> {
             Command::IsOpen { topic, reply } => _ = reply.send(self.names.contains_key(&topic)),
             Command::OpenTopics { reply } => {
                 // Iterating over the names has far better memory locality than iterating over the topics.
-                let key = |slot: &Slot| if let Slot::Open(key) = slot { Some(*key) } else { None };
+                let key = |slot: &TopicSlot| if let TopicSlot::Open(key) = slot { Some(*key) } else { None };
                 drop(reply.send(self.names.values().filter_map(key).collect()));
             }
             Command::Inspect(inspect) => inspect(&ShardInspector { topics: &self.topics, env: &self.env, now }),
@@ -505,10 +505,10 @@ impl<G: ShardRuntime> Shard<G> {
             Command::Moving { topics, end } => self.announce_move(&topics, &end),
             Command::Policies { name, namespace, policies } => self.new_policies(&name, &namespace, &policies, now),
             Command::TopicPolicies { topic, policies } => {
-                let is_one = |(name, slot): (&TopicName, &mut Slot)| match slot {
-                    Slot::Open(key) if name.partitioned_topic() == topic => Some(*key),
+                let is_one = |(name, slot): (&TopicName, &mut TopicSlot)| match slot {
+                    TopicSlot::Open(key) if name.partitioned_topic() == topic => Some(*key),
                     // A topic that is being opened gets its policies once it is open.
-                    Slot::Open(_) | Slot::Loading(_) | Slot::Deleting => None,
+                    TopicSlot::Open(_) | TopicSlot::Loading(_) | TopicSlot::Deleting => None,
                 };
                 let open: Vec<u64> =
                     topics_with_prefix(&mut self.names, topic.to_string()).filter_map(is_one).collect();
@@ -516,7 +516,7 @@ impl<G: ShardRuntime> Shard<G> {
             }
             Command::Settings(config, limits) => {
                 self.env.limits = limits;
-                self.env.config = per_shard_config((*config).clone(), self.count);
+                self.env.config = per_shard_config((*config).clone(), self.shard_count);
                 let open: Vec<u64> = self.topics.keys().copied().collect();
                 for key in open {
                     self.with_topic(key, now, Topic::apply_settings);
@@ -563,11 +563,11 @@ impl<G: ShardRuntime> Shard<G> {
         for domain in [Domain::Persistent, Domain::NonPersistent] {
             for (_, slot) in topics_of_namespace(&mut self.names, domain, name) {
                 match slot {
-                    Slot::Open(key) => open.push(*key),
-                    Slot::Loading(waiting) => {
+                    TopicSlot::Open(key) => open.push(*key),
+                    TopicSlot::Loading(waiting) => {
                         waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
                     }
-                    Slot::Deleting => {}
+                    TopicSlot::Deleting => {}
                 }
             }
         }
@@ -633,7 +633,7 @@ impl<G: ShardRuntime> Shard<G> {
     fn announce_move(&mut self, topics: &MovingTopics, end: &MoveEnd) {
         match topics {
             MovingTopics::Topic(name) => {
-                if let Some(Slot::Open(key)) = self.names.get(name)
+                if let Some(TopicSlot::Open(key)) = self.names.get(name)
                     && let Some(topic) = self.topics.get_mut(key)
                 {
                     topic.will_move(end);
@@ -759,8 +759,8 @@ impl<G: ShardRuntime> Shard<G> {
                 }
             }
         }
-        if topic.dirty && !topic.listed {
-            topic.listed = true;
+        if topic.dirty && !topic.is_dispatch_queued {
+            topic.is_dispatch_queued = true;
             self.dirty.push(key);
         }
         for task in self.background_tasks.drain(..) {
@@ -813,16 +813,16 @@ impl<G: ShardRuntime> Shard<G> {
         &mut self,
         name: TopicName,
         version: Option<i64>,
-        others: Vec<LedgerId>,
+        other_ledgers: Vec<LedgerId>,
         ack_logs: Vec<Arc<str>>,
         reply: Reply<()>,
     ) {
         let Some(version) = version else { return drop(reply.send(Ok(()))) };
-        self.names.insert(name.clone(), Slot::Deleting);
+        self.names.insert(name.clone(), TopicSlot::Deleting);
         let (context, completions) = (self.context.clone(), self.completions.clone());
         self.runtime.spawn(async move {
             let result = ManagedLedger::delete_closed(&context, &name.managed_ledger_name(), version).await;
-            for ledger in others.into_iter().filter(|_| result.is_ok()) {
+            for ledger in other_ledgers.into_iter().filter(|_| result.is_ok()) {
                 if let Err(error) = context.ledgers.delete(ledger).await {
                     tracing::warn!(topic = %name, %ledger, %error, "cannot delete a ledger of the deleted topic; it remains in storage");
                 }
@@ -836,9 +836,9 @@ impl<G: ShardRuntime> Shard<G> {
 
     fn mark_dirty(&mut self, key: u64) {
         if let Some(topic) = self.topics.get_mut(&key)
-            && !topic.listed
+            && !topic.is_dispatch_queued
         {
-            topic.listed = true;
+            topic.is_dispatch_queued = true;
             self.dirty.push(key);
         }
     }
@@ -846,11 +846,11 @@ impl<G: ShardRuntime> Shard<G> {
     /// Evicts expired entries from the caches of idle topics when the cache's expiry epoch has advanced, and wakes the
     /// other shards to do the same.
     fn sweep_caches(&mut self) {
-        let edge = self.context.cache.expiry_epoch();
-        if edge == self.swept {
+        let epoch = self.context.cache.expiry_epoch();
+        if epoch == self.swept_epoch {
             return;
         }
-        self.swept = edge;
+        self.swept_epoch = epoch;
         let topics = &mut self.topics;
         self.caching.retain(|key| topics.get_mut(key).is_some_and(|topic| topic.expire_cache()));
         self.env.outbound.wake_shards_except(self.env.shard);
@@ -882,7 +882,7 @@ impl<G: ShardRuntime> Shard<G> {
         while !self.dirty.is_empty() {
             for key in std::mem::take(&mut self.dirty) {
                 self.with_topic(key, now, |topic, ctx| {
-                    topic.listed = false;
+                    topic.is_dispatch_queued = false;
                     topic.dispatch(ctx);
                 });
             }
@@ -900,7 +900,7 @@ impl<G: ShardRuntime> Shard<G> {
         self.retry_starved();
         self.resumed_reading.clear();
         if self.window.ended(now.monotonic_ms, self.env.config.stats_window.as_millis() as u64).is_some() {
-            self.env.publishes.roll();
+            self.env.publish_latencies.roll();
         }
         self.begin_ticks();
         let interval = self.env.config.inactive_topics.map(|policy| policy.check_interval);
@@ -950,12 +950,12 @@ impl<G: ShardRuntime> Shard<G> {
             return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
         }
         match self.names.get_mut(&name) {
-            Some(Slot::Open(key)) => {
+            Some(TopicSlot::Open(key)) => {
                 let key = *key;
                 self.with_topic(key, now, |topic, ctx| topic.request(request, ctx));
             }
-            Some(Slot::Loading(waiting)) => waiting.push((grant, request)),
-            Some(Slot::Deleting) => {
+            Some(TopicSlot::Loading(waiting)) => waiting.push((grant, request)),
+            Some(TopicSlot::Deleting) => {
                 let message = format!("topic {name} is being deleted");
                 request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
             }
@@ -972,7 +972,7 @@ impl<G: ShardRuntime> Shard<G> {
                 {
                     return request.refuse(failed.error.clone());
                 }
-                self.names.insert(name.clone(), Slot::Loading(vec![(grant.clone(), request)]));
+                self.names.insert(name.clone(), TopicSlot::Loading(vec![(grant.clone(), request)]));
                 self.queued.push_back((name, grant));
                 self.load_queued(now);
             }
@@ -1023,7 +1023,7 @@ impl<G: ShardRuntime> Shard<G> {
         };
         let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut ctx);
         self.topics.insert(key, Box::new(topic));
-        self.names.insert(name.clone(), Slot::Open(key));
+        self.names.insert(name.clone(), TopicSlot::Open(key));
         let group = grant.policies.group();
         self.with_topic(key, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
     }
@@ -1037,8 +1037,8 @@ impl<G: ShardRuntime> Shard<G> {
         now: Now,
     ) {
         let waiting = match self.names.remove(&name) {
-            Some(Slot::Loading(waiting)) => waiting,
-            Some(Slot::Open(_) | Slot::Deleting) | None => {
+            Some(TopicSlot::Loading(waiting)) => waiting,
+            Some(TopicSlot::Open(_) | TopicSlot::Deleting) | None => {
                 unreachable!("a topic stays in its loading slot until its opening ends")
             }
         };

@@ -39,7 +39,7 @@ pub struct Buffer {
     /// The open transactions, each with the position of its first message.
     open: BTreeMap<TxnId, Position>,
     /// The open transactions, keyed by the position of their first message. The oldest one blocks all readers.
-    firsts: BTreeMap<Position, TxnId>,
+    open_by_position: BTreeMap<Position, TxnId>,
     /// Transactions whose markers are being written.
     ending: BTreeMap<TxnId, Outcome>,
     aborted: IdSet,
@@ -105,7 +105,7 @@ impl Buffer {
                 if let std::collections::btree_map::Entry::Vacant(first) = self.open.entry(id) {
                     first.insert(position);
                     // Readers would no longer stop at a transaction that is displaced here.
-                    let other = self.firsts.insert(position, id);
+                    let other = self.open_by_position.insert(position, id);
                     assert!(other.is_none(), "transactions {id} and {other:?} both begin at {position:?}");
                 }
             }
@@ -113,7 +113,7 @@ impl Buffer {
                 self.ending.remove(&id);
                 let first = self.open.remove(&id);
                 if let Some(first) = first {
-                    self.firsts.remove(&first);
+                    self.open_by_position.remove(&first);
                 }
                 match outcome {
                     // Messages that were visible once stay visible, whatever marker follows.
@@ -223,7 +223,7 @@ impl Buffer {
     /// Returns the position before which readers must stop: the first message of the oldest open transaction. `None`
     /// means that everything is readable.
     pub fn first_open(&self) -> Option<Position> {
-        self.firsts.first_key_value().map(|(position, _)| *position)
+        self.open_by_position.first_key_value().map(|(position, _)| *position)
     }
 
     /// Returns whether the transaction was aborted, so that its messages must never be delivered.
@@ -263,7 +263,7 @@ impl Buffer {
     /// Returns the aborted transactions for a snapshot, each with the log position up to which it may matter.
     pub fn aborted(&self) -> impl ExactSizeIterator<Item = (TxnId, Position)> {
         let all = self.aborted_by_ledger.iter().flat_map(|kept| kept.ids.iter().map(|id| (id, kept.last)));
-        Counted { left: self.aborted.len(), all }
+        ExactLen { left: self.aborted.len(), all }
     }
 
     /// Restores a buffer from a snapshot. The log after the snapshot's read limit must be replayed next.
@@ -285,12 +285,12 @@ impl Buffer {
 }
 
 /// An iterator whose exact length is known in advance.
-struct Counted<I> {
+struct ExactLen<I> {
     left: usize,
     all: I,
 }
 
-impl<I: Iterator> Iterator for Counted<I> {
+impl<I: Iterator> Iterator for ExactLen<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
@@ -304,4 +304,4 @@ impl<I: Iterator> Iterator for Counted<I> {
     }
 }
 
-impl<I: Iterator> ExactSizeIterator for Counted<I> {}
+impl<I: Iterator> ExactSizeIterator for ExactLen<I> {}

@@ -63,9 +63,9 @@ pub struct Coordinator {
     /// The times at which notifications are retried, as Unix milliseconds and sequence.
     retries: BTreeSet<(u64, u64)>,
     /// The records that are being written, in order.
-    writing: VecDeque<Writing>,
+    writing: VecDeque<PendingWrite>,
     /// True after [`Event::LogLost`]. All requests are refused from then on.
-    is_lost: bool,
+    is_log_lost: bool,
     pub counters: Counters,
 }
 
@@ -112,7 +112,7 @@ enum State {
     Notifying {
         outcome: Outcome,
         /// The participants that have not applied the outcome yet, each with whether a notification is in flight.
-        left: BTreeMap<Participant, bool>,
+        remaining: BTreeMap<Participant, bool>,
     },
     /// All participants have applied the outcome, and the final record is being written.
     Ended(Outcome),
@@ -163,7 +163,7 @@ pub enum Event {
         succeeded: bool,
     },
     /// The timer has fired; see [`Coordinator::next_time_ms`].
-    TimePasses,
+    Tick,
 }
 
 /// An action that the [`Coordinator`] asks its driver to perform.
@@ -249,7 +249,7 @@ pub enum Step {
     /// Pairs of topic and subscription name.
     JoinSubscriptions(Vec<(Arc<str>, Arc<str>)>),
     /// A change of the transaction's status.
-    Move {
+    ChangeStatus {
         from: Status,
         to: Status,
     },
@@ -257,7 +257,7 @@ pub enum Step {
 
 /// A record that is being written for the transaction with this sequence.
 #[derive(Debug)]
-struct Writing {
+struct PendingWrite {
     sequence: u64,
     what: OnWritten,
 }
@@ -297,7 +297,7 @@ impl Coordinator {
             deadlines: BTreeSet::new(),
             retries: BTreeSet::new(),
             writing: VecDeque::new(),
-            is_lost: false,
+            is_log_lost: false,
             counters: Counters::default(),
         }
     }
@@ -322,14 +322,14 @@ impl Coordinator {
                 let participant = |(topic, name)| Participant::Subscription { topic, name };
                 transaction.participants.extend(all.into_iter().map(participant));
             }
-            (Step::Move { to: Status::Committing, .. }, State::Open) => {
+            (Step::ChangeStatus { to: Status::Committing, .. }, State::Open) => {
                 transaction.state = State::Deciding(Outcome::Committed);
             }
-            (Step::Move { to: Status::Aborting, .. }, State::Open) => {
+            (Step::ChangeStatus { to: Status::Aborting, .. }, State::Open) => {
                 transaction.state = State::Deciding(Outcome::Aborted)
             }
-            (Step::Move { to: Status::Committed, .. }, State::Deciding(Outcome::Committed))
-            | (Step::Move { to: Status::Aborted, .. }, State::Deciding(Outcome::Aborted)) => {
+            (Step::ChangeStatus { to: Status::Committed, .. }, State::Deciding(Outcome::Committed))
+            | (Step::ChangeStatus { to: Status::Aborted, .. }, State::Deciding(Outcome::Aborted)) => {
                 return self.transactions.remove(&sequence).map_or_else(Vec::new, |over| over.records);
             }
             // Pulsar writes a record before it checks whether the change is allowed, and skips such a record on replay.
@@ -350,7 +350,9 @@ impl Coordinator {
             });
             let decision = match state {
                 State::Open => None,
-                State::Deciding(outcome) => Some(Step::Move { from: Status::Open, to: deciding(*outcome) }),
+                State::Deciding(outcome) => {
+                    Some(Step::ChangeStatus { from: Status::Open, to: ending_status(*outcome) })
+                }
                 State::Beginning | State::Notifying { .. } | State::Ended(_) => unreachable!("no replay leads there"),
             };
             // The last record of a log provides the newest id.
@@ -383,13 +385,13 @@ impl Coordinator {
     /// Handles an event at the Unix time `now_ms`.
     pub fn on_event(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
-            Event::Requested { request, .. } if self.is_lost => {
+            Event::Requested { request, .. } if self.is_log_lost => {
                 out.push(Effect::Answer {
                     request,
                     result: Err(CoordinatorRefusal::NotReady { coordinator: self.id }),
                 });
             }
-            _ if self.is_lost => {}
+            _ if self.is_log_lost => {}
             Event::Requested { request, what } => {
                 let result = match what {
                     Request::Begin { ttl_ms, owner } => self.begin(request, ttl_ms, owner, now_ms, out),
@@ -407,7 +409,7 @@ impl Coordinator {
             Event::Written(at) => self.written(at, now_ms, out),
             Event::LogLost => self.log_lost(out),
             Event::Notified { id, participant, succeeded } => self.on_notified(id, participant, succeeded, now_ms, out),
-            Event::TimePasses => {
+            Event::Tick => {
                 while let Some(sequence) = pop_due(&mut self.deadlines, now_ms) {
                     self.counters.timed_out += 1;
                     self.decide(sequence, Outcome::Aborted, now_ms, out);
@@ -419,7 +421,7 @@ impl Coordinator {
         }
     }
 
-    /// Returns the next time at which [`Event::TimePasses`] has work to do.
+    /// Returns the next time at which [`Event::Tick`] has work to do.
     pub fn next_time_ms(&self) -> Option<u64> {
         let (deadline, retry) = (self.deadlines.first(), self.retries.first());
         deadline.into_iter().chain(retry).map(|(due, _)| *due).min()
@@ -512,7 +514,7 @@ impl Coordinator {
             State::Deciding(_) | State::Notifying { .. } => {
                 return Err(CoordinatorRefusal::WrongStatus {
                     id,
-                    expected: deciding(outcome),
+                    expected: ending_status(outcome),
                     is: transaction.status(),
                 });
             }
@@ -552,18 +554,18 @@ impl Coordinator {
         );
         transaction.state = State::Deciding(outcome);
         self.deadlines.remove(&(transaction.deadline_ms(), sequence));
-        let step = Step::Move { from: Status::Open, to: deciding(outcome) };
+        let step = Step::ChangeStatus { from: Status::Open, to: ending_status(outcome) };
         self.write(sequence, step, OnWritten::Decide, now_ms, out);
     }
 
     fn write(&mut self, sequence: u64, what: Step, written: OnWritten, now_ms: u64, out: &mut Vec<Effect>) {
         let id = TxnId::new(self.id, sequence);
-        self.writing.push_back(Writing { sequence, what: written });
+        self.writing.push_back(PendingWrite { sequence, what: written });
         out.push(Effect::Write(Record { id, written_ms: now_ms, newest: self.next - 1, what }));
     }
 
     fn written(&mut self, at: Position, now_ms: u64, out: &mut Vec<Effect>) {
-        let Some(Writing { sequence, what }) = self.writing.pop_front() else { return };
+        let Some(PendingWrite { sequence, what }) = self.writing.pop_front() else { return };
         self.counters.records += 1;
         let id = TxnId::new(self.id, sequence);
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
@@ -599,8 +601,8 @@ impl Coordinator {
     fn notify_all(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
         let State::Deciding(outcome) = transaction.state else { return };
-        let left = transaction.participants.iter().map(|participant| (participant.clone(), false)).collect();
-        transaction.state = State::Notifying { outcome, left };
+        let remaining = transaction.participants.iter().map(|participant| (participant.clone(), false)).collect();
+        transaction.state = State::Notifying { outcome, remaining };
         self.notify_remaining(sequence, out);
         self.finish_if_all_notified(sequence, now_ms, out);
     }
@@ -609,8 +611,8 @@ impl Coordinator {
         let oldest = self.oldest();
         let id = TxnId::new(self.id, sequence);
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
-        let State::Notifying { outcome, left } = &mut transaction.state else { return };
-        for (participant, is_in_flight) in left.iter_mut().filter(|(_, in_flight)| !**in_flight) {
+        let State::Notifying { outcome, remaining } = &mut transaction.state else { return };
+        for (participant, is_in_flight) in remaining.iter_mut().filter(|(_, in_flight)| !**in_flight) {
             *is_in_flight = true;
             out.push(Effect::Notify { id, participant: participant.clone(), outcome: *outcome, oldest });
         }
@@ -625,11 +627,11 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         let Some(transaction) = self.transactions.get_mut(&id.sequence) else { return };
-        let State::Notifying { left, .. } = &mut transaction.state else { return };
+        let State::Notifying { remaining, .. } = &mut transaction.state else { return };
         if succeeded {
-            left.remove(&participant);
+            remaining.remove(&participant);
             self.finish_if_all_notified(id.sequence, now_ms, out);
-        } else if let Some(is_in_flight) = left.get_mut(&participant) {
+        } else if let Some(is_in_flight) = remaining.get_mut(&participant) {
             *is_in_flight = false;
             self.retries.insert((now_ms + RETRY_MS, id.sequence));
         }
@@ -637,8 +639,8 @@ impl Coordinator {
 
     fn finish_if_all_notified(&mut self, sequence: u64, now_ms: u64, out: &mut Vec<Effect>) {
         let Some(transaction) = self.transactions.get_mut(&sequence) else { return };
-        let State::Notifying { outcome, left } = &transaction.state else { return };
-        if !left.is_empty() {
+        let State::Notifying { outcome, remaining } = &transaction.state else { return };
+        if !remaining.is_empty() {
             return;
         }
         let outcome = *outcome;
@@ -655,11 +657,11 @@ impl Coordinator {
         *counter += 1;
         let took_ms = now_ms.saturating_sub(transaction.opened_ms);
         self.counters.durations[DURATIONS_MS.partition_point(|bound| *bound < took_ms)] += 1;
-        self.write(sequence, Step::Move { from: deciding(outcome), to }, OnWritten::End, now_ms, out);
+        self.write(sequence, Step::ChangeStatus { from: ending_status(outcome), to }, OnWritten::End, now_ms, out);
     }
 
     fn log_lost(&mut self, out: &mut Vec<Effect>) {
-        self.is_lost = true;
+        self.is_log_lost = true;
         let of_records = self.writing.drain(..).filter_map(|writing| match writing.what {
             OnWritten::Begin(request) => Some(request),
             OnWritten::Join(_, request) => request,
@@ -714,7 +716,7 @@ impl Transaction {
     fn status(&self) -> Status {
         match &self.state {
             State::Beginning | State::Open => Status::Open,
-            State::Deciding(outcome) | State::Notifying { outcome, .. } => deciding(*outcome),
+            State::Deciding(outcome) | State::Notifying { outcome, .. } => ending_status(*outcome),
             State::Ended(Outcome::Committed) => Status::Committed,
             State::Ended(Outcome::Aborted) => Status::Aborted,
         }
@@ -742,7 +744,7 @@ fn pop_due(times: &mut BTreeSet<(u64, u64)>, now_ms: u64) -> Option<u64> {
     Some(due.1)
 }
 
-fn deciding(outcome: Outcome) -> Status {
+fn ending_status(outcome: Outcome) -> Status {
     match outcome {
         Outcome::Committed => Status::Committing,
         Outcome::Aborted => Status::Aborting,

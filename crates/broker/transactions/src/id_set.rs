@@ -19,10 +19,7 @@ enum Block {
     /// A sorted list.
     Sparse(Vec<u16>),
     /// A bitmap, with the number of set bits.
-    Dense {
-        bits: Box<[u64; BLOCK_WORDS]>,
-        count: u32,
-    },
+    Dense { bits: Box<[u64; BLOCK_WORDS]>, count: u32 },
 }
 
 /// Number of lower bits of the sequence that distinguish the ids within a block.
@@ -166,11 +163,11 @@ impl Block {
     }
 
     fn iter(&self) -> impl Iterator<Item = u16> {
-        let (few, many) = match self {
+        let (sparse, dense) = match self {
             Block::Sparse(ids) => (Some(ids.iter().copied()), None),
             Block::Dense { bits, .. } => (None, Some(bits.iter().enumerate().flat_map(|(at, word)| ones(at, *word)))),
         };
-        few.into_iter().flatten().chain(many.into_iter().flatten())
+        sparse.into_iter().flatten().chain(dense.into_iter().flatten())
     }
 }
 

@@ -236,7 +236,7 @@ impl PendingAcks {
         if !self.is_below_low_water_mark(id) {
             self.ended.insert(id);
         }
-        let holds_all_before = self.cumulative.as_ref().is_some_and(|held| held.by == id);
+        let holds_cumulative = self.cumulative.as_ref().is_some_and(|held| held.by == id);
         let Some(transaction) = self.transactions.get_mut(&id) else { return EndAction::Done };
         match transaction.state {
             State::Holding => transaction.state = State::Ending(outcome),
@@ -245,7 +245,7 @@ impl PendingAcks {
             State::Ending(_) | State::Applying => return EndAction::Contradicts,
         }
         let individual = (!transaction.entries.is_empty()).then_some(AckKind::Individual);
-        let kinds = individual.into_iter().chain(holds_all_before.then_some(AckKind::Cumulative));
+        let kinds = individual.into_iter().chain(holds_cumulative.then_some(AckKind::Cumulative));
         EndAction::Write(kinds.map(|kind| Record::End { id, outcome, kind }).collect())
     }
 

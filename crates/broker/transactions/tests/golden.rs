@@ -33,7 +33,7 @@ fn begin(owner: Option<&str>) -> coordinator::Record {
 
 #[test]
 fn the_log_of_a_coordinator() {
-    let commit = step(Step::Move { from: Status::Open, to: Status::Committing });
+    let commit = step(Step::ChangeStatus { from: Status::Open, to: Status::Committing });
     let topic: Arc<str> = "persistent://t/n/a".into();
     for (record, hex) in [
         (begin(Some("alice")), "080010ac02180340e0d4034880d095ffbc315081d095ffbc3158ad026205616c696365"),

@@ -124,9 +124,9 @@ impl Folders {
             let tier = tier_of(journal, &ledgers[at % ledgers.len()], ledgers)?;
             let (disk, _) = self.locked.lock(&tier)?;
             let disk: Arc<dyn Disk> = disk;
-            let is_beside = Arc::ptr_eq(&disk, log);
-            tiers.on_separate_disks |= !is_beside && device(journal)? != device(&tier)?;
-            tiers.disks.push((!is_beside).then_some(disk));
+            let is_in_log_folder = Arc::ptr_eq(&disk, log);
+            tiers.on_separate_disks |= !is_in_log_folder && device(journal)? != device(&tier)?;
+            tiers.disks.push((!is_in_log_folder).then_some(disk));
         }
         Ok(tiers)
     }

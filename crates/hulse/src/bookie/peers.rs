@@ -13,7 +13,7 @@ use rand::SeedableRng;
 use tokio::runtime::Handle;
 
 /// Maximum size of one response in bytes. The admin API is for inspecting ledgers, not for copying them.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Reads ledgers and disk usage from the cluster's bookies for the admin API. Each request opens its own connections.
 pub(super) struct RemotePeers {
@@ -71,8 +71,8 @@ impl Peers for RemotePeers {
         let last = last.map_or(confirmed, |last| last.min(confirmed));
         let mut entries = Vec::new();
         let (mut next, mut bytes) = (first, 0);
-        while next <= last && bytes < MAX_ANSWER_BYTES {
-            let read = client.read(ledger, next, last, MAX_ANSWER_BYTES - bytes).await;
+        while next <= last && bytes < MAX_RESPONSE_BYTES {
+            let read = client.read(ledger, next, last, MAX_RESPONSE_BYTES - bytes).await;
             for entry in read.map_err(|error| cli_tools::chain(&error))? {
                 let payload = entry.payload();
                 bytes += payload.len();

@@ -46,7 +46,7 @@ pub(super) enum BookiesError {
 /// Joins the BookKeeper cluster through its metadata. No bookie is contacted yet.
 pub(super) async fn connect(
     stores: &Stores,
-    site: &ClusterSettings,
+    cluster_settings: &ClusterSettings,
     host: &str,
     serving: &ServingKeys,
     keys: &Keys,
@@ -69,7 +69,7 @@ pub(super) async fn connect(
         ..RemoteConfig::default()
     };
     let config = LedgersConfig {
-        quorums: site.quorums,
+        quorums: cluster_settings.quorums,
         digest: keys.digest_type.0,
         password: keys.password.clone().into(),
         verify: Verify::Digest,
@@ -79,7 +79,7 @@ pub(super) async fn connect(
     };
     let listed = stores.bookkeeper.children(&root.available()).await?;
     let (writable, needed) =
-        (listed.iter().filter(|name| *name != LedgersRoot::READ_ONLY).count(), site.quorums.ensemble());
+        (listed.iter().filter(|name| *name != LedgersRoot::READ_ONLY).count(), cluster_settings.quorums.ensemble());
     if writable < needed {
         warn!(
             writable,

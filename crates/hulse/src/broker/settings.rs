@@ -73,9 +73,9 @@ impl ClusterSettings {
     }
 }
 
-/// Parses the address in `key`, or in its legacy form `older` if `key` is not set.
-fn address(key: (&'static str, &str), older: (&'static str, &str)) -> Result<Option<Address>, SettingsError> {
-    let Some((key, text)) = [key, older].into_iter().find(|(_, text)| !text.is_empty()) else { return Ok(None) };
+/// Parses the address in `key`, or in its legacy form `legacy` if `key` is not set.
+fn address(key: (&'static str, &str), legacy: (&'static str, &str)) -> Result<Option<Address>, SettingsError> {
+    let Some((key, text)) = [key, legacy].into_iter().find(|(_, text)| !text.is_empty()) else { return Ok(None) };
     match text.parse().map_err(|source| SettingsError::Address { key, source })? {
         address @ Address::Memory { .. } => Err(SettingsError::InMemoryStore { key, address }),
         address => Ok(Some(address)),

@@ -48,7 +48,7 @@ fn others(known: &[String]) -> String {
 }
 
 impl Stores {
-    pub(super) async fn connect(site: &ClusterSettings, keys: &Keys) -> Result<Stores, StoresError> {
+    pub(super) async fn connect(cluster_settings: &ClusterSettings, keys: &Keys) -> Result<Stores, StoresError> {
         let options = ConnectOptions {
             session_timeout: Duration::from_millis(u64::from(keys.metadata_store_session_timeout_ms.0)),
             operation_timeout: Duration::from_secs(u64::from(keys.metadata_store_operation_timeout_seconds.0)),
@@ -61,11 +61,15 @@ impl Stores {
         // BookKeeper's store has no key for a configuration file, so it uses that of the metadata store if both are of
         // the same kind.
         let bookkeeper_file =
-            if discriminant(&site.bookkeeper.store) == discriminant(&site.metadata) { own } else { "" };
+            if discriminant(&cluster_settings.bookkeeper.store) == discriminant(&cluster_settings.metadata) {
+                own
+            } else {
+                ""
+            };
         for (address, file) in [
-            (&site.metadata, own),
-            (&site.configuration, &keys.configuration_store_config_path),
-            (&site.bookkeeper.store, bookkeeper_file),
+            (&cluster_settings.metadata, own),
+            (&cluster_settings.configuration, &keys.configuration_store_config_path),
+            (&cluster_settings.bookkeeper.store, bookkeeper_file),
         ] {
             if open.iter().all(|(known, _)| known != address) {
                 let options =
@@ -79,21 +83,21 @@ impl Stores {
             let found = open.iter().find(|(known, _)| known == address);
             found.map(|(_, store)| store.clone()).expect("each of them was opened above")
         };
-        let (local, configuration) = (of(&site.metadata), of(&site.configuration));
-        let all = match site.metadata == site.configuration {
+        let (local, configuration) = (of(&cluster_settings.metadata), of(&cluster_settings.configuration));
+        let all = match cluster_settings.metadata == cluster_settings.configuration {
             true => local,
             false => Arc::new(SplitStore { local, configuration: configuration.clone() }),
         };
-        Ok(Stores { all, configuration, bookkeeper: of(&site.bookkeeper.store) })
+        Ok(Stores { all, configuration, bookkeeper: of(&cluster_settings.bookkeeper.store) })
     }
 
-    pub(super) async fn check_cluster(&self, site: &ClusterSettings) -> Result<(), StoresError> {
+    pub(super) async fn check_cluster(&self, cluster_settings: &ClusterSettings) -> Result<(), StoresError> {
         let known = broker::clusters_in(&*self.configuration).await?;
-        if known.contains(&site.cluster) {
+        if known.contains(&cluster_settings.cluster) {
             return Ok(());
         }
-        let (address, metadata) = (site.configuration.clone(), site.metadata.clone());
-        Err(StoresError::NoCluster { cluster: site.cluster.clone(), address, metadata, known })
+        let (address, metadata) = (cluster_settings.configuration.clone(), cluster_settings.metadata.clone());
+        Err(StoresError::NoCluster { cluster: cluster_settings.cluster.clone(), address, metadata, known })
     }
 
     /// Closes the sessions, which removes the remaining ephemeral registrations immediately.

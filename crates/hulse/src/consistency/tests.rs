@@ -162,7 +162,7 @@ fn large_store_and_log_are_opened_in_parallel_and_still_compared() {
     let disk = SimDisk::new(0);
     let node = Node::start(&disk, AcceptedLoss::default()).unwrap();
     let ledger = node.make_ledger();
-    while !takes_long(&disk) {
+    while !should_open_in_parallel(&disk) {
         node.put(&format!("/large-{}", disk.op_count()), &"x".repeat(900_000));
     }
     let older = disk.after_kill(0);

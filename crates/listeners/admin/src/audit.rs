@@ -33,7 +33,7 @@ pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, ne
             original: caller.original_principal(),
             from: caller.address(),
             method: &method,
-            path: &without_secret(path, |key| admin.settings().hides(key)),
+            path: &without_secret(path, |key| admin.settings().is_secret_key(key)),
             status: answer.status(),
         }
         .log();

@@ -56,15 +56,18 @@ impl Authentication {
         certificate: Option<&[u8]>,
     ) -> Result<Identity, AuthenticationError> {
         let authenticator = &self.authenticator;
-        let (shown, named) =
+        let (credentials, named_method) =
             (credentials_in(headers), headers.get(METHOD).map(|name| name.to_str().unwrap_or_default()));
-        if let Some(method) = named {
-            let data = shown.as_ref().filter(|shown| shown.method == method).map_or(&[][..], |shown| &shown.data);
+        if let Some(method) = named_method {
+            let data = credentials
+                .as_ref()
+                .filter(|credentials| credentials.method == method)
+                .map_or(&[][..], |shown| &shown.data);
             return authenticator.authenticate_credentials(PresentedCredentials { method, data, certificate }).await;
         }
         let mut refused = None;
         let certificate_alone = certificate.map(|_| RawCredentials { method: "tls", data: Cow::Borrowed(&[]) });
-        for RawCredentials { method, data } in shown.into_iter().chain(certificate_alone) {
+        for RawCredentials { method, data } in credentials.into_iter().chain(certificate_alone) {
             match authenticator
                 .authenticate_credentials(PresentedCredentials { method, data: &data, certificate })
                 .await
@@ -119,7 +122,7 @@ pub(crate) async fn authenticate(State(admin): State<Admin>, mut request: Reques
                 caller
             }
             Err(reason) => {
-                let path = audit::without_secret(request.uri().path(), |key| admin.settings().hides(key));
+                let path = audit::without_secret(request.uri().path(), |key| admin.settings().is_secret_key(key));
                 let from = remote.map(|remote| tracing::field::display(remote.address));
                 info!(from, %path, %reason, "authentication failed for an HTTP request");
                 return unauthorized();

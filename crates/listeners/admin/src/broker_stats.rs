@@ -31,18 +31,18 @@ pub(crate) fn routes() -> Routes {
 /// memory.
 async fn topics(State(admin): State<Admin>) -> Answer {
     let groups = admin.broker.open_topics_in_groups().await?.into_iter();
-    let portions = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
-    let writing = StatsWriter { broker: admin.broker.clone(), portions, last: None, ended: false };
-    let pieces =
-        futures_util::stream::unfold(writing, |mut writing| async { Some((writing.next_chunk().await?, writing)) });
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response())
+    let batches = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
+    let writer = StatsWriter { broker: admin.broker.clone(), batches, last: None, ended: false };
+    let chunks =
+        futures_util::stream::unfold(writer, |mut writer| async { Some((writer.next_chunk().await?, writer)) });
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(chunks)).into_response())
 }
 
 /// The state of the streamed JSON response.
 struct StatsWriter {
     broker: Broker,
     /// The batches of topics still to write, each with its group: its namespace, bundle and domain.
-    portions: VecDeque<(TopicGroup, TopicBatch)>,
+    batches: VecDeque<(TopicGroup, TopicBatch)>,
     /// The group of the last topic that was written.
     last: Option<TopicGroup>,
     /// Whether the closing braces have been written.
@@ -51,8 +51,8 @@ struct StatsWriter {
 
 impl StatsWriter {
     async fn next_chunk(&mut self) -> Option<serde_json::Result<Bytes>> {
-        if let Some((group, portion)) = self.portions.pop_front() {
-            let loads = self.broker.loads_of(portion).await;
+        if let Some((group, batch)) = self.batches.pop_front() {
+            let loads = self.broker.loads_of(batch).await;
             return Some(self.text_of(&group, &loads));
         }
         let end = Bytes::from_static(if self.last.is_some() { b"}}}}" } else { b"{}" });

@@ -153,7 +153,7 @@ async fn dynamic_keys(State(admin): State<Admin>) -> Answer {
 async fn dynamic_values(State(admin): State<Admin>) -> Answer {
     let mut changed = admin.broker.changed_settings().await?;
     // Pulsar brokers may store more keys there than this broker applies, including secrets.
-    for (_, value) in changed.iter_mut().filter(|(key, _)| admin.settings().hides(key)) {
+    for (_, value) in changed.iter_mut().filter(|(key, _)| admin.settings().is_secret_key(key)) {
         *value = "****".to_owned();
     }
     reply::json(changed)
@@ -174,7 +174,7 @@ async fn delete_dynamic(State(admin): State<Admin>, Path(key): Path<String>) -> 
 }
 
 async fn runtime_configuration(State(admin): State<Admin>) -> Answer {
-    let changes = admin.broker.changes_in_force();
+    let changes = admin.broker.overrides_in_effect();
     let at_start = admin.settings().runtime.iter().map(|(key, value)| (*key, value.as_str()));
     let mut keys: BTreeMap<&str, &str> = at_start.collect();
     keys.extend(changes.iter().map(|(key, value)| (key.as_str(), value.as_str())));
@@ -185,7 +185,7 @@ async fn owned(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
     check_broker(&admin, &broker).await?;
     let (isolation, mut owned) = (admin.broker.isolation().await?, BTreeMap::new());
     for bundle in admin.broker.owned_bundles() {
-        let rule = bundle.rsplit_once('/').and_then(|(namespace, _)| isolation.of(namespace));
+        let rule = bundle.rsplit_once('/').and_then(|(namespace, _)| isolation.rule_for(namespace));
         let assignment = match rule {
             Some(rule) if rule.is_primary(&broker) => "primary",
             Some(rule) if rule.is_secondary(&broker) => "secondary",

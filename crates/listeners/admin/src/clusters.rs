@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// The fields of Pulsar's cluster data other than the URLs. Any other field in a request is dropped.
-const FURTHER_FIELDS: &[&str] = &[
+const OTHER_FIELDS: &[&str] = &[
     "proxyServiceUrl",
     "authenticationPlugin",
     "authenticationParameters",
@@ -52,7 +52,7 @@ const FURTHER_FIELDS: &[&str] = &[
 ];
 
 /// Boolean fields that are reported as false if they were never set.
-const SWITCHES: [&str; 3] =
+const BOOLEAN_FIELDS: [&str; 3] =
     ["brokerClientTlsEnabled", "tlsAllowInsecureConnection", "brokerClientTlsEnabledWithKeyStore"];
 
 async fn list(State(admin): State<Admin>) -> Answer {
@@ -65,7 +65,7 @@ async fn data(admin: &Admin, cluster: &str) -> Result<ClusterData, Refusal> {
 
 async fn read(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     let mut data = data(&admin, &cluster).await?;
-    for switch in SWITCHES {
+    for switch in BOOLEAN_FIELDS {
         data.rest.entry(switch).or_insert(Value::Bool(false));
     }
     reply::json(data)
@@ -102,7 +102,7 @@ async fn remove(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answ
 fn cluster_data(body: Body) -> Result<ClusterData, Refusal> {
     let bad = |reason: &str| Refusal::new(StatusCode::BAD_REQUEST, reason);
     let Some(mut data) = body.parse::<ClusterData>()? else { return Err(bad("cluster data is required")) };
-    data.rest.retain(|field, value| FURTHER_FIELDS.contains(&field.as_str()) && !value.is_null());
+    data.rest.retain(|field, value| OTHER_FIELDS.contains(&field.as_str()) && !value.is_null());
     let proxy = data.rest.get("proxyServiceUrl").and_then(Value::as_str);
     let checks: [(Option<&str>, &[&str], &str); 5] = [
         (data.service_url.as_deref(), &["http"], "Illegal service url, example: http://pulsar.example.com:8080"),
@@ -129,8 +129,8 @@ fn cluster_data(body: Body) -> Result<ClusterData, Refusal> {
         ),
     ];
     for (url, schemes, reason) in checks {
-        let fine = |url: &str| url.split_once("://").is_some_and(|(scheme, _)| schemes.contains(&scheme));
-        if url.is_some_and(|url| !url.is_empty() && !fine(url)) {
+        let has_valid_scheme = |url: &str| url.split_once("://").is_some_and(|(scheme, _)| schemes.contains(&scheme));
+        if url.is_some_and(|url| !url.is_empty() && !has_valid_scheme(url)) {
             return Err(bad(reason));
         }
     }

@@ -8,20 +8,20 @@ const MAX_FIELDS: usize = 16;
 /// The content of each field, by name. `None` if the body is not a complete form or exceeds the limits.
 pub(crate) fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<&'b str, &'b [u8]>> {
     let boundary = parameter(content_type, "boundary").filter(|boundary| boundary.len() <= MAX_BOUNDARY_BYTES)?;
-    let between = format!("\r\n--{boundary}");
-    let (_, mut rest) = cut(body, between.trim_start())?;
+    let delimiter = format!("\r\n--{boundary}");
+    let (_, mut rest) = split_once(body, delimiter.trim_start())?;
     let mut fields = BTreeMap::new();
     for _ in 0..=MAX_FIELDS {
         if rest.starts_with(b"--") {
             return Some(fields);
         }
-        let (part, behind) = cut(rest, &between)?;
-        let (head, content) = cut(part, "\r\n\r\n")?;
+        let (part, after) = split_once(rest, &delimiter)?;
+        let (head, content) = split_once(part, "\r\n\r\n")?;
         // The file name, which follows the field name, may be in any encoding.
         let name =
             head.utf8_chunks().flat_map(|chunk| chunk.valid().lines()).find_map(|line| parameter(line, "name"))?;
         fields.insert(name, content);
-        rest = behind;
+        rest = after;
     }
     None
 }
@@ -32,8 +32,8 @@ fn parameter<'h>(header: &'h str, name: &str) -> Option<&'h str> {
 }
 
 /// Splits `bytes` into the parts before and after the first occurrence of `separator`.
-fn cut<'b>(bytes: &'b [u8], mark: &str) -> Option<(&'b [u8], &'b [u8])> {
-    let mark = mark.as_bytes();
+fn split_once<'b>(bytes: &'b [u8], separator: &str) -> Option<(&'b [u8], &'b [u8])> {
+    let mark = separator.as_bytes();
     let at = bytes.windows(mark.len()).position(|here| here[0] == mark[0] && here == mark)?;
     Some((&bytes[..at], &bytes[at + mark.len()..]))
 }

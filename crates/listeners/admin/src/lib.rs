@@ -136,7 +136,7 @@ pub struct Settings {
 
 impl Settings {
     /// Whether the value of this key is a secret that must never be shown.
-    fn hides(&self, key: &str) -> bool {
+    fn is_secret_key(&self, key: &str) -> bool {
         self.is_secret.is_some_and(|is_secret| is_secret(key))
     }
 }

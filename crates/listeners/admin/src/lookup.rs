@@ -55,8 +55,8 @@ async fn lookup(
     let is_name = |name: &&str| !name.trim().is_empty();
     if let Some(listener) = query.listener_name.as_deref().filter(is_name).or(named).filter(is_name) {
         let missing = || format!("the broker do not have {listener} listener");
-        let through = owner.for_listener(listener);
-        owner = through.ok_or_else(|| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, missing()))?;
+        let for_listener = owner.for_listener(listener);
+        owner = for_listener.ok_or_else(|| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, missing()))?;
     }
     let mut answer = json!({
         "brokerUrl": owner.service_url,

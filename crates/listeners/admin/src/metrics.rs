@@ -66,17 +66,17 @@ async fn redirect() -> Response {
 async fn scrape(State(admin): State<Admin>) -> Response {
     let settings = admin.settings();
     let detail = MetricsDetail { consumers: settings.consumer_metrics, producers: settings.producer_metrics };
-    let (broker, mut held) = (&admin.broker, None);
+    let (broker, mut scrape_permit) = (&admin.broker, None);
     if settings.topic_metrics {
         let count: usize = broker.open_topics().await.iter().map(TopicBatch::count).sum();
-        held =
+        scrape_permit =
             admin.inner.scrape_permits.clone().acquire_many_owned(count.min(MAX_SCRAPED_TOPICS / 4) as u32).await.ok();
     }
     let mut page = Page::new(&broker.config().cluster);
     let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
     let mut rows = Vec::new();
-    for portion in broker.open_topics().await {
-        let topics = broker.metrics_of(portion, detail).await;
+    for batch in broker.open_topics().await {
+        let topics = broker.metrics_of(batch, detail).await;
         for topic in &topics {
             sums.add(topic);
             transactions.topic(topic, settings.topic_metrics);
@@ -112,14 +112,14 @@ async fn scrape(State(admin): State<Admin>) -> Response {
             sums.namespaces.into_iter().map(|(name, sum)| vec![Row::new(&[("namespace", &name)], sum.metrics)]),
         );
     }
-    let writing = MetricsWriter { page, rows, family: 0, batch: 0 };
-    let pieces = futures_util::stream::unfold((writing, held), |(mut writing, held)| async {
+    let writer = MetricsWriter { page, rows, family: 0, batch: 0 };
+    let chunks = futures_util::stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
         // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
         tokio::task::yield_now().await;
-        let piece = writing.next_chunk()?;
-        Some((Ok::<Bytes, std::convert::Infallible>(piece), (writing, held)))
+        let chunk = writer.next_chunk()?;
+        Some((Ok::<Bytes, std::convert::Infallible>(chunk), (writer, scrape_permit)))
     });
-    ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(pieces)).into_response()
+    ([(header::CONTENT_TYPE, "text/plain;charset=utf-8")], Body::from_stream(chunks)).into_response()
 }
 
 /// The topic metrics summed for the whole broker and per namespace.
@@ -202,9 +202,9 @@ impl MetricsWriter {
                 *rows = Vec::new();
             }
         }
-        let piece = Bytes::copy_from_slice(self.page.text.as_bytes());
+        let chunk = Bytes::copy_from_slice(self.page.text.as_bytes());
         self.page.text.clear();
-        Some(piece)
+        Some(chunk)
     }
 }
 

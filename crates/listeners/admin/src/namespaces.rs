@@ -41,7 +41,8 @@ pub(crate) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/unload", put(Permission::SuperUser, unload))
         .route(
             "/{tenant}/{namespace}/{bundle}",
-            delete(Permission::Namespace(Do::DeleteBundle), remove_bundle).get(Permission::Open, placement::members),
+            delete(Permission::Namespace(Do::DeleteBundle), remove_bundle)
+                .get(Permission::Open, placement::anti_affinity_namespaces),
         )
         .route(
             "/{tenant}/{namespace}/{bundle}/topicHashPositions",

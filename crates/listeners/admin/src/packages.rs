@@ -29,14 +29,17 @@ pub(crate) fn routes() -> Routes {
             &format!("{all}/{{name}}/{{version}}"),
             get(PERMISSION, download).post(PERMISSION, upload).delete(PERMISSION, remove),
         )
-        .route(&format!("{all}/{{name}}/{{version}}/metadata"), get(PERMISSION, metadata).put(PERMISSION, describe))
+        .route(
+            &format!("{all}/{{name}}/{{version}}/metadata"),
+            get(PERMISSION, metadata).put(PERMISSION, update_metadata),
+        )
 }
 
 /// Returns the package store and the package name in the path. Parts of the name that the path lacks are empty.
 fn resolve_package<'a>(admin: &'a Admin, path_params: &PathParams) -> Result<(&'a Packages, PackageName), Refusal> {
-    let off =
+    let disabled =
         || Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Package Management Service is not enabled in the broker.");
-    let packages = admin.broker.packages().ok_or_else(off)?;
+    let packages = admin.broker.packages().ok_or_else(disabled)?;
     let [kind, name, version] =
         ["kind", "name", "version"].map(|part| path_params.param(part).unwrap_or_default().to_owned());
     let Some(kind) = PACKAGE_KINDS.into_iter().find(|known| known.eq_ignore_ascii_case(&kind)) else {
@@ -70,7 +73,7 @@ async fn metadata(State(admin): State<Admin>, path_params: PathParams) -> Answer
     reply::json(packages.find(&name).await?.metadata)
 }
 
-async fn describe(State(admin): State<Admin>, path_params: PathParams, body: Body) -> Answer {
+async fn update_metadata(State(admin): State<Admin>, path_params: PathParams, body: Body) -> Answer {
     let (packages, name) = resolve_package(&admin, &path_params)?;
     let metadata = PackageMetadata { modification_time: now_ms(), ..body.required("the metadata of the package")? };
     packages.update_metadata(&name, metadata).await?;
@@ -92,8 +95,8 @@ async fn upload(State(admin): State<Admin>, path_params: PathParams, headers: He
     let now = now_ms();
     let metadata = PackageMetadata { create_time: now, modification_time: now, ..metadata };
     // The namespace may be deleted during the upload.
-    let stays = admin.broker.check_namespace_not_deleted(&name.namespace);
-    packages.upload(&name, metadata, body.slice_ref(content), stays).await?;
+    let namespace_check = admin.broker.check_namespace_not_deleted(&name.namespace);
+    packages.upload(&name, metadata, body.slice_ref(content), namespace_check).await?;
     reply::no_content()
 }
 

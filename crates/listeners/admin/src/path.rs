@@ -26,7 +26,7 @@ pub(crate) struct ServedTopic(pub(crate) TopicName);
 
 /// Like [`ServedTopic`], but a partitioned topic is also redirected, to the broker that its own name maps to. It is
 /// used for policies, which all partitions share.
-pub(crate) struct OwnTopic(pub(crate) TopicName);
+pub(crate) struct PolicyTopic(pub(crate) TopicName);
 
 /// Like [`ServedTopic`], for a path that also has a `{subscription}`.
 pub(crate) struct Subscription {
@@ -137,7 +137,7 @@ async fn redirect_unless_partitioned(admin: &Admin, topic: &TopicName) -> Result
     }
 }
 
-impl FromRequestParts<Admin> for OwnTopic {
+impl FromRequestParts<Admin> for PolicyTopic {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Refusal> {

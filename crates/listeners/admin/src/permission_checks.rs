@@ -27,7 +27,7 @@ pub(crate) struct RouteDeclaration {
     pub permission: Permission,
     /// The domain of the topic in the path.
     domain: Option<Domain>,
-    handler: Erased,
+    handler: ErasedHandler,
 }
 
 /// The routes below some path. This is a flat list, because nested axum routers copy all of their routes for each level
@@ -37,7 +37,7 @@ pub(crate) struct Routes(Vec<RouteDeclaration>);
 
 /// The methods of one path, each with its permission and handler.
 #[derive(Default)]
-pub(crate) struct Endpoint(Vec<(&'static str, Permission, Erased)>);
+pub(crate) struct Endpoint(Vec<(&'static str, Permission, ErasedHandler)>);
 
 macro_rules! methods {
     ($($method:ident $name:literal)*) => {$(
@@ -122,9 +122,9 @@ impl Routes {
 
 /// A type-erased handler, so that the authorization wrapper and the routing code are compiled once instead of for each
 /// of hundreds of handlers.
-type Erased = Arc<dyn Fn(Request, Admin) -> BoxFuture<'static, Response> + Send + Sync>;
+type ErasedHandler = Arc<dyn Fn(Request, Admin) -> BoxFuture<'static, Response> + Send + Sync>;
 
-fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> Erased {
+fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> ErasedHandler {
     Arc::new(move |request, admin| Box::pin(handler.clone().call(request, admin)))
 }
 
@@ -132,7 +132,7 @@ fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> Erased {
 fn guarded(
     permission: Permission,
     domain: Option<Domain>,
-    handler: Erased,
+    handler: ErasedHandler,
 ) -> impl Fn(State<Admin>, Request) -> BoxFuture<'static, Response> + Clone + Send + Sync + 'static {
     move |State(admin), mut request: Request| {
         if let Some(domain) = domain {

@@ -243,7 +243,7 @@ impl AuthPolicies {
 
 /// One grant or revocation in the body of [`change_on_topics`].
 #[derive(Deserialize)]
-struct OnTopic {
+struct TopicGrant {
     topic: String,
     role: String,
     actions: Option<Vec<String>>,
@@ -263,7 +263,7 @@ async fn change_on_topics(
         _ => return Ok(reply::wrong_method().await),
     };
     let mut all = Vec::new();
-    for OnTopic { topic, role, actions } in body.parse::<Vec<OnTopic>>()?.unwrap_or_default() {
+    for TopicGrant { topic, role, actions } in body.parse::<Vec<TopicGrant>>()?.unwrap_or_default() {
         let topic = TopicName::parse(&topic).map_err(|error| Refusal::precondition(error.to_string()))?;
         all.push((topic, role, is_granting.then(|| known_actions(actions)).transpose()?));
     }

@@ -148,11 +148,11 @@ fn isolation_of_broker(broker: &str, isolation: &Isolation, policies: &Isolation
         isolation.0.iter().filter(|rule| rule.is_primary(broker) || rule.is_secondary(broker)).collect();
     let namespaces: Vec<&String> = rules.iter().flat_map(|rule| &policies[&rule.name].namespaces).collect();
     let is_primary = rules.last().is_some_and(|rule| rule.is_primary(broker));
-    let mut shown = json!({ "brokerName": broker, "namespaceRegex": namespaces, "primary": is_primary });
+    let mut response = json!({ "brokerName": broker, "namespaceRegex": namespaces, "primary": is_primary });
     if let Some(rule) = rules.last() {
-        shown["policyName"] = json!(rule.name);
+        response["policyName"] = json!(rule.name);
     }
-    shown
+    response
 }
 
 async fn group(State(admin): State<Admin>, path_params: PathParams) -> Answer {
@@ -202,7 +202,7 @@ pub(crate) struct MembersQuery {
 
 /// Handles `/{cluster}/antiAffinity/{group}`. A separate route would shadow the policies of a namespace named
 /// `antiAffinity`. The tenant is not in the path, so this handler checks the permission itself.
-pub(crate) async fn members(
+pub(crate) async fn anti_affinity_namespaces(
     State(admin): State<Admin>,
     Extension(caller): Extension<Caller>,
     Path((cluster, word, group)): Path<(String, String, String)>,
@@ -268,7 +268,7 @@ async fn split(
     body: Body,
 ) -> Answer {
     let by_load = || Refusal::not_implemented("splitting by load, which is part of load balancing, is");
-    let cut = match query.split_algorithm_name.trim() {
+    let split_point = match query.split_algorithm_name.trim() {
         "" | "range_equally_divide" => SplitPoint::InTheMiddle,
         "topic_count_equally_divide" => SplitPoint::BetweenTopics,
         "specified_positions_divide" => {
@@ -294,6 +294,6 @@ async fn split(
         "HOT" => return Err(by_load()),
         range => range.to_owned(),
     };
-    admin.broker.split_bundle(&namespace, &range, cut, query.unload == Some(true)).await?;
+    admin.broker.split_bundle(&namespace, &range, split_point, query.unload == Some(true)).await?;
     reply::no_content()
 }

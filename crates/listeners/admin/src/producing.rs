@@ -249,7 +249,7 @@ async fn send(
 ) -> Vec<Outcome> {
     let count = messages.len();
     let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
-    let (mut outcomes, mut received, mut rates) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
+    let (mut outcomes, mut received, mut rate_limits) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
     'sending: for (index, (metadata, payload)) in messages.into_iter().enumerate() {
         let block = PayloadBlock::build(&MessageMetadata { schema_version: version.clone(), ..metadata }, &payload);
         let bytes = block.bytes().len() as u64;
@@ -262,7 +262,7 @@ async fn send(
             is_chunk: false,
             transaction: None,
         });
-        let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rates);
+        let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rate_limits);
         while waits && outcomes.len() <= index {
             if tokio::time::timeout(RECEIPT_TIMEOUT, outbox.ready()).await.is_err() {
                 break 'sending;
@@ -273,7 +273,7 @@ async fn send(
                 match outgoing {
                     Outgoing::Receipt { position, .. } => outcomes.push(Ok(position)),
                     Outgoing::SendError { message, .. } => outcomes.push(Err(message)),
-                    Outgoing::Limits { limits, .. } => rates = limits,
+                    Outgoing::Limits { limits, .. } => rate_limits = limits,
                     Outgoing::CloseProducer { .. } => break 'sending,
                     // The other items are for consumers.
                     _ => {}
@@ -281,7 +281,9 @@ async fn send(
             }
         }
         let now = since_start();
-        if let Some(until) = rates.iter().map(|rate| rate.charge(now, 0, 1, bytes)).max().filter(|until| *until > now) {
+        if let Some(until) =
+            rate_limits.iter().map(|rate| rate.charge(now, 0, 1, bytes)).max().filter(|until| *until > now)
+        {
             tokio::time::sleep(until - now).await;
         }
     }

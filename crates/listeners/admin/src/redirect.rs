@@ -56,8 +56,8 @@ pub(crate) async fn set_location(request: Request, next: Next) -> Response {
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let location = format!("{}{path}", url.trim_end_matches('/'));
         // An owner that has registered an invalid URL cannot be reached anyway.
-        if let Ok(there) = HeaderValue::from_str(&location) {
-            answer.headers_mut().insert(header::LOCATION, there);
+        if let Ok(location_header) = HeaderValue::from_str(&location) {
+            answer.headers_mut().insert(header::LOCATION, location_header);
         }
     }
     answer

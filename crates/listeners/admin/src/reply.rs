@@ -15,7 +15,7 @@ pub(crate) use crate::request::ForceQuery;
 pub(crate) struct Refusal {
     status: StatusCode,
     reason: String,
-    form: ResponseFormat,
+    format: ResponseFormat,
     /// The kind of the broker error that this came from, until an endpoint replaces the status and message.
     kind: Option<BrokerErrorKind>,
 }
@@ -35,13 +35,13 @@ pub(crate) type Answer = Result<Response, Refusal>;
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self { status, reason: reason.into(), form: ResponseFormat::Json, kind: None }
+        Self { status, reason: reason.into(), format: ResponseFormat::Json, kind: None }
     }
 
     /// A 307 response that makes the client repeat the request at another broker.
     pub(crate) fn redirect(target: WebAddress) -> Self {
-        let form = ResponseFormat::Redirect(BrokerRedirect(target.into()));
-        Self { form, ..Self::new(StatusCode::TEMPORARY_REDIRECT, String::new()) }
+        let format = ResponseFormat::Redirect(BrokerRedirect(target.into()));
+        Self { format, ..Self::new(StatusCode::TEMPORARY_REDIRECT, String::new()) }
     }
 
     /// A 404 response.
@@ -63,7 +63,7 @@ impl Refusal {
     /// A plain-text 400 response for an invalid body.
     pub(crate) fn malformed(error: impl std::fmt::Display) -> Self {
         let reason = format!("cannot read the JSON body: {error}");
-        Self { form: ResponseFormat::Text, ..Self::new(StatusCode::BAD_REQUEST, reason) }
+        Self { format: ResponseFormat::Text, ..Self::new(StatusCode::BAD_REQUEST, reason) }
     }
 
     /// Replaces the status `usual` with `own`, for endpoints where Pulsar uses a different code. Other statuses are
@@ -129,18 +129,18 @@ impl From<BrokerError> for Refusal {
             | Kind::ConsumerAssign
             | Kind::ProducerFenced => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let form =
-            error.redirect_to.map_or(ResponseFormat::Json, |there| ResponseFormat::Redirect(BrokerRedirect(there)));
-        Self { status, reason: error.message, form, kind: Some(error.kind) }
+        let format =
+            error.redirect_to.map_or(ResponseFormat::Json, |target| ResponseFormat::Redirect(BrokerRedirect(target)));
+        Self { status, reason: error.message, format, kind: Some(error.kind) }
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        match self.form {
+        match self.format {
             ResponseFormat::Json => (self.status, Json(json!({ "reason": self.reason }))).into_response(),
             ResponseFormat::Text => (self.status, self.reason).into_response(),
-            ResponseFormat::Redirect(elsewhere) => elsewhere.into_response(),
+            ResponseFormat::Redirect(redirect) => redirect.into_response(),
         }
     }
 }

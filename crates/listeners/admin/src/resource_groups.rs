@@ -14,7 +14,7 @@ use crate::{Admin, path, policies};
 
 const NO_GROUP: &str = "ResourceGroup does not exist";
 /// The field of the namespace policies that names the namespace's resource group.
-const MEMBER: &str = "resource_group_name";
+const GROUP_FIELD: &str = "resource_group_name";
 
 pub(crate) fn routes() -> Routes {
     use Permission::SuperUser;
@@ -59,7 +59,7 @@ async fn remove(State(admin): State<Admin>, Path(group): Path<String>) -> Answer
 }
 
 async fn group_of(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
-    match policies::of(&admin, &tenant, &namespace).await?.rest.get(MEMBER).filter(|group| !group.is_null()) {
+    match policies::of(&admin, &tenant, &namespace).await?.rest.get(GROUP_FIELD).filter(|group| !group.is_null()) {
         Some(group) => reply::json(group),
         None => reply::empty_ok(),
     }
@@ -79,8 +79,8 @@ async fn leave(State(admin): State<Admin>, Path((tenant, namespace)): Path<(Stri
 async fn change(admin: &Admin, tenant: &str, namespace: &str, group: Option<&str>) -> Answer {
     let change = |policies: &mut Policies| {
         match group {
-            Some(group) => _ = policies.rest.insert(MEMBER.to_owned(), json!(group)),
-            None => _ = policies.rest.remove(MEMBER),
+            Some(group) => _ = policies.rest.insert(GROUP_FIELD.to_owned(), json!(group)),
+            None => _ = policies.rest.remove(GROUP_FIELD),
         }
         Ok::<(), Refusal>(())
     };

@@ -285,7 +285,7 @@ fn ledger_totals(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64)
 }
 
 fn bytes_after(stats: &TopicInternalStats, position: Position) -> u64 {
-    let behind = |ledger: &LedgerStats| {
+    let bytes_in_ledger = |ledger: &LedgerStats| {
         let (entries, size) = ledger_totals(stats, ledger);
         let read = match ledger.ledger_id.cmp(&position.ledger.0) {
             Ordering::Less => entries,
@@ -294,7 +294,7 @@ fn bytes_after(stats: &TopicInternalStats, position: Position) -> u64 {
         };
         if entries == 0 { 0 } else { (u128::from(size) * u128::from(entries - read) / u128::from(entries)) as u64 }
     };
-    stats.ledgers.iter().map(behind).sum()
+    stats.ledgers.iter().map(bytes_in_ledger).sum()
 }
 
 async fn not_partitioned(admin: &Admin, topic: &TopicName, reason: &str) -> Result<(), Refusal> {

@@ -106,10 +106,10 @@ impl Query {
 
     /// Responds with `stats`, adding the low watermarks if they were requested. `ended_below` holds, for each
     /// coordinator, the sequence number below which all transactions have ended.
-    fn with_low_watermarks(&self, mut stats: Value, over_below: &BTreeMap<u64, u64>) -> Answer {
+    fn with_low_watermarks(&self, mut stats: Value, ended_below: &BTreeMap<u64, u64>) -> Answer {
         if self.low_water_marks == Some(true) {
             stats["lowWaterMarks"] =
-                over_below.iter().map(|(id, oldest)| (id.to_string(), low_watermark(*oldest))).collect();
+                ended_below.iter().map(|(id, oldest)| (id.to_string(), low_watermark(*oldest))).collect();
         }
         reply::json(stats)
     }
@@ -122,9 +122,9 @@ fn low_watermark(oldest: u64) -> i64 {
 
 /// Returns the local result. If that is a redirect, requests `path` from the owning broker instead.
 async fn local_or_forward(admin: &Admin, local: Result<Value, BrokerError>, path: &str) -> Result<Value, BrokerError> {
-    let Err(BrokerError { redirect_to: Some(there), .. }) = &local else { return local };
+    let Err(BrokerError { redirect_to: Some(owner), .. }) = &local else { return local };
     let client = HttpPeerBrokers { options: admin.settings().broker_client.clone() };
-    let url = broker::api::peer_url(&client, &there.url, there.url_tls.as_deref())?;
+    let url = broker::api::peer_url(&client, &owner.url, owner.url_tls.as_deref())?;
     client.call(url, Method::GET, &format!("{ROOT}/{path}"), Value::Null).await
 }
 
@@ -146,8 +146,8 @@ async fn coordinator_stats(
     }
     let mut all = BTreeMap::new();
     for id in 0..admin.broker.coordinators().await? {
-        let here = stats_of(&admin, id.into()).await;
-        all.insert(id, local_or_forward(&admin, here, &format!("coordinatorStats?coordinatorId={id}")).await?);
+        let local = stats_of(&admin, id.into()).await;
+        all.insert(id, local_or_forward(&admin, local, &format!("coordinatorStats?coordinatorId={id}")).await?);
     }
     reply::json(all)
 }
@@ -195,9 +195,9 @@ async fn slow(
     }
     let mut all = Map::new();
     for id in 0..admin.broker.coordinators().await? {
-        let here = older_than(&admin, id.into(), age_ms).await;
+        let local = older_than(&admin, id.into(), age_ms).await;
         let path = format!("slowTransactions/{age_ms}?coordinatorId={id}");
-        if let Value::Object(found) = local_or_forward(&admin, here, &path).await? {
+        if let Value::Object(found) = local_or_forward(&admin, local, &path).await? {
             all.extend(found);
         }
     }
@@ -221,19 +221,19 @@ async fn metadata(
 ) -> Answer {
     let id = TxnId::from(id);
     let found = admin.broker.active_transactions(id.coordinator).await?.into_iter().find(|one| one.id == id);
-    let mut shown = found.ok_or_else(|| Refusal::not_found(Refused::NotFound { id }.to_string()))?;
+    let mut transaction = found.ok_or_else(|| Refusal::not_found(Refused::NotFound { id }.to_string()))?;
     if !is_authorized(&admin, &caller, Permission::SuperUser, Resource::Cluster).await? {
-        shown.owner.take_if(|owner| caller.original_principal().or(caller.role()) != Some(&**owner));
-        for participant in std::mem::take(&mut shown.participants) {
+        transaction.owner.take_if(|owner| caller.original_principal().or(caller.role()) != Some(&**owner));
+        for participant in std::mem::take(&mut transaction.participants) {
             let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
             if is_authorized(&admin, &caller, Permission::Topic(TopicOperation::GetStats), Resource::Topic(&topic))
                 .await?
             {
-                shown.participants.push(participant);
+                transaction.participants.push(participant);
             }
         }
     }
-    reply::json(describe(&admin, &shown).await?)
+    reply::json(describe(&admin, &transaction).await?)
 }
 
 async fn is_authorized(
@@ -255,18 +255,18 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
     for participant in &transaction.participants {
         let Ok(topic) = TopicName::parse(participant.topic()) else { continue };
         let names = format!("{}/{}", topic.namespace_str(), escaped(topic.local_name()));
-        let (target, here, path) = match participant {
+        let (target, local, path) = match participant {
             Participant::Topic(_) => {
-                let here = of_buffer(admin, &topic, id).await;
-                (&mut produced[&**participant.topic()], here, format!("transactionInBufferStats/{names}"))
+                let local = of_buffer(admin, &topic, id).await;
+                (&mut produced[&**participant.topic()], local, format!("transactionInBufferStats/{names}"))
             }
             Participant::Subscription { name, .. } => {
-                let here = of_pending_acks(admin, &topic, name, id).await;
+                let local = of_pending_acks(admin, &topic, name, id).await;
                 let path = format!("transactionInPendingAckStats/{names}/{}", escaped(&escaped(name)));
-                (&mut acked[&**participant.topic()][&**name], here, path)
+                (&mut acked[&**participant.topic()][&**name], local, path)
             }
         };
-        *target = match local_or_forward(admin, here, &format!("{path}/{coordinator}/{sequence}")).await {
+        *target = match local_or_forward(admin, local, &format!("{path}/{coordinator}/{sequence}")).await {
             Err(error) if matches!(error.kind, Kind::TopicNotFound | Kind::SubscriptionNotFound) => json!({}),
             found => found?,
         };
@@ -306,7 +306,7 @@ async fn buffer(
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let stats = admin.broker.buffer_stats(&topic, None).await?;
-    let shown = json!({
+    let response = json!({
         "state": "Ready",
         "maxReadPosition": stats.last_readable.to_string(),
         "ongoingTxnSize": stats.counts.open,
@@ -316,7 +316,7 @@ async fn buffer(
         // This broker never takes snapshots.
         "lastSnapshotTimestamps": 0,
     });
-    query.with_low_watermarks(shown, &stats.over_below)
+    query.with_low_watermarks(response, &stats.low_water_marks)
 }
 
 async fn snapshots(_: TransactionsEnabled, ServedTopic(topic): ServedTopic) -> Answer {
@@ -346,13 +346,13 @@ async fn pending_acks(
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     let stats = admin.broker.pending_ack_stats(&topic, &name).await?;
-    let shown = json!({
+    let response = json!({
         "state": stats.state,
         "ongoingTxnSize": stats.open,
         "recoverStartTime": stats.recovered_ms.0,
         "recoverEndTime": stats.recovered_ms.1,
     });
-    query.with_low_watermarks(shown, &stats.over_below)
+    query.with_low_watermarks(response, &stats.low_water_marks)
 }
 
 async fn pending_ack_log(

@@ -11,7 +11,7 @@ use serde_json::json;
 use broker::api::TopicName;
 
 use crate::Admin;
-use crate::path::OwnTopic;
+use crate::path::PolicyTopic;
 use crate::permission_checks::{Routes, any, get, post};
 use crate::reply::{self, Answer, Refusal};
 
@@ -47,7 +47,7 @@ fn refuse_subtree(router: Routes, path: &str, status: StatusCode, reason: &'stat
 pub(crate) fn topic_routes() -> Routes {
     let permission = Permission::Topic(TopicOperation::Offload);
     // Redirect to the topic's owner first, because it may be a Pulsar broker that supports offloading.
-    let refuse = |_: OwnTopic| not_implemented(TIERED_STORAGE)();
+    let refuse = |_: PolicyTopic| not_implemented(TIERED_STORAGE)();
     Routes::new().route("/{tenant}/{namespace}/{topic}/offload", get(permission, offload).put(permission, refuse))
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn check_exists(admin: &Admin, topic: &TopicName) -> Result<(),
     Err(Refusal::not_found(format!("Topic {topic} not found")))
 }
 
-async fn offload(State(admin): State<Admin>, OwnTopic(topic): OwnTopic) -> Answer {
+async fn offload(State(admin): State<Admin>, PolicyTopic(topic): PolicyTopic) -> Answer {
     check_exists(&admin, &topic).await?;
     let nothing = json!({ "ledgerId": -1, "entryId": -1, "partitionIndex": -1, "batchIndex": -1, "batchSize": 0 });
     reply::json(json!({ "status": "NOT_RUN", "lastError": "", "firstUnoffloadedMessage": nothing }))

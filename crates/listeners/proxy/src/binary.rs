@@ -102,23 +102,23 @@ async fn serve(
 ) -> io::Result<()> {
     let handshake = Box::pin(async {
         let (client, admitted) = timeout(HANDSHAKE_TIME, receive(socket, tls, shared)).await??;
-        let introduced = async {
+        let connect_broker = async {
             let admitted = admitted?;
             Ok::<_, Refusal>((admitted.connect_to_broker(shared, admitted.target()?.as_ref()).await?, admitted))
         };
-        io::Result::Ok((client, introduced.await))
+        io::Result::Ok((client, connect_broker.await))
     });
     // An evicted client has not been sent anything yet, so nothing is lost by dropping its handshake.
-    let (mut client, introduced) = tokio::select! {
+    let (mut client, connected) = tokio::select! {
         biased;
         () = evicted => return Ok(()),
-        begun = handshake => begun?,
+        result = handshake => result?,
     };
-    match introduced {
+    match connected {
         Ok(_) if !permit.mark_busy() => Ok(()),
-        Ok(((broker, welcome), admitted)) => {
+        Ok(((broker, response), admitted)) => {
             let sent = shared.connections.begin(peer, admitted.connect.proxy_to_broker_url());
-            timeout(HANDSHAKE_TIME, client.send(welcome)).await??;
+            timeout(HANDSHAKE_TIME, client.send(response)).await??;
             if let Err(reason) = relay::run(shared, admitted, client, broker, sent).await {
                 info!(reason, "closed a client connection");
             }
@@ -210,7 +210,7 @@ impl AdmittedClient {
             broker.receive().await
         });
         match answer.await.unwrap_or_else(|late| Err(late.into())) {
-            Ok(welcome @ Command::Connected(_)) => Ok((broker, welcome)),
+            Ok(response @ Command::Connected(_)) => Ok((broker, response)),
             // Without proxy authentication, a multi-step authentication runs directly between client and broker.
             Ok(challenge @ Command::AuthChallenge(_)) if self.identity.is_none() => Ok((broker, challenge)),
             Ok(Command::Error(error)) => Err(Refusal {

@@ -60,9 +60,7 @@ enum AddressSource {
     /// The metadata store lists it in `advertisedListeners`. It is used only for clients that ask for it.
     Listener,
     /// Another broker named this address, at the time `at`.
-    Broker {
-        at: Instant,
-    },
+    Broker { at: Instant },
 }
 
 #[derive(Debug, Error)]
@@ -119,10 +117,10 @@ impl Brokers {
     pub(crate) fn select_address(
         &self,
         protocol: Protocol,
-        clear: Option<&str>,
-        secured: Option<&str>,
+        plaintext_url: Option<&str>,
+        tls_url: Option<&str>,
     ) -> Option<BrokerAddress> {
-        BrokerAddress::first_in_url(if self.is_tls() { secured } else { clear }?, protocol, self.is_tls())
+        BrokerAddress::first_in_url(if self.is_tls() { tls_url } else { plaintext_url }?, protocol, self.is_tls())
     }
 
     /// Records an address that a broker has named as another broker. It is ignored if there is a metadata store, which
@@ -155,12 +153,16 @@ impl Brokers {
     }
 
     fn knows(&self, protocol: Protocol, address: &BrokerAddress) -> bool {
-        let counts = |one: &KnownBroker| match one.source {
+        let is_current = |one: &KnownBroker| match one.source {
             AddressSource::Store | AddressSource::Listener => true,
             AddressSource::Broker { at } => at.elapsed() < NAMED_FOR,
         };
         self.configured.iter().any(|one| one.0 == protocol && one.1 == *address)
-            || self.known.lock().iter().any(|one| one.protocol == protocol && one.address == *address && counts(one))
+            || self
+                .known
+                .lock()
+                .iter()
+                .any(|one| one.protocol == protocol && one.address == *address && is_current(one))
     }
 
     /// Connects to any broker, in round-robin order. Unreachable brokers are skipped.
@@ -187,8 +189,8 @@ impl Brokers {
         let mut addresses: Vec<BrokerAddress> =
             self.configured.iter().filter(|one| one.0 == protocol).map(|one| one.1.clone()).collect();
         if addresses.is_empty() {
-            let is_entrance = |one: &&KnownBroker| one.protocol == protocol && one.source == AddressSource::Store;
-            addresses.extend(self.known.lock().iter().filter(is_entrance).map(|one| one.address.clone()));
+            let is_entry_point = |one: &&KnownBroker| one.protocol == protocol && one.source == AddressSource::Store;
+            addresses.extend(self.known.lock().iter().filter(is_entry_point).map(|one| one.address.clone()));
         }
         addresses
     }
@@ -253,8 +255,8 @@ impl Brokers {
             let Some(node) = store.get(&format!("{REGISTRATIONS}/{name}")).await? else { continue };
             // A registration that cannot be parsed contributes no address.
             let data: Value = serde_json::from_slice(&node.value).unwrap_or_default();
-            let mut take = |data: &Value, protocol, clear: &str, secured: &str, source| {
-                let selected = self.select_address(protocol, data[clear].as_str(), data[secured].as_str());
+            let mut take = |data: &Value, protocol, plaintext_key: &str, tls_key: &str, source| {
+                let selected = self.select_address(protocol, data[plaintext_key].as_str(), data[tls_key].as_str());
                 found.extend(selected.map(|address| KnownBroker { protocol, address, source }));
             };
             take(&data, Protocol::Binary, "pulsarServiceUrl", "pulsarServiceUrlTls", AddressSource::Store);

@@ -20,12 +20,9 @@ pub(crate) struct FrameScanner {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Relay the next `bytes` bytes unchanged; `frames` frames start within them.
-    Pass {
-        bytes: usize,
-        frames: u64,
-    },
+    Pass { bytes: usize, frames: u64 },
     /// An intercepted frame starts here and must be decoded.
-    Take,
+    Intercept,
     /// More bytes must be read first.
     Read,
 }
@@ -55,7 +52,7 @@ impl FrameScanner {
                 break;
             }
             if is_intercepted {
-                return Step::Take;
+                return Step::Intercept;
             }
             self.left_bytes = 4 + u64::from(u32::from_be_bytes([a, b, c, d]));
             frames += 1;
@@ -94,8 +91,8 @@ mod tests {
                             gaps.extend(frames.is_between().then_some(passed.len()));
                             counts.0 += begun;
                         }
-                        Step::Take if decoder().decode(&mut buffer).unwrap().is_some() => counts.1 += 1,
-                        Step::Take | Step::Read => break,
+                        Step::Intercept if decoder().decode(&mut buffer).unwrap().is_some() => counts.1 += 1,
+                        Step::Intercept | Step::Read => break,
                     }
                 }
             }

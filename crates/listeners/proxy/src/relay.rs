@@ -162,7 +162,7 @@ impl Relay<'_> {
                     buffer.advance(bytes);
                     continue;
                 }
-                Step::Take => decoder().decode(&mut buffer).map_err(|error| error.to_string())?,
+                Step::Intercept => decoder().decode(&mut buffer).map_err(|error| error.to_string())?,
                 Step::Read => None,
             };
             if let Some(frame) = frame {
@@ -279,8 +279,8 @@ impl Relay<'_> {
     /// Returns the broker that a lookup response names, and records it as a known broker.
     fn broker_in_response(&self, answer: &CommandLookupTopicResponse) -> Result<BrokerAddress, Refusal> {
         let brokers = &self.shared.brokers;
-        let (clear, secured) = (answer.broker_service_url.as_deref(), answer.broker_service_url_tls.as_deref());
-        let address = brokers.select_address(Protocol::Binary, clear, secured).ok_or_else(|| {
+        let (plaintext_url, tls_url) = (answer.broker_service_url.as_deref(), answer.broker_service_url_tls.as_deref());
+        let address = brokers.select_address(Protocol::Binary, plaintext_url, tls_url).ok_or_else(|| {
             let scheme = Protocol::Binary.scheme(brokers.is_tls());
             Refusal::not_ready(format!("the topic's broker has no {scheme}:// address: see tlsEnabledWithBroker"))
         })?;
@@ -407,7 +407,7 @@ impl Relay<'_> {
     /// Authenticates refreshed credentials. They must be for the same role, because the broker keeps the role that it
     /// was given at the handshake.
     async fn check(&self, response: &CommandAuthResponse, authentication: &Authentication) -> Result<(), CloseReason> {
-        let data = response.response.as_ref().and_then(|shown| shown.auth_data.clone()).unwrap_or_default();
+        let data = response.response.as_ref().and_then(|auth| auth.auth_data.clone()).unwrap_or_default();
         let method = self.state.lock().client.method().to_owned();
         let presented = PresentedCredentials { method: &method, data: &data, certificate: None };
         let renewed = authentication

@@ -41,11 +41,11 @@ impl AcceptThrottle {
         let mut work = pin!(work);
         loop {
             let mut is_woken = false;
-            let turn = poll_fn(|cx| match std::mem::replace(&mut is_woken, true) {
+            let poll_once = poll_fn(|cx| match std::mem::replace(&mut is_woken, true) {
                 false => work.as_mut().poll(cx).map(Some),
                 true => Poll::Ready(None),
             });
-            if let Some(done) = turn.await {
+            if let Some(done) = poll_once.await {
                 return done;
             }
             self.pass(cost).await;

@@ -37,7 +37,7 @@ pub(super) struct Admission(ConnectionLimiter);
 pub(super) struct AdmissionPermit {
     permit: connection_limit::ConnectionPermit,
     /// Resolves when the connection is evicted. `None` after the handshake, when it can no longer be evicted.
-    replaced: Option<Evicted>,
+    evicted: Option<Evicted>,
 }
 
 impl Admission {
@@ -48,7 +48,7 @@ impl Admission {
 
     pub(super) fn admit(&self, ip: IpAddr) -> Result<AdmissionPermit, ConnectionLimitExceeded> {
         match self.0.acquire(ip) {
-            Ok((permit, replaced)) => Ok(AdmissionPermit { permit, replaced: Some(replaced) }),
+            Ok((permit, evicted)) => Ok(AdmissionPermit { permit, evicted: Some(evicted) }),
             Err(LimitReached::Total) => Err(ConnectionLimitExceeded::Total),
             Err(LimitReached::PerAddress(ip)) => Err(ConnectionLimitExceeded::PerIp(ip)),
         }
@@ -60,14 +60,14 @@ impl AdmissionPermit {
     pub(super) fn mark_established(&mut self) {
         // If the connection has just been evicted, `evicted` stays set and reports the eviction.
         if self.permit.mark_busy() {
-            self.replaced = None;
+            self.evicted = None;
         }
     }
 
     /// Ready when the connection has been evicted to make space for a new one.
     pub(super) fn poll_evicted(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match &mut self.replaced {
-            Some(replaced) => std::pin::Pin::new(replaced).poll(cx),
+        match &mut self.evicted {
+            Some(evicted) => std::pin::Pin::new(evicted).poll(cx),
             None => Poll::Pending,
         }
     }

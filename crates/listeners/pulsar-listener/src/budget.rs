@@ -24,7 +24,7 @@ pub struct PublishBudget {
     hard_limit: usize,
     used: AtomicUsize,
     /// Id of the connection whose large frame may exceed the soft limit, or [`NO_CONNECTION`].
-    completing: AtomicU64,
+    reserve_holder: AtomicU64,
     /// Whether `waiters` may be non-empty. It lets a release skip the lock.
     contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
@@ -45,7 +45,7 @@ impl PublishBudget {
             // two such frames.
             hard_limit: soft_limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
-            completing: AtomicU64::new(NO_CONNECTION),
+            reserve_holder: AtomicU64::new(NO_CONNECTION),
             contended: AtomicBool::new(false),
             waiters: Mutex::new(Vec::new()),
         }
@@ -73,7 +73,7 @@ impl PublishBudget {
     /// Releases the bytes that a connection acquired for a large frame, once the frame is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
-        let had_reserve = self.completing.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
+        let had_reserve = self.reserve_holder.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.subtract(bytes);
         if bytes > 0 || had_reserve {
             self.wake_waiters();
@@ -122,7 +122,7 @@ impl PublishBudget {
             }
             // The connection that holds the reserve keeps it while it waits. Published messages soon become durable and
             // release their memory, and then it can continue.
-            let reserve = budget.completing.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+            let reserve = budget.reserve_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
             let has_reserve = reserve.is_ok() || reserve == Err(connection);
             has_reserve && take(budget.hard_limit)
         })

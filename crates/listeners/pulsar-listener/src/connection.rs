@@ -42,7 +42,7 @@ use super::publish_pause::PublishPause;
 use super::resources::{Consumers, ProducerSlot, Producers, RequestOutcome};
 use super::session::{Probe, Reading, Session, SessionViolation, Tick};
 use super::shard_affinity::ShardAffinity;
-use super::slow_reader::{DOUBTFUL_MS, STOPPED_MS, SlowReaderDetector, WriteProgress};
+use super::slow_reader::{STOPPED_AFTER_MS, SUSPECT_AFTER_MS, SlowReaderDetector, WriteProgress};
 use super::stream::Stream;
 use super::throttle::Throttle;
 use super::topic_list_history::ListRequester;
@@ -126,7 +126,7 @@ pub(super) struct Connection {
     next_slow_check: Option<Pin<Box<Sleep>>>,
     pub(super) liveness: Liveness,
     /// Whether the warning about a refused transaction request has been logged for this connection.
-    pub(super) asked_for_transactions: bool,
+    pub(super) warned_about_transactions: bool,
     /// The last transaction that was verified to exist, cached to avoid a lookup for each message.
     pub(super) last_transaction: Option<TxnId>,
 
@@ -211,7 +211,7 @@ impl Connection {
             slow_reader: SlowReaderDetector::default(),
             next_slow_check: None,
             liveness: Liveness::default(),
-            asked_for_transactions: false,
+            warned_about_transactions: false,
             last_transaction: None,
             stream,
             affinity: ShardAffinity::new(shard),
@@ -614,7 +614,7 @@ impl Connection {
         match self.session.tick(reading) {
             Tick::SendPing => self.answer(Command::Ping(proto::CommandPing {})),
             Tick::Nothing => {}
-            Tick::Close(breach) => return Err(CloseReason::Session(breach)),
+            Tick::Close(violation) => return Err(CloseReason::Session(violation)),
         }
         self.producers.forget_old_closings();
         self.input.tick();
@@ -726,13 +726,13 @@ impl Connection {
                 }
                 let at_once = self.session.peer().is_some_and(|peer| peer.may_reconnect_immediately());
                 let config = self.shared.broker.config();
-                let here = match reconnect {
+                let reconnect_urls = match reconnect {
                     ReconnectHint::AtOnce if at_once => {
                         Some((config.service_url.clone(), config.service_url_tls.clone()))
                     }
                     ReconnectHint::AtOnce | ReconnectHint::LookUp => None,
                 };
-                self.answer(replies::close_consumer(consumer_id, here));
+                self.answer(replies::close_consumer(consumer_id, reconnect_urls));
             }
             Outgoing::ActiveConsumerChange { consumer_id, is_active } => {
                 if version >= ACTIVE_CONSUMER {
@@ -798,10 +798,10 @@ impl Connection {
                 taken_items: self.encoded_items + self.taken.len() as u64,
             };
             let stalled_ms = self.slow_reader.observe(progress);
-            if stalled_ms >= DOUBTFUL_MS {
+            if stalled_ms >= SUSPECT_AFTER_MS {
                 self.outbox.mark_not_reading();
             }
-            if stalled_ms >= STOPPED_MS && self.outbox.holds_contended_memory() {
+            if stalled_ms >= STOPPED_AFTER_MS && self.outbox.holds_contended_memory() {
                 return Poll::Ready(CloseReason::NotReading);
             }
             let is_slow = self.slow_reader.is_slow();

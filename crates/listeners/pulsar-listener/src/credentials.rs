@@ -43,10 +43,10 @@ pub(super) struct Authenticated {
     /// The role of the peer itself, which may be a proxy.
     role: Arc<str>,
     /// The role of the client on whose behalf a proxy connects.
-    original: Option<Arc<str>>,
+    original_principal: Option<Arc<str>>,
     /// The identity whose credentials are refreshed: the original principal's if it authenticates itself, otherwise the
     /// peer's.
-    renewed: Identity,
+    refreshable: Identity,
     /// When the proxy's own credentials expire, if the original principal's are the ones refreshed. The proxy's cannot
     /// be refreshed, so the connection closes at this time.
     proxy_expiry: Option<SystemTime>,
@@ -139,9 +139,9 @@ impl Connection {
             Command::Connect(connect) => {
                 let certificate = self.stream.certificate().map(<[u8]>::to_vec);
                 let method = method_of(&connect);
-                let is_of_original =
+                let authenticates_original =
                     connect.original_principal.is_some() && authenticator.authenticates_original_principal();
-                let original = connect.original_auth_method.clone().filter(|_| is_of_original);
+                let original = connect.original_auth_method.clone().filter(|_| authenticates_original);
                 self.credentials.method = original.unwrap_or_else(|| method.clone());
                 self.start(async move {
                     RequestOutcome::Authenticated(Box::new(
@@ -150,21 +150,21 @@ impl Connection {
                 });
             }
             Command::AuthResponse(response) => {
-                let shown = response.response.and_then(|response| response.auth_data);
-                let data = shown.ok_or(CloseReason::MissingField(proto::base_command::Type::AuthResponse))?;
-                let shown = RawCredentials { method: self.credentials.method.clone(), data: data.to_vec() };
-                let (role, original) =
+                let auth_data = response.response.and_then(|response| response.auth_data);
+                let data = auth_data.ok_or(CloseReason::MissingField(proto::base_command::Type::AuthResponse))?;
+                let credentials = RawCredentials { method: self.credentials.method.clone(), data: data.to_vec() };
+                let (role, original_principal) =
                     (self.caller.role().map(Arc::from), self.caller.original_principal().map(Arc::from));
                 self.start(async move {
                     // Certificates need no refresh, because TLS checks their validity period.
-                    let renewed = shown.identity(&authenticator, None).await;
-                    let proved = renewed.map(|renewed| Authenticated {
+                    let renewed = credentials.identity(&authenticator, None).await;
+                    let authenticated = renewed.map(|refreshable| Authenticated {
                         role: role.unwrap_or_default(),
-                        original,
-                        renewed,
+                        original_principal,
+                        refreshable,
                         proxy_expiry: None,
                     });
-                    RequestOutcome::Authenticated(Box::new(proved.map_err(AuthenticationFailure::Credentials)))
+                    RequestOutcome::Authenticated(Box::new(authenticated.map_err(AuthenticationFailure::Credentials)))
                 });
             }
             _ => {}
@@ -175,19 +175,21 @@ impl Connection {
     /// Handles a finished authentication, if there is one: accepts the client, or refuses it and closes the connection.
     pub(super) fn finish_authentication(&mut self) -> Result<(), CloseReason> {
         let Some(result) = self.authentication_result.take() else { return Ok(()) };
-        let proved = result.map_err(|why| self.reject_authentication(&why))?;
-        let verdict = self.session.on_authenticated(proved.renewed.role.clone());
-        if let Verdict::Close(breach) = verdict {
-            info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
-            return Err(CloseReason::Session(breach));
+        let authenticated = result.map_err(|why| self.reject_authentication(&why))?;
+        let verdict = self.session.on_authenticated(authenticated.refreshable.role.clone());
+        if let Verdict::Close(violation) = verdict {
+            info!(reason = %violation, "closing the connection: the client's credentials are no longer valid");
+            return Err(CloseReason::Session(violation));
         }
-        let can_be_asked = self.session.peer().is_some_and(|peer| peer.renews_credentials);
-        let lead = if can_be_asked { self.renewal_time() } else { Duration::ZERO };
-        self.credentials.proxy_expiry = self.credentials.proxy_expiry.or(proved.proxy_expiry);
-        self.credentials.schedule_refresh(proved.renewed.expires, lead, now());
+        let supports_refresh = self.session.peer().is_some_and(|peer| peer.renews_credentials);
+        let lead = if supports_refresh { self.renewal_time() } else { Duration::ZERO };
+        self.credentials.proxy_expiry = self.credentials.proxy_expiry.or(authenticated.proxy_expiry);
+        self.credentials.schedule_refresh(authenticated.refreshable.expires, lead, now());
         if verdict == Verdict::SendConnected {
-            self.peer.role = Some(proved.original.clone().unwrap_or_else(|| proved.role.clone()));
-            self.caller = Caller::new(Some(proved.role), proved.original, self.caller.address());
+            self.peer.role =
+                Some(authenticated.original_principal.clone().unwrap_or_else(|| authenticated.role.clone()));
+            self.caller =
+                Caller::new(Some(authenticated.role), authenticated.original_principal, self.caller.address());
             self.complete_handshake();
         }
         Ok(())
@@ -207,11 +209,11 @@ impl Connection {
     /// Handles the credentials deadline: sends AUTH_CHALLENGE, or closes the connection if a refresh is impossible or
     /// overdue.
     pub(super) fn ask_for_credentials(&mut self) -> Result<(), CloseReason> {
-        let end = match self.credentials.deadline == self.credentials.proxy_expiry {
+        let action = match self.credentials.deadline == self.credentials.proxy_expiry {
             true => ExpiryAction::Close(SessionViolation::CredentialsExpired),
             false => self.session.on_credentials_deadline(),
         };
-        match end {
+        match action {
             ExpiryAction::Challenge => {
                 let grace = GRACE.min(self.renewal_time());
                 self.credentials.set_deadline(self.credentials.expires.map(|end| end.max(now()) + grace));
@@ -226,9 +228,9 @@ impl Connection {
                 }));
                 Ok(())
             }
-            ExpiryAction::Close(breach) => {
-                info!(reason = %breach, "closing the connection: the client's credentials are no longer valid");
-                Err(CloseReason::Session(breach))
+            ExpiryAction::Close(violation) => {
+                info!(reason = %violation, "closing the connection: the client's credentials are no longer valid");
+                Err(CloseReason::Session(violation))
             }
         }
     }
@@ -286,10 +288,11 @@ async fn authenticate_connect(
     connect: proto::CommandConnect,
     certificate: Option<&[u8]>,
 ) -> Result<Authenticated, AuthenticationFailure> {
-    let shown = RawCredentials { method, data: connect.auth_data.unwrap_or_default().to_vec() };
-    let identity = shown.identity(authenticator, certificate).await.map_err(AuthenticationFailure::Credentials)?;
+    let credentials = RawCredentials { method, data: connect.auth_data.unwrap_or_default().to_vec() };
+    let identity =
+        credentials.identity(authenticator, certificate).await.map_err(AuthenticationFailure::Credentials)?;
     let role = identity.role.clone();
-    let (original, renewed, proxy_expiry) = match connect.original_principal {
+    let (original_principal, refreshable, proxy_expiry) = match connect.original_principal {
         Some(_) if authenticator.authenticates_original_principal() => {
             let original = RawCredentials {
                 method: connect.original_auth_method.unwrap_or_else(|| "none".to_owned()),
@@ -302,12 +305,12 @@ async fn authenticate_connect(
         original => (original.filter(|name| !name.is_empty()).map(Arc::from), identity, None),
     };
     authenticator
-        .check_original_principal(&role, original.as_deref(), SelfAsPrincipal::Refused)
+        .check_original_principal(&role, original_principal.as_deref(), SelfAsPrincipal::Refused)
         .map_err(AuthenticationFailure::Roles)?;
     if connect.proxy_version.is_some() && authenticator.lacks_proxy_role(&role) {
         return Err(AuthenticationFailure::Version);
     }
-    Ok(Authenticated { role, original, renewed, proxy_expiry })
+    Ok(Authenticated { role, original_principal, refreshable, proxy_expiry })
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]

@@ -91,7 +91,7 @@ pub struct PulsarListenerConfig {
     pub standalone: bool,
     pub limits: ConnectionLimits,
     /// Size limits for client-chosen names and properties.
-    pub texts: TextLimits,
+    pub text_limits: TextLimits,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
 }
@@ -102,7 +102,7 @@ impl Default for PulsarListenerConfig {
             server_version: "Pulsar Server4.0.1".to_owned(),
             standalone: true,
             limits: ConnectionLimits::default(),
-            texts: TextLimits::default(),
+            text_limits: TextLimits::default(),
             authentication: None,
         }
     }
@@ -129,7 +129,7 @@ struct Shared {
     /// The accept throttle of each shard thread, indexed by shard.
     accept_throttles: Box<[AcceptThrottle]>,
     stopping: AtomicBool,
-    live: Mutex<OpenConnections>,
+    open_connections: Mutex<OpenConnections>,
     /// Notified when the last connection has closed.
     all_closed: Notify,
 }
@@ -154,7 +154,7 @@ impl Shared {
             loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
             accept_throttles: (0..broker.shards()).map(|_| AcceptThrottle::new()).collect(),
             stopping: AtomicBool::new(false),
-            live: Mutex::default(),
+            open_connections: Mutex::default(),
             all_closed: Notify::new(),
             config,
             broker,
@@ -174,7 +174,7 @@ impl Shared {
 
     fn on_connection_opened(&self, outbox: &Arc<Outbox>) {
         self.counters.opened();
-        self.live.lock().connections.insert(outbox.id(), Arc::clone(outbox));
+        self.open_connections.lock().connections.insert(outbox.id(), Arc::clone(outbox));
     }
 
     fn on_connection_closed(&self, outbox: u64, had_handshake: bool) {
@@ -182,7 +182,7 @@ impl Shared {
             self.counters.refused();
         }
         self.counters.closed();
-        let mut live = self.live.lock();
+        let mut live = self.open_connections.lock();
         live.connections.remove(&outbox);
         if live.connections.is_empty() {
             self.all_closed.notify_one();

@@ -120,7 +120,7 @@ impl PulsarListener {
         loop {
             // A connection that registers after this check sees `stopping` in its first loop iteration.
             let open = {
-                let live = self.shared.live.lock();
+                let live = self.shared.open_connections.lock();
                 live.connections.values().for_each(|outbox| outbox.wake());
                 live.connections.len()
             };
@@ -192,14 +192,14 @@ impl Acceptor {
                 // TLS handshakes for connections that are refused anyway would cost unbounded CPU and memory.
                 (Some(_), Some(refused)) => return debug!(%remote, %refused, "connection closed before TLS"),
                 (Some(tls), None) => {
-                    let replaced = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |admitted| admitted.poll_evicted(cx)));
+                    let evicted = poll_fn(|cx| permit.as_mut().map_or(Poll::Pending, |admitted| admitted.poll_evicted(cx)));
                     // Eviction takes priority. Nothing is lost by dropping an unfinished handshake.
-                    let secured = tokio::select! {
+                    let handshake = tokio::select! {
                         biased;
-                        () = replaced => return debug!(%remote, "connection closed: evicted during the TLS handshake because a connection limit was reached"),
-                        secured = accept_throttle.run_throttled(AcceptCost::Handshake, Stream::accept_tls(stream, &tls)) => secured,
+                        () = evicted => return debug!(%remote, "connection closed: evicted during the TLS handshake because a connection limit was reached"),
+                        result = accept_throttle.run_throttled(AcceptCost::Handshake, Stream::accept_tls(stream, &tls)) => result,
                     };
-                    match secured {
+                    match handshake {
                         Ok(stream) => stream,
                         Err(error) if tls::is_plaintext(&error) => {
                             return info!(%remote, "connection closed: this port is for TLS only, but the client sent plaintext");

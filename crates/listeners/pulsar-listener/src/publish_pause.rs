@@ -47,7 +47,7 @@ impl PublishPause {
     }
 
     /// Returns the publish if the rate limits let it proceed now. Otherwise holds it and returns `None`.
-    pub(super) fn offer(&mut self, producer_id: u64, publish: Publish) -> Option<Publish> {
+    pub(super) fn admit_or_hold(&mut self, producer_id: u64, publish: Publish) -> Option<Publish> {
         if self.queues.is_empty() {
             return Some(publish);
         }
@@ -77,15 +77,15 @@ impl PublishPause {
         if self.timer.as_ref().is_none_or(|(set_to, _)| *set_to != due) {
             let wait = due.saturating_sub(now);
             match &mut self.timer {
-                Some((set_to, alarm)) => {
+                Some((set_to, timer)) => {
                     *set_to = due;
-                    alarm.as_mut().reset(Instant::now() + wait);
+                    timer.as_mut().reset(Instant::now() + wait);
                 }
                 None => self.timer = Some((due, Box::pin(sleep(wait)))),
             }
         }
-        let Some((_, alarm)) = &mut self.timer else { return Poll::Pending };
-        ready!(alarm.as_mut().poll(cx));
+        let Some((_, timer)) = &mut self.timer else { return Poll::Pending };
+        ready!(timer.as_mut().poll(cx));
         self.timer = None;
         Poll::Ready(())
     }

@@ -205,9 +205,9 @@ impl Producers {
     pub(super) fn begin(&mut self, producer_id: u64) -> (Attempt, oneshot::Receiver<()>) {
         self.attempts += 1;
         let attempt = Attempt(self.attempts);
-        let (wanted, given_up) = oneshot::channel();
-        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _cancel_on_drop: wanted });
-        (attempt, given_up)
+        let (cancel_on_drop, cancelled) = oneshot::channel();
+        self.slots.insert(producer_id, ProducerSlot::Opening { attempt, _cancel_on_drop: cancel_on_drop });
+        (attempt, cancelled)
     }
 
     fn is_opening(&self, producer_id: u64, attempt: Attempt) -> bool {
@@ -330,8 +330,8 @@ impl Connection {
             RequestOutcome::Answer(command) => self.answer(command),
             RequestOutcome::ConsumerAnswer(command) => self.answer_in_order(command),
             RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result } => {
-                let wanted = self.producers.is_opening(producer_id, attempt);
-                match (wanted, result) {
+                let is_current = self.producers.is_opening(producer_id, attempt);
+                match (is_current, result) {
                     (true, Ok((handle, created))) => {
                         self.answer(replies::producer_success(request_id, &created));
                         let in_flight = InFlight::new(&created);
@@ -346,7 +346,7 @@ impl Connection {
                     (false, _) => {}
                 }
             }
-            RequestOutcome::Watched(watched, given_up) => self.on_watcher_event(*watched, given_up),
+            RequestOutcome::Watched(event, cancelled) => self.on_watcher_event(*event, cancelled),
             RequestOutcome::NoCoordinator { request_id, error } => self.refuse_coordinator(request_id, error),
             RequestOutcome::Authenticated(result) => self.authentication_result = Some(*result),
             RequestOutcome::Nothing => {}
@@ -360,7 +360,7 @@ impl Connection {
             RequestOutcome::ProducerMoved { producer_id, .. } if self.producers.slots.contains_key(&producer_id) => {}
             RequestOutcome::ProducerMoved { producer_id, to } => self.answer(replies::close_producer(producer_id, to)),
             RequestOutcome::PermissionsChanged => self.on_permissions_changed(),
-            RequestOutcome::Revoked(unwanted) => self.close_revoked(unwanted),
+            RequestOutcome::Revoked(revoked) => self.close_revoked(revoked),
             RequestOutcome::ProducerClosed { producer_id, answer } => {
                 if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id) {
                     closing.closed = Some(answer);
@@ -368,11 +368,11 @@ impl Connection {
                 self.finish_closing(producer_id);
             }
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result } => {
-                let wanted = matches!(
+                let is_current = matches!(
                     self.consumers.slots.get(&consumer_id),
                     Some(ConsumerSlot::Opening(current)) if *current == attempt
                 );
-                match (wanted, result) {
+                match (is_current, result) {
                     (true, Ok(handle)) => {
                         self.consumers.slots.insert(consumer_id, ConsumerSlot::Open(handle.into()));
                         self.answer(replies::success(request_id));

@@ -40,7 +40,7 @@ impl Connection {
             Verdict::SendConnected => self.complete_handshake(),
             Verdict::Authenticate => self.start_authentication(command)?,
             Verdict::Nothing => {}
-            Verdict::Close(breach) => return Err(CloseReason::Session(breach)),
+            Verdict::Close(violation) => return Err(CloseReason::Session(violation)),
             Verdict::Serve => return self.serve_request(command, payload),
         }
         Ok(())
@@ -86,7 +86,7 @@ impl Connection {
             }
             Command::RedeliverUnacknowledgedMessages(request) => self.redeliver(request),
             Command::Producer(_) | Command::Subscribe(_)
-                if let Some(refusal) = self.shared.config.texts.refusal(&command) =>
+                if let Some(refusal) = self.shared.config.text_limits.refusal(&command) =>
             {
                 self.answer(refusal)
             }

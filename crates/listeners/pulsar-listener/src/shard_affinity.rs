@@ -20,7 +20,7 @@ const CHECK_EVERY_ITERATIONS: u32 = 128;
 const MAX_PRODUCERS_AND_CONSUMERS: usize = 64;
 
 /// Minimum interval over which the load of a thread is measured.
-const WINDOW: Duration = Duration::from_millis(50);
+const LOAD_WINDOW: Duration = Duration::from_millis(50);
 
 /// A thread takes on another connection only below this load, as a fraction of its time. The two thresholds are far
 /// enough apart for an incoming connection that doubles the load.
@@ -28,7 +28,7 @@ const ACCEPT_BELOW_LOAD: f64 = 0.35;
 /// Above this load, a connection that has moved to the thread returns home.
 const RETURN_HOME_ABOVE_LOAD: f64 = 0.8;
 
-/// CPU load of one shard thread, averaged over at least [`WINDOW`].
+/// CPU load of one shard thread, averaged over at least [`LOAD_WINDOW`].
 #[derive(Default)]
 pub(super) struct ShardLoad {
     /// Start of the current measurement window, as time since the process started.
@@ -45,7 +45,7 @@ impl ShardLoad {
     /// Updates the load if a full window has passed. `busy` is the thread's total busy time since it started.
     fn measure(&mut self, now: Duration, busy: Duration) {
         let passed = now.saturating_sub(self.since);
-        if passed >= WINDOW {
+        if passed >= LOAD_WINDOW {
             let utilization = busy.saturating_sub(self.busy_before).div_duration_f64(passed);
             *self = ShardLoad { since: now, busy_before: busy, utilization, has_unmeasured_connection: false };
         }
@@ -168,7 +168,7 @@ mod tests {
     fn a_thread_accepts_one_connection_per_window() {
         let mut load = ShardLoad::default();
         let taken = [2, 3, 4].map(|halves| {
-            load.measure(WINDOW * halves / 2, Duration::ZERO);
+            load.measure(LOAD_WINDOW * halves / 2, Duration::ZERO);
             load.try_accept_connection()
         });
         assert_eq!(taken, [true, false, true]);

@@ -13,10 +13,10 @@ const SLOW_AFTER: Duration = Duration::from_millis(25);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A peer that reads nothing for this long may be disconnected when other connections need the memory.
-pub(super) const STOPPED_MS: u64 = 5000;
+pub(super) const STOPPED_AFTER_MS: u64 = 5000;
 
 /// A peer that reads nothing for this long is no longer trusted to be reading, whatever it has acknowledged before.
-pub(super) const DOUBTFUL_MS: u64 = 500;
+pub(super) const SUSPECT_AFTER_MS: u64 = 500;
 
 /// A snapshot of a connection's output counters. All of them increase monotonically.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,7 +77,7 @@ mod tests {
         let mut slowness = SlowReaderDetector::default();
         for (now_ms, written_bytes, encoded_bytes, encoded_items, taken_items, expected) in rows.iter().copied() {
             let progress = WriteProgress { now_ms, written_bytes, encoded_bytes, encoded_items, taken_items };
-            let stopped = slowness.observe(progress) >= STOPPED_MS;
+            let stopped = slowness.observe(progress) >= STOPPED_AFTER_MS;
             let seen = match (stopped, slowness.is_slow()) {
                 (true, _) => 'X',
                 (false, true) => 's',

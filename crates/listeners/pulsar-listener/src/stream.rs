@@ -44,14 +44,14 @@ impl Stream {
     pub(super) fn certificate(&self) -> Option<&[u8]> {
         match self {
             Stream::Plaintext(_) => None,
-            Stream::Tls(secured) => secured.certificate.as_deref(),
+            Stream::Tls(tls) => tls.certificate.as_deref(),
         }
     }
 
     /// Ready when there may be something to read.
     pub(super) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            Stream::Tls(secured) if secured.has_more => Poll::Ready(Ok(())),
+            Stream::Tls(tls) if tls.has_more => Poll::Ready(Ok(())),
             _ => self.socket().poll_read_ready(cx),
         }
     }
@@ -66,7 +66,7 @@ impl Stream {
     pub(super) fn register_with_current_runtime(&mut self) -> io::Result<()> {
         let socket = match self {
             Stream::Plaintext(socket) => socket,
-            Stream::Tls(secured) => secured.stream.get_mut().0.get_mut(),
+            Stream::Tls(tls) => tls.stream.get_mut().0.get_mut(),
         };
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
         Ok(())
@@ -75,7 +75,7 @@ impl Stream {
     fn socket(&self) -> &TcpStream {
         match self {
             Stream::Plaintext(socket) => socket,
-            Stream::Tls(secured) => secured.stream.get_ref().0.get_ref(),
+            Stream::Tls(tls) => tls.stream.get_ref().0.get_ref(),
         }
     }
 }
@@ -111,7 +111,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plaintext(socket) => Pin::new(socket).poll_read(cx, buf),
-            Stream::Tls(secured) => Pin::new(&mut **secured).poll_read(cx, buf),
+            Stream::Tls(tls) => Pin::new(&mut **tls).poll_read(cx, buf),
         }
     }
 }
@@ -120,7 +120,7 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plaintext(socket) => Pin::new(socket).poll_write(cx, buf),
-            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write(cx, buf),
+            Stream::Tls(tls) => Pin::new(&mut tls.stream).poll_write(cx, buf),
         }
     }
 
@@ -131,7 +131,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plaintext(socket) => Pin::new(socket).poll_write_vectored(cx, bufs),
-            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_write_vectored(cx, bufs),
+            Stream::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, bufs),
         }
     }
 
@@ -142,14 +142,14 @@ impl AsyncWrite for Stream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plaintext(_) => Poll::Ready(Ok(())),
-            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_flush(cx),
+            Stream::Tls(tls) => Pin::new(&mut tls.stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plaintext(socket) => Pin::new(socket).poll_shutdown(cx),
-            Stream::Tls(secured) => Pin::new(&mut secured.stream).poll_shutdown(cx),
+            Stream::Tls(tls) => Pin::new(&mut tls.stream).poll_shutdown(cx),
         }
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use pulsar_proto::NamespaceName;
 
 /// The maximum age that a first list can count for. Clients without a topic list watcher poll once a minute by default.
-const LONGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
+const MAX_LIST_AGE_MS: u64 = 5 * 60 * 1000;
 
 /// The maximum assumed age of a list that this listener has no record of, because it was requested from another broker,
 /// over HTTP, or on a connection that has closed.
@@ -45,10 +45,10 @@ pub(super) struct ListRequester {
 pub(super) enum PatternHint {
     /// The request disables topic auto-creation, which this client library does only for topics that it discovered in a
     /// list.
-    Sure,
+    Certain,
     /// The request could also come from a consumer of several explicitly named topics. It counts as one if the client
     /// has requested no list.
-    Perhaps,
+    Possible,
     /// There is no evidence, unless the request comes right after a list that contains the topic.
     AfterList,
 }
@@ -89,7 +89,7 @@ impl TopicListHistory {
         is_first: bool,
         now_ms: u64,
     ) {
-        let first_ms = if is_first { now_ms } else { now_ms.saturating_sub(LONGEST_PERIOD_MS) };
+        let first_ms = if is_first { now_ms } else { now_ms.saturating_sub(MAX_LIST_AGE_MS) };
         let mut clients = self.0.lock();
         let listings = clients.entry(requester.client()).or_default();
         let is_own =
@@ -115,10 +115,10 @@ impl TopicListHistory {
         let own = of_namespace().find(|listing| listing.connection == requester.connection);
         // A client that subscribes has just received a list, so the most recent list is probably its own.
         let latest = of_namespace().max_by_key(|listing| listing.last_ms);
-        let first_ms = own.or(latest).map(|listing| listing.first_ms.max(now_ms.saturating_sub(LONGEST_PERIOD_MS)));
+        let first_ms = own.or(latest).map(|listing| listing.first_ms.max(now_ms.saturating_sub(MAX_LIST_AGE_MS)));
         let last_ms = latest.and_then(|listing| listing.last_ms);
         match (hint, first_ms, last_ms) {
-            (PatternHint::Sure, Some(first_ms), _) | (PatternHint::Perhaps, Some(first_ms), Some(_)) => {
+            (PatternHint::Certain, Some(first_ms), _) | (PatternHint::Possible, Some(first_ms), Some(_)) => {
                 Some(first_ms..=u64::MAX)
             }
             (PatternHint::AfterList, Some(first_ms), Some(last_ms))
@@ -126,13 +126,13 @@ impl TopicListHistory {
             {
                 Some(first_ms..=last_ms)
             }
-            (PatternHint::Perhaps, Some(_), None) | (PatternHint::AfterList, _, _) => None,
-            (PatternHint::Sure, None, _) => {
+            (PatternHint::Possible, Some(_), None) | (PatternHint::AfterList, _, _) => None,
+            (PatternHint::Certain, None, _) => {
                 let first_ms = now_ms.saturating_sub(UNRECORDED_LIST_AGE_MS);
                 remember(clients.entry(requester.client()).or_default(), requester, namespace, first_ms, None);
                 Some(first_ms..=u64::MAX)
             }
-            (PatternHint::Perhaps, None, _) => {
+            (PatternHint::Possible, None, _) => {
                 remember(clients.entry(requester.client()).or_default(), requester, namespace, now_ms, None);
                 None
             }
@@ -176,7 +176,7 @@ mod tests {
     /// - `l1@5`: a client gets its first list on connection 1 at time 5. `L1@5`: the same for a client that has an
     ///   older list.
     /// - `x1`: connection 1 closes.
-    /// - `s2@7`, `p2@7`, `a2@7`: a consumer subscribes on connection 2 at time 7, with the hint `Sure`, `Perhaps` or
+    /// - `s2@7`, `p2@7`, `a2@7`: a consumer subscribes on connection 2 at time 7, with the hint `Certain`, `Possible` or
     ///   `AfterList`.
     ///
     /// `expected` has one word per subscription: the creation times of the topics that are new to it, or `-` for none.
@@ -199,8 +199,8 @@ mod tests {
                     listings.closed(&asker);
                     continue;
                 }
-                "s" => PatternHint::Sure,
-                "p" => PatternHint::Perhaps,
+                "s" => PatternHint::Certain,
+                "p" => PatternHint::Possible,
                 "a" => PatternHint::AfterList,
                 other => panic!("no such word: {other}"),
             };

@@ -58,10 +58,10 @@ struct UnackedMessage {
     /// When the message is returned to the subscription for redelivery.
     redeliver_at: Option<Instant>,
     /// Whether the client has negatively acknowledged the message, so that it no longer uses a permit.
-    is_answered: bool,
+    is_nacked: bool,
     /// The message itself, if it has reached the redelivery limit and goes to the dead letter topic on its next
     /// failure.
-    last_try: Option<Message>,
+    dead_letter_candidate: Option<Message>,
 }
 
 /// The dead letter policy of a session.
@@ -136,9 +136,9 @@ fn dead_letters(
     subscription: &str,
     parameters: &Parameters,
 ) -> Result<Option<DeadLetters>, BadParameter> {
-    let after: Option<u32> = parameters.number("maxRedeliverCount")?;
+    let max_redeliveries: Option<u32> = parameters.number("maxRedeliverCount")?;
     let topic = parameters.text("deadLetterTopic").map(str::to_owned);
-    let Some(after) = after else {
+    let Some(max_redeliveries) = max_redeliveries else {
         // Without a redelivery limit, no message would ever reach the dead letter topic.
         return match topic {
             Some(value) => Err(BadParameter::Value {
@@ -150,7 +150,7 @@ fn dead_letters(
     };
     let first = topics.first().map_or("", String::as_str);
     let topic = topic.unwrap_or_else(|| format!("{first}-{subscription}-DLQ"));
-    Ok(Some(DeadLetters { topic, max_redeliveries: after.max(1), producer: None }))
+    Ok(Some(DeadLetters { topic, max_redeliveries: max_redeliveries.max(1), producer: None }))
 }
 
 pub(crate) async fn read(client: &Client, topic: &str, parameters: &Parameters) -> Result<Consuming, Refused> {
@@ -208,20 +208,20 @@ impl Source {
 impl Consuming {
     async fn serve(&mut self, session: &mut Session) -> SessionEnded {
         loop {
-            let back_at = self.unacked.values().filter_map(|held| held.redeliver_at).min();
+            let next_redelivery = self.unacked.values().filter_map(|held| held.redeliver_at).min();
             let done = tokio::select! {
                 text = session.next() => match text {
                     Ok(text) => self.handle_command(&text, session).await,
-                    Err(over) => Err(over),
+                    Err(ended) => Err(ended),
                 },
                 message = self.source.next(), if self.permits > 0 && self.unacked.len() < MAX_TRACKED => self.deliver(message, session).await,
-                () = sleep_until(back_at.unwrap_or_else(now)), if back_at.is_some() => {
+                () = sleep_until(next_redelivery.unwrap_or_else(now)), if next_redelivery.is_some() => {
                     self.redeliver_due().await;
                     Ok(())
                 }
             };
-            if let Err(over) = done {
-                return over;
+            if let Err(ended) = done {
+                return ended;
             }
         }
     }
@@ -253,8 +253,8 @@ impl Consuming {
             let held = UnackedMessage {
                 id: message.id(),
                 redeliver_at,
-                is_answered: false,
-                last_try: is_last.then(|| message.clone()),
+                is_nacked: false,
+                dead_letter_candidate: is_last.then(|| message.clone()),
             };
             self.unacked.insert(delivery.message_id.clone(), held);
         }
@@ -292,12 +292,14 @@ impl Consuming {
                 // Free the permit now, so that the next message does not wait for the redelivery delay.
                 self.return_permit();
                 if let Some(held) = self.unacked.get_mut(&id) {
-                    (held.redeliver_at, held.is_answered) = (redeliver_at, true);
+                    (held.redeliver_at, held.is_nacked) = (redeliver_at, true);
                 } else if let Some(known) =
                     self.id_from_earlier_session(&id).filter(|_| self.unacked.len() < MAX_TRACKED)
                 {
-                    self.unacked
-                        .insert(id, UnackedMessage { id: known, redeliver_at, is_answered: true, last_try: None });
+                    self.unacked.insert(
+                        id,
+                        UnackedMessage { id: known, redeliver_at, is_nacked: true, dead_letter_candidate: None },
+                    );
                 }
             }
             Command::Unsubscribe => {
@@ -335,11 +337,11 @@ impl Consuming {
             .collect();
         for id in due {
             let Some(held) = self.unacked.remove(&id) else { continue };
-            if !held.is_answered {
+            if !held.is_nacked {
                 self.return_permit();
             }
             let Source::Subscription(consumer) = &self.source else { return };
-            let is_dead_lettered = match (held.last_try, &mut self.dead_letters) {
+            let is_dead_lettered = match (held.dead_letter_candidate, &mut self.dead_letters) {
                 (Some(message), Some(letters)) => letters.publish(&self.client, message).await,
                 _ => false,
             };

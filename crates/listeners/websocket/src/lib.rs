@@ -146,8 +146,8 @@ impl AuthorizedSession {
         let Self { sockets, upgrade, termination, .. } = self;
         let (settings, stop) = (sockets.settings, sockets.stop.subscribe());
         let upgrade = upgrade.max_message_size(settings.max_frame_bytes).max_frame_size(settings.max_frame_bytes);
-        let tally = sockets.sessions.register(info);
-        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, termination, tally)))
+        let counter = sockets.sessions.register(info);
+        upgrade.on_upgrade(move |socket: WebSocket| serve(Session::new(socket, &settings, stop, termination, counter)))
     }
 }
 

@@ -117,11 +117,11 @@ impl Producing {
                 },
                 text = session.next() => match text {
                     Ok(text) => self.send(&text, session).await,
-                    Err(over) => Err(over),
+                    Err(ended) => Err(ended),
                 },
             };
-            if let Err(over) = done {
-                return over;
+            if let Err(ended) = done {
+                return ended;
             }
         }
     }

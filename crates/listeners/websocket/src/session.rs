@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::stats::{SessionEvent, SessionTally};
+use crate::stats::{SessionCounter, SessionEvent};
 use crate::{Settings, Termination};
 
 /// Once a session has to end, a write that the peer does not accept within this time is abandoned.
@@ -29,7 +29,7 @@ pub(crate) struct Session {
     last_frame: Instant,
     next_ping: Option<Instant>,
     ending: EndSignals,
-    tally: SessionTally,
+    counter: SessionCounter,
 }
 
 /// The signals that end a session from the server's side.
@@ -51,7 +51,7 @@ impl Session {
         settings: &Settings,
         stop: watch::Receiver<bool>,
         termination: Termination,
-        tally: SessionTally,
+        counter: SessionCounter,
     ) -> Self {
         let now = now();
         Self {
@@ -61,12 +61,12 @@ impl Session {
             last_frame: now,
             next_ping: settings.ping_every.map(|every| now + every),
             ending: EndSignals { stop, termination, reason: None },
-            tally,
+            counter,
         }
     }
 
     pub(crate) fn count(&self, event: SessionEvent) {
-        self.tally.add(broker_types::since_start(), event.amounts());
+        self.counter.add(broker_types::since_start(), event.amounts());
     }
 
     /// Receives the next text frame. This is cancel-safe.

@@ -22,7 +22,7 @@ const METRICS: [&str; 6] = [
 /// The traffic counters of all open sessions.
 pub(crate) type Sessions = TrafficCounters<SessionInfo, { METRICS.len() }>;
 /// The traffic counter of one session.
-pub(crate) type SessionTally = TrafficCounter<SessionInfo, { METRICS.len() }>;
+pub(crate) type SessionCounter = TrafficCounter<SessionInfo, { METRICS.len() }>;
 
 /// The sessions of one topic.
 #[derive(Debug, Default, Serialize)]

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::ledger_path::parse_ledger_path;
 use crate::wire::{
-    Availability, FrameCutter, Output, decode_request, decode_response, encode_request, encode_response,
+    Availability, FrameSplitter, Output, decode_request, decode_response, encode_request, encode_response,
 };
 use crate::{BookieId, Cookie, DigestType, Digester, EntryBuf, EntryView, LedgerManager, LedgerMetadata, ServiceInfo};
 
@@ -60,14 +60,14 @@ pub fn bookkeeper_wire(input: &[u8]) {
         assert_eq!(Availability::decode(&list.encode()), Ok(list));
     }
     let mut buffer = BytesMut::from(input);
-    let cutter = FrameCutter::new(1 << 16);
-    while let Ok(Some(frame)) = cutter.cut(&mut buffer) {
+    let cutter = FrameSplitter::new(1 << 16);
+    while let Ok(Some(frame)) = cutter.next_frame(&mut buffer) {
         let _ = decode_request(frame);
     }
 }
 
 fn cut(out: &Output) -> Bytes {
     let mut bytes = BytesMut::from(&out.to_bytes()[..]);
-    let frame = FrameCutter::new(usize::MAX).cut(&mut bytes).expect("there is no limit");
+    let frame = FrameSplitter::new(usize::MAX).next_frame(&mut bytes).expect("there is no limit");
     frame.expect("what was encoded is a whole frame")
 }

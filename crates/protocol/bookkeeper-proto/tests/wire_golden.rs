@@ -2,9 +2,9 @@
 #![expect(clippy::unwrap_used, reason = "tests; the lint does not see that helpers of tests are tests")]
 
 use bookkeeper_proto::wire::{
-    AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, Fence, FrameCutter, InfoRequest,
-    LacBlob, LongPoll, Operation, Output, ReadAs, ReadRequest, Request, RequestFrame, Response, ResponseFrame, Status,
-    WireError, WriteLacRequest, decode_request, decode_response, encode_add, encode_request, encode_response,
+    AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, Fence, FrameSplitter, InfoRequest,
+    LacBlob, LongPoll, Operation, Output, ReadMode, ReadRequest, Request, RequestFrame, Response, ResponseFrame,
+    Status, WireError, WriteLacRequest, decode_request, decode_response, encode_add, encode_request, encode_response,
 };
 use bookkeeper_proto::{DigestType, Digester, EntryBuf, EntryId, LedgerId, MasterKey};
 use bytes::{Bytes, BytesMut};
@@ -84,30 +84,30 @@ fn adds() {
 fn reads() {
     let golden_key = Some(MasterKey::from_password(b"golden"));
     for (file, ledger) in [("wire-v2.json", V2_LEDGER), ("wire-v3.json", V3_LEDGER)] {
-        let check = |name, entry, priority, how| {
+        let check = |name, entry, priority, mode| {
             let (request, response) = exchange(file, name);
-            let read = ReadRequest { ledger, entry: EntryId(entry), how };
+            let read = ReadRequest { ledger, entry: EntryId(entry), mode };
             assert_eq!((request.priority, request.request), (priority, Request::Read(read)), "{file} {name}");
             response.response
         };
         let lac = (ledger == V3_LEDGER).then_some(EntryId(3));
-        let read = check("read", 0, 0, ReadAs::Plain);
+        let read = check("read", 0, 0, ReadMode::Plain);
         let Response::Read { status: Status::Ok, entry: EntryId(0), body: Some(body), max_lac, .. } = read else {
             panic!("{read:?}")
         };
         assert_eq!((body.len(), max_lac), (41, lac));
-        check("read-high-priority", 1, 100, ReadAs::Plain);
-        let missed = check("read-no-entry", 999, 0, ReadAs::Plain);
+        check("read-high-priority", 1, 100, ReadMode::Plain);
+        let missed = check("read-no-entry", 999, 0, ReadMode::Plain);
         assert_eq!((missed.status(), body_of(&missed)), (Status::NoEntry, None));
         let (_, no_ledger) = exchange(file, "read-no-ledger");
         assert_eq!(no_ledger.response.status(), Status::NoLedger);
-        check("read-last", -1, 0, ReadAs::Plain);
-        let fenced = check("fence-read", -1, 0, ReadAs::Fence(Fence { key: golden_key }));
+        check("read-last", -1, 0, ReadMode::Plain);
+        let fenced = check("fence-read", -1, 0, ReadMode::Fence(Fence { key: golden_key }));
         assert!(matches!(fenced, Response::Read { status: Status::Ok, entry: EntryId(-1), max_lac: None, .. }));
     }
     let (request, _) = exchange("wire-raw.json", "v3-fence-no-key");
     let Request::Read(read) = request.request else { panic!("no READ") };
-    assert_eq!(read.how, ReadAs::Fence(Fence { key: None }));
+    assert_eq!(read.mode, ReadMode::Fence(Fence { key: None }));
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn long_polls() {
     {
         let (request, response) = exchange("wire-v3.json", name);
         let how = LongPoll { previous_lac: EntryId(previous), timeout_ms: Some(timeout_ms), piggyback: true };
-        let read = ReadRequest { ledger: V3_LEDGER, entry: EntryId(-1), how: ReadAs::LongPoll(how) };
+        let read = ReadRequest { ledger: V3_LEDGER, entry: EntryId(-1), mode: ReadMode::LongPoll(how) };
         assert_eq!(request.request, Request::Read(read));
         assert_eq!(body_of(&response.response).map(|body| body.len()), length);
     }
@@ -236,13 +236,13 @@ fn groups_of_entries() {
 fn frames_are_cut_where_they_end() {
     let frames = golden("wire-v2.json");
     let whole: Vec<u8> = frames.iter().flat_map(|case| unhex(&case["request"])).collect();
-    let cutter = FrameCutter::new(100);
+    let cutter = FrameSplitter::new(100);
     for chunk_len in [1, 7, 1000] {
         let mut buffer = BytesMut::new();
         let mut found = Vec::new();
         for bytes in whole.chunks(chunk_len) {
             buffer.extend_from_slice(bytes);
-            while let Some(frame) = cutter.cut(&mut buffer).unwrap() {
+            while let Some(frame) = cutter.next_frame(&mut buffer).unwrap() {
                 found.push(frame);
             }
         }
@@ -250,8 +250,8 @@ fn frames_are_cut_where_they_end() {
         assert!(buffer.is_empty());
     }
     let mut buffer = BytesMut::from(&[0, 0, 0, 97, 2][..]);
-    assert_eq!(cutter.cut(&mut buffer), Err(WireError::TooLarge { frame_bytes: 101, limit_bytes: 100 }));
-    assert_eq!(FrameCutter::new(101).cut(&mut buffer), Ok(None));
+    assert_eq!(cutter.next_frame(&mut buffer), Err(WireError::TooLarge { frame_bytes: 101, limit_bytes: 100 }));
+    assert_eq!(FrameSplitter::new(101).next_frame(&mut buffer), Ok(None));
 }
 
 fn exchange(file: &str, name: &str) -> (RequestFrame, ResponseFrame) {
@@ -267,7 +267,7 @@ fn body_of(response: &Response) -> Option<&Bytes> {
 /// The body of a whole frame.
 fn cut(frame: &Value) -> Bytes {
     let mut bytes = BytesMut::from(&unhex(frame)[..]);
-    FrameCutter::new(1 << 20).cut(&mut bytes).unwrap().expect("a whole frame")
+    FrameSplitter::new(1 << 20).next_frame(&mut bytes).unwrap().expect("a whole frame")
 }
 
 fn golden(file: &str) -> Vec<Value> {

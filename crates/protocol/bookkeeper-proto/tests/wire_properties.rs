@@ -4,7 +4,7 @@ use std::io::IoSlice;
 
 use bookkeeper_proto::wire::{
     AddRequest, AuthMessage, Availability, BatchReadRequest, BookieInfo, Envelope, FRAME_LENGTH_LEN, Fence,
-    FrameCutter, HIGH_PRIORITY, InfoRequest, LacBlob, LongPoll, Operation, Output, ReadAs, ReadRequest, Request,
+    FrameSplitter, HIGH_PRIORITY, InfoRequest, LacBlob, LongPoll, Operation, Output, ReadMode, ReadRequest, Request,
     RequestFrame, Response, ResponseFrame, Status, WriteLacRequest, decode_request, decode_response, encode_add,
     encode_request, encode_response,
 };
@@ -70,8 +70,8 @@ fn fence() -> impl Strategy<Value = Fence> {
     key().prop_map(|key| Fence { key: Some(key) })
 }
 
-fn read(how: impl Strategy<Value = ReadAs>) -> impl Strategy<Value = Request> {
-    (ledger(), entry(), how).prop_map(|(ledger, entry, how)| Request::Read(ReadRequest { ledger, entry, how }))
+fn read(how: impl Strategy<Value = ReadMode>) -> impl Strategy<Value = Request> {
+    (ledger(), entry(), how).prop_map(|(ledger, entry, mode)| Request::Read(ReadRequest { ledger, entry, mode }))
 }
 
 fn v2_request() -> impl Strategy<Value = RequestFrame> {
@@ -80,7 +80,7 @@ fn v2_request() -> impl Strategy<Value = RequestFrame> {
             Request::BatchRead(BatchReadRequest { ledger, first, request_id, max_count, max_bytes, fence })
         },
     );
-    let how = prop_oneof![Just(ReadAs::Plain), fence().prop_map(ReadAs::Fence)];
+    let how = prop_oneof![Just(ReadMode::Plain), fence().prop_map(ReadMode::Fence)];
     let request = prop_oneof![add(false), read(how), batch, auth().prop_map(Request::Auth)];
     (any::<bool>(), request).prop_map(|(is_urgent, request)| {
         let priority = if is_urgent { HIGH_PRIORITY } else { 0 };
@@ -90,16 +90,16 @@ fn v2_request() -> impl Strategy<Value = RequestFrame> {
 
 fn v3_request() -> impl Strategy<Value = RequestFrame> {
     let poll = (entry(), any::<Option<i64>>(), any::<bool>()).prop_map(|(previous_lac, timeout_ms, piggyback)| {
-        ReadAs::LongPoll(LongPoll { previous_lac, timeout_ms, piggyback })
+        ReadMode::LongPoll(LongPoll { previous_lac, timeout_ms, piggyback })
     });
-    let fence = option::of(key()).prop_map(|key| ReadAs::Fence(Fence { key }));
+    let fence = option::of(key()).prop_map(|key| ReadMode::Fence(Fence { key }));
     let write_lac = (ledger(), entry(), key(), bytes())
         .prop_map(|(ledger, lac, key, body)| Request::WriteLac(WriteLacRequest { ledger, lac, key, body }));
     let info = any::<(bool, bool)>()
         .prop_map(|(total_disk, free_disk)| Request::BookieInfo(InfoRequest { total_disk, free_disk }));
     let request = prop_oneof![
         add(true),
-        read(prop_oneof![Just(ReadAs::Plain), fence, poll]),
+        read(prop_oneof![Just(ReadMode::Plain), fence, poll]),
         auth().prop_map(Request::Auth),
         Just(Request::StartTls),
         write_lac,
@@ -179,7 +179,7 @@ fn v3_response() -> impl Strategy<Value = Response> {
 
 fn cut(out: &Output) -> Bytes {
     let mut bytes = BytesMut::from(&out.to_bytes()[..]);
-    let frame = FrameCutter::new(1 << 20).cut(&mut bytes).expect("small").expect("a whole frame");
+    let frame = FrameSplitter::new(1 << 20).next_frame(&mut bytes).expect("small").expect("a whole frame");
     assert!(bytes.is_empty(), "exactly one frame");
     frame
 }
@@ -354,7 +354,7 @@ proptest! {
             got.extend_from_slice(&offered[..written]);
             output.advance(written);
             if written % 3 == 0 {
-                output.unpin();
+                output.detach_payloads();
             }
         }
         prop_assert_eq!(got, expected);
@@ -364,7 +364,7 @@ proptest! {
     #[test]
     fn frames_beyond_the_limit_are_refused(limit in 4usize..1000, len in 0u32..2000) {
         let total = FRAME_LENGTH_LEN + len as usize;
-        let found = FrameCutter::new(limit).front_len(&len.to_be_bytes());
+        let found = FrameSplitter::new(limit).front_len(&len.to_be_bytes());
         prop_assert_eq!(found.is_ok(), total <= limit);
     }
 }

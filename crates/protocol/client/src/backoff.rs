@@ -37,7 +37,7 @@ pub(crate) struct ReconnectSchedule {
     backoff: Backoff,
     /// The time of the last successful open. It is cleared once the disconnection has been noticed.
     up_since: Option<Instant>,
-    at: Instant,
+    next_attempt: Instant,
 }
 
 /// The minimum uptime after which a disconnection resets the backoff. Reopening at once after a shorter time would
@@ -46,7 +46,7 @@ const STABLE: Duration = Duration::from_secs(3);
 
 impl ReconnectSchedule {
     pub(crate) fn new(backoff: Backoff, opened_at: Instant) -> Self {
-        ReconnectSchedule { backoff, up_since: Some(opened_at), at: opened_at }
+        ReconnectSchedule { backoff, up_since: Some(opened_at), next_attempt: opened_at }
     }
 
     /// Returns the time of the next attempt; call it only while disconnected. The result stays the same until
@@ -56,11 +56,11 @@ impl ReconnectSchedule {
             None => {}
             Some(since) if now.duration_since(since) >= STABLE => {
                 self.backoff.reset();
-                self.at = now;
+                self.next_attempt = now;
             }
-            Some(_) => self.at = now + self.backoff.next(random),
+            Some(_) => self.next_attempt = now + self.backoff.next(random),
         }
-        self.at
+        self.next_attempt
     }
 
     /// Makes the next attempt immediate regardless of uptime. Use it when the broker closed the producer so that it
@@ -74,7 +74,7 @@ impl ReconnectSchedule {
     }
 
     pub(crate) fn failed(&mut self, now: Instant, random: &mut impl Rng) {
-        self.at = now + self.backoff.next(random);
+        self.next_attempt = now + self.backoff.next(random);
     }
 }
 

@@ -64,7 +64,7 @@ pub struct Client {
 struct Inner {
     url: ServiceUrl,
     options: ClientOptions,
-    slots: Mutex<ConnectionPool>,
+    pool: Mutex<ConnectionPool>,
     /// The index of the service URL's host to try first: the last one that was reachable.
     next_host: AtomicUsize,
     /// A counter that distributes producers and consumers round-robin over a broker's connections.
@@ -92,7 +92,7 @@ impl Client {
             inner: Arc::new(Inner {
                 url,
                 options,
-                slots: Mutex::default(),
+                pool: Mutex::default(),
                 next_host: AtomicUsize::new(0),
                 next_connection: AtomicUsize::new(0),
                 next_id: AtomicU64::new(0),
@@ -148,12 +148,12 @@ impl Client {
     /// Closes all connections, which fails all open producers and consumers. Close those first so that their pending
     /// messages and acknowledgements are sent.
     pub async fn close(&self) {
-        let slots = {
-            let mut slots = self.inner.slots.lock();
-            slots.closed = true;
-            std::mem::take(&mut slots.by_target)
+        let connections = {
+            let mut pool = self.inner.pool.lock();
+            pool.closed = true;
+            std::mem::take(&mut pool.by_target)
         };
-        for slot in slots.into_values() {
+        for slot in connections.into_values() {
             if let Some(connection) = slot.lock().await.take() {
                 connection.close();
             }
@@ -210,11 +210,11 @@ impl Client {
     async fn connection_at(&self, target: &Target, index: usize) -> Result<Connection, ConnectError> {
         let options = &self.inner.options;
         let slot = {
-            let mut slots = self.inner.slots.lock();
-            if slots.closed {
+            let mut pool = self.inner.pool.lock();
+            if pool.closed {
                 return Err(ConnectError::Closed);
             }
-            slots.by_target.entry((target.clone(), index)).or_default().clone()
+            pool.by_target.entry((target.clone(), index)).or_default().clone()
         };
         let mut slot = slot.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_lost()) {
@@ -226,7 +226,7 @@ impl Client {
             (true, None) => return Err(ConnectError::NoTls { address: target.physical.clone() }),
         };
         let connection = Connection::open(target, tls, options).await?;
-        if self.inner.slots.lock().closed {
+        if self.inner.pool.lock().closed {
             connection.close();
             return Err(ConnectError::Closed);
         }

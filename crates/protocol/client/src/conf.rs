@@ -62,8 +62,8 @@ impl ClientConf {
     /// # Errors
     /// [`ConfError::File`] if the chosen file is missing or unreadable; [`ConfError::Line`] if it cannot be parsed.
     pub fn find(named: Option<&Path>, variables: &[&str]) -> Result<Self, ConfError> {
-        let of_variables = || variables.iter().find_map(std::env::var_os).filter(|path| !path.is_empty());
-        let named = named.map(Path::to_owned).or_else(|| of_variables().map(PathBuf::from));
+        let from_environment = || variables.iter().find_map(std::env::var_os).filter(|path| !path.is_empty());
+        let named = named.map(Path::to_owned).or_else(|| from_environment().map(PathBuf::from));
         let path = match named {
             Some(path) => path,
             None if Path::new(DEFAULT_PATH).is_file() => DEFAULT_PATH.into(),
@@ -90,8 +90,8 @@ impl ClientConf {
             (None, Some(name), _) => name.to_owned(),
             (None, None, Some(name)) => name,
         };
-        let usual = || std::env::home_dir().unwrap_or_default().join(".config");
-        let folder = variable("XDG_CONFIG_HOME").map_or_else(usual, PathBuf::from).join("hulse/contexts");
+        let default_config_home = || std::env::home_dir().unwrap_or_default().join(".config");
+        let folder = variable("XDG_CONFIG_HOME").map_or_else(default_config_home, PathBuf::from).join("hulse/contexts");
         let path = folder.join(format!("{name}.conf"));
         if path.exists() {
             return Self::find(Some(&path), &[]);

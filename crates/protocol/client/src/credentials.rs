@@ -129,8 +129,8 @@ impl Credentials {
 }
 
 impl From<AuthMethod> for Credentials {
-    fn from(proof: AuthMethod) -> Self {
-        Credentials { auth_method: Arc::new(proof) }
+    fn from(auth_method: AuthMethod) -> Self {
+        Credentials { auth_method: Arc::new(auth_method) }
     }
 }
 

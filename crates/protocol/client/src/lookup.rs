@@ -69,9 +69,9 @@ impl Client {
             let Command::LookupTopicResponse(answer) = answer else { return Err(connection.unexpected()) };
             match next_step(&answer, &asked, self.is_tls()) {
                 LookupStep::Connect(target) => return Ok(self.connection(&target).await?),
-                LookupStep::Redirect { target, authoritative: now } => {
+                LookupStep::Redirect { target, authoritative: is_authoritative } => {
                     connection = self.lookup_connection(&target).await?;
-                    (asked, authoritative) = (target, now);
+                    (asked, authoritative) = (target, is_authoritative);
                 }
                 LookupStep::Refused => {
                     return Err(RequestError::Refused { code: answer.error(), message: answer.message().to_owned() });

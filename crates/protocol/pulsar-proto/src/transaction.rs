@@ -88,8 +88,8 @@ pub fn in_transaction(block: &PayloadBlock, id: TxnId) -> Option<PayloadBlock> {
     let mut metadata = block.metadata().ok()?.to_vec();
     prost::encoding::uint64::encode(22, &id.sequence, &mut metadata);
     prost::encoding::uint64::encode(23, &id.coordinator, &mut metadata);
-    let named = PayloadBlock::build_encoded(&metadata, &block.payload().ok()?);
-    (role_of(named.bytes()) == Some(Role::Message(id))).then_some(named)
+    let with_txn_id = PayloadBlock::build_encoded(&metadata, &block.payload().ok()?);
+    (role_of(with_txn_id.bytes()) == Some(Role::Message(id))).then_some(with_txn_id)
 }
 
 /// Builds the marker entry that commits or aborts a transaction in a topic.

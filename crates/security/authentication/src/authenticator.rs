@@ -155,9 +155,9 @@ impl Authenticator {
         &self,
         role: &str,
         original: Option<&str>,
-        own_name: SelfAsPrincipal,
+        self_as_principal: SelfAsPrincipal,
     ) -> Result<(), AuthenticationError> {
-        self.inner.proxies.check(role, original, own_name)
+        self.inner.proxies.check(role, original, self_as_principal)
     }
 
     /// Returns `authenticateOriginalAuthData`: whether the clients behind a proxy must be authenticated too.

@@ -45,11 +45,11 @@ impl Hash {
     /// because its timing reveals only something about the hash, which cannot be reversed.
     pub(crate) fn matches(&self, password: &[u8]) -> bool {
         match self {
-            Self::Apr1(kept) => *kept == apr1::hash(password, kept.split('$').nth(2).unwrap_or_default()),
-            Self::Des(kept) => *kept == des::hash(password, kept),
-            Self::Bcrypt(kept) => bcrypt::verify(password, kept).unwrap_or(false),
-            Self::Sha2(kept) => ShaCrypt::default().verify_password(password, kept.as_str()).is_ok(),
-            Self::Sha1(kept) => kept == digest(&SHA1_FOR_LEGACY_USE_ONLY, password).as_ref(),
+            Self::Apr1(stored) => *stored == apr1::hash(password, stored.split('$').nth(2).unwrap_or_default()),
+            Self::Des(stored) => *stored == des::hash(password, stored),
+            Self::Bcrypt(stored) => bcrypt::verify(password, stored).unwrap_or(false),
+            Self::Sha2(stored) => ShaCrypt::default().verify_password(password, stored.as_str()).is_ok(),
+            Self::Sha1(stored) => stored == digest(&SHA1_FOR_LEGACY_USE_ONLY, password).as_ref(),
         }
     }
 }

@@ -211,7 +211,7 @@ impl OpenId {
             false => Some(issuer.fetch_lock.lock().await),
         };
         if fetch_guard.is_some() && issuer.cached().needs_fetch(&self.key_cache, id, now()) {
-            issuer.change(|kept| kept.tried = Some(now()));
+            issuer.change(|cache| cache.tried = Some(now()));
             match self.fetch(&issuer.url).await {
                 Ok(keys) => {
                     info!(
@@ -219,22 +219,22 @@ impl OpenId {
                         keys = keys.len(),
                         "fetched the signing keys of an OpenID Connect issuer"
                     );
-                    issuer.change(|kept| (kept.keys, kept.fetched) = (keys.into(), Some(now())));
+                    issuer.change(|cache| (cache.keys, cache.fetched) = (keys.into(), Some(now())));
                 }
                 Err(reason) => {
                     warn!(issuer = issuer.url, reason, "cannot fetch the signing keys of an OpenID Connect issuer")
                 }
             }
             // Restart the retry delay, or the tasks that waited for the lock would each try again in turn.
-            issuer.change(|kept| kept.tried = Some(now()));
+            issuer.change(|cache| cache.tried = Some(now()));
         }
         issuer.cached().usable(&self.key_cache, now())
     }
 
     async fn fetch(&self, issuer: &str) -> Result<Vec<IssuedKey>, String> {
-        let about = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-        let about: DiscoveryDocument = self.get(&about).await?;
-        let set: KeySet = self.get(about.jwks_url(issuer)?).await?;
+        let discovery_url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let discovery: DiscoveryDocument = self.get(&discovery_url).await?;
+        let set: KeySet = self.get(discovery.jwks_url(issuer)?).await?;
         Ok(set.keys.into_iter().filter_map(|key| IssuedKey::read(serde_json::from_value(key).ok()?)).collect())
     }
 

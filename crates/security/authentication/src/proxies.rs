@@ -30,7 +30,7 @@ impl ProxySettings {
         &self,
         role: &str,
         original: Option<&str>,
-        own_name: SelfAsPrincipal,
+        self_as_principal: SelfAsPrincipal,
     ) -> Result<(), AuthenticationError> {
         if !self.are_checked {
             return Ok(());
@@ -42,7 +42,7 @@ impl ProxySettings {
                 Err(AuthenticationError::new("the original principal must not be a proxy role"))
             }
             (true, Some(_)) | (false, None) => Ok(()),
-            (false, Some(original)) if original == role && own_name == SelfAsPrincipal::Allowed => Ok(()),
+            (false, Some(original)) if original == role && self_as_principal == SelfAsPrincipal::Allowed => Ok(()),
             (false, Some(_)) => Err(AuthenticationError::new(
                 "the client names an original principal, but its role is not one of proxyRoles",
             )),

@@ -127,11 +127,11 @@ impl<'a> Token<'a> {
         if token.is_empty() {
             return Err(AuthenticationError::new("the token is empty"));
         }
-        let cut = || AuthenticationError::new("the token does not have three parts");
-        let (signed, signature) = token.rsplit_once('.').ok_or_else(cut)?;
-        let (header, claims) = signed.split_once('.').ok_or_else(cut)?;
+        let malformed = || AuthenticationError::new("the token does not have three parts");
+        let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         if claims.contains('.') {
-            return Err(cut());
+            return Err(malformed());
         }
         if signature.is_empty() {
             return Err(AuthenticationError::new("the token is not signed"));

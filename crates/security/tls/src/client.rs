@@ -84,10 +84,10 @@ fn connector(settings: &ClientSettings) -> Result<TlsConnector, TlsError> {
         Arc::new(AnyCertificate { provider: Arc::clone(provider), required: true })
     } else {
         let roots = settings.trusted.as_deref().map_or_else(system_roots, files::authorities)?;
-        let known = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
+        let webpki_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
             .build()
             .map_err(|source| TlsError::Verifier { source })?;
-        if settings.checks_host { known } else { Arc::new(NoHostnameCheck(known)) }
+        if settings.checks_host { webpki_verifier } else { Arc::new(NoHostnameCheck(webpki_verifier)) }
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(versions)

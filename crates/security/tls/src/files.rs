@@ -69,7 +69,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read(path)?;
-    let has = |mark: &[u8]| text.windows(mark.len()).any(|window| window == mark);
+    let has = |marker: &[u8]| text.windows(marker.len()).any(|window| window == marker);
     // The second marker is the one that OpenSSL used before PKCS#8.
     if has(b"BEGIN ENCRYPTED PRIVATE KEY") || has(b"Proc-Type: 4,ENCRYPTED") {
         return Err(TlsError::EncryptedKey { path: path.to_owned() });

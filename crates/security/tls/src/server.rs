@@ -86,11 +86,11 @@ impl ServerTls {
     pub fn peer_certificate(&self, connection: &ServerConnection) -> Option<Vec<u8>> {
         let loaded = self.current.get(now());
         let (certificate, chain) = connection.peer_certificates()?.split_first()?;
-        let is_known = match &loaded.deferred_verifier {
+        let is_trusted = match &loaded.deferred_verifier {
             Some(verifier) => verifier.verify_client_cert(certificate, chain, UnixTime::now()).is_ok(),
             None => loaded.verifies_in_handshake,
         };
-        is_known.then(|| certificate.to_vec())
+        is_trusted.then(|| certificate.to_vec())
     }
 }
 
@@ -103,7 +103,7 @@ impl std::fmt::Debug for ServerTls {
 impl LoadedServer {
     fn load(settings: &ServerSettings) -> Result<LoadedServer, TlsError> {
         let ProtocolSettings { provider, versions } = &settings.protocol_settings;
-        let known = settings.trusted.as_deref().map(|path| {
+        let ca_verifier = settings.trusted.as_deref().map(|path| {
             let roots = Arc::new(files::authorities(path)?);
             let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
             let builder = match settings.clients {
@@ -118,14 +118,14 @@ impl LoadedServer {
                 algorithms,
             }))
         });
-        let known = known.transpose()?;
-        let (verifier, deferred_verifier): (Arc<dyn ClientCertVerifier>, _) = match (settings.clients, known) {
-            (ClientAuth::Any { required }, known) => {
-                (Arc::new(AnyCertificate { provider: Arc::clone(provider), required }), known)
+        let ca_verifier = ca_verifier.transpose()?;
+        let (verifier, deferred_verifier): (Arc<dyn ClientCertVerifier>, _) = match (settings.clients, ca_verifier) {
+            (ClientAuth::Any { required }, ca_verifier) => {
+                (Arc::new(AnyCertificate { provider: Arc::clone(provider), required }), ca_verifier)
             }
             (ClientAuth::Required, None) => return Err(TlsError::NoTrustedCertificates),
             (ClientAuth::Optional, None) => (Arc::new(NoClientAuth), None),
-            (ClientAuth::Optional | ClientAuth::Required, Some(known)) => (known, None),
+            (ClientAuth::Optional | ClientAuth::Required, Some(ca_verifier)) => (ca_verifier, None),
         };
         let identity = settings.identity.load(provider)?;
         let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))

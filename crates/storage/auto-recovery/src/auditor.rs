@@ -82,18 +82,18 @@ impl AuditorDriver {
         let store: &dyn MetadataStore = &*self.catalog.store;
         let began = Instant::now();
         let seconds = self.nodes.init_lost_bookie_recovery_delay(self.lost_bookie_recovery_delay).await?;
-        let mut changes = store.watch(&self.catalog.root.available());
-        let mut delays = store.watch(&self.nodes.paths().lost_bookie_recovery_delay());
-        let mut switches = store.watch(&self.nodes.paths().disable());
+        let mut registration_changes = store.watch(&self.catalog.root.available());
+        let mut delay_changes = store.watch(&self.nodes.paths().lost_bookie_recovery_delay());
+        let mut enabled_changes = store.watch(&self.nodes.paths().disable());
         let enabled = self.nodes.is_enabled().await?;
-        let mut ago = BTreeMap::new();
+        let mut checked_ago = BTreeMap::new();
         for check in Check::ALL {
             if let Some(ms) = self.nodes.checked_ms(check).await? {
-                ago.insert(check, Duration::from_millis(wall_clock_ms().saturating_sub(ms)));
+                checked_ago.insert(check, Duration::from_millis(wall_clock_ms().saturating_sub(ms)));
             }
         }
         let delay = Duration::from_secs(u64::from(seconds));
-        let mut auditor = Auditor::new(began.elapsed(), self.config.clone(), delay, enabled, &ago);
+        let mut auditor = Auditor::new(began.elapsed(), self.config.clone(), delay, enabled, &checked_ago);
         let mut event = Some(AuditorEvent::Bookies(self.catalog.registered().await?.all()));
         let mut index = BookieIndex::new();
         let mut job: Option<Job> = None;
@@ -143,14 +143,14 @@ impl AuditorDriver {
                         JobResult::Failed => AuditorEvent::Failed,
                     })
                 }
-                change = changes.next() => {
+                change = registration_changes.next() => {
                     if change.is_none() {
                         return Ok(());
                     }
-                    while changes.try_next().is_some() {}
+                    while registration_changes.try_next().is_some() {}
                     Some(AuditorEvent::Bookies(self.registered().await))
                 }
-                change = delays.next() => {
+                change = delay_changes.next() => {
                     if change.is_none() {
                         return Ok(());
                     }
@@ -162,7 +162,7 @@ impl AuditorDriver {
                         }
                     }
                 }
-                change = switches.next() => {
+                change = enabled_changes.next() => {
                     if change.is_none() {
                         return Ok(());
                     }
@@ -230,7 +230,7 @@ impl AuditorDriver {
             }
         }
         drop(marking);
-        self.stats.auditor.publishing.record(began.elapsed(), failed.is_none());
+        self.stats.auditor.marking.record(began.elapsed(), failed.is_none());
         match failed {
             None => {
                 info!(ledgers = total, "ledgers of lost bookies are marked as under-replicated");

@@ -44,8 +44,8 @@ impl Decommission {
                 return Err(DecommissionError::StillRunning { bookie: bookie() });
             }
             let named = self.catalog.index().await?.remove(&self.bookie).unwrap_or_default().len();
-            let marks = self.nodes.list().await?;
-            let marked = marks.iter().filter(|(_, mark)| mark.missing.contains(&self.bookie.0)).count();
+            let markers = self.nodes.list().await?;
+            let marked = markers.iter().filter(|(_, marker)| marker.missing.contains(&self.bookie.0)).count();
             progress(named.max(marked));
             if named == 0 && marked == 0 {
                 return Ok(());

@@ -60,7 +60,7 @@ async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMeta
     let Some(access) = bookies.reach(bookie_at(metadata, fragment)).await else { return Probe::Unknown };
     for entry in if first == last { vec![first] } else { vec![first, last] } {
         let answer = access.read(verifier.ledger, entry, entry, ENTRY_BYTES).await;
-        let probe = judge(answer.map(|entries| {
+        let probe = classify_read(answer.map(|entries| {
             let bytes = entries.into_iter().next();
             bytes.map(|bytes| verifier.view(entry, bytes).is_ok())
         }));
@@ -72,7 +72,7 @@ async fn probe(bookies: &dyn Bookies, verifier: &Verifier, metadata: &LedgerMeta
 }
 
 /// Classifies a read. `answer` says whether the returned entry, if any, passed verification.
-fn judge(answer: Result<Option<bool>, BookieError>) -> Probe {
+fn classify_read(answer: Result<Option<bool>, BookieError>) -> Probe {
     match answer {
         Ok(Some(true)) => Probe::Holds,
         Ok(Some(false)) => Probe::Corrupt,
@@ -105,7 +105,7 @@ mod tests {
             (Err(BookieError::TooManyRequests { ledger }), Probe::Unknown),
             (Err(BookieError::ReadFailed { ledger, file: text(), detail: text() }), Probe::Unknown),
         ] {
-            assert_eq!(judge(answer.clone()), expected, "{answer:?}");
+            assert_eq!(classify_read(answer.clone()), expected, "{answer:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Auto-recovery: restores the full number of replicas of every entry after bookies are lost.
 //!
 //! The auditor finds under-replicated ledgers and marks them: [`Auditor`] decides, and [`Candidate`] runs it in the
-//! elected daemon. The replication worker copies the missing entries: [`fragments`], [`sites`] and [`Deferrals`]
+//! elected daemon. The replication worker copies the missing entries: [`fragments`], [`replica_placement`] and [`Deferrals`]
 //! decide, and [`Worker`] runs them. Daemons coordinate through the metadata store ([`UnderReplication`], [`Locks`]).
 //! The nodes are the same as BookKeeper's, so Java and Rust daemons can share the work. Read [`Auditor`], [`fragments`]
 //! and [`Daemon`] first.
@@ -21,7 +21,7 @@
 //!
 //! - When a bookie counts as lost, and when checks run: `auditor::state_machine`.
 //! - The periodic checks of all ledgers: `auditor::checks` and `replicas`.
-//! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `sites`.
+//! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
 //! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
 //!   `bookkeeper_proto::under_replication`.
@@ -35,8 +35,8 @@ pub mod fragments;
 mod inspect;
 pub mod locks;
 pub mod nodes;
+pub mod replica_placement;
 pub mod replicas;
-pub mod sites;
 pub mod stats;
 pub mod worker;
 

@@ -66,7 +66,7 @@ impl Locks {
         self.lock(ledger, None).await
     }
 
-    async fn lock(&mut self, ledger: LedgerId, mark: Option<i64>) -> Result<bool, NodeError> {
+    async fn lock(&mut self, ledger: LedgerId, marker_version: Option<i64>) -> Result<bool, NodeError> {
         let path = self.nodes.paths().lock(ledger);
         let value = encode_lock(&self.host, self.token);
         match self.nodes.store.create(&path, value, CreateMode::Ephemeral).await {
@@ -86,7 +86,7 @@ impl Locks {
             Err(error) => return Err(failed("create", &path)(error)),
         }
         self.in_doubt.remove(&ledger);
-        self.held.insert(ledger, mark);
+        self.held.insert(ledger, marker_version);
         Ok(true)
     }
 

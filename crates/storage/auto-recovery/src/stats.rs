@@ -26,9 +26,9 @@ pub struct AuditorStats {
     /// Scans of which bookies the ledgers use.
     pub indexing: Timed,
     /// Runs that mark the ledgers of lost bookies.
-    pub publishing: Timed,
+    pub marking: Timed,
     /// Periodic fragment checks of all ledgers. The other two kinds of checks have their own fields.
-    pub checks: Timed,
+    pub fragment_checks: Timed,
     pub placement_checks: Timed,
     pub replicas_checks: Timed,
     /// Closed ledgers that violated the placement policy at the last placement check.
@@ -51,7 +51,7 @@ pub struct WorkerStats {
     /// Ledgers of which at least one fragment was replicated.
     pub ledgers: AtomicU64,
     /// Ledgers whose replicas were moved to adhere to the placement policy.
-    pub moved_apart: AtomicU64,
+    pub placement_repairs: AtomicU64,
     pub entries_read: AtomicU64,
     pub bytes_read: AtomicU64,
     pub entries_written: AtomicU64,

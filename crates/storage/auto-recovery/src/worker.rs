@@ -44,7 +44,7 @@ pub struct WorkerConfig {
     /// How long a ledger is deferred.
     pub waits: DeferralConfig,
     /// `rereplicationEntryBatchSize`: the number of entries that are copied in one batch.
-    pub batch: usize,
+    pub batch_size: usize,
     /// `replicationRateByBytes`: the rate limit in bytes per second; `None` means unlimited.
     pub bytes_per_second: Option<u64>,
     /// `ensemblePlacementPolicy` and its related settings: how widely the replicas of an entry are spread.
@@ -270,11 +270,11 @@ mod tests {
             store.unanswered.store(unanswered, Ordering::Relaxed);
             store.requests.store(0, Ordering::Relaxed);
             let waits =
-                DeferralConfig { open_ledger: RETRY_DELAY, first_failure: RETRY_DELAY, longest_failure: RETRY_DELAY };
+                DeferralConfig { open_ledger: RETRY_DELAY, initial_backoff: RETRY_DELAY, max_backoff: RETRY_DELAY };
             let config = WorkerConfig {
                 holder: "host".to_owned(),
                 waits,
-                batch: 1,
+                batch_size: 1,
                 bytes_per_second: None,
                 policy: Policy::default(),
                 repairs_placement: false,

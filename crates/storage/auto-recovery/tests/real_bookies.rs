@@ -70,7 +70,7 @@ fn replicas_in_one_rack_are_counted_and_moved_apart_on_demand() {
     cluster.forget_checks();
     let daemon = cluster.daemon_with("b", 0, WorkerConfig { repairs_placement: true, ..worker_config() });
     cluster.wait("the ledger is moved", async |cluster| {
-        daemon.stats.worker.moved_apart.load(Ordering::Relaxed) == 1 && cluster.marks().await.is_empty()
+        daemon.stats.worker.placement_repairs.load(Ordering::Relaxed) == 1 && cluster.marks().await.is_empty()
     });
     cluster.stop(daemon);
     // One replica has moved, and only one.
@@ -252,7 +252,7 @@ fn a_worker_that_is_killed_while_it_copies_leaves_work_for_another() {
     let before = cluster.metadata(ledger);
     cluster.lock(ledger);
     // At about ten entries per second, the copy is unfinished when the repairer is cancelled.
-    let slow = WorkerConfig { batch: 1, bytes_per_second: Some(700), ..worker_config() };
+    let slow = WorkerConfig { batch_size: 1, bytes_per_second: Some(700), ..worker_config() };
     let stats = Arc::new(Stats::default());
     let mut killed = Repairer::new(cluster.catalog(), cluster.bookies(), &slow, stats.clone());
     cluster.block_on(async {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bookie::{LogFolder, Storage, StorageConfig};
 use bookie_server::wire::{Folders, Server, WireConfig, WireStats};
 use bookkeeper_proto::wire::{
-    AddRequest, Envelope, FrameCutter, Output, ReadAs, ReadRequest, Request, RequestFrame, decode_response,
+    AddRequest, Envelope, FrameSplitter, Output, ReadMode, ReadRequest, Request, RequestFrame, decode_response,
     encode_request,
 };
 use bookkeeper_proto::{EntryHeader, EntryId, LedgerId, MasterKey};
@@ -107,7 +107,7 @@ fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
         while !is_over && in_flight.len() < load.window && out.len() < 512 << 10 {
             let request = if load.is_read {
                 let (ledger, entry) = (LedgerId(ledger), EntryId(next % 1000));
-                Request::Read(ReadRequest { ledger, entry, how: ReadAs::Plain })
+                Request::Read(ReadRequest { ledger, entry, mode: ReadMode::Plain })
             } else {
                 add(ledger, next, &payload)
             };
@@ -120,7 +120,7 @@ fn run(load: Load, ledger: i64) -> Result<Vec<Duration>, Failed> {
         let read = stream.read(&mut buf)?;
         answers.extend_from_slice(&buf[..read]);
         let arrived = now();
-        while let Some(frame) = FrameCutter::new(16 << 20).cut(&mut answers)? {
+        while let Some(frame) = FrameSplitter::new(16 << 20).next_frame(&mut answers)? {
             let response = decode_response(frame)?.response;
             if !response.status().is_ok() {
                 return Err(format!("{response:?}").into());

@@ -143,7 +143,7 @@ impl Collector {
     async fn list(&mut self) -> Result<Vec<LedgerId>, GarbageError> {
         let mut walk = LedgerTreeWalk::new(self.cluster.root.as_str(), AcceptedPaths::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
-            self.rate_limit.step().await;
+            self.rate_limit.acquire().await;
             let children = self.store.children(directory).await.map_err(cannot_read(directory))?;
             walk.listed(&children)?;
         }
@@ -152,7 +152,7 @@ impl Collector {
 
     async fn confirm_missing(&mut self, ledger: LedgerId) -> Result<(), GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
-            self.rate_limit.step().await;
+            self.rate_limit.acquire().await;
             if self.store.get(&path).await.map_err(cannot_read(&path))?.is_some() {
                 return Err(GarbageError::Contradiction { ledger, path });
             }
@@ -163,7 +163,7 @@ impl Collector {
     /// Verifies the instance id, because the metadata store may have been replaced or wiped since the bookie started.
     async fn check_cluster(&mut self) -> Result<(), GarbageError> {
         let path = self.cluster.root.instance_id();
-        self.rate_limit.step().await;
+        self.rate_limit.acquire().await;
         let node = self.store.get(&path).await.map_err(cannot_read(&path))?;
         let found = node.map(|node| String::from_utf8_lossy(&node.value).into_owned());
         if found == self.cluster.instance_id {

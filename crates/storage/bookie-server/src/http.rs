@@ -4,12 +4,12 @@
 //! bookies is delegated to [`Peers`], and re-replicating them to [`BookieRemoval`]. Endpoints that this version does
 //! not implement return status 501.
 
-mod answer;
 mod autorecovery;
 mod bookie;
 mod cluster;
 mod ledgers;
 mod metrics;
+mod responses;
 mod sanity;
 mod summaries;
 #[cfg(test)]
@@ -44,7 +44,7 @@ use crate::wire::WireStats;
 
 /// The state that a bookie's HTTP endpoints read and control.
 #[derive(Clone)]
-pub struct Pages {
+pub struct BookieHttpContext {
     pub bookie: BookieId,
     pub store: Arc<dyn MetadataStore>,
     pub root: LedgersRoot,
@@ -99,7 +99,7 @@ pub struct Space {
 
 /// The state behind the HTTP endpoints of a process that runs only auto-recovery.
 #[derive(Clone)]
-pub struct AutoRecoveryPages {
+pub struct AutoRecoveryHttpContext {
     pub store: Arc<dyn MetadataStore>,
     pub root: LedgersRoot,
     pub removal: Arc<dyn BookieRemoval>,
@@ -113,11 +113,11 @@ pub struct AutoRecoveryPages {
 pub async fn serve(
     socket: TcpListener,
     tls: Option<ServerTls>,
-    pages: Router,
+    router: Router,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let pages = pages.layer(middleware::from_fn(audit));
-    http_server::serve_router(vec![Listener { socket, tls }], Limits::default(), pages, Box::pin(stop)).await;
+    let router = router.layer(middleware::from_fn(audit));
+    http_server::serve_router(vec![Listener { socket, tls }], Limits::default(), router, Box::pin(stop)).await;
 }
 
 /// Middleware that writes an audit log line for every request that is not a read.
@@ -136,35 +136,35 @@ async fn audit(request: Request, next: Next) -> Response {
 /// The router state: the bookie's state, and the time window for the quantiles in `/metrics`.
 #[derive(Clone)]
 struct RouterState {
-    pages: Pages,
+    context: BookieHttpContext,
     window: Arc<summaries::Window>,
 }
 
-impl FromRef<RouterState> for Pages {
-    fn from_ref(served: &RouterState) -> Pages {
-        served.pages.clone()
+impl FromRef<RouterState> for BookieHttpContext {
+    fn from_ref(state: &RouterState) -> BookieHttpContext {
+        state.context.clone()
     }
 }
 
 impl FromRef<RouterState> for AutoRecoveryState {
-    fn from_ref(served: &RouterState) -> AutoRecoveryState {
-        let Pages { store, root, removal, .. } = &served.pages;
+    fn from_ref(state: &RouterState) -> AutoRecoveryState {
+        let BookieHttpContext { store, root, removal, .. } = &state.context;
         AutoRecoveryState { store: store.clone(), root: root.clone(), removal: removal.clone() }
     }
 }
 
-impl FromRef<AutoRecoveryPages> for AutoRecoveryState {
-    fn from_ref(pages: &AutoRecoveryPages) -> AutoRecoveryState {
-        let AutoRecoveryPages { store, root, removal, .. } = pages;
+impl FromRef<AutoRecoveryHttpContext> for AutoRecoveryState {
+    fn from_ref(context: &AutoRecoveryHttpContext) -> AutoRecoveryState {
+        let AutoRecoveryHttpContext { store, root, removal, .. } = context;
         AutoRecoveryState { store: store.clone(), root: root.clone(), removal: removal.clone() }
     }
 }
 
 /// Builds the router with all endpoints of a bookie.
-pub fn bookie_pages(pages: Pages) -> Router {
+pub fn bookie_router(context: BookieHttpContext) -> Router {
     Router::new()
         .route("/heartbeat", any(async || "OK\n"))
-        .route("/metrics", any(metrics::page))
+        .route("/metrics", any(metrics::get_metrics))
         .route("/api/v1/config/server_config", any(bookie::config))
         .route("/api/v1/ledger/delete", any(ledgers::delete))
         .route("/api/v1/ledger/list", any(ledgers::list))
@@ -184,30 +184,32 @@ pub fn bookie_pages(pages: Pages) -> Router {
         .route("/api/v1/bookie/state/readonly", any(bookie::read_only))
         .route("/api/v1/bookie/is_ready", any(bookie::is_ready))
         .route("/api/v1/bookie/info", any(bookie::info))
-        .route("/api/v1/bookie/sanity", any(sanity::page))
+        .route("/api/v1/bookie/sanity", any(sanity::get_sanity))
         .route("/api/v1/bookie/entry_location_compact", any(bookie::entry_location_compact))
         .merge(auto_recovery_routes())
-        .with_state(RouterState { pages, window: Arc::default() })
+        .with_state(RouterState { context, window: Arc::default() })
 }
 
 /// Builds a router with only `/metrics`, like BookKeeper's separate metrics port.
-pub fn bookie_metrics(pages: Pages) -> Router {
-    Router::new().route("/metrics", any(metrics::page)).with_state(RouterState { pages, window: Arc::default() })
+pub fn bookie_metrics(context: BookieHttpContext) -> Router {
+    Router::new()
+        .route("/metrics", any(metrics::get_metrics))
+        .with_state(RouterState { context, window: Arc::default() })
 }
 
 /// Builds the router with all endpoints of a process that runs only auto-recovery.
-pub fn auto_recovery_pages(pages: AutoRecoveryPages) -> Router {
+pub fn auto_recovery_router(context: AutoRecoveryHttpContext) -> Router {
     Router::new()
         .route("/heartbeat", any(async || "OK\n"))
-        .route("/metrics", any(metrics::auto_recovery_page))
+        .route("/metrics", any(metrics::get_auto_recovery_metrics))
         .route("/api/v1/config/server_config", any(autorecovery::config))
         .merge(auto_recovery_routes())
-        .with_state(pages)
+        .with_state(context)
 }
 
 /// Builds a router with only `/metrics` for a process that runs only auto-recovery.
-pub fn auto_recovery_metrics(pages: AutoRecoveryPages) -> Router {
-    Router::new().route("/metrics", any(metrics::auto_recovery_page)).with_state(pages)
+pub fn auto_recovery_metrics(context: AutoRecoveryHttpContext) -> Router {
+    Router::new().route("/metrics", any(metrics::get_auto_recovery_metrics)).with_state(context)
 }
 
 fn auto_recovery_routes<S: Clone + Send + Sync + 'static>() -> Router<S>

@@ -54,21 +54,21 @@ pub struct Registrar {
 /// The registration that the task is asked to maintain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DesiredState {
-    Listed(Mode),
-    Gone,
+    Registered(Mode),
+    Unregistered,
 }
 
 impl Registrar {
     /// Registers the bookie and spawns a task that maintains the registration. Returns once the bookie is registered.
     pub async fn register(
         store: Arc<dyn MetadataStore>,
-        entry: RegistrationConfig,
+        config: RegistrationConfig,
         mode: Mode,
     ) -> Result<Registrar, RegisterError> {
-        let (wanted, wanted_rx) = watch::channel(DesiredState::Listed(mode));
+        let (wanted, wanted_rx) = watch::channel(DesiredState::Registered(mode));
         let (status_tx, mut status) = watch::channel(Status::Unregistered);
-        let (bookie, root, waited) = (entry.bookie.clone(), entry.root.clone(), entry.session_timeout);
-        let driver = RegistrationDriver { store, entry, wanted: wanted_rx, status: status_tx };
+        let (bookie, root, waited) = (config.bookie.clone(), config.root.clone(), config.session_timeout);
+        let driver = RegistrationDriver { store, config, wanted: wanted_rx, status: status_tx };
         let task = tokio::spawn(driver.run());
         let mut reached =
             async || status.wait_for(|status| *status != Status::Unregistered).await.map(|status| *status);
@@ -92,7 +92,7 @@ impl Registrar {
     /// Asks the task to register the bookie in this mode from now on.
     pub fn set_mode(&self, mode: Mode) {
         // The send fails only if the task has ended, and the task reports that itself.
-        let _ = self.wanted.send(DesiredState::Listed(mode));
+        let _ = self.wanted.send(DesiredState::Registered(mode));
     }
 
     pub fn status(&self) -> Status {
@@ -106,7 +106,7 @@ impl Registrar {
 
     /// Removes the registration, so that clients learn of the shutdown immediately.
     pub async fn unregister(self) {
-        let _ = self.wanted.send(DesiredState::Gone);
+        let _ = self.wanted.send(DesiredState::Unregistered);
         if let Err(error) = self.task.await {
             warn!(%error, "the registration task ended unexpectedly");
         }
@@ -126,7 +126,7 @@ const LOG_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The background task that performs the effects of the [`Registration`] state machine.
 struct RegistrationDriver {
     store: Arc<dyn MetadataStore>,
-    entry: RegistrationConfig,
+    config: RegistrationConfig,
     wanted: watch::Receiver<DesiredState>,
     status: watch::Sender<Status>,
 }
@@ -136,12 +136,12 @@ type Running = Pin<Box<dyn Future<Output = RegistrationEvent> + Send>>;
 
 impl RegistrationDriver {
     async fn run(mut self) {
-        let DesiredState::Listed(mode) = *self.wanted.borrow_and_update() else { return };
+        let DesiredState::Registered(mode) = *self.wanted.borrow_and_update() else { return };
         let mut session = self.store.session();
-        let mut nodes = self.store.watch(&self.entry.root.available());
+        let mut nodes = self.store.watch(&self.config.root.available());
         let began = Instant::now();
         let now = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let session_timeout_ms = u64::try_from(self.entry.session_timeout.as_millis()).unwrap_or(u64::MAX);
+        let session_timeout_ms = u64::try_from(self.config.session_timeout.as_millis()).unwrap_or(u64::MAX);
         let mut machine = Registration::new(mode, session.current(), session_timeout_ms);
         let mut event = Some(RegistrationEvent::Tick);
         let mut running: Option<Running> = None;
@@ -183,8 +183,8 @@ impl RegistrationDriver {
                 changed = self.wanted.changed() => {
                     let wanted = *self.wanted.borrow_and_update();
                     match (changed, wanted) {
-                        (Ok(()), DesiredState::Listed(mode)) => Some(RegistrationEvent::ModeRequested(mode)),
-                        (Ok(()), DesiredState::Gone) => return self.leave(running).await,
+                        (Ok(()), DesiredState::Registered(mode)) => Some(RegistrationEvent::ModeRequested(mode)),
+                        (Ok(()), DesiredState::Unregistered) => return self.leave(running).await,
                         // The `Registrar` was dropped.
                         (Err(_), _) => return,
                     }
@@ -203,7 +203,7 @@ impl RegistrationDriver {
     }
 
     fn announce(&self, status: Status) {
-        let bookie = &self.entry.bookie;
+        let bookie = &self.config.bookie;
         match status {
             Status::Registered(mode) => info!(%bookie, ?mode, "bookie registered"),
             Status::Unregistered => warn!(
@@ -221,7 +221,7 @@ impl RegistrationDriver {
         match event {
             Event::Deleted { path: deleted } => [Mode::Writable, Mode::ReadOnly]
                 .into_iter()
-                .find(|mode| path(&self.entry.root, &self.entry.bookie, *mode) == **deleted)
+                .find(|mode| path(&self.config.root, &self.config.bookie, *mode) == **deleted)
                 .map(RegistrationEvent::Vanished),
             Event::Resync => Some(RegistrationEvent::Resync),
             Event::Created { .. } | Event::Modified { .. } | Event::ChildrenChanged { .. } => None,
@@ -231,8 +231,8 @@ impl RegistrationDriver {
     fn perform(&self, operation: Operation, generation: u64) -> Running {
         let store = Arc::clone(&self.store);
         let mode = operation.mode();
-        let path = path(&self.entry.root, &self.entry.bookie, mode);
-        let value = Bytes::from(self.entry.info.encode());
+        let path = path(&self.config.root, &self.config.bookie, mode);
+        let value = Bytes::from(self.config.info.encode());
         Box::pin(async move {
             match operation {
                 Operation::Create(_) => {
@@ -267,7 +267,7 @@ impl RegistrationDriver {
             running.await;
         }
         for mode in [Mode::Writable, Mode::ReadOnly] {
-            let path = path(&self.entry.root, &self.entry.bookie, mode);
+            let path = path(&self.config.root, &self.config.bookie, mode);
             let is_ours = matches!(self.store.get(&path).await, Ok(Some(node)) if node.stat.mine);
             if is_ours && let Err(error) = self.store.delete(&path, Expected::Any).await {
                 warn!(path, %error, "cannot unregister; the registration ends with the metadata session");

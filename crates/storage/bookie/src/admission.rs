@@ -39,9 +39,9 @@ pub(crate) struct AdmissionGate {
     /// Why the admission level refuses some adds.
     reason: Mutex<Arc<str>>,
     /// Why the log itself refuses entries, regardless of the admission level: its disk is full, or a write has failed.
-    log_refuses: Mutex<Option<Arc<str>>>,
+    log_refusal: Mutex<Option<Arc<str>>>,
     /// The callback that runs when `log_refusal` changes.
-    on_log: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    on_refusal_change: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl Default for AdmissionGate {
@@ -49,8 +49,8 @@ impl Default for AdmissionGate {
         AdmissionGate {
             admission: AtomicU8::new(Admission::Everybody as u8),
             reason: Mutex::new("".into()),
-            log_refuses: Mutex::default(),
-            on_log: OnceLock::new(),
+            log_refusal: Mutex::default(),
+            on_refusal_change: OnceLock::new(),
         }
     }
 }
@@ -70,26 +70,26 @@ impl AdmissionGate {
     }
 
     /// Why an add of this priority is refused, if it is.
-    pub(crate) fn refuses(&self, priority: Priority) -> Option<Arc<str>> {
+    pub(crate) fn refusal_for(&self, priority: Priority) -> Option<Arc<str>> {
         (!self.admission().admits(priority)).then(|| self.reason.lock().clone())
     }
 
     /// Records why the log itself refuses entries, or `None` if it accepts them.
-    pub(crate) fn set_log_refusal(&self, refuses: Option<Arc<str>>) {
-        *self.log_refuses.lock() = refuses;
-        if let Some(on_log) = self.on_log.get() {
-            on_log();
+    pub(crate) fn set_log_refusal(&self, refusal: Option<Arc<str>>) {
+        *self.log_refusal.lock() = refusal;
+        if let Some(callback) = self.on_refusal_change.get() {
+            callback();
         }
     }
 
-    pub(crate) fn log_refuses(&self) -> Option<Arc<str>> {
-        self.log_refuses.lock().clone()
+    pub(crate) fn log_refusal(&self) -> Option<Arc<str>> {
+        self.log_refusal.lock().clone()
     }
 
     /// Registers a callback that the log thread calls whenever [`AdmissionGate::log_refusal`] changes. May be called
     /// only once.
-    pub(crate) fn watch_log(&self, on_log: impl Fn() + Send + Sync + 'static) {
-        assert!(self.on_log.set(Box::new(on_log)).is_ok(), "a log belongs to one storage");
+    pub(crate) fn watch_log_refusal(&self, callback: impl Fn() + Send + Sync + 'static) {
+        assert!(self.on_refusal_change.set(Box::new(callback)).is_ok(), "a log belongs to one storage");
     }
 }
 

@@ -33,20 +33,20 @@ pub(crate) struct CommitBuffer {
     stamp: SegmentStamp,
     /// A one-byte hash of the content. It distinguishes these records from those of an earlier commit that was torn at
     /// the same offset.
-    mark: u8,
+    tag: u8,
     /// The number of records so far.
     records: u32,
     /// The checksum of the record heads so far, seeded by the segment's stamp.
-    heads: Option<u32>,
+    heads_checksum: Option<u32>,
 }
 
 impl CommitBuffer {
     /// Creates a buffer for records totalling `record_bytes`, heads included. `tag` is written into every record head.
-    pub(crate) fn new(stamp: SegmentStamp, mark: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
+    pub(crate) fn new(stamp: SegmentStamp, tag: u8, record_bytes: usize, pool: &Arc<BlockPool>) -> CommitBuffer {
         let capacity = round_up((COMMIT_HEADER_LEN + record_bytes) as u64) as usize;
         let mut buffer = Block::with_capacity(capacity, pool);
         buffer.resize(COMMIT_HEADER_LEN);
-        CommitBuffer { buffer, capacity, stamp, mark, records: 0, heads: None }
+        CommitBuffer { buffer, capacity, stamp, tag, records: 0, heads_checksum: None }
     }
 
     /// The length so far, which is the offset of the next record from the start of the commit.
@@ -56,7 +56,7 @@ impl CommitBuffer {
 
     fn push_head(&mut self, head: RecordHead) {
         let head = head.encode(&self.stamp);
-        self.heads = Some(match self.heads {
+        self.heads_checksum = Some(match self.heads_checksum {
             None => self.stamp.checksum(&head),
             Some(heads) => crc32c::crc32c_append(heads, &head),
         });
@@ -70,7 +70,7 @@ impl CommitBuffer {
         self.push_head(RecordHead {
             kind: RecordKind::Entry,
             recovery,
-            mark: self.mark,
+            tag: self.tag,
             ledger: Some(ledger.into()),
             len: len as u32,
             body_crc: entry.crc32c(),
@@ -89,7 +89,7 @@ impl CommitBuffer {
         let head = RecordHead {
             kind: RecordKind::Entry,
             recovery,
-            mark: self.mark,
+            tag: self.tag,
             ledger: Some(ledger.into()),
             len: body.len() as u32,
             body_crc,
@@ -106,7 +106,7 @@ impl CommitBuffer {
         self.push_head(RecordHead {
             kind,
             recovery: false,
-            mark: self.mark,
+            tag: self.tag,
             ledger: ledger.map(LedgerHash::from),
             len: body.len() as u32,
             body_crc: crc32c::crc32c(body),
@@ -117,8 +117,8 @@ impl CommitBuffer {
     /// Returns the finished commit, padded to a whole block, at an aligned address.
     pub(crate) fn finish(mut self, sequence: u64) -> Bytes {
         let len = self.len();
-        let heads = self.heads.unwrap_or_else(|| self.stamp.checksum(&[]));
-        let header = CommitHeader { sequence, len: len as u32, records: self.records, heads, mark: self.mark };
+        let heads_checksum = self.heads_checksum.unwrap_or_else(|| self.stamp.checksum(&[]));
+        let header = CommitHeader { sequence, len: len as u32, records: self.records, heads_checksum, tag: self.tag };
         self.buffer.as_mut()[..COMMIT_HEADER_LEN].copy_from_slice(&header.encode(&self.stamp));
         self.buffer.resize(round_up(len as u64) as usize);
         assert!(self.buffer.is_aligned(), "the buffer must not have moved");

@@ -193,8 +193,9 @@ impl Compactor {
         self.start_run(now);
         self.find_interleaved(now.monotonic);
         let may_retry = now.monotonic >= self.retry_at;
-        let (at_once, sorts_interleaved) = (self.config().sort_immediately, self.config().interleaved.is_some());
-        if at_once && may_retry && self.start_merge(Selection::Log, true) {
+        let (sort_immediately, sorts_interleaved) =
+            (self.config().sort_immediately, self.config().interleaved.is_some());
+        if sort_immediately && may_retry && self.start_merge(Selection::Log, true) {
             return Duration::ZERO;
         }
         if let Some(run) = &self.run {
@@ -211,7 +212,7 @@ impl Compactor {
         {
             return Duration::ZERO;
         }
-        let next = self.due.values().min().copied().into_iter().chain(at_once.then_some(self.retry_at));
+        let next = self.due.values().min().copied().into_iter().chain(sort_immediately.then_some(self.retry_at));
         let wait = next.map(|due| due.saturating_sub(now.monotonic)).filter(|wait| !wait.is_zero()).min();
         wait.unwrap_or(MAX_CHECK_INTERVAL).min(MAX_CHECK_INTERVAL)
     }
@@ -241,28 +242,28 @@ impl Compactor {
         let settings = [(CompactionKind::Major, self.config().major), (CompactionKind::Minor, self.config().minor)];
         let status = self.shared.compaction.status();
         let is_requested_early = self.shared.compaction.take_early_minor_request();
-        for (kind, rewriting) in settings {
+        for (kind, periodic) in settings {
             let is_forced = status.is_forced(kind);
-            let Some(rewriting) = rewriting else {
+            let Some(periodic) = periodic else {
                 // A forced compaction of a disabled kind has no threshold, so it ends at once.
                 if is_forced {
                     self.shared.compaction.ended(kind, now.unix_ms);
                 }
                 continue;
             };
-            let due = *self.due.entry(kind).or_insert(now.monotonic + rewriting.interval);
+            let due = *self.due.entry(kind).or_insert(now.monotonic + periodic.interval);
             let is_due = now.monotonic >= due || is_requested_early && kind == CompactionKind::Minor;
             if is_forced || (is_due && !self.is_held_back(kind)) {
                 self.shared.compaction.began(kind);
-                let max_time = rewriting.max_run_time.filter(|_| !is_forced);
+                let max_time = periodic.max_run_time.filter(|_| !is_forced);
                 self.run = Some(CompactionRun {
                     kind,
-                    threshold: rewriting.threshold,
+                    threshold: periodic.threshold,
                     began: now.monotonic,
                     max_time,
                     end: self.shared.next_id(),
                 });
-                tracing::info!(?kind, threshold = rewriting.threshold, "compaction started");
+                tracing::info!(?kind, threshold = periodic.threshold, "compaction started");
                 return;
             }
         }
@@ -276,9 +277,9 @@ impl Compactor {
             // A major compaction covers everything that a minor one would do.
             done = vec![(CompactionKind::Major, self.config().major), (CompactionKind::Minor, self.config().minor)];
         }
-        for (kind, rewriting) in done {
-            if let Some(rewriting) = rewriting {
-                self.due.insert(kind, now.monotonic + rewriting.interval);
+        for (kind, periodic) in done {
+            if let Some(periodic) = periodic {
+                self.due.insert(kind, now.monotonic + periodic.interval);
             }
         }
         let status = self.shared.compaction.status();
@@ -306,14 +307,14 @@ impl Compactor {
         let config = self.config();
         let is_forced = self.run.as_ref().is_some_and(|run| self.shared.compaction.status().is_forced(run.kind));
         // The rest of the reserve is enough for fences, deletions and this node's metadata.
-        let kept = if config.when_full || is_forced { reserve_bytes / 2 } else { reserve_bytes };
+        let reserved = if config.when_full || is_forced { reserve_bytes / 2 } else { reserve_bytes };
         let available = self.shared.sorted_disk.available_bytes().unwrap_or(0);
         // In the worst case, all entries belong to one ledger.
         let entries = (config.memory_bytes / 4 / PLANNED_BYTES) as u64;
         Limits {
             batch_bytes: self.batch_bytes(),
             entries,
-            space_bytes: available.saturating_sub(kept),
+            space_bytes: available.saturating_sub(reserved),
             small_bytes: segment_bytes / 2,
         }
     }

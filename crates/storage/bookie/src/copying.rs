@@ -36,11 +36,11 @@ impl PinnedSegments {
     }
 
     fn unpin(&self, id: SegmentId) {
-        let mut kept = self.lock();
-        if let Some(copies) = kept.get_mut(&id) {
+        let mut pinned = self.lock();
+        if let Some(copies) = pinned.get_mut(&id) {
             *copies -= 1;
             if *copies == 0 {
-                kept.remove(&id);
+                pinned.remove(&id);
             }
         }
     }
@@ -76,7 +76,7 @@ impl BookieReader {
     /// Pins a snapshot of the log for copying. The snapshot contains every commit that was acknowledged and none that
     /// is still in flight.
     pub fn copy(&self) -> LogCopy {
-        let mut kept = self.shared.pinned_segments.lock();
+        let mut pinned = self.shared.pinned_segments.lock();
         let state = self.shared.state.read();
         let newest = state.segments.values().rfind(|segment| segment.tier == Tier::Log);
         let newest = newest.map(|segment| segment.stamp.generation);
@@ -93,7 +93,7 @@ impl BookieReader {
         };
         let parts: VecDeque<SegmentToCopy> = state.segments.iter().map(part).collect();
         for part in &parts {
-            *kept.entry(part.id).or_default() += 1;
+            *pinned.entry(part.id).or_default() += 1;
         }
         LogCopy { shared: self.shared.clone(), parts, current: None }
     }
@@ -189,9 +189,9 @@ impl SegmentToCopy {
         // Write an end marker. Without it, corruption of the copy's last commit would look like a write torn by a
         // crash, and acknowledged entries would be reported as absent.
         let next = last_sequence + 1;
-        let mark = commit::empty(self.stamp, next, Trail::starting_at(next), &Arc::default());
-        if offset + mark.len() as u64 + BLOCK as u64 <= file_bytes {
-            to.write_all_at(&mark, offset)?;
+        let end_marker = commit::empty(self.stamp, next, Trail::starting_at(next), &Arc::default());
+        if offset + end_marker.len() as u64 + BLOCK as u64 <= file_bytes {
+            to.write_all_at(&end_marker, offset)?;
         }
         Ok(FileCopy::new(from, to, offset, file_bytes))
     }

@@ -34,7 +34,7 @@ pub struct Bookie {
     thread: Mutex<Option<JoinHandle<()>>>,
     compaction: Mutex<Option<JoinHandle<()>>>,
     /// Tells the compaction thread to stop.
-    stops: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 }
 
 impl Bookie {
@@ -79,13 +79,13 @@ impl Bookie {
         // The log thread takes the log out of the queue before it ends, so this reference cycle does not leak.
         let to_wake = queue.clone();
         reader.shared.compaction.wake_log_with(move || to_wake.tick());
-        let stops = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::new(AtomicBool::new(false));
         let bookie = Bookie {
             reader: reader.clone(),
             queue: queue.clone(),
             thread: Mutex::default(),
             compaction: Mutex::default(),
-            stops: stops.clone(),
+            should_stop: should_stop.clone(),
         };
         // If the second thread cannot be started, dropping the bookie stops the first.
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
@@ -93,7 +93,7 @@ impl Bookie {
             spawned.map_err(|source| OpenError::Thread { source })
         };
         *bookie.thread.lock() = Some(spawn("bookie-log", Box::new(move || log::run(state_machine, &queue)))?);
-        let compaction = Box::new(move || run_compaction(compactor, &reader, &stops));
+        let compaction = Box::new(move || run_compaction(compactor, &reader, &should_stop));
         *bookie.compaction.lock() = Some(spawn("bookie-compaction", compaction)?);
         Ok((bookie, recovered))
     }
@@ -277,7 +277,7 @@ impl Bookie {
     /// Stops accepting requests, finishes the posted ones, and stops the threads. Everything that was acknowledged is
     /// durable. Reads continue to work.
     pub fn close(&self) {
-        self.stops.store(true, Ordering::Release);
+        self.should_stop.store(true, Ordering::Release);
         self.reader.shared.compaction.wake_compactor();
         let compaction = self.compaction.lock().take();
         if let Some(compaction) = compaction
@@ -325,10 +325,10 @@ fn adds(ops: impl IntoIterator<Item = AddOp>, sink: &Arc<dyn AddSink>) -> impl I
 }
 
 /// The compaction thread. It is separate from the log thread so that no commit waits for compaction's I/O.
-fn run_compaction(mut compactor: Compactor, reader: &BookieReader, stops: &AtomicBool) {
+fn run_compaction(mut compactor: Compactor, reader: &BookieReader, should_stop: &AtomicBool) {
     #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
     let began = Instant::now();
-    while !stops.load(Ordering::Acquire) {
+    while !should_stop.load(Ordering::Acquire) {
         #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]
         let (now, unix) = (Instant::now(), SystemTime::now());
         let unix_ms = unix.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);

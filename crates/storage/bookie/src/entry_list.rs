@@ -86,7 +86,7 @@ impl BookieReader {
 }
 
 fn runs_of(table: &Table) -> impl Iterator<Item = EntryRun> {
-    table.runs().map(|(first, last)| EntryRun { first, last })
+    table.ranges().map(|(first, last)| EntryRun { first, last })
 }
 
 fn merge(mut runs: Vec<EntryRun>) -> Vec<EntryRun> {

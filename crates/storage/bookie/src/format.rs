@@ -252,8 +252,8 @@ pub(crate) struct CommitHeader {
     pub(crate) len: u32,
     /// The number of records.
     pub(crate) records: u32,
-    pub(crate) heads: u32,
-    pub(crate) mark: u8,
+    pub(crate) heads_checksum: u32,
+    pub(crate) tag: u8,
 }
 
 impl CommitHeader {
@@ -264,8 +264,8 @@ impl CommitHeader {
         bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.len.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.records.to_le_bytes());
-        bytes[32..36].copy_from_slice(&self.heads.to_le_bytes());
-        bytes[36] = self.mark;
+        bytes[32..36].copy_from_slice(&self.heads_checksum.to_le_bytes());
+        bytes[36] = self.tag;
         let checksum = stamp.checksum(&bytes[8..]);
         bytes[4..8].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -281,8 +281,8 @@ impl CommitHeader {
             sequence: u64_at(bytes, 16),
             len: u32_at(bytes, 24),
             records: u32_at(bytes, 28),
-            heads: u32_at(bytes, 32),
-            mark: bytes[36],
+            heads_checksum: u32_at(bytes, 32),
+            tag: bytes[36],
         })
     }
 }
@@ -319,7 +319,7 @@ pub(crate) struct RecordHead {
     pub(crate) kind: RecordKind,
     /// Whether ledger recovery wrote the entry.
     pub(crate) recovery: bool,
-    pub(crate) mark: u8,
+    pub(crate) tag: u8,
     /// `None` if the record does not belong to a ledger.
     pub(crate) ledger: Option<LedgerHash>,
     /// The length of the body, in bytes.
@@ -331,7 +331,7 @@ impl RecordHead {
     pub(crate) fn encode(&self, stamp: &SegmentStamp) -> [u8; RECORD_HEAD_LEN] {
         let mut bytes = [0; RECORD_HEAD_LEN];
         bytes[0] = self.kind as u8 | u8::from(self.recovery) << 4;
-        bytes[1] = self.mark;
+        bytes[1] = self.tag;
         bytes[2..4].copy_from_slice(&self.ledger.map_or(0, |ledger| ledger.0).to_le_bytes());
         bytes[4..8].copy_from_slice(&self.len.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.body_crc.to_le_bytes());
@@ -357,7 +357,7 @@ impl RecordHead {
         Some(RecordHead {
             kind,
             recovery: bytes[0] & 16 != 0,
-            mark: bytes[1],
+            tag: bytes[1],
             ledger: matches!(kind, RecordKind::Entry | RecordKind::State)
                 .then(|| LedgerHash(u16::from_le_bytes([bytes[2], bytes[3]]))),
             len: u32_at(bytes, 4),

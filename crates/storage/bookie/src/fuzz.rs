@@ -154,7 +154,7 @@ pub fn bookie_index(input: &[u8]) {
         let table = &bytes[run.table_at as usize..][..run.table_len()];
         let table = Table::decode(table, &run, &stamp).expect("the table was just encoded");
         assert!(table.iter().all(|(entry, location)| table.get(entry) == Some(location)));
-        assert_eq!(table.runs().map(|(first, last)| last.0 - first.0 + 1).sum::<i64>(), run.count.into());
+        assert_eq!(table.ranges().map(|(first, last)| last.0 - first.0 + 1).sum::<i64>(), run.count.into());
         found.extend(table.iter().map(|(entry, location)| ((ledger, entry), location)));
     }
     assert_eq!(found, written);

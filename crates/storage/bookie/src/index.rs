@@ -74,7 +74,7 @@ impl Table {
     }
 
     /// Returns the entries as inclusive ranges (first, last), in no particular order.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (EntryId, EntryId)> {
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (EntryId, EntryId)> {
         let last = self.first + (self.slots.len() as i64 - 1);
         let dense = (!self.slots.is_empty()).then_some((EntryId(self.first), EntryId(last)));
         dense.into_iter().chain(self.others.keys().map(|entry| (EntryId(*entry), EntryId(*entry))))
@@ -458,7 +458,7 @@ mod tests {
         for entry in [highest, EntryId(0)] {
             run.insert(entry, EntryId::NONE, Location { offset: 0, len: 1 }, 1);
         }
-        assert_eq!(run.table.runs().collect::<Vec<_>>(), [(highest, highest), (EntryId(0), EntryId(0))]);
+        assert_eq!(run.table.ranges().collect::<Vec<_>>(), [(highest, highest), (EntryId(0), EntryId(0))]);
         let stamp = SegmentStamp::new(1, crate::format::SegmentId(1));
         let (_, _, summary) = encode(&stamp, 0, 0, &FxHashMap::from_iter([(LedgerId(1), run)]), Vec::new());
         assert!(!summary.runs.get(LedgerId(1)).unwrap().is_dense());

@@ -48,12 +48,12 @@ impl IndexCache {
     }
 
     /// Caches one page of a table, or the whole table if `page` is `None`.
-    pub(crate) fn keep(&mut self, key: TableKey, page: Option<&Page>, table: SharedTable) {
+    pub(crate) fn insert(&mut self, key: TableKey, page: Option<&Page>, table: SharedTable) {
         let bytes = table.memory_bytes();
         self.tables.insert(key, page.map(|page| page.first), table, bytes);
     }
 
-    pub(crate) fn keep_pages(&mut self, key: TableKey, pages: Pages) {
+    pub(crate) fn insert_pages(&mut self, key: TableKey, pages: Pages) {
         let bytes = pages.memory_bytes();
         self.pages.insert(key, (), pages, bytes);
     }
@@ -66,7 +66,7 @@ impl IndexCache {
 
 /// An approximate LRU cache (second chance). The item inserted last is always kept, even if it exceeds the limit.
 struct Cache<Part, V> {
-    kept: FxHashMap<(TableKey, Part), CacheItem<V>>,
+    items: FxHashMap<(TableKey, Part), CacheItem<V>>,
     /// The eviction order, next victim first.
     order: VecDeque<(TableKey, Part)>,
     bytes: usize,
@@ -82,37 +82,38 @@ struct CacheItem<V> {
 
 impl<Part: Copy + Eq + Hash, V> Cache<Part, V> {
     fn new(limit_bytes: usize) -> Self {
-        Cache { kept: FxHashMap::default(), order: VecDeque::new(), bytes: 0, limit_bytes }
+        Cache { items: FxHashMap::default(), order: VecDeque::new(), bytes: 0, limit_bytes }
     }
 
     fn get(&mut self, key: TableKey, part: Part) -> Option<&V> {
-        let kept = self.kept.get_mut(&(key, part))?;
-        kept.is_used = true;
-        Some(&kept.value)
+        let item = self.items.get_mut(&(key, part))?;
+        item.is_used = true;
+        Some(&item.value)
     }
 
     fn insert(&mut self, key: TableKey, part: Part, value: V, bytes: usize) {
         // Two readers may have missed it at once.
-        if self.kept.contains_key(&(key, part)) {
+        if self.items.contains_key(&(key, part)) {
             return;
         }
         self.bytes += bytes;
         while self.bytes > self.limit_bytes
             && let Some(oldest) = self.order.pop_front()
         {
-            if self.kept.get_mut(&oldest).is_some_and(|kept| std::mem::take(&mut kept.is_used)) {
+            if self.items.get_mut(&oldest).is_some_and(|kept| std::mem::take(&mut kept.is_used)) {
                 self.order.push_back(oldest);
             } else {
-                self.bytes -= self.kept.remove(&oldest).map_or(0, |kept| kept.bytes);
+                self.bytes -= self.items.remove(&oldest).map_or(0, |kept| kept.bytes);
             }
         }
-        self.kept.insert((key, part), CacheItem { value, bytes, is_used: false });
+        self.items.insert((key, part), CacheItem { value, bytes, is_used: false });
         self.order.push_back((key, part));
     }
 
     fn forget(&mut self, segment: SegmentId) {
         self.order.retain(|((id, _), _)| *id != segment);
-        self.bytes -= self.kept.extract_if(|((id, _), _), _| *id == segment).map(|(_, kept)| kept.bytes).sum::<usize>();
+        self.bytes -=
+            self.items.extract_if(|((id, _), _), _| *id == segment).map(|(_, kept)| kept.bytes).sum::<usize>();
     }
 }
 

@@ -287,7 +287,7 @@ fn load(
     // missing here have been lost.
     let next = all.get(at + 1).and_then(|next| next.header.as_ref().ok());
     let next_first_sequence = next.filter(|next| next.previous == Some(*id)).map(|next| next.first_sequence);
-    if index.is_none() && next_first_sequence.is_some_and(|promised| promised > last_sequence.wrapping_add(1)) {
+    if index.is_none() && next_first_sequence.is_some_and(|next_first| next_first > last_sequence.wrapping_add(1)) {
         let suspects = match all.get(at + 1) {
             Some(next) => suspects_before(
                 &next.file,
@@ -363,7 +363,7 @@ fn load(
                 entries,
                 state_bytes,
                 is_allocated: false,
-                written_to: end,
+                prefilled_to: end,
                 is_prefilling: true,
                 unchecked_bytes: u64::MAX / 2,
                 is_end_marked: true,
@@ -382,7 +382,7 @@ fn check_for_missing_segments(state_machine: &BookieStateMachine, tail: Option<&
     let announced = tail.map_or(&[][..], |tail| &tail.announced);
     let freed = tail.map_or(&[][..], |tail| &tail.freed);
     let sorted: BTreeSet<SegmentId> = alive.sorted.iter().chain(announced).copied().collect();
-    state.unannounced = state.segment_set().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
+    state.unrecorded_sorted = state.segment_set().sorted.into_iter().filter(|id| !sorted.contains(id)).collect();
     let named = alive.log.iter().chain(&sorted).chain(freed);
     state_machine.shared.skip_ids_below(named.map(|id| id.0 + 1).max().unwrap_or(0));
     // The record that freed a missing segment may be among the data that the operator gave up.

@@ -16,7 +16,7 @@ pub(crate) type RecordPosition = (SegmentId, u32);
 /// other's predictions but never get a wrong result: a cached entry is returned only if its position is still current.
 pub(crate) struct ReadAhead {
     limit_bytes: usize,
-    tracks: Mutex<ReadAheadState>,
+    state: Mutex<ReadAheadState>,
 }
 
 /// The read-ahead state of all ledgers.
@@ -50,7 +50,7 @@ const MAX_TRACKED_LEDGERS: usize = 4096;
 impl ReadAhead {
     /// `limit_bytes` bounds the total size of the cached entries; 0 disables read-ahead.
     pub(crate) fn new(limit_bytes: usize) -> ReadAhead {
-        ReadAhead { limit_bytes, tracks: Mutex::default() }
+        ReadAhead { limit_bytes, state: Mutex::default() }
     }
 
     /// Removes and returns an entry that was read ahead. A sequential reader does not ask for it again.
@@ -58,7 +58,7 @@ impl ReadAhead {
         if self.limit_bytes == 0 {
             return None;
         }
-        let tracks = &mut *self.tracks.lock();
+        let tracks = &mut *self.state.lock();
         let track = tracks.by_ledger.get_mut(&ledger)?;
         let at = track.entries.iter().position(|(id, ..)| *id >= entry)?;
         let (id, found, bytes) = track.entries.get(at)?;
@@ -75,7 +75,7 @@ impl ReadAhead {
         if self.limit_bytes == 0 {
             return 0;
         }
-        let tracks = &mut *self.tracks.lock();
+        let tracks = &mut *self.state.lock();
         tracks.read_number += 1;
         let read_number = tracks.read_number;
         let new = LedgerReadAhead { next: EntryId::NONE, window_bytes: 0, entries: VecDeque::new(), read_number };
@@ -95,7 +95,7 @@ impl ReadAhead {
 
     /// Caches the entries that were read after the requested one. They must be in order.
     pub(crate) fn insert(&self, ledger: LedgerId, entries: impl IntoIterator<Item = (EntryId, RecordPosition, Bytes)>) {
-        let tracks = &mut *self.tracks.lock();
+        let tracks = &mut *self.state.lock();
         let Some(track) = tracks.by_ledger.get_mut(&ledger) else { return };
         let before = track.entries.len();
         track.entries.extend(entries);
@@ -111,8 +111,8 @@ impl ReadAheadState {
             || self.by_ledger.len() > MAX_TRACKED_LEDGERS
             || self.order.len() > 2 * MAX_TRACKED_LEDGERS
         {
-            let Some((ledger, turn)) = self.order.pop_front() else { break };
-            if self.by_ledger.get(&ledger).is_none_or(|track| track.read_number != turn) {
+            let Some((ledger, read_number)) = self.order.pop_front() else { break };
+            if self.by_ledger.get(&ledger).is_none_or(|track| track.read_number != read_number) {
                 continue;
             }
             if let Some(track) = self.by_ledger.remove(&ledger) {
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(take(6, 4), None, "it has moved");
         assert_eq!(take(7, 3).map(|bytes| bytes[0]), Some(7));
         assert_eq!(take(6, 3), None, "passed over");
-        assert_eq!(ahead.tracks.lock().bytes, 0);
+        assert_eq!(ahead.state.lock().bytes, 0);
         assert_eq!(ahead.window_for_miss(LEDGER, EntryId(8)) >> 10, 256, "cache hits count as sequential reads too");
     }
 
@@ -156,7 +156,7 @@ mod tests {
         for ledger in 0..10_000 {
             ahead.window_for_miss(LedgerId(ledger), EntryId(0));
             ahead.insert(LedgerId(ledger), [entry(1, 300)]);
-            let tracks = ahead.tracks.lock();
+            let tracks = ahead.state.lock();
             assert!(tracks.bytes <= 1000 && tracks.by_ledger.len() <= 4 && tracks.order.len() <= 4);
         }
         let found = |ledger: i64| ahead.take(LedgerId(ledger), EntryId(1), (SegmentId(3), 1)).is_some();
@@ -164,6 +164,6 @@ mod tests {
         for _ in 0..100_000 {
             ahead.window_for_miss(LEDGER, EntryId(0));
         }
-        assert!(ahead.tracks.lock().order.len() <= 2 * MAX_TRACKED_LEDGERS);
+        assert!(ahead.state.lock().order.len() <= 2 * MAX_TRACKED_LEDGERS);
     }
 }

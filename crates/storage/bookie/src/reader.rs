@@ -57,7 +57,7 @@ pub(crate) struct Shared {
     /// Buffers for large reads.
     blocks: Arc<BlockPool>,
     tables: Mutex<IndexCache>,
-    pub(crate) ahead: ReadAhead,
+    pub(crate) read_ahead: ReadAhead,
     span_cache: SpanCache,
 }
 
@@ -138,18 +138,18 @@ impl BookieReader {
             }
             first @ EntrySource::OnDisk(..) => first,
         };
-        if let Some(bytes) = first.on_disk().and_then(|source| self.shared.ahead.take(ledger, entry, source)) {
+        if let Some(bytes) = first.on_disk().and_then(|source| self.shared.read_ahead.take(ledger, entry, source)) {
             Counters::add(&counters.reads, 1);
             return Ok(bytes);
         }
-        let window = self.shared.ahead.window_for_miss(ledger, entry);
+        let window = self.shared.read_ahead.window_for_miss(ledger, entry);
         // Read ahead only what the same disk read covers. Entries elsewhere do not justify a lookup or extra latency.
         let sources = self.locate_range(ledger, entry, first, EntryId(i64::MAX), window, can_coalesce);
         let entries = self.fetch(ledger, entry, &sources)?;
         Counters::add(&counters.reads, 1);
         let ahead = entries.iter().zip(&sources).zip(entry.0..).skip(1);
         let ahead = ahead.filter_map(|((bytes, source), id)| Some((EntryId(id), source.on_disk()?, bytes.clone())));
-        self.shared.ahead.insert(ledger, ahead);
+        self.shared.read_ahead.insert(ledger, ahead);
         entries.into_iter().next().ok_or(ReadAttemptError::Moved)
     }
 
@@ -374,7 +374,7 @@ impl BookieReader {
             Candidate::At(stamp, location) => (stamp, *location),
             Candidate::InSealedRun(stamp, _) => (stamp, self.cached_table(ledger, entry, stamp)?.get(entry)?),
         };
-        self.shared.ahead.take(ledger, entry, (stamp.generation, location.offset))
+        self.shared.read_ahead.take(ledger, entry, (stamp.generation, location.offset))
     }
 
     fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, ReadAttemptError> {
@@ -579,7 +579,7 @@ impl BookieReader {
             CacheLookup::Miss if run.table_len() <= PAGE_BYTES => None,
             CacheLookup::Miss => Pages::find(run, stamp, read)?.map(|pages| {
                 let page = pages.page_for(entry);
-                self.shared.tables.lock().keep_pages(key, pages);
+                self.shared.tables.lock().insert_pages(key, pages);
                 page
             }),
         };
@@ -594,7 +594,7 @@ impl BookieReader {
             // The table is short or corrupt.
             None => (None, Arc::new(self.load_table(ledger, stamp, run)?)),
         };
-        self.shared.tables.lock().keep(key, page.as_ref(), table.clone());
+        self.shared.tables.lock().insert(key, page.as_ref(), table.clone());
         Ok(table)
     }
 
@@ -625,7 +625,7 @@ impl Shared {
     /// `first_id` is the id of the next segment.
     pub(crate) fn new(config: BookieConfig, disk: Arc<dyn Disk>, sorted_disk: Arc<dyn Disk>, first_id: u64) -> Shared {
         Shared {
-            ahead: ReadAhead::new(config.read_ahead_bytes / 2),
+            read_ahead: ReadAhead::new(config.read_ahead_bytes / 2),
             span_cache: SpanCache::new(config.read_ahead_bytes / 2),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
             config,

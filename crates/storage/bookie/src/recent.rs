@@ -18,24 +18,24 @@ const ROUNDS_AFTER_READ: usize = 16;
 
 /// The most recent commits, within a size limit that shrinks while no reader uses them.
 #[derive(Debug, Default)]
-pub(crate) struct Recent {
+pub(crate) struct RecentCommits {
     /// Segment, offset in it, bytes; oldest first.
     commits: VecDeque<(SegmentId, u64, Bytes)>,
     /// The total size of `commits`.
     bytes: usize,
     /// Whether a lookup happened since the last commit.
-    was_asked: AtomicBool,
+    was_read: AtomicBool,
     /// The full size limit applies until this many more bytes have been committed.
-    wanted_for_bytes: usize,
+    full_limit_for_bytes: usize,
 }
 
-impl Recent {
+impl RecentCommits {
     pub(crate) fn push(&mut self, segment: SegmentId, offset: u64, commit: Bytes, limit_bytes: usize) {
-        if std::mem::take(self.was_asked.get_mut()) {
-            self.wanted_for_bytes = limit_bytes.saturating_mul(ROUNDS_AFTER_READ);
+        if std::mem::take(self.was_read.get_mut()) {
+            self.full_limit_for_bytes = limit_bytes.saturating_mul(ROUNDS_AFTER_READ);
         }
-        let limit_bytes = if self.wanted_for_bytes > 0 { limit_bytes } else { limit_bytes.min(UNREAD_BYTES) };
-        self.wanted_for_bytes = self.wanted_for_bytes.saturating_sub(commit.len());
+        let limit_bytes = if self.full_limit_for_bytes > 0 { limit_bytes } else { limit_bytes.min(UNREAD_BYTES) };
+        self.full_limit_for_bytes = self.full_limit_for_bytes.saturating_sub(commit.len());
         self.bytes += commit.len();
         self.commits.push_back((segment, offset, commit));
         while self.bytes > limit_bytes {
@@ -45,7 +45,7 @@ impl Recent {
     }
 
     pub(crate) fn get(&self, segment: SegmentId, location: Location) -> Option<Bytes> {
-        self.was_asked.store(true, Relaxed);
+        self.was_read.store(true, Relaxed);
         let record = u64::from(location.offset);
         let behind = self.commits.partition_point(|(id, offset, _)| (*id, *offset) <= (segment, record));
         let (id, offset, commit) = self.commits.get(behind.checked_sub(1)?)?;
@@ -62,8 +62,8 @@ mod tests {
     #[test]
     fn the_full_limit_applies_only_while_there_are_readers() {
         const LIMIT: usize = 1 << 20;
-        let (mut recent, block, mut offset) = (Recent::default(), Bytes::from(vec![0; 4096]), 0);
-        let mut write = |recent: &mut Recent, bytes: usize| {
+        let (mut recent, block, mut offset) = (RecentCommits::default(), Bytes::from(vec![0; 4096]), 0);
+        let mut write = |recent: &mut RecentCommits, bytes: usize| {
             for _ in 0..bytes / block.len() {
                 recent.push(SegmentId(1), offset, block.clone(), LIMIT);
                 offset += block.len() as u64;

@@ -191,7 +191,7 @@ fn read_commit(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64, limit: u6
     let mut gaps = Vec::new();
     let mut heads = Vec::with_capacity(records.capacity() * RECORD_HEAD_LEN);
     let head_at = |pos: usize| {
-        let head = RecordHead::decode(bytes.get(pos..)?, stamp).filter(|head| head.mark == header.mark)?;
+        let head = RecordHead::decode(bytes.get(pos..)?, stamp).filter(|head| head.tag == header.tag)?;
         Some((head, bytes.get(pos + RECORD_HEAD_LEN..)?.get(..head.len as usize)?))
     };
     let mut pos = COMMIT_HEADER_LEN;
@@ -208,7 +208,7 @@ fn read_commit(window: &mut Window<'_>, stamp: &SegmentStamp, at: u64, limit: u6
         pos += RECORD_HEAD_LEN + body.len();
     }
     let is_consistent = match gaps.as_slice() {
-        [] => records.len() == header.records as usize && stamp.checksum(&heads) == header.heads,
+        [] => records.len() == header.records as usize && stamp.checksum(&heads) == header.heads_checksum,
         _ => records.len() < header.records as usize,
     };
     if !is_consistent {

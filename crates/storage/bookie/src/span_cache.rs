@@ -13,7 +13,7 @@ use crate::format::SegmentId;
 /// as usual.
 pub(crate) struct SpanCache {
     limit_bytes: usize,
-    kept: Mutex<CachedSpans>,
+    cached: Mutex<CachedSpans>,
     /// Locks that serialize reads from a segment, selected by segment id. Readers that are equally far behind arrive at
     /// the same moment and should share one read.
     read_locks: [Mutex<()>; 8],
@@ -38,7 +38,7 @@ struct Span {
 impl SpanCache {
     /// A limit of 0 disables the cache.
     pub(crate) fn new(limit_bytes: usize) -> SpanCache {
-        SpanCache { limit_bytes, kept: Mutex::default(), read_locks: Default::default() }
+        SpanCache { limit_bytes, cached: Mutex::default(), read_locks: Default::default() }
     }
 
     /// Returns a span that covers `start..end`, and its start offset. On a cache miss the span is obtained from `read`
@@ -61,23 +61,23 @@ impl SpanCache {
             return Ok(found);
         }
         let (from, block) = read()?;
-        self.keep(segment, from, block.clone());
+        self.insert(segment, from, block.clone());
         Ok((from, block))
     }
 
     fn find(&self, segment: SegmentId, start: u64, end: u64) -> Option<(u64, Bytes)> {
-        let kept = self.kept.lock();
+        let kept = self.cached.lock();
         let holds =
             |span: &&Span| span.segment == segment && span.from <= start && end <= span.from + span.block.len() as u64;
         // If several spans match, the newest extends furthest.
         kept.spans.iter().rev().find(holds).map(|span| (span.from, span.block.clone()))
     }
 
-    fn keep(&self, segment: SegmentId, from: u64, block: Bytes) {
+    fn insert(&self, segment: SegmentId, from: u64, block: Bytes) {
         if block.len() > self.limit_bytes {
             return;
         }
-        let kept = &mut *self.kept.lock();
+        let kept = &mut *self.cached.lock();
         kept.bytes += block.len();
         kept.spans.push_back(Span { segment, from, block });
         while kept.bytes > self.limit_bytes
@@ -89,7 +89,7 @@ impl SpanCache {
 
     /// Drops the segment's spans, because its file is about to be reused or removed.
     pub(crate) fn forget(&self, segment: SegmentId) {
-        let kept = &mut *self.kept.lock();
+        let kept = &mut *self.cached.lock();
         kept.spans.retain(|span| span.segment != segment);
         kept.bytes = kept.spans.iter().map(|span| span.block.len()).sum();
     }
@@ -119,6 +119,6 @@ mod tests {
         cache.forget(other);
         assert_eq!(get(one, (1001, 1041), 9), (1001, 3));
         assert_eq!(get(other, (1000, 1040), 10), (1000, 10));
-        assert!(cache.kept.lock().bytes <= 100);
+        assert!(cache.cached.lock().bytes <= 100);
     }
 }

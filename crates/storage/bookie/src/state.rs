@@ -18,7 +18,7 @@ use crate::corruption::{CorruptContent, CorruptRange, SuspectLedgers};
 use crate::format::{RECORD_HEAD_LEN, SegmentId, SegmentSet, SegmentStamp, StateRecord};
 use crate::index::{Location, OpenRun, SealedRun, Table};
 use crate::overlap::{Overlap, bisect};
-use crate::recent::Recent;
+use crate::recent::RecentCommits;
 use crate::sealed_runs::SealedRuns;
 use crate::sorted::{SortedHeader, sorted_name};
 
@@ -232,7 +232,7 @@ impl Segment {
     }
 
     /// The approximate number of ledgers with records in this segment.
-    pub(crate) fn rows(&self) -> usize {
+    pub(crate) fn ledger_count(&self) -> usize {
         let runs = match &self.index {
             Index::Open(runs) => runs.len(),
             Index::Sealed(runs) => runs.rows(),
@@ -249,7 +249,7 @@ impl Segment {
         std::mem::replace(&mut self.index, index)
     }
 
-    pub(crate) fn mentions(&self, ledger: LedgerId) -> bool {
+    pub(crate) fn has_records_of(&self, ledger: LedgerId) -> bool {
         self.has_run(ledger) || self.states.contains(&ledger)
     }
 
@@ -277,10 +277,10 @@ pub(crate) struct LogState {
     /// Deleted ledgers whose tombstone is not durable yet, because its commit is in flight or has failed.
     pub(crate) pending_tombstones: BTreeSet<LedgerId>,
     /// Sorted segments that are not recorded in the log yet.
-    pub(crate) unannounced: BTreeSet<SegmentId>,
+    pub(crate) unrecorded_sorted: BTreeSet<SegmentId>,
     /// Contains at least every segment that has corrupt ranges.
     pub(crate) corrupt: BTreeSet<SegmentId>,
-    pub(crate) recent: Recent,
+    pub(crate) recent: RecentCommits,
 }
 
 impl LogState {
@@ -289,9 +289,9 @@ impl LogState {
             ledgers: FxHashMap::default(),
             segments: BTreeMap::new(),
             pending_tombstones: BTreeSet::new(),
-            unannounced: BTreeSet::new(),
+            unrecorded_sorted: BTreeSet::new(),
             corrupt: BTreeSet::new(),
-            recent: Recent::default(),
+            recent: RecentCommits::default(),
         }
     }
 
@@ -433,7 +433,7 @@ impl LogState {
     /// segment's index.
     pub(crate) fn add_holder(&mut self, segment: SegmentId, id: LedgerId) {
         let ledger = self.ledgers.entry(id).or_insert_with(|| Ledger::new(None));
-        if self.segments.get(&segment).is_some_and(|segment| !segment.mentions(id)) {
+        if self.segments.get(&segment).is_some_and(|segment| !segment.has_records_of(id)) {
             ledger.holders += 1;
         }
     }
@@ -460,13 +460,13 @@ impl LogState {
             return Err(self.missing_entry_error(id, entry));
         };
         let bounds = |segment: &SegmentId| self.segments.get(segment)?.bounds(id);
-        let suspects = ledger.overlap.narrow(&ledger.segments, entry, bounds);
+        let possible = ledger.overlap.narrow(&ledger.segments, entry, bounds);
         let holders = |all: &[SegmentId]| {
             all.iter().filter_map(bounds).filter(|run| (run.first..=run.last).contains(&entry)).count()
         };
-        debug_assert_eq!(holders(suspects), holders(&ledger.segments), "entry {entry} of ledger {id}");
+        debug_assert_eq!(holders(possible), holders(&ledger.segments), "entry {entry} of ledger {id}");
         let mut found = Vec::new();
-        for segment in suspects.iter().rev().filter_map(|segment| self.segments.get(segment)) {
+        for segment in possible.iter().rev().filter_map(|segment| self.segments.get(segment)) {
             match &segment.index {
                 Index::Open(runs) => {
                     let Some(location) = runs.get(&id).and_then(|run| run.table.get(entry)) else { continue };

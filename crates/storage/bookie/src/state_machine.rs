@@ -28,7 +28,7 @@ use crate::{BookieConfig, OpenError, Recovered, open};
 mod plan;
 mod segments;
 
-use self::plan::{Plan, Record, Step, answer};
+use self::plan::{CommitPlan, Record, Step, answer};
 
 /// The fsync after which a commit's requests are acknowledged.
 pub const SYNC_COMMIT: SyncPoint = SyncPoint("log-commit");
@@ -165,7 +165,7 @@ pub(crate) struct Writer {
     /// Whether all blocks of the file are allocated, so that a full disk cannot make a write fail.
     pub(crate) is_allocated: bool,
     /// The blocks from `end` up to this offset have been prefilled with zeros, or need no prefilling.
-    pub(crate) written_to: u64,
+    pub(crate) prefilled_to: u64,
     /// Whether prefilling is under way. Once it is far enough ahead, it pauses until half of that distance is used.
     pub(crate) is_prefilling: bool,
     /// Bytes written since the last check of the free disk space.
@@ -207,9 +207,9 @@ pub struct BookieStateMachine {
     /// The files that are waiting for reuse.
     pub(crate) free: VecDeque<FreeFile>,
     /// Whether dead segments are kept for reuse. False while the log is idle.
-    pub(crate) pools_segments: bool,
+    pub(crate) is_pooling: bool,
     /// How many dead segments to keep; see [`BookieStateMachine::set_expected_bytes`].
-    pool_segments: usize,
+    max_pooled_segments: usize,
     /// Whether a collection, which frees the segments without live entries, may have work to do.
     pub(crate) may_collect: bool,
     /// Whether the last collection reached its work limit and left dead segments.
@@ -220,7 +220,7 @@ pub struct BookieStateMachine {
     /// affects.
     pub(crate) trail: Trail,
     mode: Mode,
-    spare: Arc<BlockPool>,
+    buffer_pool: Arc<BlockPool>,
     /// The buffer for prefilling segments, released when the log is idle.
     zeros: Option<AlignedBuf>,
     /// Used only for statistics. Without a clock, no latencies are recorded.
@@ -277,20 +277,20 @@ impl BookieStateMachine {
 
     pub(crate) fn new(shared: Arc<Shared>, log: u64) -> BookieStateMachine {
         BookieStateMachine {
-            pool_segments: shared.config.pool_segments,
+            max_pooled_segments: shared.config.pool_segments,
             shared,
             log,
             writer: None,
             next_sequence: 1,
             previous: None,
             free: VecDeque::new(),
-            pools_segments: true,
+            is_pooling: true,
             may_collect: true,
             has_more_to_free: false,
             early_compaction_bytes: 0,
             trail: Trail::starting_at(1),
             mode: Mode::Writable,
-            spare: Arc::default(),
+            buffer_pool: Arc::default(),
             zeros: None,
             clock: None,
         }
@@ -330,7 +330,7 @@ impl BookieStateMachine {
         !self.is_read_only()
             && !self.may_collect
             && bytes <= self.shared.config.commit_bytes
-            && self.fits(&self.shared.state.read(), &Plan::default(), bytes)
+            && self.fits(&self.shared.state.read(), &CommitPlan::default(), bytes)
     }
 
     /// Does deferred work: freeing segments, prefilling blocks, and retrying after a full or failing disk. Blocks for
@@ -360,13 +360,13 @@ impl BookieStateMachine {
     pub fn mark_end(&mut self) {
         let Some(writer) = self.writer.as_mut().filter(|writer| !writer.is_end_marked) else { return };
         writer.is_end_marked = true;
-        let commit = commit::empty(writer.stamp, self.next_sequence, self.trail.clone(), &self.spare);
+        let commit = commit::empty(writer.stamp, self.next_sequence, self.trail.clone(), &self.buffer_pool);
         let marked_to = writer.end + commit.len() as u64;
         if marked_to + BLOCK as u64 > writer.file_bytes {
             return;
         }
         // Prefilling must not overwrite the marker.
-        writer.written_to = writer.written_to.max(marked_to);
+        writer.prefilled_to = writer.prefilled_to.max(marked_to);
         if let Err(error) = writer.file.write_all_at(&commit, writer.end) {
             tracing::debug!(%error, "cannot write the end marker of the log");
         }
@@ -388,7 +388,7 @@ impl BookieStateMachine {
     }
 
     /// Writes the planned commit and completes its requests. Returns whether the commit is durable.
-    fn execute_plan(&mut self, mut plan: Plan) -> bool {
+    fn execute_plan(&mut self, mut plan: CommitPlan) -> bool {
         let written = if plan.records.is_empty() { Ok(None) } else { self.write(&mut plan).map(Some) };
         match &written {
             Ok(None) => {}
@@ -404,7 +404,7 @@ impl BookieStateMachine {
 
     /// Records that the ledger states of a failed commit exist only in memory. If the commit's outcome is unknown, its
     /// records may reappear after a crash, so its segment counts as holding them.
-    fn record_failed_commit(&mut self, plan: &Plan, error: &WriteError) {
+    fn record_failed_commit(&mut self, plan: &CommitPlan, error: &WriteError) {
         let mut state = self.shared.state.write();
         for record in &plan.records {
             let id = match record {
@@ -428,7 +428,7 @@ impl BookieStateMachine {
     }
 
     /// Writes the commit with one write and one fsync.
-    fn write(&mut self, plan: &mut Plan) -> Result<(SegmentId, u64, Bytes), WriteError> {
+    fn write(&mut self, plan: &mut CommitPlan) -> Result<(SegmentId, u64, Bytes), WriteError> {
         let sequence = self.next_sequence;
         let Some(writer) = &mut self.writer else {
             let Mode::Failed(reason) = &self.mode else {
@@ -438,7 +438,7 @@ impl BookieStateMachine {
         };
         let trail = self.trail.encode(sequence, plan.bytes);
         let record_bytes = RECORD_HEAD_LEN + trail.len() + plan.bytes;
-        let mut buffer = CommitBuffer::new(writer.stamp, plan.mark(), record_bytes, &self.spare);
+        let mut buffer = CommitBuffer::new(writer.stamp, plan.tag(), record_bytes, &self.buffer_pool);
         buffer.push(RecordKind::Trail, None, &trail);
         let mut last_noted = None;
         for record in &plan.records {
@@ -516,7 +516,7 @@ impl BookieStateMachine {
     }
 
     /// Makes a durable commit visible to readers.
-    fn index(&mut self, plan: &Plan, segment: SegmentId, offset: u64, commit: &Bytes) {
+    fn index(&mut self, plan: &CommitPlan, segment: SegmentId, offset: u64, commit: &Bytes) {
         let mut state = self.shared.state.write();
         let mut entry_bytes = 0;
         for record in &plan.records {
@@ -579,7 +579,7 @@ enum WriteError {
 }
 
 impl WriteError {
-    fn about(&self, ledger: LedgerId) -> BookieError {
+    fn for_ledger(&self, ledger: LedgerId) -> BookieError {
         match self {
             WriteError::NotWritten(reason) => BookieError::ReadOnly { ledger, reason: reason.clone() },
             WriteError::Unknown { file, detail, .. } => {

@@ -149,7 +149,7 @@ impl Storage {
         });
         for folder in &shared.folders {
             let weak = Arc::downgrade(&shared);
-            folder.reader.shared.gate.watch_log(move || {
+            folder.reader.shared.gate.watch_log_refusal(move || {
                 if let Some(shared) = weak.upgrade() {
                     shared.new_ledgers.request_refresh();
                 }
@@ -518,12 +518,12 @@ struct PostBatch<'a> {
     touched: Vec<bool>,
     refused: Vec<Refused>,
     /// The requests that went to no directory, with the reason.
-    others: Vec<(NotRouted, Request)>,
+    not_routed: Vec<(NotRouted, Request)>,
 }
 
 impl PostBatch<'_> {
     fn new(shared: &Shared) -> PostBatch<'_> {
-        PostBatch { shared, touched: vec![false; shared.folders.len()], refused: Vec::new(), others: Vec::new() }
+        PostBatch { shared, touched: vec![false; shared.folders.len()], refused: Vec::new(), not_routed: Vec::new() }
     }
 
     fn post(&mut self, mut request: Request) {
@@ -535,8 +535,8 @@ impl PostBatch<'_> {
                     WaitResult::Queued => return,
                     // The ledger's id was announced meanwhile.
                     WaitResult::AlreadyAnnounced(back) => request = back,
-                    WaitResult::NoOp(back) => return self.others.push((NotRouted::NoOp, back)),
-                    WaitResult::Refused(error, back) => return self.others.push((NotRouted::Refuse(error), back)),
+                    WaitResult::NoOp(back) => return self.not_routed.push((NotRouted::NoOp, back)),
+                    WaitResult::Refused(error, back) => return self.not_routed.push((NotRouted::Refuse(error), back)),
                 },
                 posted => {
                     self.note(posted);
@@ -553,7 +553,7 @@ impl PostBatch<'_> {
         match posted {
             RoutingResult::Queued(folder) => self.touched[folder] = true,
             RoutingResult::Refused(refused) => self.refused.push(refused),
-            RoutingResult::NotQueued(detour, request) => self.others.push((detour, request)),
+            RoutingResult::NotQueued(reason, request) => self.not_routed.push((reason, request)),
         }
     }
 
@@ -564,9 +564,9 @@ impl PostBatch<'_> {
             }
         }
         self.refused.into_iter().for_each(Refused::answer);
-        for (detour, request) in self.others {
+        for (reason, request) in self.not_routed {
             let ledger = request.ledger();
-            match detour {
+            match reason {
                 NotRouted::NoOp => request.complete(),
                 NotRouted::Refuse(error) => request.fail(error),
                 NotRouted::Announce => request.fail(BookieError::Gone { ledger }),
@@ -598,8 +598,8 @@ impl Shared {
         }
         // The guard keeps the route from changing until the request is in the queue.
         match self.routes.lock_route(ledger, || self.choose(&request, below)) {
-            Ok(route) => to(route.folder, self.with_route_cleanup(request, route.posted)),
-            Err(detour) => RoutingResult::NotQueued(detour, request),
+            Ok(route) => to(route.folder, self.with_route_cleanup(request, route.request_number)),
+            Err(reason) => RoutingResult::NotQueued(reason, request),
         }
     }
 

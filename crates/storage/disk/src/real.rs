@@ -92,7 +92,7 @@ impl RealDisk {
     pub fn supports_direct(&self) -> bool {
         *self.direct.get_or_init(|| {
             let path = self.root.join(PROBE_FILE);
-            let taken = OpenOptions::new()
+            let probe_result = OpenOptions::new()
                 .write(true)
                 .create(true)
                 .truncate(true)
@@ -101,7 +101,7 @@ impl RealDisk {
                 .open(&path)
                 .and_then(|file| file.write_all_at(&AlignedBuf::zeroed(BLOCK), 0));
             let _ = std::fs::remove_file(&path);
-            taken.is_ok()
+            probe_result.is_ok()
         })
     }
 
@@ -146,8 +146,8 @@ fn restrict_permissions(root: &Path) {
     let inner = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
     for folder in inner.chain([root.to_owned()]) {
         let Ok(found) = std::fs::symlink_metadata(&folder) else { continue };
-        let is_open = found.is_dir() && found.uid() == user && found.mode() & 0o077 != 0;
-        if !is_open {
+        let is_accessible_to_others = found.is_dir() && found.uid() == user && found.mode() & 0o077 != 0;
+        if !is_accessible_to_others {
             continue;
         }
         let mode = format!("{:o}", found.mode() & 0o777);

@@ -147,10 +147,10 @@ impl Bookies for RegisteredBookies {
         position: usize,
         avoided: &BTreeSet<BookieId>,
     ) -> Result<BookieId, NotEnoughBookies> {
-        let wanted = PlacementRequest { quorums, groups };
+        let request = PlacementRequest { quorums, groups };
         let replacements = self
             .directory
-            .place(|State { known, rng, .. }, now| known.replace(now, wanted, ensemble, position, avoided, rng))?;
+            .place(|State { known, rng, .. }, now| known.replace(now, request, ensemble, position, avoided, rng))?;
         Ok(replacements.into_iter().next().expect("one position was to be filled"))
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bookkeeper_proto::{BookieId, EntryId, LedgerId, LedgerState, Segment};
 
-use crate::ledgers::{MAX_TRIES, Replaced};
+use crate::ledgers::{MAX_TRIES, MetadataUpdate};
 use crate::placement::Groups;
 use crate::{EnsembleChangeOutcome, FailedSlots, LedgerError, Ledgers, Quorums, ReplacementBookie};
 
@@ -99,11 +99,11 @@ impl Ledgers {
             // The metadata is written even if a bookie only returns to its own position. This invalidates any earlier
             // write with an unknown outcome that named another bookie.
             match self.replace(ledger, &found, &metadata).await? {
-                Replaced::Yes => {
+                MetadataUpdate::Applied => {
                     self.cache_layout(ledger, &metadata)?;
                     return Ok(true);
                 }
-                Replaced::ReadAgain(error) => last_error = Some(error),
+                MetadataUpdate::ReadAgain(error) => last_error = Some(error),
             }
         }
         Err(self.retries_exhausted(ledger, last_error))

@@ -20,7 +20,7 @@ pub struct EnsembleSlots {
     /// ledger repeats while a bookie is down, does not read the metadata store.
     groups: Option<Box<Groups>>,
     /// The bookie of each slot, indexed by slot id. Former bookies keep their slots.
-    taken: Vec<(BookieId, Arc<dyn BookieAccess>)>,
+    bookies_by_slot: Vec<(BookieId, Arc<dyn BookieAccess>)>,
     /// The current slot of each position in the ensemble.
     ensemble: Vec<EnsembleSlotId>,
 }
@@ -72,18 +72,18 @@ impl EnsembleSlots {
             quorums,
             groups,
             ensemble: (0..bookies.len() as u32).map(EnsembleSlotId).collect(),
-            taken: bookies,
+            bookies_by_slot: bookies,
         }
     }
 
     /// Returns access to the bookie in a slot.
     pub fn at(&self, slot: EnsembleSlotId) -> &Arc<dyn BookieAccess> {
-        &self.taken[slot.0 as usize].1
+        &self.bookies_by_slot[slot.0 as usize].1
     }
 
     /// Returns the id of the bookie in a slot.
     pub fn bookie(&self, slot: EnsembleSlotId) -> &BookieId {
-        &self.taken[slot.0 as usize].0
+        &self.bookies_by_slot[slot.0 as usize].0
     }
 
     /// The current slot of each position in the ensemble.
@@ -114,13 +114,13 @@ impl EnsembleSlots {
     /// Assigns slots to the replacement bookies, and returns the event to pass to the ledger's writer.
     pub fn apply_change(&mut self, outcome: EnsembleChangeOutcome) -> WriterEvent {
         let EnsembleChangeOutcome::Found(replacements) = outcome else { return WriterEvent::Superseded };
-        let mut taken = Vec::with_capacity(replacements.len());
+        let mut new_slots = Vec::with_capacity(replacements.len());
         for ReplacementBookie { position, bookie, access } in replacements {
-            let slot = EnsembleSlotId(self.taken.len() as u32);
-            self.taken.push((bookie, access));
+            let slot = EnsembleSlotId(self.bookies_by_slot.len() as u32);
+            self.bookies_by_slot.push((bookie, access));
             self.ensemble[position] = slot;
-            taken.push((position, slot));
+            new_slots.push((position, slot));
         }
-        WriterEvent::EnsembleChanged { replacements: taken }
+        WriterEvent::EnsembleChanged { replacements: new_slots }
     }
 }

@@ -84,7 +84,7 @@ pub struct Ledgers {
     config: LedgersConfig,
     /// Generates the creator token in each new ledger's metadata, by which this client recognizes its own write after
     /// an unknown outcome.
-    tokens: Mutex<StdRng>,
+    token_rng: Mutex<StdRng>,
     layouts: Mutex<HashMap<LedgerId, Arc<Layout>>>,
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct Layout {
     pub(crate) groups: Option<Box<Groups>>,
     /// The position, modulo the ensemble size, of the bookie that sticky reads ask first: the one that answered last.
     /// The initial value differs between ledgers.
-    reads_begin_at: AtomicI64,
+    sticky_read_position: AtomicI64,
 }
 
 /// Ledger metadata with the version that a compare-and-set needs.
@@ -136,8 +136,8 @@ enum Claim {
 }
 
 /// The result of a compare-and-set on a ledger's metadata.
-pub(crate) enum Replaced {
-    Yes,
+pub(crate) enum MetadataUpdate {
+    Applied,
     /// Another client updated the metadata first, or the outcome is unknown. The caller must read it and decide again.
     ReadAgain(MetadataError),
 }
@@ -161,7 +161,7 @@ impl Ledgers {
         config: LedgersConfig,
         rng: StdRng,
     ) -> Ledgers {
-        Ledgers { store, bookies, config, tokens: Mutex::new(rng), layouts: Mutex::default() }
+        Ledgers { store, bookies, config, token_rng: Mutex::new(rng), layouts: Mutex::default() }
     }
 
     /// Creates a ledger with the key-value pairs `custom` as its custom metadata. No bookie is contacted.
@@ -236,7 +236,7 @@ impl Ledgers {
                     self.replace(ledger, &found, &closed).await?
                 }
             };
-            if let Replaced::ReadAgain(error) = replaced {
+            if let MetadataUpdate::ReadAgain(error) = replaced {
                 failed = Some(error);
             }
         }
@@ -280,8 +280,8 @@ impl Ledgers {
                     });
                 }
                 LedgerState::Open | LedgerState::InRecovery => match self.set_state(ledger, &found, end).await? {
-                    Replaced::Yes => return Ok(()),
-                    Replaced::ReadAgain(error) => failed = Some(error),
+                    MetadataUpdate::Applied => return Ok(()),
+                    MetadataUpdate::ReadAgain(error) => failed = Some(error),
                 },
             }
         }
@@ -376,7 +376,7 @@ impl Ledgers {
             password: Some(self.config.password.clone()),
             created_ms: None,
             custom,
-            creator_token: Some(self.tokens.lock().random_range(0..=i64::MAX)),
+            creator_token: Some(self.token_rng.lock().random_range(0..=i64::MAX)),
         };
         Ok(LedgerDraft { quorums, ensemble, metadata })
     }
@@ -482,7 +482,7 @@ impl Ledgers {
         ledger: LedgerId,
         found: &Versioned,
         state: LedgerState,
-    ) -> Result<Replaced, LedgerError> {
+    ) -> Result<MetadataUpdate, LedgerError> {
         self.replace(ledger, found, &LedgerMetadata { state, ..found.metadata.clone() }).await
     }
 
@@ -492,11 +492,11 @@ impl Ledgers {
         ledger: LedgerId,
         found: &Versioned,
         metadata: &LedgerMetadata,
-    ) -> Result<Replaced, LedgerError> {
+    ) -> Result<MetadataUpdate, LedgerError> {
         let path = ledger_path(ledger);
         match self.store.put(&path, metadata.encode(), Expected::Version(found.version)).await {
-            Ok(_) => Ok(Replaced::Yes),
-            Err(error) if error.is_bad_version() || error.is_outcome_unknown() => Ok(Replaced::ReadAgain(error)),
+            Ok(_) => Ok(MetadataUpdate::Applied),
+            Err(error) if error.is_bad_version() || error.is_outcome_unknown() => Ok(MetadataUpdate::ReadAgain(error)),
             Err(source) => Err(LedgerError::Metadata { doing: "replace", path, source }),
         }
     }
@@ -526,7 +526,9 @@ impl Ledgers {
             segments: metadata.segments.clone(),
             groups: Groups::of(&metadata.custom).map(Box::new),
             digester: Digester::new(digest, &self.config.password),
-            reads_begin_at: known.map_or(ledger.0, |known| known.reads_begin_at.load(Ordering::Relaxed)).into(),
+            sticky_read_position: known
+                .map_or(ledger.0, |known| known.sticky_read_position.load(Ordering::Relaxed))
+                .into(),
         });
         if layouts.len() >= MAX_CACHED_LAYOUTS {
             // Evict only an eighth: clearing the cache would leave no hits for a client that cycles through more

@@ -40,14 +40,14 @@ pub struct Placement<'a> {
     /// Candidates that must never be chosen.
     pub excluded: &'a BTreeSet<BookieId>,
     /// The writer's location, if known. It is the preferred location for the first bookie of a new ensemble.
-    pub own: Option<&'a Location>,
+    pub writer_location: Option<&'a Location>,
 }
 
 /// A writable bookie and its location.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate<'a> {
     pub bookie: &'a BookieId,
-    pub at: &'a Location,
+    pub location: &'a Location,
     /// The bookie failed often recently, and is chosen only if the other candidates are not enough.
     pub is_quarantined: bool,
 }
@@ -58,9 +58,9 @@ pub enum Adherence {
     /// Some write quorum covers less than the policy's minimum.
     Fails,
     /// Every write quorum covers the policy's minimum, but some cover less than the policy desires.
-    Softly,
+    MeetsMinimum,
     /// Every write quorum covers as much as the policy desires.
-    Strictly,
+    MeetsDesired,
 }
 
 /// The bookies that were chosen.
@@ -79,7 +79,7 @@ impl Placement<'_> {
     /// of bookies that could be placed without violating the minimum.
     pub fn new_ensemble(&self, rng: &mut impl Rng) -> Result<Placed, NotEnoughBookies> {
         let size = self.quorums.ensemble();
-        let own = self.own.map(|at| self.policy.site(at));
+        let own = self.writer_location.map(|at| self.policy.site(at));
         let openings: Vec<_> = (0..size)
             .map(|position| OpenPosition { position, preferred_site: own.filter(|_| position == 0) })
             .collect();
@@ -153,12 +153,13 @@ impl Placement<'_> {
         mut candidates: Vec<Candidate<'_>>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
-        candidates.retain(|candidate| !self.excluded.contains(candidate.bookie) && self.policy.admits(candidate.at));
+        candidates
+            .retain(|candidate| !self.excluded.contains(candidate.bookie) && self.policy.admits(candidate.location));
         candidates.shuffle(rng);
         candidates.sort_by_key(|candidate| candidate.is_quarantined);
         let healthy = candidates.partition_point(|candidate| !candidate.is_quarantined);
         let free = candidates.into_iter().enumerate().map(|(rank, candidate)| FreeBookie {
-            site: self.policy.site(candidate.at),
+            site: self.policy.site(candidate.location),
             bookie: candidate.bookie,
             is_quarantined: candidate.is_quarantined,
             rank,

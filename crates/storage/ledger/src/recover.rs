@@ -38,20 +38,20 @@ pub(crate) async fn find_end(
     let mut recovery = Recovery::new(ledger, layout.quorums, last_segment.first_entry, digester, key, &mut out);
     let mut segments = layout.segments.clone();
     let mut avoided = BTreeSet::new();
-    let mut asked = Requests::new();
+    let mut requests = Requests::new();
     loop {
         for effect in std::mem::take(&mut out) {
             match effect {
                 RecoveryEffect::Fence { bookie, key } => {
                     let id = &last_segment.bookies[bookie];
-                    asked.push(async move {
+                    requests.push(async move {
                         let result = fence_one(ledgers, id, ledger, key).await;
                         RecoveryEvent::Fenced { bookie, result }
                     });
                 }
                 RecoveryEffect::Read { bookie, entry, fence } => {
                     let id = &layout.segment_of(entry).0.bookies[bookie];
-                    asked.push(async move {
+                    requests.push(async move {
                         let result = read_one(ledgers, id, (ledger, entry), fence).await;
                         RecoveryEvent::Read { bookie, entry, result }
                     });
@@ -59,7 +59,7 @@ pub(crate) async fn find_end(
                 RecoveryEffect::Add { bookie, op } => {
                     let at = segments.partition_point(|segment| segment.first_entry <= op.entry) - 1;
                     let (id, entry) = (segments[at].bookies[bookie].clone(), op.entry);
-                    asked.push(async move {
+                    requests.push(async move {
                         let result = add_one(ledgers, &id, op).await;
                         RecoveryEvent::Added { bookie, entry, result }
                     });
@@ -88,17 +88,17 @@ pub(crate) async fn find_end(
             }
         }
         if out.is_empty() {
-            recovery.on_event(asked.next().await, &mut out);
+            recovery.on_event(requests.next().await, &mut out);
         }
     }
 }
 
-async fn find(ledgers: &Ledgers, ledger: LedgerId, id: &BookieId) -> Result<Arc<dyn BookieAccess>, BookieError> {
+async fn access_to(ledgers: &Ledgers, ledger: LedgerId, id: &BookieId) -> Result<Arc<dyn BookieAccess>, BookieError> {
     ledgers.access_to(ledger, id).await.map_err(|_| BookieError::Gone { ledger })
 }
 
 async fn fence_one(ledgers: &Ledgers, id: &BookieId, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
-    find(ledgers, ledger, id).await?.fence(ledger, key).await
+    access_to(ledgers, ledger, id).await?.fence(ledger, key).await
 }
 
 async fn read_one(
@@ -110,7 +110,7 @@ async fn read_one(
     if let Some(key) = fence {
         fence_one(ledgers, id, ledger, key).await?;
     }
-    let entries = find(ledgers, ledger, id).await?.read(ledger, entry, entry, usize::MAX).await?;
+    let entries = access_to(ledgers, ledger, id).await?.read(ledger, entry, entry, usize::MAX).await?;
     // An empty result breaks the contract of `read`, so it is not a proof of absence.
     entries.into_iter().next().ok_or_else(|| BookieError::UnknownLedgerState { ledger, detail: "empty answer".into() })
 }
@@ -119,7 +119,7 @@ async fn add_one(ledgers: &Ledgers, id: &BookieId, op: AddOp) -> Result<(), Book
     let ledger = op.ledger;
     let (sender, receiver) = oneshot::channel();
     let sink: Arc<dyn AddSink> = Arc::new(OneAdd(Mutex::new(Some(sender))));
-    find(ledgers, ledger, id).await?.add(op, &sink);
+    access_to(ledgers, ledger, id).await?.add(op, &sink);
     // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
     drop(sink);
     receiver.await.unwrap_or(Err(BookieError::Gone { ledger }))

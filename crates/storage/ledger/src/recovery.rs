@@ -44,7 +44,7 @@ pub struct Recovery {
     /// Whether entry `last` may never have existed.
     is_in_doubt: bool,
     /// An entry and the ledger's length up to that entry, taken from a header with a valid digest.
-    measured: (EntryId, u64),
+    known_length: (EntryId, u64),
     /// For each position, whether the bookie is known to refuse further adds from the writer.
     is_fenced: Vec<bool>,
     /// For each position, whether the bookie was replaced, so that the entries it holds no longer count towards an ack
@@ -176,7 +176,7 @@ impl Recovery {
     pub fn new(
         ledger: LedgerId,
         quorums: Quorums,
-        last_segment_at: EntryId,
+        last_segment_first_entry: EntryId,
         digester: Digester,
         key: MasterKey,
         out: &mut Vec<RecoveryEffect>,
@@ -189,9 +189,9 @@ impl Recovery {
             quorums,
             stage: Stage::Fencing(vec![Answer::None; quorums.ensemble()]),
             // A new ensemble starts right after the LAC, so every entry before the last segment is confirmed.
-            last: last_segment_at.previous(),
+            last: last_segment_first_entry.previous(),
             is_in_doubt: false,
-            measured: (EntryId::NONE, 0),
+            known_length: (EntryId::NONE, 0),
             is_fenced: vec![false; quorums.ensemble()],
             is_replaced: vec![false; quorums.ensemble()],
         }
@@ -209,15 +209,15 @@ impl Recovery {
                 answers[bookie] = match checked {
                     Ok((last_confirmed, last_header)) => {
                         self.last = self.last.max(last_confirmed);
-                        if let Some((entry, length)) = last_header.filter(|(entry, _)| *entry > self.measured.0) {
-                            self.measured = (entry, length);
+                        if let Some((entry, length)) = last_header.filter(|(entry, _)| *entry > self.known_length.0) {
+                            self.known_length = (entry, length);
                         }
                         self.is_fenced[bookie] = true;
                         Answer::Fenced
                     }
                     Err(error) => Answer::Failed(error),
                 };
-                if is_covered(answers, self.quorums) {
+                if is_writer_fenced(answers, self.quorums) {
                     self.read_next(out);
                 } else if answers.iter().all(Answer::is_final) {
                     let error = first_failure(answers);
@@ -365,7 +365,7 @@ impl Recovery {
         assert_eq!(found.header.entry, self.last.next(), "recovery of ledger {} leaves a gap", self.ledger);
         self.last = found.header.entry;
         self.is_in_doubt = false;
-        self.measured = (self.last, found.header.length);
+        self.known_length = (self.last, found.header.length);
         self.read_next(out);
     }
 
@@ -379,7 +379,7 @@ impl Recovery {
         let length = match entry {
             // A bookie may hold a later entry, whose predecessor was refused; an empty ledger has no entry to measure.
             EntryId::NONE => 0,
-            _ if entry == self.measured.0 => self.measured.1,
+            _ if entry == self.known_length.0 => self.known_length.1,
             _ => {
                 self.stage = Stage::Measuring { entry, answers: vec![Answer::None; self.quorums.ensemble()] };
                 return self.read(entry, out);
@@ -423,10 +423,10 @@ impl Answer {
 
 /// Whether no ack quorum is left among the unfenced bookies: every write set has fewer than `ack` of them. (A bookie
 /// that merely reports an unknown ledger is not fenced.)
-fn is_covered(answers: &[Answer], quorums: Quorums) -> bool {
+fn is_writer_fenced(answers: &[Answer], quorums: Quorums) -> bool {
     (0..quorums.ensemble()).all(|start| {
-        let window = quorums.write_set(EntryId(start as i64));
-        window.filter(|bookie| !matches!(answers[*bookie], Answer::Fenced)).count() < quorums.ack()
+        let write_set = quorums.write_set(EntryId(start as i64));
+        write_set.filter(|bookie| !matches!(answers[*bookie], Answer::Fenced)).count() < quorums.ack()
     })
 }
 

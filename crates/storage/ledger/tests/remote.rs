@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bookkeeper_proto::service_info::{BOOKIE_RPC, Endpoint};
 use bookkeeper_proto::wire::{
-    BookieInfo, DEFAULT_MAX_FRAME_BYTES, Envelope, FrameCutter, Output, ReadAs, Request, RequestFrame, Response,
+    BookieInfo, DEFAULT_MAX_FRAME_BYTES, Envelope, FrameSplitter, Output, ReadMode, Request, RequestFrame, Response,
     Status, decode_request, encode_response,
 };
 use bookkeeper_proto::{
@@ -76,14 +76,14 @@ impl FakeBookie {
 }
 
 async fn play(number: usize, mut stream: TcpStream, script: Arc<Mutex<Script>>) {
-    let cutter = FrameCutter::new(DEFAULT_MAX_FRAME_BYTES);
+    let cutter = FrameSplitter::new(DEFAULT_MAX_FRAME_BYTES);
     let mut buffer = BytesMut::new();
     loop {
         match stream.read_buf(&mut buffer).await {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        while let Some(frame) = cutter.cut(&mut buffer).unwrap() {
+        while let Some(frame) = cutter.next_frame(&mut buffer).unwrap() {
             let act = (script.lock())(number, decode_request(frame).unwrap());
             let mut out = Output::default();
             match act {
@@ -192,7 +192,7 @@ async fn adds_are_sent_in_order_and_their_answers_find_them_in_any_order() {
 async fn equal_reads_are_all_answered_and_ledgers_stay_on_their_connection() {
     let bookie = FakeBookie::start(|connection, frame| {
         let Request::Read(read) = &frame.request else { panic!("only reads here") };
-        assert!(connection < 2 && read.how == ReadAs::Plain);
+        assert!(connection < 2 && read.mode == ReadMode::Plain);
         answer(&frame)
     })
     .await;
@@ -229,7 +229,7 @@ async fn a_bookie_that_is_down_is_found_when_it_is_up_again() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let config = RemoteConfig { first_pause: Duration::from_millis(5), ..RemoteConfig::default() };
+    let config = RemoteConfig { initial_backoff: Duration::from_millis(5), ..RemoteConfig::default() };
     let client = RemoteBookie::new(&address.to_string(), config, &Handle::current());
     let (sink, mut ends) = sink();
     client.add(op(0), &sink);

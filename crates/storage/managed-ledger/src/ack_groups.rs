@@ -5,8 +5,8 @@
 use bookkeeper_proto::LedgerId;
 use prost::encoding::encoded_len_varint;
 
-use crate::acked::Words;
 use crate::acks::{Acks, range_info};
+use crate::entry_set::Words;
 use crate::formats::{LongListMap, PositionInfo};
 
 /// Consecutive bitmap words of acknowledged entries that are written to one cursor ledger entry.
@@ -42,11 +42,11 @@ impl AckGroup {
         let before = self.words.last().filter(|(other, _)| *other == ledger).map(|(_, before)| before);
         let zeros = words.index - before.map_or(0, |before| before.index + before.count);
         let continues = before.filter(|_| zeros == 0).map_or(0, |before| before.bits >> 63);
-        let begun = (words.bits & !(words.bits << 1 | continues)).count_ones() as usize;
-        if self.runs > 0 && self.runs + begun > max_runs {
+        let new_runs = (words.bits & !(words.bits << 1 | continues)).count_ones() as usize;
+        if self.runs > 0 && self.runs + new_runs > max_runs {
             return false;
         }
-        self.runs += begun;
+        self.runs += new_runs;
         let field_bytes = |value: u64| 1 + encoded_len_varint(value);
         let key_bytes = if before.is_none() { field_bytes(ledger.0 as u64) } else { 0 };
         self.set_bytes += key_bytes + zeros * field_bytes(0) + words.count * field_bytes(words.bits);

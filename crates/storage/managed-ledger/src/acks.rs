@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bookkeeper_proto::{EntryId, LedgerId};
 
-use crate::acked::{EntrySet, Words};
+use crate::entry_set::{EntrySet, Words};
 use crate::find::Span;
 use crate::formats::{BatchedEntryDeletionIndexInfo, LongListMap, MessageRange, NestedPositionInfo};
 use crate::ledger_list::LedgerList;
@@ -212,10 +212,10 @@ impl Acks {
             let end = if at.ledger == before.ledger { end.min(before.entry.0) } else { end };
             self.insert(at.ledger, at.entry.0, end - 1);
             changes.acked.entry(at.ledger).or_default().insert(at.entry.0, end - 1);
-            let behind = Position { entry: EntryId(end), ..at };
-            self.partial.retain(|position, _| !(at..behind).contains(position));
-            changes.partial.retain(|position| !(at..behind).contains(position));
-            at = ledger_list.at_or_after(behind);
+            let range_end = Position { entry: EntryId(end), ..at };
+            self.partial.retain(|position, _| !(at..range_end).contains(position));
+            changes.partial.retain(|position| !(at..range_end).contains(position));
+            at = ledger_list.at_or_after(range_end);
         }
         self.advance(ledger_list, changes);
     }

@@ -31,7 +31,7 @@ pub struct CacheBudget {
 struct Window {
     budget_bytes: AtomicU64,
     /// Total bytes that have entered the window, which is the position of its end.
-    passed: AtomicU64,
+    total_bytes: AtomicU64,
 }
 
 /// Bytes charged per cached entry in addition to its data.
@@ -48,22 +48,22 @@ const EXPIRY_STEPS: u64 = 8;
 
 impl Window {
     fn new(budget_bytes: u64) -> Window {
-        Window { budget_bytes: AtomicU64::new(budget_bytes), passed: AtomicU64::new(0) }
+        Window { budget_bytes: AtomicU64::new(budget_bytes), total_bytes: AtomicU64::new(0) }
     }
 
     /// Advances the window by `bytes`, and returns its new end as the entry's stamp.
     fn enter(&self, bytes: u64) -> u64 {
-        self.passed.fetch_add(bytes, Ordering::Relaxed) + bytes
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
     }
 
     /// Returns the stamp at or below which entries must be evicted.
     fn horizon(&self) -> u64 {
-        self.passed.load(Ordering::Relaxed).saturating_sub(self.budget_bytes.load(Ordering::Relaxed))
+        self.total_bytes.load(Ordering::Relaxed).saturating_sub(self.budget_bytes.load(Ordering::Relaxed))
     }
 
     fn expiry_epoch(&self) -> u64 {
         let step = (self.budget_bytes.load(Ordering::Relaxed) / EXPIRY_STEPS).max(1);
-        self.passed.load(Ordering::Relaxed) / step
+        self.total_bytes.load(Ordering::Relaxed) / step
     }
 }
 

@@ -91,7 +91,7 @@ pub(crate) struct Cursor {
     pub name: String,
     pub acks: Acks,
     /// The persistence state, or `None` for a non-durable cursor.
-    pub store: Option<Persistence>,
+    pub persistence: Option<Persistence>,
     /// The acknowledgements that no write covers yet.
     changes: Changes,
     /// Tokens of the receipts requested for changes that no append covers yet.
@@ -103,14 +103,14 @@ pub(crate) struct Persistence {
     /// Version of the metadata node, which the next compare-and-set expects.
     pub info_version: i64,
     /// The fields that every entry of the cursor ledger repeats.
-    attached: EntryExtras,
+    extras: EntryExtras,
     cursor_properties: Vec<StringProperty>,
     /// Protobuf fields that another version wrote into the node; see [`unknown`](crate::unknown).
     unknown: Vec<u8>,
     /// Tokens of the receipts requested for changes to `cursor_properties`, which are stored only in the node.
     property_updates: Vec<u64>,
     /// The cursor ledger that the metadata node refers to.
-    pub in_info: Option<LedgerId>,
+    pub ledger_in_node: Option<LedgerId>,
     /// The cursor ledger that is open for appends. The node refers to it.
     current: Option<Box<CursorLedger>>,
     next: Next,
@@ -140,33 +140,18 @@ enum Next {
     Snapshotting(Box<CursorLedger>),
     /// The node is being changed to refer to the new ledger. Nothing else is tried until that is settled, because the
     /// node may refer to it already. `retry_at` is set after a failed attempt.
-    Installing {
-        ledger: Box<CursorLedger>,
-        info: Bytes,
-        retry_at: Option<u64>,
-    },
+    Installing { ledger: Box<CursorLedger>, info: Bytes, retry_at: Option<u64> },
     /// A step failed, and a new ledger is created at this time (monotonic milliseconds).
     RetryAt(u64),
     /// No ledger can be created, so the whole state is written to the node, which completes the receipts in `tokens`.
     /// `retry_at` is set after a failed attempt.
-    InNode {
-        info: Bytes,
-        tokens: Vec<u64>,
-        retry_at: Option<u64>,
-    },
+    InNode { info: Bytes, tokens: Vec<u64>, retry_at: Option<u64> },
     /// The node is being rewritten only to change the subscription's properties. `retry_at` is set after a failed
     /// attempt.
-    UpdatingProperties {
-        info: Bytes,
-        tokens: Vec<u64>,
-        retry_at: Option<u64>,
-    },
+    UpdatingProperties { info: Bytes, tokens: Vec<u64>, retry_at: Option<u64> },
     /// The cursor is closing, and its whole state is being written to the node. `retry_at` is set after a failed
     /// attempt.
-    Closing {
-        info: Bytes,
-        retry_at: Option<u64>,
-    },
+    Closing { info: Bytes, retry_at: Option<u64> },
     /// The final state is in the node.
     Closed,
 }
@@ -174,8 +159,8 @@ enum Next {
 const RETRY_MS: u64 = 1000;
 
 impl Cursor {
-    pub(crate) fn new(name: String, acks: Acks, store: Option<Persistence>) -> Cursor {
-        Cursor { name, acks, store, changes: Changes::default(), waiting: Vec::new() }
+    pub(crate) fn new(name: String, acks: Acks, persistence: Option<Persistence>) -> Cursor {
+        Cursor { name, acks, persistence, changes: Changes::default(), waiting: Vec::new() }
     }
 
     /// Applies an acknowledgement. If `token` is given, its receipt follows when the acknowledgement is durable.
@@ -204,14 +189,14 @@ impl Cursor {
 
     /// The subscription's properties; none for a non-durable cursor.
     pub(crate) fn properties(&self) -> impl Iterator<Item = (String, String)> {
-        let stored = self.store.iter().flat_map(|store| &store.cursor_properties);
+        let stored = self.persistence.iter().flat_map(|store| &store.cursor_properties);
         stored.map(|property| (property.name.clone(), property.value.clone()))
     }
 
     pub(crate) fn stats(&self, max_ranges: usize, opened_ms: u64) -> CursorStats {
-        let store = self.store.as_ref();
+        let store = self.persistence.as_ref();
         let current = store.and_then(|store| store.current.as_ref());
-        let properties = store.iter().flat_map(|store| &store.attached.properties);
+        let properties = store.iter().flat_map(|store| &store.extras.properties);
         CursorStats {
             mark_delete: self.acks.mark_delete(),
             ledger: current.map(|ledger| (ledger.appender.ledger(), ledger.appender.last_confirmed())),
@@ -224,8 +209,8 @@ impl Cursor {
 
     /// Replaces Pulsar's numeric cursor `properties`.
     pub(crate) fn set_properties(&mut self, properties: Vec<LongProperty>, token: Option<u64>, out: &mut Effects) {
-        if let Some(store) = &mut self.store {
-            store.attached.properties = properties;
+        if let Some(store) = &mut self.persistence {
+            store.extras.properties = properties;
         }
         // Every entry holds the properties, so it is enough to trigger any write.
         self.changes.mark_delete = true;
@@ -239,7 +224,7 @@ impl Cursor {
         token: u64,
         out: &mut Effects,
     ) {
-        match &mut self.store {
+        match &mut self.persistence {
             Some(store) => {
                 store.cursor_properties = properties;
                 store.property_updates.push(token);
@@ -252,18 +237,18 @@ impl Cursor {
     pub(crate) fn reset(&mut self, mark_delete: Position, token: Option<u64>, out: &mut Effects) {
         self.acks = Acks::new(mark_delete);
         self.changes = Changes { mark_delete: true, ..Changes::default() };
-        if let Some(store) = &mut self.store {
+        if let Some(store) = &mut self.persistence {
             store.reset = Some(mark_delete);
             // Unknown fields may describe acknowledgements that the reset revokes.
             store.unknown.clear();
-            store.attached.unknown.clear();
+            store.extras.unknown.clear();
         }
         self.want_receipt(token, out);
     }
 
     fn want_receipt(&mut self, token: Option<u64>, out: &mut Effects) {
         let Some(token) = token else { return };
-        match &self.store {
+        match &self.persistence {
             // An acknowledgement that changed nothing may duplicate one that is still in flight, and must wait for that
             // one.
             Some(store) if !self.changes.is_empty() || store.is_writing() => self.waiting.push(token),
@@ -280,7 +265,7 @@ impl Cursor {
         out: &mut Effects,
         work: &mut Vec<CursorWork>,
     ) {
-        let Some(store) = &mut self.store else {
+        let Some(store) = &mut self.persistence else {
             self.changes.clear();
             return;
         };
@@ -290,11 +275,11 @@ impl Cursor {
         // a ledger first.
         let has_property_updates = !store.property_updates.is_empty();
         let may_update_properties =
-            has_property_updates && (store.in_info.is_some() || fits_into_node(&self.acks, config));
+            has_property_updates && (store.ledger_in_node.is_some() || fits_into_node(&self.acks, config));
         let wanted = !self.waiting.is_empty() || lazily_due || has_property_updates && !may_update_properties;
         store.next = match std::mem::replace(&mut store.next, Next::NotNeeded) {
             Next::NotNeeded if may_update_properties => {
-                let info = match store.in_info {
+                let info = match store.ledger_in_node {
                     Some(ledger) => {
                         let info = store.info_of(self.acks.mark_delete(), now);
                         store.value_of(&ManagedCursorInfo { cursors_ledger_id: ledger.0, ..info })
@@ -357,7 +342,7 @@ impl Cursor {
 
     /// Records whether a ledger could be created. Returns true unless the previous attempt had failed.
     pub(crate) fn note_creation(&mut self, created: bool) -> bool {
-        self.store.as_mut().is_some_and(|store| !std::mem::replace(&mut store.lacks_ledger, !created))
+        self.persistence.as_mut().is_some_and(|store| !std::mem::replace(&mut store.lacks_ledger, !created))
     }
 
     /// Handles the result of creating a cursor ledger. `created` is `None` on failure.
@@ -368,7 +353,7 @@ impl Cursor {
         config: &ManagedLedgerConfig,
         work: &mut Vec<CursorWork>,
     ) {
-        let Some(store) = &mut self.store else { return };
+        let Some(store) = &mut self.persistence else { return };
         match (std::mem::replace(&mut store.next, Next::NotNeeded), created) {
             (Next::Creating, Some(appender)) => store.next = Next::Created(CursorLedger::new(appender, now)),
             // Retry later if the current ledger still accepts appends and is merely due for rollover, or if the state
@@ -395,7 +380,7 @@ impl Cursor {
 
     /// Returns whether a write to the cursor's node is in flight.
     pub(crate) fn is_writing_node(&self) -> bool {
-        let next = self.store.as_ref().map(|store| &store.next);
+        let next = self.persistence.as_ref().map(|store| &store.next);
         matches!(
             next,
             Some(
@@ -409,20 +394,20 @@ impl Cursor {
 
     /// Runs the timers of the current cursor ledger.
     pub(crate) fn tick(&mut self, now: Now, out: &mut Effects) {
-        if let Some(current) = self.store.as_mut().and_then(|store| store.current.as_mut()) {
+        if let Some(current) = self.persistence.as_mut().and_then(|store| store.current.as_mut()) {
             current.appender.tick(now, out);
         }
     }
 
     pub(crate) fn shrink(&mut self) {
-        if let Some(current) = self.store.as_mut().and_then(|store| store.current.as_mut()) {
+        if let Some(current) = self.persistence.as_mut().and_then(|store| store.current.as_mut()) {
             current.appender.shrink();
         }
     }
 
     /// Returns whether a response for `ledger` belongs to this cursor.
     pub(crate) fn writes_to(&self, ledger: LedgerId) -> bool {
-        let Some(store) = &self.store else { return false };
+        let Some(store) = &self.persistence else { return false };
         let next = match &store.next {
             Next::Snapshotting(next) => Some(next),
             _ => None,
@@ -431,8 +416,14 @@ impl Cursor {
     }
 
     /// Handles a response for the current cursor ledger, or for the next one while its first snapshot is being written.
-    pub(crate) fn answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects, work: &mut Vec<CursorWork>) {
-        let Some(store) = &mut self.store else { return };
+    pub(crate) fn on_response(
+        &mut self,
+        now: Now,
+        answer: WriterResponse,
+        out: &mut Effects,
+        work: &mut Vec<CursorWork>,
+    ) {
+        let Some(store) = &mut self.persistence else { return };
         let ledger = answer.ledger();
         if let Next::Snapshotting(next) = &mut store.next
             && next.appender.ledger() == ledger
@@ -480,11 +471,11 @@ impl Cursor {
 
     /// Handles the result of a write to the cursor's node. `version` is the node's new version, or `None` on failure.
     pub(crate) fn info_put(&mut self, now: Now, version: Option<i64>, out: &mut Effects, work: &mut Vec<CursorWork>) {
-        let Some(store) = &mut self.store else { return };
+        let Some(store) = &mut self.persistence else { return };
         match (std::mem::replace(&mut store.next, Next::NotNeeded), version) {
             (Next::Installing { ledger: mut next, .. }, Some(version)) => {
                 store.info_version = version;
-                let old = store.in_info.replace(next.appender.ledger());
+                let old = store.ledger_in_node.replace(next.appender.ledger());
                 work.extend(old.map(CursorWork::DeleteLedger));
                 confirm(next.in_flight.take().map(|flight| flight.tokens).unwrap_or_default(), out);
                 store.current = Some(next);
@@ -498,7 +489,7 @@ impl Cursor {
             }
             (Next::InNode { tokens, .. }, Some(version)) => {
                 store.info_version = version;
-                work.extend(store.in_info.take().map(CursorWork::DeleteLedger));
+                work.extend(store.ledger_in_node.take().map(CursorWork::DeleteLedger));
                 confirm(tokens, out);
             }
             (Next::UpdatingProperties { info, tokens, .. }, None) => {
@@ -513,7 +504,7 @@ impl Cursor {
             }
             (Next::Closing { .. }, Some(version)) => {
                 store.info_version = version;
-                work.extend(store.in_info.take().map(CursorWork::DeleteLedger));
+                work.extend(store.ledger_in_node.take().map(CursorWork::DeleteLedger));
                 store.current = None;
                 store.next = Next::Closed;
                 confirm(std::mem::take(&mut self.waiting), out);
@@ -523,8 +514,8 @@ impl Cursor {
     }
 
     /// Handles a failed first snapshot: requeues its receipts, deletes its ledger and schedules a new one.
-    fn retry(&mut self, now: Now, tokens: Vec<u64>, useless: Option<LedgerId>, work: &mut Vec<CursorWork>) {
-        let Some(store) = &mut self.store else { return };
+    fn retry(&mut self, now: Now, tokens: Vec<u64>, failed_ledger: Option<LedgerId>, work: &mut Vec<CursorWork>) {
+        let Some(store) = &mut self.persistence else { return };
         store.next = Next::RetryAt(now.monotonic_ms + RETRY_MS);
         self.waiting.splice(0..0, tokens);
         // The changes that the failed snapshot covered are not in any ledger that the node refers to.
@@ -533,7 +524,7 @@ impl Cursor {
         if std::mem::take(&mut store.next_covers_reset) {
             store.current = None;
         }
-        work.extend(useless.map(CursorWork::DeleteLedger));
+        work.extend(failed_ledger.map(CursorWork::DeleteLedger));
     }
 
     /// Advances a clean close, which starts once nothing is in flight. Returns `false` if the caller must call it again
@@ -548,12 +539,12 @@ impl Cursor {
         out: &mut Effects,
         work: &mut Vec<CursorWork>,
     ) -> bool {
-        let Some(store) = &mut self.store else { return true };
+        let Some(store) = &mut self.persistence else { return true };
         if matches!(store.next, Next::NotNeeded | Next::RetryAt(_))
             && store.current.as_ref().is_none_or(|current| current.in_flight.is_none())
         {
             let unwritten = !self.changes.is_empty() || !self.waiting.is_empty() || store.needs_snapshot;
-            if !unwritten && store.in_info.is_none() {
+            if !unwritten && store.ledger_in_node.is_none() {
                 return true;
             }
             if fits_into_node(&self.acks, config) {
@@ -589,13 +580,13 @@ impl Cursor {
             return false;
         }
         self.drive(now, owner, config, out, work);
-        self.store.as_ref().is_none_or(|store| matches!(store.next, Next::Closed))
+        self.persistence.as_ref().is_none_or(|store| matches!(store.next, Next::Closed))
     }
 
     /// Removes and returns the tokens of all pending receipts, so that the caller can fail them.
     pub(crate) fn take_tokens(&mut self) -> Vec<u64> {
         let mut tokens = Vec::new();
-        if let Some(store) = &mut self.store {
+        if let Some(store) = &mut self.persistence {
             tokens.append(&mut store.property_updates);
             if let Next::InNode { tokens: held, .. } | Next::UpdatingProperties { tokens: held, .. } = &mut store.next {
                 tokens.append(held);
@@ -613,14 +604,14 @@ impl Cursor {
 
     /// Returns the ledgers that must be deleted with the cursor.
     pub(crate) fn ledgers(&self) -> Vec<LedgerId> {
-        let Some(store) = &self.store else { return Vec::new() };
+        let Some(store) = &self.persistence else { return Vec::new() };
         let next = match &store.next {
             Next::Created(ledger) | Next::Snapshotting(ledger) | Next::Installing { ledger, .. } => {
                 Some(ledger.appender.ledger())
             }
             _ => None,
         };
-        store.in_info.into_iter().chain(next).collect()
+        store.ledger_in_node.into_iter().chain(next).collect()
     }
 }
 
@@ -639,11 +630,11 @@ impl Persistence {
     pub(crate) fn new(info: &ManagedCursorInfo, unknown: Vec<u8>, info_version: i64) -> Persistence {
         Persistence {
             info_version,
-            attached: EntryExtras { properties: info.properties.clone(), unknown: Vec::new() },
+            extras: EntryExtras { properties: info.properties.clone(), unknown: Vec::new() },
             cursor_properties: info.cursor_properties.clone(),
             unknown,
             property_updates: Vec::new(),
-            in_info: (info.cursors_ledger_id >= 0).then_some(LedgerId(info.cursors_ledger_id)),
+            ledger_in_node: (info.cursors_ledger_id >= 0).then_some(LedgerId(info.cursors_ledger_id)),
             current: None,
             next: Next::NotNeeded,
             last_write_ms: 0,
@@ -655,12 +646,12 @@ impl Persistence {
     }
 
     fn state<'a>(&'a self, acks: &'a Acks, changes: &'a Changes) -> State<'a> {
-        State { acks, attached: &self.attached, changes, reset: self.reset, needs_snapshot: self.needs_snapshot }
+        State { acks, extras: &self.extras, changes, reset: self.reset, needs_snapshot: self.needs_snapshot }
     }
 
     /// Adopts the properties and unknown fields of the cursor ledger's last entry.
-    pub(crate) fn set_attached(&mut self, attached: EntryExtras) {
-        self.attached = attached;
+    pub(crate) fn set_extras(&mut self, extras: EntryExtras) {
+        self.extras = extras;
     }
 
     fn is_writing(&self) -> bool {
@@ -674,7 +665,7 @@ impl Persistence {
             cursors_ledger_id: -1,
             mark_delete_ledger_id: Some(mark_delete.ledger.0),
             mark_delete_entry_id: Some(mark_delete.entry.0),
-            properties: self.attached.properties.clone(),
+            properties: self.extras.properties.clone(),
             last_active: Some(now.unix_ms as i64),
             cursor_properties: self.cursor_properties.clone(),
             ..ManagedCursorInfo::default()

@@ -92,24 +92,24 @@ impl CursorLedger {
         tokens: Vec<u64>,
         out: &mut Effects,
     ) {
-        let (State { acks, attached, .. }, is_first) = (state, self.entries == 0);
-        let mut parts = parts(acks, &attached.properties, config.max_ranges_per_cursor_entry);
+        let (State { acks, extras, .. }, is_first) = (state, self.entries == 0);
+        let mut parts = parts(acks, &extras.properties, config.max_ranges_per_cursor_entry);
         let (oldest, is_all) = parts.next().expect("there is at least one");
         if is_all {
             self.snapshot = self.entries as i64;
-            self.snapshot_bytes = self.append(&oldest, attached, owner, out);
+            self.snapshot_bytes = self.append(&oldest, extras, owner, out);
             self.delta_bytes = 0;
         } else if self.needs_snapshot(state) {
-            self.append_parts(oldest, parts.map(|(part, _)| part), attached, owner, out);
+            self.append_parts(oldest, parts.map(|(part, _)| part), extras, owner, out);
         } else {
             if let Some(mark_delete) = state.reset {
                 // Write only the target of the reset, so that earlier acknowledgements cannot mix with later ones.
                 self.snapshot = self.entries as i64;
-                self.snapshot_bytes = self.append(&at(mark_delete, &attached.properties), attached, owner, out);
+                self.snapshot_bytes = self.append(&position_info(mark_delete, &extras.properties), extras, owner, out);
                 self.delta_bytes = 0;
             }
             let delta = Some(state.changes.since(self.snapshot, acks));
-            self.delta_bytes += self.append(&PositionInfo { delta, ..oldest }, attached, owner, out);
+            self.delta_bytes += self.append(&PositionInfo { delta, ..oldest }, extras, owner, out);
         }
         if is_first {
             self.first_snapshot_entries = self.entries;
@@ -129,7 +129,7 @@ impl CursorLedger {
         &mut self,
         oldest: PositionInfo,
         rest: impl Iterator<Item = PositionInfo>,
-        attached: &EntryExtras,
+        extras: &EntryExtras,
         owner: u64,
         out: &mut Effects,
     ) {
@@ -140,13 +140,13 @@ impl CursorLedger {
         };
         let before = rest.map(|part| refers(part, self.snapshot));
         let parts: Vec<PositionInfo> = before.chain([refers(oldest, first)]).collect();
-        self.snapshot_bytes = parts.iter().map(|part| self.append(part, attached, owner, out)).sum();
+        self.snapshot_bytes = parts.iter().map(|part| self.append(part, extras, owner, out)).sum();
         self.snapshot = first;
         self.delta_bytes = 0;
     }
 
-    fn append(&mut self, info: &PositionInfo, attached: &EntryExtras, owner: u64, out: &mut Effects) -> usize {
-        let bytes = Bytes::from(POSITION_INFO.with_unknown(info.encode_to_vec(), &attached.unknown));
+    fn append(&mut self, info: &PositionInfo, extras: &EntryExtras, owner: u64, out: &mut Effects) -> usize {
+        let bytes = Bytes::from(POSITION_INFO.with_unknown(info.encode_to_vec(), &extras.unknown));
         let (len, crc) = (bytes.len(), crc32c::crc32c(&bytes));
         self.appender.append(&[], bytes, crc, owner, out);
         self.entries += 1;
@@ -168,7 +168,7 @@ impl CursorLedger {
 /// The state to write to a cursor ledger next.
 pub(crate) struct State<'a> {
     pub acks: &'a Acks,
-    pub attached: &'a EntryExtras,
+    pub extras: &'a EntryExtras,
     /// The changes since the previous entry.
     pub changes: &'a Changes,
     /// The target of the reset with which the changes began, if any.
@@ -195,7 +195,7 @@ impl Changes {
     }
 }
 
-fn at(mark_delete: Position, properties: &[LongProperty]) -> PositionInfo {
+fn position_info(mark_delete: Position, properties: &[LongProperty]) -> PositionInfo {
     PositionInfo {
         ledger_id: mark_delete.ledger.0,
         entry_id: mark_delete.entry.0,
@@ -213,7 +213,7 @@ fn parts(acks: &Acks, properties: &[LongProperty], max_ranges: usize) -> impl It
         if is_last {
             return None;
         }
-        let mut part = at(acks.mark_delete(), properties);
+        let mut part = position_info(acks.mark_delete(), properties);
         part.batched_entry_deletion_index_info = partial.by_ref().take(max_ranges.max(1)).collect();
         let (group, no_more) = groups.next().unwrap_or_else(|| (AckGroup::default(), true));
         group.write_into(&mut part);
@@ -229,7 +229,7 @@ pub(crate) struct Replay<'a> {
     /// Id of the first entry that the replay needs.
     pub begins_at: i64,
     /// The properties and unknown fields of the last entry.
-    attached: EntryExtras,
+    extras: EntryExtras,
 }
 
 impl<'a> Replay<'a> {
@@ -240,7 +240,7 @@ impl<'a> Replay<'a> {
             ledger_list,
             acks: Acks::new(Position::new(info.ledger_id, info.entry_id)),
             begins_at: info.delta.as_ref().map_or(entry, |delta| delta.snapshot.clamp(0, entry)),
-            attached: EntryExtras { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
+            extras: EntryExtras { properties: info.properties.clone(), unknown: POSITION_INFO.unknown(last) },
         };
         replay.add(&info);
         Ok(replay)
@@ -263,7 +263,7 @@ impl<'a> Replay<'a> {
     /// Returns the acknowledgements, and the properties and unknown fields of the last entry.
     pub(crate) fn finish(mut self) -> (Acks, EntryExtras) {
         self.acks.normalize(self.ledger_list);
-        (self.acks, self.attached)
+        (self.acks, self.extras)
     }
 }
 

@@ -10,7 +10,7 @@ use ledger::LedgerError;
 /// The confirmed entries that a search covers, numbered consecutively from 0, as of the start of the search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Span {
-    parts: Vec<EntryRun>,
+    runs: Vec<EntryRun>,
     len: u64,
 }
 
@@ -27,7 +27,7 @@ impl Span {
     /// Adds the entries `first..end` of a ledger.
     pub(crate) fn push(&mut self, ledger: LedgerId, first: i64, end: i64) {
         if first < end {
-            self.parts.push(EntryRun { ledger, first, number: self.len });
+            self.runs.push(EntryRun { ledger, first, number: self.len });
             self.len += (end - first) as u64;
         }
     }
@@ -35,8 +35,8 @@ impl Span {
     /// Returns the span without the entries before `start`.
     pub(crate) fn beginning_at(&self, start: Position) -> Span {
         let mut rest = Span::default();
-        for (index, part) in self.parts.iter().enumerate().filter(|(_, part)| part.ledger >= start.ledger) {
-            let count = self.parts.get(index + 1).map_or(self.len, |next| next.number) - part.number;
+        for (index, part) in self.runs.iter().enumerate().filter(|(_, part)| part.ledger >= start.ledger) {
+            let count = self.runs.get(index + 1).map_or(self.len, |next| next.number) - part.number;
             let first = if part.ledger == start.ledger { part.first.max(start.entry.0) } else { part.first };
             rest.push(part.ledger, first, part.first + count as i64);
         }
@@ -45,13 +45,13 @@ impl Span {
 
     /// Returns the position of the entry with this number.
     fn at(&self, number: u64) -> Position {
-        let after = self.parts.partition_point(|part| part.number <= number);
-        let part = self.parts[after - 1];
+        let after = self.runs.partition_point(|part| part.number <= number);
+        let part = self.runs[after - 1];
         Position { ledger: part.ledger, entry: EntryId(part.first + (number - part.number) as i64) }
     }
 
     pub(crate) fn ledgers(&self) -> impl Iterator<Item = LedgerId> {
-        self.parts.iter().map(|part| part.ledger)
+        self.runs.iter().map(|part| part.ledger)
     }
 }
 
@@ -125,8 +125,8 @@ pub(crate) async fn scan(
     read_bytes: usize,
 ) -> Result<Scanned, (Position, LedgerError)> {
     let mut scanned = Scanned { aborted: span.len > max_entries, ..Scanned::default() };
-    for (index, part) in span.parts.iter().enumerate() {
-        let number_after = span.parts.get(index + 1).map_or(span.len, |next| next.number).min(max_entries);
+    for (index, part) in span.runs.iter().enumerate() {
+        let number_after = span.runs.get(index + 1).map_or(span.len, |next| next.number).min(max_entries);
         let mut next = part.first;
         let end = part.first + number_after.saturating_sub(part.number) as i64;
         while next < end {

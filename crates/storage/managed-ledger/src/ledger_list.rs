@@ -13,7 +13,7 @@ use crate::position::Position;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LedgerList {
     /// Sorted by ledger id. Most lists are short, and a `BTreeMap` node would allocate space for eleven elements.
-    parts: VecDeque<(LedgerId, LedgerSummary)>,
+    ledgers: VecDeque<(LedgerId, LedgerSummary)>,
 }
 
 /// The size and state of one ledger in a [`LedgerList`].
@@ -27,49 +27,49 @@ pub(crate) struct LedgerSummary {
 }
 
 impl LedgerList {
-    pub(crate) fn insert(&mut self, ledger: LedgerId, part: LedgerSummary) {
+    pub(crate) fn insert(&mut self, ledger: LedgerId, summary: LedgerSummary) {
         match self.find(ledger) {
-            Ok(index) => self.parts[index].1 = part,
+            Ok(index) => self.ledgers[index].1 = summary,
             Err(index) => {
-                if self.parts.len() < 4 {
-                    self.parts.reserve_exact(1);
+                if self.ledgers.len() < 4 {
+                    self.ledgers.reserve_exact(1);
                 }
-                self.parts.insert(index, (ledger, part));
+                self.ledgers.insert(index, (ledger, summary));
             }
         }
     }
 
     pub(crate) fn remove(&mut self, ledger: LedgerId) {
         if let Ok(index) = self.find(ledger) {
-            self.parts.remove(index);
+            self.ledgers.remove(index);
         }
     }
 
     pub(crate) fn get(&self, ledger: LedgerId) -> Option<&LedgerSummary> {
-        self.find(ledger).ok().map(|index| &self.parts[index].1)
+        self.find(ledger).ok().map(|index| &self.ledgers[index].1)
     }
 
     pub(crate) fn get_mut(&mut self, ledger: LedgerId) -> Option<&mut LedgerSummary> {
-        self.find(ledger).ok().map(|index| &mut self.parts[index].1)
+        self.find(ledger).ok().map(|index| &mut self.ledgers[index].1)
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (LedgerId, &LedgerSummary)> {
-        self.parts.iter().map(|(ledger, part)| (*ledger, part))
+        self.ledgers.iter().map(|(ledger, part)| (*ledger, part))
     }
 
     /// Returns the index of the ledger, or the index at which it would be inserted.
     fn find(&self, ledger: LedgerId) -> Result<usize, usize> {
-        self.parts.binary_search_by_key(&ledger, |(ledger, _)| *ledger)
+        self.ledgers.binary_search_by_key(&ledger, |(ledger, _)| *ledger)
     }
 
     fn starting_with(&self, first: LedgerId) -> impl Iterator<Item = (LedgerId, &LedgerSummary)> {
         let (Ok(index) | Err(index)) = self.find(first);
-        self.parts.range(index..).map(|(ledger, part)| (*ledger, part))
+        self.ledgers.range(index..).map(|(ledger, part)| (*ledger, part))
     }
 
     fn before(&self, end: LedgerId) -> impl DoubleEndedIterator<Item = (LedgerId, &LedgerSummary)> {
         let (Ok(index) | Err(index)) = self.find(end);
-        self.parts.range(..index).map(|(ledger, part)| (*ledger, part))
+        self.ledgers.range(..index).map(|(ledger, part)| (*ledger, part))
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -108,7 +108,7 @@ impl LedgerList {
     pub(crate) fn at_or_after(&self, position: Position) -> Position {
         let position = Position { entry: EntryId(position.entry.0.max(0)), ..position };
         // Tailing consumers ask about the last ledger, in which every position is an entry or past the end.
-        if self.parts.back().is_some_and(|(last, _)| *last == position.ledger) {
+        if self.ledgers.back().is_some_and(|(last, _)| *last == position.ledger) {
             return position;
         }
         for (ledger, part) in self.starting_with(position.ledger) {

@@ -42,7 +42,6 @@ pub mod fuzz;
 pub mod unknown;
 
 mod ack_groups;
-mod acked;
 mod acks;
 mod appender;
 mod cache;
@@ -51,6 +50,7 @@ mod cursor;
 mod cursor_ledger;
 mod effect;
 mod entry;
+mod entry_set;
 mod find;
 mod ledger_list;
 mod limits;

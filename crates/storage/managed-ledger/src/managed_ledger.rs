@@ -39,7 +39,7 @@ pub use opening::{OpenError, OpenOptions, StoredCursor, StoredManagedLedger};
 pub use reading::{Read, ReadCounts, ReadLimit};
 
 use closing::Closing;
-use cursors::Slot;
+use cursors::CursorSlot;
 use info::InfoPut;
 use reading::PendingRead;
 use searching::Search;
@@ -82,7 +82,7 @@ pub struct ManagedLedger {
     /// Index of the next message to be confirmed.
     confirmed_index: u64,
 
-    cursors: SmallMap<CursorId, Box<Slot>>,
+    cursors: SmallMap<CursorId, Box<CursorSlot>>,
     /// The most recently assigned [`CursorId`].
     last_cursor: u64,
     /// Cache of the cursor that wrote to each cursor ledger at the time of that ledger's last response.
@@ -370,7 +370,7 @@ impl ManagedLedger {
     pub fn appended(&mut self, now: Now, done: impl IntoIterator<Item = AddDone>, out: &mut Effects) {
         let before = self.last_confirmed();
         for done in done {
-            self.answered(now, WriterResponse::Added(done), out);
+            self.on_response(now, WriterResponse::Added(done), out);
         }
         if self.last_confirmed() != before {
             out.push(Effect::NewEntries);
@@ -380,11 +380,13 @@ impl ManagedLedger {
         }
     }
 
-    fn answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
+    fn on_response(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
         let ledger = answer.ledger();
-        let Writing::Open { appender, .. } = &mut self.writing else { return self.cursor_answered(now, answer, out) };
+        let Writing::Open { appender, .. } = &mut self.writing else {
+            return self.on_cursor_response(now, answer, out);
+        };
         if appender.ledger() != ledger {
-            return self.cursor_answered(now, answer, out);
+            return self.on_cursor_response(now, answer, out);
         }
         let result = appender.on_answer(answer, out, |entry, data, out| {
             let add = self.adding.pop_front().expect("only what was sent is confirmed");
@@ -434,11 +436,11 @@ impl ManagedLedger {
         let failed_empty = self.ledger_list.get(ledger).is_none_or(|part| part.entries == 0);
         let step = if failed_empty { Recovery::RetryAt(now.monotonic_ms + RETRY_MS) } else { Recovery::Finding };
         let recovering = Writing::Recovering { ledger, confirmed, step, cause: Box::new(cause.clone()) };
-        let useless = match std::mem::replace(&mut self.writing, recovering) {
+        let unused_ledger = match std::mem::replace(&mut self.writing, recovering) {
             Writing::Open { roll: Roll::Ready(next), .. } => Some(next.ledger()),
             _ => None,
         };
-        out.extend(useless.map(delete_ledger));
+        out.extend(unused_ledger.map(delete_ledger));
         out.push(Effect::WritesInterrupted { cause });
         if !failed_empty {
             run(out, Purpose::Recover, Work::Recover { ledger, confirmed });
@@ -602,7 +604,7 @@ impl ManagedLedger {
             }
             (Purpose::Ensemble(ledger), Outcome::EnsembleChanged(change)) => {
                 let before = self.last_confirmed();
-                self.answered(now, WriterResponse::EnsembleChanged { ledger, change }, out);
+                self.on_response(now, WriterResponse::EnsembleChanged { ledger, change }, out);
                 if self.last_confirmed() != before {
                     out.push(Effect::NewEntries);
                 }

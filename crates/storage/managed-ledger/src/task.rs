@@ -184,8 +184,8 @@ impl Task {
             Work::ReplaceBookies(failed_slots) => {
                 Outcome::EnsembleChanged(context.ledgers.replace_bookies(&failed_slots).await)
             }
-            Work::SendExplicitLac(news) => {
-                news.send().await;
+            Work::SendExplicitLac(broadcast) => {
+                broadcast.send().await;
                 Outcome::CleanedUp
             }
             Work::CheckWritable { quorums } => Outcome::Writable(check_writable(context, quorums)),

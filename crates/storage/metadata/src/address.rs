@@ -186,8 +186,8 @@ fn parse_store(text: &str) -> Result<Address, String> {
         "etcd" if rest.starts_with("//") => Err(other_etcd_layout(rest.trim_start_matches('/'))),
         "etcd" => {
             let endpoints = rest.split(',').map(|one| endpoint(one.trim())).collect::<Result<Vec<_>, _>>()?;
-            let secured = endpoints.iter().filter(|endpoint| endpoint.starts_with("https://")).count();
-            if secured != 0 && secured != endpoints.len() {
+            let tls_endpoints = endpoints.iter().filter(|endpoint| endpoint.starts_with("https://")).count();
+            if tls_endpoints != 0 && tls_endpoints != endpoints.len() {
                 return Err("the endpoints mix `http://` and `https://`: use one of them for all".into());
             }
             Ok(Address::Etcd { endpoints })
@@ -234,8 +234,8 @@ fn host(text: &str, default_port: u16) -> Result<String, String> {
         _ => (text, None),
     };
     let bracketed = name.starts_with('[') && name.ends_with(']');
-    let strange = |sign: char| !(sign.is_ascii_alphanumeric() || "-._".contains(sign));
-    if name.is_empty() || (!bracketed && name.contains(strange)) {
+    let is_invalid_char = |sign: char| !(sign.is_ascii_alphanumeric() || "-._".contains(sign));
+    if name.is_empty() || (!bracketed && name.contains(is_invalid_char)) {
         return Err(format!("`{text}` is not a server: expected `host:port`"));
     }
     let port = match port {

@@ -51,7 +51,7 @@ pub mod fuzz;
 mod memory;
 mod path;
 mod remote;
-mod secured;
+mod security;
 mod session;
 mod tree;
 mod watch;
@@ -64,7 +64,7 @@ pub use embedded::{
 };
 pub use memory::MemoryStore;
 pub use path::{MAX_PATH_BYTES, parent_of};
-pub use secured::BadConfig;
+pub use security::BadConfig;
 pub use session::{Session, SessionState, SessionWatch};
 pub use watch::{Event, WATCH_QUEUE_EVENTS, Watch};
 

@@ -60,12 +60,12 @@ impl MemoryStore {
 
     /// Creates an empty tree that takes creation and modification times from `clock`.
     pub fn with_clock(clock: Clock) -> MemoryStore {
-        MemoryStore::on(Arc::new(Shared { clock, tree: Mutex::default() }))
+        MemoryStore::new_session(Arc::new(Shared { clock, tree: Mutex::default() }))
     }
 
     /// Opens another session on the same tree.
     pub fn connect(&self) -> MemoryStore {
-        MemoryStore::on(self.shared.clone())
+        MemoryStore::new_session(self.shared.clone())
     }
 
     /// Ends the session. Its ephemeral nodes are deleted, and every call fails until [`MemoryStore::regain_session`].
@@ -112,7 +112,7 @@ impl MemoryStore {
             .expect("ending a session is never refused");
     }
 
-    fn on(shared: Arc<Shared>) -> MemoryStore {
+    fn new_session(shared: Arc<Shared>) -> MemoryStore {
         let watchers = Arc::new(Watchers::default());
         let mut tree = shared.tree.lock();
         tree.last_session += 1;
@@ -149,7 +149,7 @@ impl MemoryStore {
     }
 
     fn write(&self, tree: &mut Tree, op: &Op, session: u64) -> Result<Reply, MetadataError> {
-        let now = ApplyContext { ms: (self.shared.clock)(), session };
+        let now = ApplyContext { unix_ms: (self.shared.clock)(), session };
         let mut events = Vec::new();
         let reply = match tree::apply(&mut tree.storage, op, now, &mut events) {
             Ok(reply) => reply,

@@ -71,13 +71,13 @@ pub(crate) fn check_size(path: &str, value: &[u8], limit: usize) -> Result<(), M
 /// therefore adjacent, with no grandchildren between them.
 pub(crate) fn key(path: &str) -> Vec<u8> {
     let depth = if path == "/" { 0 } else { depth(path) };
-    keyed(depth, path)
+    encode_key(depth, path)
 }
 
 /// Returns the half-open key range of the nodes that are `levels` levels below `path` (1 means its children).
 pub(crate) fn keys_below(path: &str, levels: u16) -> (Vec<u8>, Vec<u8>) {
     let (base, depth) = if path == "/" { ("", 0) } else { (path, depth(path)) };
-    let mut first = keyed(depth + levels, base);
+    let mut first = encode_key(depth + levels, base);
     let mut end = first.clone();
     first.push(b'/');
     end.push(b'/' + 1);
@@ -94,7 +94,7 @@ fn depth(path: &str) -> u16 {
     path.bytes().filter(|byte| *byte == b'/').count() as u16
 }
 
-fn keyed(depth: u16, path: &str) -> Vec<u8> {
+fn encode_key(depth: u16, path: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(path.len() + 3);
     key.extend_from_slice(&depth.to_be_bytes());
     key.extend_from_slice(path.as_bytes());

@@ -168,7 +168,7 @@ impl<E> From<E> for ApplyError<E> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ApplyContext {
     /// The current time in Unix milliseconds.
-    pub(crate) ms: u64,
+    pub(crate) unix_ms: u64,
     /// The caller's current session. Any other session has ended or, in a shared tree, belongs to another client.
     pub(crate) session: u64,
 }
@@ -177,20 +177,24 @@ pub(crate) struct ApplyContext {
 pub(crate) fn apply<S: NodeStorage>(
     storage: &mut S,
     op: &Op,
-    now: ApplyContext,
+    context: ApplyContext,
     events: &mut Vec<Event>,
 ) -> Result<Reply, ApplyError<S::Error>> {
     match op {
-        Op::Put { path, value, expected } => put(storage, path, value, *expected, now, events).map(Reply::Stat),
-        Op::Create { session, .. } if *session != now.session => Err(ApplyError::Refused(MetadataError::SessionLost)),
-        Op::Create { path, value, mode, .. } => create(storage, path, value, *mode, now, events).map(Reply::Created),
+        Op::Put { path, value, expected } => put(storage, path, value, *expected, context, events).map(Reply::Stat),
+        Op::Create { session, .. } if *session != context.session => {
+            Err(ApplyError::Refused(MetadataError::SessionLost))
+        }
+        Op::Create { path, value, mode, .. } => {
+            create(storage, path, value, *mode, context, events).map(Reply::Created)
+        }
         Op::Delete { path, expected } => delete(storage, path, *expected, events).map(|()| Reply::Done),
         Op::DeleteRecursive { path } => {
-            let mut doomed = storage.descendants(path)?;
+            let mut to_delete = storage.descendants(path)?;
             if storage.exists(path)? {
-                doomed.insert(0, path.clone());
+                to_delete.insert(0, path.clone());
             }
-            for path in doomed.iter().rev() {
+            for path in to_delete.iter().rev() {
                 remove(storage, path, events)?;
             }
             Ok(Reply::Done)
@@ -209,7 +213,7 @@ fn put<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     expected: Expected,
-    now: ApplyContext,
+    context: ApplyContext,
     events: &mut Vec<Event>,
 ) -> Result<Stat, ApplyError<S::Error>> {
     let found = storage.get(path)?;
@@ -217,12 +221,12 @@ fn put<S: NodeStorage>(
     match found {
         Some(found) => {
             let version = found.version + 1;
-            let record = Record { version, modified_ms: now.ms, value: value.clone(), ..found };
+            let record = Record { version, modified_ms: context.unix_ms, value: value.clone(), ..found };
             storage.put(path, &record)?;
             events.push(Event::Modified { path: path.into() });
-            Ok(record.stat(now.session))
+            Ok(record.stat(context.session))
         }
-        None => add(storage, path, value, None, now, events),
+        None => add(storage, path, value, None, context, events),
     }
 }
 
@@ -231,7 +235,7 @@ fn create<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     mode: CreateMode,
-    now: ApplyContext,
+    context: ApplyContext,
     events: &mut Vec<Event>,
 ) -> Result<Created, ApplyError<S::Error>> {
     let path = if mode.is_sequential() {
@@ -248,8 +252,8 @@ fn create<S: NodeStorage>(
         check_version(path, Expected::Absent, storage.get(path)?.as_ref())?;
         path.to_owned()
     };
-    let owner = mode.is_ephemeral().then_some(now.session);
-    let stat = add(storage, &path, value, owner, now, events)?;
+    let owner = mode.is_ephemeral().then_some(context.session);
+    let stat = add(storage, &path, value, owner, context, events)?;
     Ok(Created { path, stat })
 }
 
@@ -305,10 +309,16 @@ fn add<S: NodeStorage>(
     path: &str,
     value: &Bytes,
     owner: Option<u64>,
-    now: ApplyContext,
+    context: ApplyContext,
     events: &mut Vec<Event>,
 ) -> Result<Stat, ApplyError<S::Error>> {
-    let fresh = |value: Bytes, owner| Record { version: 0, created_ms: now.ms, modified_ms: now.ms, owner, value };
+    let fresh = |value: Bytes, owner| Record {
+        version: 0,
+        created_ms: context.unix_ms,
+        modified_ms: context.unix_ms,
+        owner,
+        value,
+    };
     for parent in check_parents(storage, path)?.iter().rev() {
         storage.put(parent, &fresh(Bytes::new(), None))?;
         announce_creation(parent, events);
@@ -316,7 +326,7 @@ fn add<S: NodeStorage>(
     let record = fresh(value.clone(), owner);
     storage.put(path, &record)?;
     announce_creation(path, events);
-    Ok(record.stat(now.session))
+    Ok(record.stat(context.session))
 }
 
 fn announce_creation(path: &str, events: &mut Vec<Event>) {

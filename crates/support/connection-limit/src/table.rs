@@ -56,7 +56,7 @@ impl<C> Table<C> {
             None
         };
         let evicted = victim.and_then(|id| self.remove(id));
-        let id = self.number();
+        let id = self.next_number();
         self.connections.insert(id, Entry { address, connection, idle_since: Some(id) });
         self.idle.insert(id, id);
         *self.by_address.entry(address).or_default() += 1;
@@ -74,7 +74,7 @@ impl<C> Table<C> {
 
     /// Marks a connection as idle again.
     pub(crate) fn mark_idle(&mut self, id: u64) {
-        let since = self.number();
+        let since = self.next_number();
         if let Some(entry) = self.connections.get_mut(&id)
             && entry.idle_since.is_none()
         {
@@ -98,7 +98,7 @@ impl<C> Table<C> {
         Some(entry.connection)
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.next += 1;
         self.next
     }

@@ -115,9 +115,9 @@ async fn connect_and_send(
     let socket = TcpStream::connect((&*target.host, target.port)).await;
     let socket = socket.map_err(|source| RequestError::Connect { server: server(), source })?;
     let Some((name, connector)) = connector else { return send_on_stream(socket, request, target, limits).await };
-    let secured = connector.connect(name, socket).await;
-    let secured = secured.map_err(|source| RequestError::Handshake { server: server(), source })?;
-    send_on_stream(secured, request, target, limits).await
+    let tls_stream = connector.connect(name, socket).await;
+    let tls_stream = tls_stream.map_err(|source| RequestError::Handshake { server: server(), source })?;
+    send_on_stream(tls_stream, request, target, limits).await
 }
 
 /// The maximum size of a response's status line and headers.

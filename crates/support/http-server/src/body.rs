@@ -16,7 +16,7 @@ const BYTES_PER_SECOND: usize = 1024;
 
 /// The part of a body that does not count against the shared memory budget, so that clients who exhaust the budget with
 /// large bodies cannot block ordinary requests.
-const OWN_BYTES: usize = 16 << 10;
+const UNBUDGETED_BYTES: usize = 16 << 10;
 
 /// The reason why a request body could not be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub(crate) async fn receive(
         if data.len() > max_bytes - whole.len() {
             return Err(BodyError::TooLarge);
         }
-        let shared = (whole.len() + data.len()).saturating_sub(OWN_BYTES).min(data.len());
+        let shared = (whole.len() + data.len()).saturating_sub(UNBUDGETED_BYTES).min(data.len());
         let count = u32::try_from(shared).map_err(|_| BodyError::TooLarge)?;
         let more = Arc::clone(memory).try_acquire_many_owned(count).map_err(|_| BodyError::NoMemory)?;
         match &mut permit {
@@ -104,9 +104,11 @@ mod tests {
 
     #[tokio::test]
     async fn small_bodies_do_not_use_the_shared_budget() {
-        for (len, free, expected) in
-            [(OWN_BYTES, 0, None), (OWN_BYTES + 5, 5, None), (OWN_BYTES + 5, 4, Some(BodyError::NoMemory))]
-        {
+        for (len, free, expected) in [
+            (UNBUDGETED_BYTES, 0, None),
+            (UNBUDGETED_BYTES + 5, 5, None),
+            (UNBUDGETED_BYTES + 5, 4, Some(BodyError::NoMemory)),
+        ] {
             let body = axum::body::Body::from(vec![0; len]);
             assert_eq!(receive(body, usize::MAX, &Arc::new(Semaphore::new(free))).await.err(), expected, "{len}");
         }

@@ -44,7 +44,7 @@ pub(crate) async fn serve<S>(
     address: SocketAddr,
     tls: Option<ServerTls>,
     (permit, evicted): (ConnectionPermit, Evicted),
-    port: Arc<Shared>,
+    shared: Arc<Shared>,
     service: S,
     stopped: watch::Receiver<bool>,
 ) where
@@ -53,17 +53,17 @@ pub(crate) async fn serve<S>(
 {
     // Disable Nagle's algorithm, so that small responses are sent immediately.
     let _ = stream.set_nodelay(true);
-    let refused = |reason: &dyn std::fmt::Display| port.refusals.refused(address, reason);
+    let refused = |reason: &dyn std::fmt::Display| shared.refusals.refused(address, reason);
     let whole = async {
         let Some(tls) = tls else {
             let remote = PeerInfo { address, is_encrypted: false, certificate: None };
-            return serve_requests(stream, remote, permit, &port, service, stopped).await;
+            return serve_requests(stream, remote, permit, &shared, service, stopped).await;
         };
         match timeout(HANDSHAKE_TIME, tls.acceptor().accept(stream)).await {
             Ok(Ok(stream)) => {
                 let certificate = tls.peer_certificate(stream.get_ref().1).map(Arc::from);
                 let remote = PeerInfo { address, is_encrypted: true, certificate };
-                serve_requests(stream, remote, permit, &port, service, stopped).await;
+                serve_requests(stream, remote, permit, &shared, service, stopped).await;
             }
             Ok(Err(error)) if tls::is_plaintext(&error) => {
                 refused(&"the client sent plain HTTP to an HTTPS port");
@@ -75,7 +75,7 @@ pub(crate) async fn serve<S>(
     // An evicted connection was idle, so nothing is lost by dropping it.
     tokio::select! {
         biased;
-        () = evicted => port.refusals.evicted(address),
+        () = evicted => shared.refusals.evicted(address),
         () = whole => {}
     }
 }
@@ -94,7 +94,7 @@ async fn serve_requests<T, S>(
     stream: T,
     remote: PeerInfo,
     permit: ConnectionPermit,
-    port: &Arc<Shared>,
+    shared: &Arc<Shared>,
     service: S,
     mut stopped: watch::Receiver<bool>,
 ) where
@@ -106,14 +106,14 @@ async fn serve_requests<T, S>(
     let state = RequestState::new(permit);
     let socket = Socket::new(stream, Some(Arc::clone(&state)));
     let answer = {
-        let (port, turn) = (Arc::clone(port), Arc::clone(&state));
+        let (shared, request_state) = (Arc::clone(shared), Arc::clone(&state));
         move |request| -> BoxFuture<'static, _> {
-            serve_request(request, remote.clone(), Arc::clone(&turn), Arc::clone(&port), service.clone())
+            serve_request(request, remote.clone(), Arc::clone(&request_state), Arc::clone(&shared), service.clone())
                 .map(Ok::<_, Infallible>)
                 .boxed()
         }
     };
-    let header_bytes = port.limits.header_bytes;
+    let header_bytes = shared.limits.header_bytes;
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIME)
@@ -138,7 +138,7 @@ async fn serve_requests<T, S>(
     if let Err(error) = ended
         && (error.is_parse() || error.is_timeout() && state.is_receiving())
     {
-        port.refusals.refused(address, &error);
+        shared.refusals.refused(address, &error);
     }
 }
 
@@ -147,7 +147,7 @@ async fn serve_request<S>(
     request: hyper::Request<Incoming>,
     remote: PeerInfo,
     state: Arc<RequestState>,
-    port: Arc<Shared>,
+    shared: Arc<Shared>,
     service: S,
 ) -> hyper::Response<ResponseBody>
 where
@@ -155,14 +155,14 @@ where
     S::Future: Send,
 {
     let (mut head, body) = request.into_parts();
-    let received = receive(body, port.limits.body_bytes, &port.memory).await;
+    let received = receive(body, shared.limits.body_bytes, &shared.memory).await;
     if !state.begin() {
         // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;
     }
     let response = match received {
-        Ok(_) if !port.requests.lock().allow(port.opened.elapsed(), &()) => {
-            port.refusals.refused(remote.address, &"the HTTP request rate limit is exceeded");
+        Ok(_) if !shared.requests.lock().allow(shared.opened.elapsed(), &()) => {
+            shared.refusals.refused(remote.address, &"the HTTP request rate limit is exceeded");
             (StatusCode::TOO_MANY_REQUESTS, "Too Many Requests").into_response()
         }
         Ok((body, memory)) => {
@@ -185,9 +185,9 @@ where
                 tokio::spawn(served).await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
             }
         }
-        Err(unread) => {
-            port.refusals.refused(remote.address, &unread.reason());
-            unread.into_response()
+        Err(body_error) => {
+            shared.refusals.refused(remote.address, &body_error.reason());
+            body_error.into_response()
         }
     };
     // An upgraded connection has no further requests to wait for, so it never becomes idle.

@@ -136,7 +136,7 @@ where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
-    let port = Arc::new(Shared {
+    let shared = Arc::new(Shared {
         limits,
         limiter: ConnectionLimiter::new(connection_limit::Limits {
             total: limits.connections,
@@ -150,7 +150,7 @@ where
         refusals: Refusals::default(),
     });
     let (stop_sender, stopped) = watch::channel(false);
-    let accept = |listener| accept(listener, Arc::clone(&port), service.clone(), stopped.clone());
+    let accept = |listener| accept(listener, Arc::clone(&shared), service.clone(), stopped.clone());
     let accepting = futures_util::future::join_all(listeners.into_iter().map(accept));
     let stopping = async {
         stop.await;
@@ -170,7 +170,7 @@ pub fn serve_router(
     Box::pin(serve(listeners, limits, router, stop))
 }
 
-async fn accept<S>(listener: Listener, port: Arc<Shared>, service: S, mut stopped: watch::Receiver<bool>)
+async fn accept<S>(listener: Listener, shared: Arc<Shared>, service: S, mut stopped: watch::Receiver<bool>)
 where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
@@ -186,25 +186,25 @@ where
         };
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((stream, address)) => match port.limiter.acquire(address.ip()) {
+            Ok((stream, address)) => match shared.limiter.acquire(address.ip()) {
                 Ok(permit) => {
-                    let (port, service, stopped) = (Arc::clone(&port), service.clone(), stopped.clone());
+                    let (shared, service, stopped) = (Arc::clone(&shared), service.clone(), stopped.clone());
                     let tls = listener.tls.clone();
-                    connections.spawn(connection::serve(stream, address, tls, permit, port, service, stopped));
+                    connections.spawn(connection::serve(stream, address, tls, permit, shared, service, stopped));
                 }
                 Err(full) => {
-                    port.refusals.full(address, &full);
+                    shared.refusals.full(address, &full);
                     // TLS connections are just closed: a handshake only to send a 503 would help an attacker who floods
                     // the port.
                     if listener.tls.is_none()
-                        && let Ok(rejection_permit) = Arc::clone(&port.rejections).try_acquire_owned()
+                        && let Ok(rejection_permit) = Arc::clone(&shared.rejections).try_acquire_owned()
                     {
                         connections.spawn(connection::refuse(stream, rejection_permit));
                     }
                 }
             },
             Err(error) => {
-                port.refusals.cannot_accept(&error);
+                shared.refusals.cannot_accept(&error);
                 sleep(ACCEPT_RETRY).await;
             }
         }

@@ -68,12 +68,12 @@ impl LogThrottle {
     /// Returns the number of lines suppressed since the last one, or `None` if this line is suppressed too.
     fn pass(&self) -> Option<u64> {
         let now = Instant::now();
-        let mut kept = self.0.lock();
-        if kept.last.is_some_and(|last| now - last < LOG_INTERVAL) {
-            kept.left_out += 1;
+        let mut state = self.0.lock();
+        if state.last.is_some_and(|last| now - last < LOG_INTERVAL) {
+            state.left_out += 1;
             return None;
         }
-        kept.last = Some(now);
-        Some(std::mem::take(&mut kept.left_out))
+        state.last = Some(now);
+        Some(std::mem::take(&mut state.left_out))
     }
 }

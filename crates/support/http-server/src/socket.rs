@@ -74,8 +74,8 @@ impl hyper::body::Body for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        if let Some(turn) = &self.state {
-            turn.is_response_complete.store(true, SeqCst);
+        if let Some(state) = &self.state {
+            state.is_response_complete.store(true, SeqCst);
         }
     }
 }
@@ -112,9 +112,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for Socket<T> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before
-            && let Some(turn) = &self.state
+            && let Some(state) = &self.state
         {
-            turn.is_receiving.store(true, SeqCst);
+            state.is_receiving.store(true, SeqCst);
         }
         read
     }
@@ -143,11 +143,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<T> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         if matches!(flushed, Poll::Ready(Ok(())))
-            && let Some(turn) = &self.state
-            && turn.is_response_complete.swap(false, SeqCst)
+            && let Some(state) = &self.state
+            && state.is_response_complete.swap(false, SeqCst)
         {
             // From here on, the connection can be evicted without losing anything.
-            turn.permit.mark_idle();
+            state.permit.mark_idle();
         }
         self.with_write_timeout(flushed, cx)
     }

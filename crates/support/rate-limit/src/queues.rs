@@ -75,7 +75,7 @@ impl<T> ThrottledQueues<T> {
 
     /// Returns whether any item of this sender is queued.
     pub fn holds(&self, sender: u64) -> bool {
-        self.queues.get(&sender).is_some_and(|line| !line.held.is_empty())
+        self.queues.get(&sender).is_some_and(|queue| !queue.held.is_empty())
     }
 
     /// Returns the latest time until which any sender is throttled, or `None` if none is.
@@ -86,8 +86,8 @@ impl<T> ThrottledQueues<T> {
     /// Replaces a sender's limits. It must also be called when the rates of its current limits have changed.
     pub fn set_limits(&mut self, sender: u64, limits: Arc<[Arc<Limit>]>) {
         let is_unlimited = limits.is_empty();
-        let resume_time = |lines: &FxHashMap<u64, SenderQueue<T>>| {
-            lines.get(&sender).map_or(Duration::ZERO, |line| line.throttle.until())
+        let resume_time = |queues: &FxHashMap<u64, SenderQueue<T>>| {
+            queues.get(&sender).map_or(Duration::ZERO, |queue| queue.throttle.until())
         };
         let before = resume_time(&self.queues);
         match self.queues.get_mut(&sender) {
@@ -98,11 +98,11 @@ impl<T> ThrottledQueues<T> {
                     SenderQueue { throttle: SenderThrottle::new(limits), held: VecDeque::new(), due: None },
                 )
             }
-            Some(line) if is_unlimited && line.held.is_empty() => _ = self.queues.remove(&sender),
-            Some(line) => {
-                line.throttle.set_limits(limits);
-                if line.due.is_some() {
-                    line.schedule(sender, &mut self.due);
+            Some(queue) if is_unlimited && queue.held.is_empty() => _ = self.queues.remove(&sender),
+            Some(queue) => {
+                queue.throttle.set_limits(limits);
+                if queue.due.is_some() {
+                    queue.schedule(sender, &mut self.due);
                 }
             }
         }
@@ -110,7 +110,7 @@ impl<T> ThrottledQueues<T> {
         self.is_latest_resume_stale |= after < before && before == self.latest_resume;
         // This may be called for all senders in turn, so it avoids scanning the other senders each time.
         self.latest_resume = self.latest_resume.max(after);
-        let resume_times = || self.queues.values().map(|line| line.throttle.until());
+        let resume_times = || self.queues.values().map(|queue| queue.throttle.until());
         if std::mem::take(&mut self.is_latest_resume_stale) && !resume_times().any(|until| until == self.latest_resume)
         {
             self.latest_resume = resume_times().max().unwrap_or_default();
@@ -120,23 +120,23 @@ impl<T> ThrottledQueues<T> {
     /// Returns whether the sender may send an item now, and charges the item if so. Otherwise the caller must pass it
     /// to [`Self::hold`].
     pub fn try_charge(&mut self, now: Duration, sender: u64, messages: u64, bytes: usize) -> bool {
-        let Some(line) = self.queues.get_mut(&sender) else { return true };
-        let passes = line.held.is_empty() && line.throttle.throttled_until(now).is_none();
+        let Some(queue) = self.queues.get_mut(&sender) else { return true };
+        let passes = queue.held.is_empty() && queue.throttle.throttled_until(now).is_none();
         if passes {
-            line.throttle.charge(now, self.thread, messages, bytes as u64);
-            self.latest_resume = self.latest_resume.max(line.throttle.until());
+            queue.throttle.charge(now, self.thread, messages, bytes as u64);
+            self.latest_resume = self.latest_resume.max(queue.throttle.until());
         }
         passes
     }
 
     /// Queues an item that could not be sent, until [`Self::next`] returns it.
     pub fn hold(&mut self, sender: u64, item: T, messages: u64, bytes: usize) {
-        let line = self.queues.get_mut(&sender).expect("only senders with rate limits are throttled");
-        line.held.push_back(QueuedItem { item, messages, bytes });
+        let queue = self.queues.get_mut(&sender).expect("only senders with rate limits are throttled");
+        queue.held.push_back(QueuedItem { item, messages, bytes });
         (self.held, self.held_bytes) = (self.held + 1, self.held_bytes + bytes);
-        if line.due.is_none() {
-            line.throttle.record_wait();
-            line.schedule(sender, &mut self.due);
+        if queue.due.is_none() {
+            queue.throttle.record_wait();
+            queue.schedule(sender, &mut self.due);
         }
     }
 
@@ -148,23 +148,23 @@ impl<T> ThrottledQueues<T> {
     /// Returns the next item that may be sent now, with its sender, and charges it.
     pub fn next(&mut self, now: Duration) -> Option<(u64, T)> {
         while let Some(Reverse((due, sender))) = self.due.peek().copied().filter(|Reverse((due, _))| *due <= now) {
-            let Some(line) = self.queues.get_mut(&sender).filter(|line| line.due == Some(due)) else {
+            let Some(queue) = self.queues.get_mut(&sender).filter(|line| line.due == Some(due)) else {
                 self.due.pop();
                 continue;
             };
-            if line.throttle.throttled_until(now).is_some() {
+            if queue.throttle.throttled_until(now).is_some() {
                 self.due.pop();
-                line.schedule(sender, &mut self.due);
+                queue.schedule(sender, &mut self.due);
                 continue;
             }
-            let QueuedItem { item, messages, bytes } = line.held.pop_front().expect("only non-empty queues are due");
-            line.throttle.charge(now, self.thread, messages, bytes as u64);
-            self.latest_resume = self.latest_resume.max(line.throttle.until());
+            let QueuedItem { item, messages, bytes } = queue.held.pop_front().expect("only non-empty queues are due");
+            queue.throttle.charge(now, self.thread, messages, bytes as u64);
+            self.latest_resume = self.latest_resume.max(queue.throttle.until());
             (self.held, self.held_bytes) = (self.held - 1, self.held_bytes - bytes);
-            if line.held.is_empty() {
+            if queue.held.is_empty() {
                 self.due.pop();
-                (line.due, line.held) = (None, VecDeque::new());
-                if line.throttle.is_unlimited() {
+                (queue.due, queue.held) = (None, VecDeque::new());
+                if queue.throttle.is_unlimited() {
                     self.remove(sender);
                 }
             }
@@ -176,26 +176,26 @@ impl<T> ThrottledQueues<T> {
     /// Removes a sender and returns its queued items. They are charged as if they had been sent, so other senders under
     /// the same limits wait for them.
     pub fn drain_sender(&mut self, now: Duration, sender: u64) -> Vec<T> {
-        let Some(mut line) = self.remove(sender) else { return Vec::new() };
+        let Some(mut queue) = self.remove(sender) else { return Vec::new() };
         let pass = |QueuedItem { item, messages, bytes }| {
-            line.throttle.charge(now, self.thread, messages, bytes as u64);
+            queue.throttle.charge(now, self.thread, messages, bytes as u64);
             item
         };
-        line.held.into_iter().map(pass).collect()
+        queue.held.into_iter().map(pass).collect()
     }
 
     /// Removes a sender and drops its queued items. Returns their number and total bytes.
     pub fn discard_sender(&mut self, sender: u64) -> (usize, usize) {
-        let held = self.remove(sender).map(|line| line.held).unwrap_or_default();
+        let held = self.remove(sender).map(|queue| queue.held).unwrap_or_default();
         (held.len(), held.iter().map(|held| held.bytes).sum())
     }
 
     fn remove(&mut self, sender: u64) -> Option<SenderQueue<T>> {
-        let line = self.queues.remove(&sender)?;
-        self.is_latest_resume_stale |= line.throttle.until() == self.latest_resume;
-        self.held -= line.held.len();
-        self.held_bytes -= line.held.iter().map(|held| held.bytes).sum::<usize>();
-        Some(line)
+        let queue = self.queues.remove(&sender)?;
+        self.is_latest_resume_stale |= queue.throttle.until() == self.latest_resume;
+        self.held -= queue.held.len();
+        self.held_bytes -= queue.held.iter().map(|held| held.bytes).sum::<usize>();
+        Some(queue)
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Counts<const N: usize> {
     /// The counts in the last complete window.
     pub recent: [u64; N],
     /// The counts in the current window.
-    present: [u64; N],
+    current: [u64; N],
     /// The index of the current window.
     window: u64,
 }
@@ -43,7 +43,7 @@ impl<T, const N: usize> Default for TrafficCounters<T, N> {
 impl<T: Clone, const N: usize> TrafficCounters<T, N> {
     /// Registers a new counter for `owner`.
     pub fn register(&self, owner: T) -> TrafficCounter<T, N> {
-        let counts = Arc::new(Mutex::new(Counts { total: [0; N], recent: [0; N], present: [0; N], window: 0 }));
+        let counts = Arc::new(Mutex::new(Counts { total: [0; N], recent: [0; N], current: [0; N], window: 0 }));
         let mut all = self.0.lock();
         let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
         all.insert(number, (owner, counts.clone()));
@@ -52,7 +52,7 @@ impl<T: Clone, const N: usize> TrafficCounters<T, N> {
 
     /// Returns the owner and the counts at `now` of every live counter, oldest first.
     pub fn read(&self, now: Duration) -> Vec<(T, Counts<N>)> {
-        self.0.lock().values().map(|(whose, counts)| (whose.clone(), *counts.lock().at(now))).collect()
+        self.0.lock().values().map(|(owner, counts)| (owner.clone(), *counts.lock().at(now))).collect()
     }
 }
 
@@ -63,7 +63,7 @@ impl<T, const N: usize> TrafficCounter<T, N> {
         let counts = counts.at(now);
         for (index, amount) in amounts.into_iter().enumerate() {
             counts.total[index] += amount;
-            counts.present[index] += amount;
+            counts.current[index] += amount;
         }
     }
 }
@@ -78,8 +78,8 @@ impl<const N: usize> Counts<N> {
     fn at(&mut self, now: Duration) -> &mut Self {
         let window = now.as_secs() / COUNTER_WINDOW.as_secs();
         if window > self.window {
-            self.recent = if window == self.window + 1 { self.present } else { [0; N] };
-            (self.present, self.window) = ([0; N], window);
+            self.recent = if window == self.window + 1 { self.current } else { [0; N] };
+            (self.current, self.window) = ([0; N], window);
         }
         self
     }

@@ -30,7 +30,7 @@ pub(crate) struct Args {
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The names of Pulsar's tools, which are installed as symlinks to the binary.
-const OTHER_NAMES: [&str; 3] = ["pulsar-admin", "pulsar-client", "pulsar-perf"];
+const PULSAR_TOOL_NAMES: [&str; 3] = ["pulsar-admin", "pulsar-client", "pulsar-perf"];
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let binary = args.binary.clone().map_or_else(static_binary, Ok)?;
@@ -77,7 +77,7 @@ fn architecture() -> &'static str {
 fn archive(binary: &[u8], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
     let mut files = TarBuilder::new(&format!("hulse-{VERSION}/"));
     files.add("hulse", binary, 0o755)?;
-    for name in OTHER_NAMES {
+    for name in PULSAR_TOOL_NAMES {
         files.link(name, "hulse")?;
     }
     for path in ["LICENSE", "README.md", "CHANGELOG.md"] {

@@ -251,10 +251,10 @@ pub(crate) fn quietly<T>(run: impl FnOnce() -> Result<T, InvariantError>) -> Res
     thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let loud = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if !QUIET.get() {
-                loud(info);
+                previous_hook(info);
             }
         }));
     });

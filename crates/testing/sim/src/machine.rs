@@ -33,7 +33,7 @@ pub(crate) struct Machine {
     pub(crate) store: Arc<EmbeddedStore>,
     pub(crate) bookie: Arc<InlineBookie>,
     pub(crate) context: Context,
-    pub(crate) arrivals: Arc<PendingResponses>,
+    pub(crate) responses: Arc<PendingResponses>,
     /// The sink through which the bookie adds to `responses`.
     pub(crate) sink: Arc<dyn AddSink>,
 }
@@ -95,7 +95,7 @@ impl Machine {
             reader,
             waiting: Mutex::default(),
         });
-        let arrivals = Arc::new(PendingResponses::default());
+        let responses = Arc::new(PendingResponses::default());
         let ledgers = Ledgers::new(
             store.clone(),
             vec![(BookieId::from("sim:3181"), bookie.clone() as Arc<dyn BookieAccess>)],
@@ -109,8 +109,8 @@ impl Machine {
             config: config.clone(),
             cache: Arc::new(CacheBudget::new(if rng.random_bool(0.5) { 1 << 20 } else { 0 })),
         };
-        let sink: Arc<dyn AddSink> = arrivals.clone();
-        Ok(Some(Machine { disk: disk.clone(), store, bookie, context, arrivals, sink }))
+        let sink: Arc<dyn AddSink> = responses.clone();
+        Ok(Some(Machine { disk: disk.clone(), store, bookie, context, responses, sink }))
     }
 
     /// Runs a future to completion, committing the bookie's log whenever the future is pending.

@@ -25,9 +25,9 @@ type Tree = BTreeMap<String, Bytes>;
 #[derive(Debug, Default)]
 pub struct MetadataModel {
     /// The tree after all acknowledged writes.
-    sure: Tree,
+    acknowledged: Tree,
     /// The tree as it is if the write with the unknown outcome took effect.
-    maybe: Option<Tree>,
+    with_pending_write: Option<Tree>,
     /// All sequence numbers below this have been issued.
     next_number: u64,
 }
@@ -77,14 +77,14 @@ fn run_incarnation(
         return Ok(());
     };
     ensure_invariant!(
-        found == model.sure || model.maybe.as_ref() == Some(&found),
+        found == model.acknowledged || model.with_pending_write.as_ref() == Some(&found),
         "nodes found: {:?}, acknowledged: {:?}, with the pending write: {:?}",
         found.keys(),
-        model.sure.keys(),
-        model.maybe.as_ref().map(|tree| tree.keys())
+        model.acknowledged.keys(),
+        model.with_pending_write.as_ref().map(|tree| tree.keys())
     );
-    model.sure = found;
-    model.maybe = None;
+    model.acknowledged = found;
+    model.with_pending_write = None;
     for _ in 0..steps {
         if !step(store, model, rng, record)? {
             ensure_invariant!(disk.has_crashed(), "the metadata store failed on a healthy disk");
@@ -100,9 +100,9 @@ fn read_tree(store: &EmbeddedStore) -> Option<Tree> {
     let mut tree = Tree::new();
     let mut folders = vec!["/".to_owned()];
     while let Some(folder) = folders.pop() {
-        for name in now(store.children(&folder)).ok()? {
+        for name in ready(store.children(&folder)).ok()? {
             let path = if folder == "/" { format!("/{name}") } else { format!("{folder}/{name}") };
-            let node = now(store.get(&path)).ok()??;
+            let node = ready(store.get(&path)).ok()??;
             if !node.value.is_empty() {
                 tree.insert(path.clone(), node.value);
             }
@@ -122,18 +122,18 @@ fn step(
     let path = format!("/t/{}/{}", rng.random_range(0..3), rng.random_range(0..8));
     let long = rng.random_bool(0.1);
     let value = Bytes::from(vec![rng.random_range(1..=255); if long { 200_000 } else { rng.random_range(1..500) }]);
-    let mut after = model.sure.clone();
+    let mut after = model.acknowledged.clone();
     let done = match rng.random_range(0..10) {
         0..5 => {
             after.insert(path.clone(), value.clone());
-            model.maybe = Some(after.clone());
+            model.with_pending_write = Some(after.clone());
             record.count("put");
-            now(store.put(&path, value, Expected::Any)).map(drop)
+            ready(store.put(&path, value, Expected::Any)).map(drop)
         }
         5..7 => {
             let there = after.remove(&path).is_some();
-            model.maybe = Some(after.clone());
-            match now(store.delete(&path, Expected::Any)) {
+            model.with_pending_write = Some(after.clone());
+            match ready(store.delete(&path, Expected::Any)) {
                 Err(error) if error.is_not_found() => {
                     ensure_invariant!(!there, "node `{path}` was acknowledged, but its deletion does not find it");
                     Ok(())
@@ -148,20 +148,20 @@ fn step(
             record.count("numbered");
             // The path is unknown until the response arrives, so the node is deleted again and only its number is
             // checked.
-            match now(store.create("/numbered/n-", Bytes::new(), CreateMode::PersistentSequential)) {
+            match ready(store.create("/numbered/n-", Bytes::new(), CreateMode::PersistentSequential)) {
                 Ok(created) => {
                     let number = created.path.rsplit('-').next().and_then(|number| number.parse::<u64>().ok());
                     let number = number.ok_or_else(|| InvariantError(format!("`{}` has no number", created.path)))?;
                     ensure_invariant!(number >= model.next_number, "number {number} was given out twice");
                     model.next_number = number + 1;
-                    now(store.delete(&created.path, Expected::Any))
+                    ready(store.delete(&created.path, Expected::Any))
                 }
                 Err(error) => Err(error),
             }
         }
         _ => {
             record.count("ephemeral");
-            let created = now(store.create("/gone/e", Bytes::from_static(b"x"), CreateMode::Ephemeral));
+            let created = ready(store.create("/gone/e", Bytes::from_static(b"x"), CreateMode::Ephemeral));
             created.map(drop).or_else(|error| if error.is_bad_version() { Ok(()) } else { Err(error) })
         }
     };
@@ -175,12 +175,12 @@ fn step(
         );
         return Ok(false);
     }
-    model.sure = after;
-    model.maybe = None;
+    model.acknowledged = after;
+    model.with_pending_write = None;
     Ok(true)
 }
 
 /// Returns the result of a store call, which is ready at once in inline mode.
-fn now<T>(answer: impl Future<Output = Result<T, MetadataError>>) -> Result<T, MetadataError> {
+fn ready<T>(answer: impl Future<Output = Result<T, MetadataError>>) -> Result<T, MetadataError> {
     executor::run(answer, 1, || ()).expect("an inline store answers at once")
 }

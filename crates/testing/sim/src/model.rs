@@ -65,7 +65,7 @@ struct Cursor {
     /// Adds up to and including this one precede the cursor's start, so nothing is guaranteed about them.
     skips_to: Option<u64>,
     /// The messages whose acknowledgement was sent, by the token of their add.
-    asked: BTreeMap<u64, u64>,
+    acks_sent: BTreeMap<u64, u64>,
     /// The messages whose acknowledgement must survive a crash, by the token of their add.
     durable: BTreeMap<u64, u64>,
 }
@@ -153,7 +153,8 @@ impl Model {
     /// Records a request to create a cursor. `start` is the position before its first entry, as far as that is known.
     pub fn creating_cursor(&mut self, name: &str, start: Position) {
         let skips_to = self.last_token_at(start);
-        let cursor = Cursor { state: Existence::Unknown, skips_to, asked: BTreeMap::new(), durable: BTreeMap::new() };
+        let cursor =
+            Cursor { state: Existence::Unknown, skips_to, acks_sent: BTreeMap::new(), durable: BTreeMap::new() };
         self.cursors.insert(name.to_owned(), cursor);
     }
 
@@ -203,7 +204,7 @@ impl Model {
 
     /// Records that an acknowledgement was sent.
     pub fn acking(&mut self, cursor: &str, ack: &AckedBits) {
-        self.merge(cursor, ack, |cursor| &mut cursor.asked);
+        self.merge(cursor, ack, |cursor| &mut cursor.acks_sent);
     }
 
     /// Records the receipt for an acknowledgement.
@@ -233,7 +234,7 @@ impl Model {
     /// Records that a seek was confirmed, so that exactly the entries up to add `to` are acknowledged.
     pub fn seek_confirmed(&mut self, cursor: &str, to: u64) {
         if let Some(cursor) = self.cursors.get_mut(cursor) {
-            cursor.asked.clear();
+            cursor.acks_sent.clear();
         }
         let through = AckedBits::through(to, self.all_bits(to));
         self.acking(cursor, &through);
@@ -348,7 +349,7 @@ impl Model {
         let all = self.all_bits(token);
         for (name, cursor) in &self.cursors {
             if cursor.state == Existence::Exists && cursor.skips_to.is_none_or(|skipped| token > skipped) {
-                let asked = cursor.asked.get(&token).copied().unwrap_or(0);
+                let asked = cursor.acks_sent.get(&token).copied().unwrap_or(0);
                 ensure_invariant!(
                     asked == all,
                     "confirmed add {token} at {position} is lost; cursor `{name}` never acknowledged it"
@@ -376,7 +377,7 @@ impl Model {
         let added = self.add_count();
         let bits: BTreeMap<u64, u64> = tokens.iter().map(|(token, _)| (*token, self.all_bits(*token))).collect();
         for (name, cursor) in &mut self.cursors {
-            let Some(shown) = seen.get(name) else {
+            let Some(recovered) = seen.get(name) else {
                 ensure_invariant!(cursor.state != Existence::Exists, "cursor `{name}` is lost");
                 cursor.state = Existence::Gone;
                 continue;
@@ -393,9 +394,9 @@ impl Model {
                     continue;
                 }
                 let all = bits[token];
-                let acked = all & !shown.unacked.get(position).copied().unwrap_or(0);
+                let acked = all & !recovered.unacked.get(position).copied().unwrap_or(0);
                 let durable = cursor.durable.get(token).copied().unwrap_or(0);
-                let asked = cursor.asked.get(token).copied().unwrap_or(0);
+                let asked = cursor.acks_sent.get(token).copied().unwrap_or(0);
                 ensure_invariant!(
                     is_corrupt || durable & !acked == 0,
                     "cursor `{name}` would deliver add {token} at {position} again: {durable:b} acknowledged with a receipt, {acked:b} recovered"

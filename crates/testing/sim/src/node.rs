@@ -52,7 +52,7 @@ struct Node<'a> {
     record: &'a mut Record,
     next_token: u64,
     /// Requests that have no response yet, by topic and token.
-    open: BTreeMap<(u32, u64), Request>,
+    pending: BTreeMap<(u32, u64), Request>,
     /// Results of reads, by reader.
     read: BTreeMap<u64, Vec<ObservedEntry>>,
     /// The position of each topic's last confirmed add, used to notice a rollover.
@@ -60,7 +60,7 @@ struct Node<'a> {
     /// The backup in progress, if any.
     copying: Option<Copying>,
     /// Whether backups are taken during this life.
-    is_copied: bool,
+    takes_backups: bool,
 }
 
 /// A pending request, kept to interpret its response.
@@ -107,7 +107,7 @@ impl NodeHistory {
         rng: &mut SmallRng,
         steps: u32,
         record: &mut Record,
-        is_copied: bool,
+        takes_backups: bool,
     ) -> Result<(), InvariantError> {
         let machine = match Machine::start(disk, &Arc::new(config()), rng, record) {
             Ok(Some(machine)) => machine,
@@ -121,11 +121,11 @@ impl NodeHistory {
             model,
             record,
             next_token: 1 << 32,
-            open: BTreeMap::new(),
+            pending: BTreeMap::new(),
             read: BTreeMap::new(),
             last_ledger: BTreeMap::new(),
             copying: None,
-            is_copied,
+            takes_backups,
         };
         let lived = node.run(rng, steps);
         let reused = |op: &Op| matches!(op, Op::Rename(from, to) if has_suffix(from, "free") && has_suffix(to, "seg"));
@@ -198,7 +198,7 @@ impl Node<'_> {
         for _ in 0..steps {
             self.step(rng)?;
             self.alive()?;
-            if self.is_copied {
+            if self.takes_backups {
                 self.advance_copy(rng)?;
             }
         }
@@ -281,7 +281,7 @@ impl Node<'_> {
     /// Registers a pending request and returns its token.
     fn token(&mut self, topic: u32, request: Request) -> u64 {
         self.next_token += 1;
-        self.open.insert((topic, self.next_token), request);
+        self.pending.insert((topic, self.next_token), request);
         self.next_token
     }
 
@@ -329,8 +329,8 @@ impl Node<'_> {
             cursors.insert(cursor, seen);
         }
         self.log(|| {
-            let shown: Vec<String> = entries.iter().map(|entry| format!("{}", entry.position)).collect();
-            format!("topic {topic} shows {} and cursors {cursors:?}", shown.join(" "))
+            let positions: Vec<String> = entries.iter().map(|entry| format!("{}", entry.position)).collect();
+            format!("topic {topic} shows {} and cursors {cursors:?}", positions.join(" "))
         });
         let is_corrupt = self.record.disk_fault() == DiskFault::Corrupt;
         let model = self.topic_model(topic);
@@ -359,7 +359,7 @@ impl Node<'_> {
             let read = self.managed_ledger(topic).read(reader, from, limit, &mut out);
             self.perform(topic, out)?;
             let batch = match read {
-                Read::Ready(entries) => entries.iter().map(seen).collect(),
+                Read::Ready(entries) => entries.iter().map(observed_entry).collect(),
                 Read::AtEnd => break,
                 Read::Pending => {
                     self.run_until(rng, |node| node.read.contains_key(&reader))?;
@@ -406,7 +406,7 @@ impl Node<'_> {
             self.machine.bookie.compact(self.model.clock_ms);
         } else {
             let mut of_topics = BTreeMap::<u32, Vec<_>>::new();
-            for done in self.machine.arrivals.take() {
+            for done in self.machine.responses.take() {
                 of_topics.entry(done.owner as u32).or_default().push(done);
             }
             for (topic, done) in of_topics {
@@ -422,7 +422,7 @@ impl Node<'_> {
     }
 
     fn is_idle(&self) -> bool {
-        self.tasks.is_empty() && self.machine.arrivals.is_empty() && !self.machine.bookie.has_waiting()
+        self.tasks.is_empty() && self.machine.responses.is_empty() && !self.machine.bookie.has_waiting()
     }
 
     fn run_until(&mut self, rng: &mut SmallRng, mut done: impl FnMut(&Self) -> bool) -> Result<(), Failed> {
@@ -437,13 +437,13 @@ impl Node<'_> {
                 self.tick_all(1000)?;
             }
         }
-        self.require_disk_fault(|| format!("a request never completes; pending: {:?}", self.open))?;
+        self.require_disk_fault(|| format!("a request never completes; pending: {:?}", self.pending))?;
         Err(Failed::Stopped)
     }
 
     /// Runs until every request is answered, which must happen on a healthy disk.
     fn settle(&mut self, rng: &mut SmallRng) -> Result<(), Failed> {
-        self.run_until(rng, |node| node.open.is_empty() && node.is_idle())?;
+        self.run_until(rng, |node| node.pending.is_empty() && node.is_idle())?;
         self.count("settled");
         let stats: Vec<usize> = self.topics.values().map(|topic| topic.stats().pending_adds).collect();
         if stats.iter().any(|&adds| adds > 0) {
@@ -484,7 +484,7 @@ impl Node<'_> {
                         self.read.insert(reader, Vec::new());
                     }
                     Ok(entries) => {
-                        self.read.insert(reader, entries.iter().map(seen).collect());
+                        self.read.insert(reader, entries.iter().map(observed_entry).collect());
                     }
                     Err(error) => {
                         self.require_disk_fault(|| format!("topic {topic} cannot be read: {error:?}"))?;
@@ -495,7 +495,8 @@ impl Node<'_> {
                 | Effect::CursorDeleted { token, result: Ok(()) }
                 | Effect::Closed { token, result: Ok(()) } => self.answered(topic, token),
                 Effect::CursorCreated { token, result: Ok(id) } => {
-                    let Some(Request::CreateCursor { cursor, initial, end }) = self.open.remove(&(topic, token)) else {
+                    let Some(Request::CreateCursor { cursor, initial, end }) = self.pending.remove(&(topic, token))
+                    else {
                         return Err(InvariantError("a cursor is created without a request".to_owned()).into());
                     };
                     let start = self.managed_ledger(topic).mark_delete(id).unwrap_or(Position::LATEST);
@@ -511,7 +512,7 @@ impl Node<'_> {
                 Effect::AckDone { token, result: Err(error) }
                 | Effect::CursorDeleted { token, result: Err(error) }
                 | Effect::CursorCreated { token, result: Err(error) } => {
-                    let request = self.open.remove(&(topic, token));
+                    let request = self.pending.remove(&(topic, token));
                     // Deleting a cursor fails its pending receipts.
                     let expected = matches!(request, Some(Request::Ack { .. } | Request::Seek { .. }));
                     if !expected {
@@ -519,7 +520,7 @@ impl Node<'_> {
                     }
                 }
                 Effect::Closed { token, result: Err(error) } => {
-                    self.open.remove(&(topic, token));
+                    self.pending.remove(&(topic, token));
                     self.require_disk_fault(|| format!("topic {topic} cannot be closed: {error}"))?;
                 }
                 Effect::Fenced { reason } => {
@@ -535,7 +536,7 @@ impl Node<'_> {
     }
 
     fn answered(&mut self, topic: u32, token: u64) {
-        match self.open.remove(&(topic, token)) {
+        match self.pending.remove(&(topic, token)) {
             Some(Request::Ack { cursor, ack }) => {
                 self.topic_model(topic).acked(&cursor, &ack);
                 self.count("acked");
@@ -562,7 +563,7 @@ impl Request {
     }
 }
 
-fn seen(entry: &managed_ledger::Entry) -> ObservedEntry {
+fn observed_entry(entry: &managed_ledger::Entry) -> ObservedEntry {
     ObservedEntry {
         position: entry.position,
         payload: entry.payload(),

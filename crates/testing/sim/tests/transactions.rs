@@ -195,8 +195,8 @@ impl Simulation {
     /// The first decision in the log is the one that counts.
     fn decided(&self, id: TxnId) -> Option<Outcome> {
         self.log.entries.iter().find_map(|record| match record.what {
-            Step::Move { to: Status::Committing, .. } if record.id == id => Some(Outcome::Committed),
-            Step::Move { to: Status::Aborting, .. } if record.id == id => Some(Outcome::Aborted),
+            Step::ChangeStatus { to: Status::Committing, .. } if record.id == id => Some(Outcome::Committed),
+            Step::ChangeStatus { to: Status::Aborting, .. } if record.id == id => Some(Outcome::Aborted),
             _ => None,
         })
     }
@@ -493,7 +493,7 @@ impl Simulation {
                 if self.now_ms.is_multiple_of(500) {
                     self.send_low_watermark();
                 }
-                self.coordinator_event(Event::TimePasses);
+                self.coordinator_event(Event::Tick);
                 if self.rng.one_in(3) {
                     self.run_former_coordinator();
                 }
@@ -514,7 +514,7 @@ impl Simulation {
                 former.on_event(self.now_ms, Event::Notified { id, participant, succeeded: false }, &mut effects);
             }
         }
-        former.on_event(self.now_ms, Event::TimePasses, &mut effects);
+        former.on_event(self.now_ms, Event::Tick, &mut effects);
         effects.retain(|effect| !matches!(effect, Effect::Write(_)));
         self.perform(effects);
     }
@@ -559,7 +559,7 @@ impl Simulation {
         for _ in 0..2000 {
             self.send_low_watermark();
             self.now_ms += 100;
-            self.coordinator_event(Event::TimePasses);
+            self.coordinator_event(Event::Tick);
             while let Some((at, _)) = self.log.write_one() {
                 self.coordinator_event(Event::Written(at));
             }

@@ -27,7 +27,7 @@ impl fmt::Debug for GlobalOptions {
 }
 
 /// The global options as (name, whether it takes a value, help text).
-pub(crate) const ROOT_OPTIONS: [(&str, bool, &str); 11] = [
+pub(crate) const GLOBAL_OPTIONS: [(&str, bool, &str); 11] = [
     ("--admin-url", true, "HTTP address of a broker or proxy (default: from client.conf, else http://localhost:8080)"),
     (
         "--conf-file",
@@ -68,7 +68,7 @@ impl Invocation {
     }
 
     /// Returns whether the flag `name` is set.
-    pub(crate) fn is(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         self.values.get(name) == Some(&Value::Bool(true))
     }
 
@@ -83,7 +83,7 @@ impl Invocation {
 /// such as "an hour ago".
 pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, Failure> {
     let mut words = arguments.iter().map(String::as_str);
-    let mut root = GlobalOptions::default();
+    let mut global_options = GlobalOptions::default();
     let group = loop {
         let Some(word) = words.next() else { return Ok(ParsedCommand::Help(help::text(None, None))) };
         match word {
@@ -91,8 +91,8 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, 
             "-v" | "--version" => return Ok(ParsedCommand::Version),
             _ if word.starts_with('-') => {
                 let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-                let Some((name, takes_value, _)) = ROOT_OPTIONS.iter().find(|option| option.0 == name) else {
-                    return Err(unknown("option", name, "", ROOT_OPTIONS.iter().map(|option| option.0)));
+                let Some((name, takes_value, _)) = GLOBAL_OPTIONS.iter().find(|option| option.0 == name) else {
+                    return Err(unknown("option", name, "", GLOBAL_OPTIONS.iter().map(|option| option.0)));
                 };
                 let value = match value {
                     Some(value) => value,
@@ -101,7 +101,7 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, 
                     }
                     None => "true",
                 };
-                root.options.insert(name, value.to_owned());
+                global_options.options.insert(name, value.to_owned());
             }
             _ => break word,
         }
@@ -131,8 +131,8 @@ pub(crate) fn parse(arguments: &[String], now_ms: i64) -> Result<ParsedCommand, 
     if words.iter().take_while(|word| **word != "--").any(|word| matches!(*word, "-h" | "--help") && !is_own(word)) {
         return Ok(ParsedCommand::Help(help::text(Some(&group), Some(&verb))));
     }
-    let order = VerbParser { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words)?;
-    Ok(ParsedCommand::Run(root, Box::new(Invocation { verb, values: order })))
+    let values = VerbParser { verb: &verb, now_ms, values: BTreeMap::new() }.run(&words)?;
+    Ok(ParsedCommand::Run(global_options, Box::new(Invocation { verb, values })))
 }
 
 /// An option matched on the command line.
@@ -293,10 +293,10 @@ pub(crate) fn next_words(arguments: &[String]) -> Vec<String> {
         match words.next() {
             None => {
                 let groups = groups().into_iter().map(|group| group.names[0].to_owned());
-                return groups.chain(ROOT_OPTIONS.iter().map(|option| option.0.to_owned())).collect();
+                return groups.chain(GLOBAL_OPTIONS.iter().map(|option| option.0.to_owned())).collect();
             }
             Some(word) if word.starts_with('-') => {
-                if ROOT_OPTIONS.iter().any(|(name, takes_value, _)| *name == word && *takes_value) {
+                if GLOBAL_OPTIONS.iter().any(|(name, takes_value, _)| *name == word && *takes_value) {
                     words.next();
                 }
             }

@@ -1,6 +1,6 @@
 //! Generates the `--help` text.
 
-use crate::command_line::{ROOT_OPTIONS, display_name};
+use crate::command_line::{GLOBAL_OPTIONS, display_name};
 use crate::table::{Group, Opt, Verb, groups};
 
 pub(crate) fn text(group: Option<&Group>, verb: Option<&Verb>) -> String {
@@ -13,7 +13,7 @@ pub(crate) fn text(group: Option<&Group>, verb: Option<&Verb>) -> String {
 
 fn overview_help() -> String {
     let groups: Vec<(String, &str)> = groups().iter().map(|group| (group.names[0].to_owned(), group.about)).collect();
-    let options: Vec<(String, &str)> = ROOT_OPTIONS
+    let options: Vec<(String, &str)> = GLOBAL_OPTIONS
         .iter()
         .map(|(name, takes_value, about)| {
             (if *takes_value { format!("{name} TEXT") } else { (*name).to_owned() }, *about)

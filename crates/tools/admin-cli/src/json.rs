@@ -30,13 +30,13 @@ pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
         out.extend(std::iter::repeat_n(' ', width * open.iter().filter(|has_lines| **has_lines).count()));
     };
     let mut letters = dense.chars().peekable();
-    let mut is_text = false;
+    let mut in_string = false;
     while let Some(letter) = letters.next() {
-        if is_text {
+        if in_string {
             out.push(letter);
             match letter {
                 '\\' => out.extend(letters.next()),
-                '"' => is_text = false,
+                '"' => in_string = false,
                 _ => {}
             }
             continue;
@@ -74,7 +74,7 @@ pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
             }
             ':' => out.push_str(if style == Style::Wide { " : " } else { ": " }),
             _ => {
-                is_text = letter == '"';
+                in_string = letter == '"';
                 out.push(letter);
             }
         }
@@ -84,15 +84,15 @@ pub(crate) fn restyle(text: &str, style: Style) -> Option<String> {
 
 fn without_spaces(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut is_text = false;
+    let mut in_string = false;
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
-        if is_text || !letter.is_ascii_whitespace() {
+        if in_string || !letter.is_ascii_whitespace() {
             out.push(letter);
         }
         match letter {
             '\\' => out.extend(letters.next()),
-            '"' => is_text = !is_text,
+            '"' => in_string = !in_string,
             _ => {}
         }
     }

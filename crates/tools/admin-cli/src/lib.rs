@@ -65,7 +65,7 @@ pub fn next_words(arguments: &[String]) -> Vec<String> {
 }
 
 fn parse_and_execute(arguments: &[String], out: &mut String) -> Result<(), Failure> {
-    let (root, order) = match command_line::parse(arguments, now_ms())? {
+    let (global_options, invocation) = match command_line::parse(arguments, now_ms())? {
         ParsedCommand::Help(text) => {
             out.push_str(&text);
             return Ok(());
@@ -74,33 +74,33 @@ fn parse_and_execute(arguments: &[String], out: &mut String) -> Result<(), Failu
             out.push_str(&format!("Current version of pulsar admin client is: {}", env!("CARGO_PKG_VERSION")));
             return Ok(());
         }
-        ParsedCommand::Run(root, order) => (root, order),
+        ParsedCommand::Run(global_options, invocation) => (global_options, invocation),
     };
-    let format = root.format()?;
-    let mut server = root.server()?;
-    if let Some(question) = order.verb.question.filter(|_| !order.is("force"))
+    let format = global_options.format()?;
+    let mut server = global_options.server()?;
+    if let Some(question) = invocation.verb.question.filter(|_| !invocation.flag("force"))
         && !confirm(question)?
     {
         return Ok(());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Start)?;
-    runtime.block_on(execute(&order, &mut server, out, format))
+    runtime.block_on(execute(&invocation, &mut server, out, format))
 }
 
 /// Executes the verb and appends its output to `out`, which may also receive output if the verb fails.
 async fn execute<S: Server>(
-    order: &Invocation,
+    invocation: &Invocation,
     server: &mut S,
     out: &mut String,
     format: Format,
 ) -> Result<(), Failure> {
-    match order.action()? {
+    match invocation.action()? {
         Action::Refuse(reason) => Err(Failure::Usage((*reason).to_owned())),
-        Action::Special(name) => special::run(name, &mut VerbContext { order, server, out, format }).await,
+        Action::Special(name) => special::run(name, &mut VerbContext { invocation, server, out, format }).await,
         Action::Send(templates) => {
             for template in templates {
-                let reply = server.request(order.request(template)?).await?;
-                print::answer(out, order, template.method == "GET", &reply, format)?;
+                let reply = server.request(invocation.request(template)?).await?;
+                print::response(out, invocation, template.method == "GET", &reply, format)?;
             }
             Ok(())
         }

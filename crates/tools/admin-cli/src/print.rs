@@ -23,19 +23,19 @@ pub(crate) enum Format {
 }
 
 /// Appends the formatted response to `out`.
-pub(crate) fn answer(
+pub(crate) fn response(
     out: &mut String,
-    order: &Invocation,
+    invocation: &Invocation,
     is_get: bool,
     reply: &Reply,
     format: Format,
 ) -> Result<(), Failure> {
-    let output = match order.verb.output {
+    let output = match invocation.verb.output {
         Output::Json if !is_get => Output::Nothing,
         output => output,
     };
     if let Output::Fixed(text) = output {
-        line(out, &fill_placeholders(text, order));
+        line(out, &fill_placeholders(text, invocation));
         return Ok(());
     }
     if output == Output::Nothing {
@@ -55,11 +55,11 @@ pub(crate) fn answer(
         Format::Text => {}
     }
     let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
-    let is_indented = order.is("indent");
+    let is_indented = invocation.flag("indent");
     match output {
         Output::Lines if text != "null" => {
             for item in serde_json::from_str::<Vec<&RawValue>>(text).map_err(unreadable)? {
-                line(out, &one(item));
+                line(out, &list_item(item));
             }
         }
         Output::Map if text != "null" => {
@@ -105,7 +105,7 @@ fn json(text: &str, style: Style) -> String {
 }
 
 /// Formats one list item: a string without quotes, and anything else as JSON.
-fn one(item: &RawValue) -> String {
+fn list_item(item: &RawValue) -> String {
     serde_json::from_str(item.get()).unwrap_or_else(|_| json(item.get(), Style::Wide))
 }
 
@@ -114,9 +114,9 @@ fn unquoted(text: &str) -> String {
 }
 
 /// Replaces the `{x}` placeholders in a verb's fixed output text.
-fn fill_placeholders(text: &str, order: &Invocation) -> String {
-    let mut text = text.replace("{package-name}", order.text("package"));
-    for (name, value) in &order.values {
+fn fill_placeholders(text: &str, invocation: &Invocation) -> String {
+    let mut text = text.replace("{package-name}", invocation.text("package"));
+    for (name, value) in &invocation.values {
         if let Some(value) = value.as_str() {
             text = text.replace(&format!("{{{name}}}"), value);
         }

@@ -40,7 +40,7 @@ impl Invocation {
             Guard::Is(name, value) => self.values.get(name).map(plain).as_deref() == Some(*value),
         };
         let step = self.verb.steps.iter().find(|step| step.guards.iter().all(holds));
-        step.map(|step| &step.act).ok_or_else(|| Failure::Usage("these options cannot be combined".to_owned()))
+        step.map(|step| &step.action).ok_or_else(|| Failure::Usage("these options cannot be combined".to_owned()))
     }
 
     pub(crate) fn request(&self, template: &Template) -> Result<Request, Failure> {
@@ -58,10 +58,10 @@ impl Invocation {
     /// Expands the `{x}` placeholders of a path template. A query parameter without a value is omitted.
     pub(crate) fn path(&self, template: &str) -> String {
         let (path, query) = template.split_once('?').unwrap_or((template, ""));
-        let is_whole = ["/admin/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
+        let is_absolute = ["/admin/", "/lookup/", "/proxy-stats/"].iter().any(|root| path.starts_with(root));
         // Legacy v1 names, which include a cluster, use the v1 API paths.
         let version = if self.has_v1_name() { "/admin" } else { "/admin/v2" };
-        let mut out = if is_whole { "" } else { version }.to_owned();
+        let mut out = if is_absolute { "" } else { version }.to_owned();
         out.push_str(&self.filled(path).unwrap_or_default());
         let parts = query.split('&').flat_map(|part| self.query(part)).filter(|part| !part.is_empty());
         for (at, part) in parts.enumerate() {
@@ -96,7 +96,7 @@ impl Invocation {
         while let Some((before, after)) = rest.split_once('{') {
             let (name, after) = after.split_once('}')?;
             out.push_str(before);
-            out.push_str(&self.part(name)?);
+            out.push_str(&self.placeholder_value(name)?);
             rest = after;
         }
         out.push_str(rest);
@@ -104,7 +104,7 @@ impl Invocation {
     }
 
     /// Returns the value of placeholder `name`, encoded for use in a URL.
-    fn part(&self, name: &str) -> Option<String> {
+    fn placeholder_value(&self, name: &str) -> Option<String> {
         match name {
             "topic" | "persistent" => Some(values::topic(self.values.get(name)?.as_str()?).ok()?.rest_path()),
             // Schema paths name the topic without its domain.

@@ -17,51 +17,51 @@ use crate::values;
 
 /// The context of a special verb: its arguments, the server and the output.
 pub(crate) struct VerbContext<'a, S> {
-    pub(crate) order: &'a Invocation,
+    pub(crate) invocation: &'a Invocation,
     pub(crate) server: &'a mut S,
     pub(crate) out: &'a mut String,
     pub(crate) format: Format,
 }
 
 /// Runs the special verb that the table refers to as `name`.
-pub(crate) async fn run<S: Server>(name: &str, work: &mut VerbContext<'_, S>) -> Result<(), Failure> {
+pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>) -> Result<(), Failure> {
     match name {
-        "lookup" => work.lookup().await,
-        "partitioned-lookup" => work.partitioned_lookup().await,
-        "delete-topics" => work.delete_topics().await,
-        "create-partitioned-topic" => work.create_partitioned_topic().await,
-        "peek" => work.peek().await,
-        "terminate" => work.terminate().await,
-        "partitioned-terminate" => work.partitioned_terminate().await,
-        "compaction-status" => work.status("compaction", "Compaction", "compacting").await,
-        "offload-status" => work.status("offload", "Offload", "offloading").await,
-        "offload" => work.offload().await,
-        "create-shadow-topic" => work.create_shadow_topic().await,
-        "shadow-source" => work.shadow_source().await,
-        "create-namespace" => work.create_namespace().await,
-        "offload-threshold" => work.offload_threshold().await,
-        "offload-deletion-lag" => work.offload_deletion_lag().await,
-        "offload-policies" => work.offload_policies().await,
-        "create-tenant" => work.create_tenant().await,
-        "update-tenant" => work.update_tenant().await,
-        "list-clusters" => work.list_clusters().await,
-        "delete-cluster" => work.delete_cluster().await,
-        "update-peer-clusters" => work.update_peer_clusters().await,
-        "upload-package" => work.upload_package().await,
-        "download-package" => work.download_package().await,
-        "get-schema" => work.get_schema().await,
-        "list-coordinators" => work.list_coordinators().await,
+        "lookup" => context.lookup().await,
+        "partitioned-lookup" => context.partitioned_lookup().await,
+        "delete-topics" => context.delete_topics().await,
+        "create-partitioned-topic" => context.create_partitioned_topic().await,
+        "peek" => context.peek().await,
+        "terminate" => context.terminate().await,
+        "partitioned-terminate" => context.partitioned_terminate().await,
+        "compaction-status" => context.status("compaction", "Compaction", "compacting").await,
+        "offload-status" => context.status("offload", "Offload", "offloading").await,
+        "offload" => context.offload().await,
+        "create-shadow-topic" => context.create_shadow_topic().await,
+        "shadow-source" => context.shadow_source().await,
+        "create-namespace" => context.create_namespace().await,
+        "offload-threshold" => context.offload_threshold().await,
+        "offload-deletion-lag" => context.offload_deletion_lag().await,
+        "offload-policies" => context.offload_policies().await,
+        "create-tenant" => context.create_tenant().await,
+        "update-tenant" => context.update_tenant().await,
+        "list-clusters" => context.list_clusters().await,
+        "delete-cluster" => context.delete_cluster().await,
+        "update-peer-clusters" => context.update_peer_clusters().await,
+        "upload-package" => context.upload_package().await,
+        "download-package" => context.download_package().await,
+        "get-schema" => context.get_schema().await,
+        "list-coordinators" => context.list_coordinators().await,
         _ => Err(Failure::Usage(format!("the verb table refers to `{name}`, which is not implemented"))),
     }
 }
 
 impl<S: Server> VerbContext<'_, S> {
     async fn get(&mut self, path: &str) -> Result<Value, Failure> {
-        self.server.request(Request::get(self.order.path(path))).await?.json()
+        self.server.request(Request::get(self.invocation.path(path))).await?.json()
     }
 
     async fn strings(&mut self, path: &str) -> Result<Vec<String>, Failure> {
-        self.server.request(Request::get(self.order.path(path))).await?.strings()
+        self.server.request(Request::get(self.invocation.path(path))).await?.strings()
     }
 
     async fn send(&mut self, method: &'static str, path: String, body: Option<Value>) -> Result<Value, Failure> {
@@ -83,43 +83,44 @@ impl<S: Server> VerbContext<'_, S> {
     async fn upload_package(&mut self) -> Result<(), Failure> {
         const FORM: &str = "multipart/form-data; boundary=hulse-7f3c9a51e8b24d06a1c5";
         let (_, boundary) = FORM.split_once('=').expect("FORM contains `=`");
-        let file = self.order.text("path");
+        let file = self.invocation.text("path");
         let content = fs::read(file).map_err(|error| Failure::Usage(format!("cannot read {file}: {error}")))?;
-        let between = format!("--{boundary}");
-        if content.windows(between.len()).any(|here| here == between.as_bytes()) {
+        let delimiter = format!("--{boundary}");
+        if content.windows(delimiter.len()).any(|here| here == delimiter.as_bytes()) {
             return Err(Failure::Usage(format!(
-                "{file} contains the multipart boundary `{between}` and cannot be uploaded: compress it first"
+                "{file} contains the multipart boundary `{delimiter}` and cannot be uploaded: compress it first"
             )));
         }
         let metadata = r#"{"description":$description,"contact":$contact,"properties":$properties}"#;
-        let metadata = self.order.body(metadata)?.unwrap_or_default();
+        let metadata = self.invocation.body(metadata)?.unwrap_or_default();
         let head = |name, kind| {
-            format!("{between}\r\nContent-Disposition: form-data; name=\"{name}\"\r\nContent-Type: {kind}\r\n\r\n")
+            format!("{delimiter}\r\nContent-Disposition: form-data; name=\"{name}\"\r\nContent-Type: {kind}\r\n\r\n")
         };
         let before = format!(
             "{}{metadata}\r\n{}",
             head("metadata", "application/json"),
             head("file", "application/octet-stream")
         );
-        let body = [before.as_bytes(), &content, format!("\r\n{between}--\r\n").as_bytes()].concat();
-        let path = self.order.path("/admin/v3/packages/{package}");
+        let body = [before.as_bytes(), &content, format!("\r\n{delimiter}--\r\n").as_bytes()].concat();
+        let path = self.invocation.path("/admin/v3/packages/{package}");
         self.server.request(Request { method: "POST", path, body: Some(body.into()), content_type: FORM }).await?;
         self.print_line(&format!(
             "The package '{}' uploaded from path '{file}' successfully",
-            self.order.text("package")
+            self.invocation.text("package")
         ));
         Ok(())
     }
 
     async fn download_package(&mut self) -> Result<(), Failure> {
-        let file = self.order.text("path");
-        let content = self.server.request(Request::get(self.order.path("/admin/v3/packages/{package}"))).await?.body;
+        let file = self.invocation.text("path");
+        let content =
+            self.server.request(Request::get(self.invocation.path("/admin/v3/packages/{package}"))).await?.body;
         let written =
             Path::new(file).parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(file, content));
         written.map_err(|error| Failure::Failed(format!("cannot write {file}: {error}")))?;
         self.print_line(&format!(
             "The package '{}' downloaded to path '{file}' successfully",
-            self.order.text("package")
+            self.invocation.text("package")
         ));
         Ok(())
     }
@@ -131,7 +132,7 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     async fn partitioned_lookup(&mut self) -> Result<(), Failure> {
-        let topic = self.order.topic()?;
+        let topic = self.invocation.topic()?;
         let metadata = self.get("/{topic}/partitions").await?;
         let partitions = metadata["partitions"].as_u64().and_then(|count| u32::try_from(count).ok()).unwrap_or(0);
         if partitions == 0 {
@@ -142,7 +143,7 @@ impl<S: Server> VerbContext<'_, S> {
             let broker = self.send("GET", format!("/lookup/v2/topic/{}", partition.rest_path()), None).await?;
             brokers.push((partition.to_string(), broker_of(&broker).to_owned()));
         }
-        if !self.order.is("sort-by-broker") {
+        if !self.invocation.flag("sort-by-broker") {
             let value = brokers.iter().map(|(topic, broker)| (topic.clone(), broker.clone().into()));
             let value = Value::Object(value.collect());
             self.show(&value, |out| {
@@ -164,8 +165,8 @@ impl<S: Server> VerbContext<'_, S> {
     /// Deletes one topic, the topics listed in a file, or the topics that match a regex. A failure does not stop the
     /// remaining deletions.
     async fn delete_topics(&mut self) -> Result<(), Failure> {
-        let given = self.order.text("topics").to_owned();
-        let topics = match (self.order.is("from-file"), self.order.is("regex")) {
+        let given = self.invocation.text("topics").to_owned();
+        let topics = match (self.invocation.flag("from-file"), self.invocation.flag("regex")) {
             (true, true) => return Err(Failure::Usage("give either --from-file or -r".to_owned())),
             (true, false) => {
                 let text = fs::read_to_string(&given)
@@ -179,7 +180,7 @@ impl<S: Server> VerbContext<'_, S> {
         for name in &topics {
             let done = match values::topic(name) {
                 Ok(topic) => {
-                    let path = format!("/admin/v2/{}?force={}", topic.rest_path(), self.order.is("force"));
+                    let path = format!("/admin/v2/{}?force={}", topic.rest_path(), self.invocation.flag("force"));
                     self.send("DELETE", path, None).await.map(|_| ())
                 }
                 Err(reason) => Err(Failure::Usage(reason)),
@@ -212,11 +213,14 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     async fn create_partitioned_topic(&mut self) -> Result<(), Failure> {
-        let partitions = self.order.values.get("partitions").cloned();
+        let partitions = self.invocation.values.get("partitions").cloned();
         let properties =
-            self.order.values.get("metadata").filter(|map| map.as_object().is_some_and(|map| !map.is_empty()));
-        let mut request =
-            Request::new("PUT", self.order.path("/{topic}/partitions?createLocalTopicOnly=false"), partitions.clone());
+            self.invocation.values.get("metadata").filter(|map| map.as_object().is_some_and(|map| !map.is_empty()));
+        let mut request = Request::new(
+            "PUT",
+            self.invocation.path("/{topic}/partitions?createLocalTopicOnly=false"),
+            partitions.clone(),
+        );
         if let Some(properties) = properties {
             request.body =
                 Some(json!({"partitions": partitions, "deleted": false, "properties": properties}).to_string().into());
@@ -226,15 +230,16 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     async fn peek(&mut self) -> Result<(), Failure> {
-        let wanted = self.order.values.get("count").and_then(Value::as_u64).unwrap_or(1);
-        let with_markers = self.order.is("show-server-marker");
-        let is_committed = self.order.text("transaction-isolation-level") == "READ_COMMITTED";
+        let wanted = self.invocation.values.get("count").and_then(Value::as_u64).unwrap_or(1);
+        let with_markers = self.invocation.flag("show-server-marker");
+        let is_committed = self.invocation.text("transaction-isolation-level") == "READ_COMMITTED";
         let mut shown = 0;
         for position in 1.. {
             if shown >= wanted {
                 break;
             }
-            let path = self.order.path(&format!("/{{persistent}}/subscription/{{subscription}}/position/{position}"));
+            let path =
+                self.invocation.path(&format!("/{{persistent}}/subscription/{{subscription}}/position/{position}"));
             let reply = match self.server.request(Request::get(path)).await {
                 Err(failure) if shown > 0 && is_missing(&failure) => break,
                 reply => reply?,
@@ -258,14 +263,14 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     async fn terminate(&mut self) -> Result<(), Failure> {
-        let id = self.send("POST", self.order.path("/{persistent}/terminate"), None).await?;
+        let id = self.send("POST", self.invocation.path("/{persistent}/terminate"), None).await?;
         self.print_line(&format!("Topic successfully terminated at {}", id_text(&id)));
         Ok(())
     }
 
     async fn partitioned_terminate(&mut self) -> Result<(), Failure> {
-        let topic = self.order.topic()?;
-        let ids = self.send("POST", self.order.path("/{persistent}/terminate/partitions"), None).await?;
+        let topic = self.invocation.topic()?;
+        let ids = self.send("POST", self.invocation.path("/{persistent}/terminate/partitions"), None).await?;
         for (partition, id) in ids.as_object().into_iter().flatten() {
             self.print_line(&format!("Topic {topic}-partition-{partition} successfully terminated at {}", id_text(id)));
         }
@@ -277,12 +282,12 @@ impl<S: Server> VerbContext<'_, S> {
     async fn status(&mut self, segment: &str, what: &str, doing: &str) -> Result<(), Failure> {
         let path = format!("/{{persistent}}/{segment}");
         let mut status = self.get(&path).await?;
-        while self.order.is("wait-complete") && status["status"] == "RUNNING" {
+        while self.invocation.flag("wait-complete") && status["status"] == "RUNNING" {
             self.server.pause().await;
             status = self.get(&path).await?;
         }
         let text = match status["status"].as_str().unwrap_or_default() {
-            "NOT_RUN" => format!("{what} has not been run for {} since broker startup", self.order.topic()?),
+            "NOT_RUN" => format!("{what} has not been run for {} since broker startup", self.invocation.topic()?),
             "RUNNING" => format!("{what} is currently running"),
             "SUCCESS" => format!("{what} was a success"),
             _ => {
@@ -298,7 +303,7 @@ impl<S: Server> VerbContext<'_, S> {
     /// Triggers an offload. The newest ledgers that fit within the size threshold stay in BookKeeper, and all older
     /// ones are offloaded.
     async fn offload(&mut self) -> Result<(), Failure> {
-        let limit = self.order.values.get("size-threshold").and_then(Value::as_i64).unwrap_or(0);
+        let limit = self.invocation.values.get("size-threshold").and_then(Value::as_i64).unwrap_or(0);
         let stats = self.get("/{persistent}/internalStats?metadata=false").await?;
         let ledgers = stats["ledgers"].as_array().cloned().unwrap_or_default();
         let Some((_, closed)) = ledgers.split_last() else {
@@ -313,33 +318,33 @@ impl<S: Server> VerbContext<'_, S> {
             }
             first_kept = at;
         }
-        let topic = self.order.topic()?;
+        let topic = self.invocation.topic()?;
         if first_kept == 0 {
             self.print_line("Nothing to offload");
             return Ok(());
         }
         let id = json!({"ledgerId": ledgers[first_kept]["ledgerId"], "entryId": 0, "partitionIndex": -1});
-        self.send("PUT", self.order.path("/{persistent}/offload"), Some(id)).await?;
+        self.send("PUT", self.invocation.path("/{persistent}/offload"), Some(id)).await?;
         self.print_line(&format!("Offload triggered for {topic} which keep {limit} bytes on bookkeeper"));
         Ok(())
     }
 
     async fn create_shadow_topic(&mut self) -> Result<(), Failure> {
-        let source = values::topic(self.order.text("source")).map_err(Failure::Usage)?;
+        let source = values::topic(self.invocation.text("source")).map_err(Failure::Usage)?;
         let metadata = self.send("GET", format!("/admin/v2/{}/partitions", source.rest_path()), None).await?;
         let mut properties = json!({"PULSAR.SHADOW_SOURCE": source.as_str()});
         if let (Some(all), Some(Value::Object(more))) =
-            (properties.as_object_mut(), self.order.values.get("properties"))
+            (properties.as_object_mut(), self.invocation.values.get("properties"))
         {
             all.extend(more.clone());
         }
         let partitions = metadata["partitions"].as_u64().unwrap_or(0);
         if partitions == 0 {
-            return self.send("PUT", self.order.path("/{topic}"), Some(properties)).await.map(|_| ());
+            return self.send("PUT", self.invocation.path("/{topic}"), Some(properties)).await.map(|_| ());
         }
         let body = json!({"partitions": partitions, "deleted": false, "properties": properties});
         let mut request =
-            Request::new("PUT", self.order.path("/{topic}/partitions?createLocalTopicOnly=false"), Some(body));
+            Request::new("PUT", self.invocation.path("/{topic}/partitions?createLocalTopicOnly=false"), Some(body));
         request.content_type = "application/vnd.partitioned-topic-metadata+json";
         self.server.request(request).await.map(|_| ())
     }
@@ -352,15 +357,15 @@ impl<S: Server> VerbContext<'_, S> {
 
     async fn create_namespace(&mut self) -> Result<(), Failure> {
         let mut policies = json!({});
-        match self.order.values.get("bundles").and_then(Value::as_i64) {
+        match self.invocation.values.get("bundles").and_then(Value::as_i64) {
             Some(0) | None => {}
             Some(count) if count < 0 => return Err(Failure::Usage("there must be at least one bundle".to_owned())),
             Some(count) => policies["bundles"] = json!({"numBundles": count}),
         }
-        if let Some(clusters) = self.order.values.get("clusters") {
+        if let Some(clusters) = self.invocation.values.get("clusters") {
             policies["replication_clusters"] = clusters.clone();
         }
-        self.send("PUT", self.order.path("/namespaces/{namespace}"), Some(policies)).await.map(|_| ())
+        self.send("PUT", self.invocation.path("/namespaces/{namespace}"), Some(policies)).await.map(|_| ())
     }
 
     async fn offload_threshold(&mut self) -> Result<(), Failure> {
@@ -385,7 +390,7 @@ impl<S: Server> VerbContext<'_, S> {
     /// Sets offload policies. Values are also sent under the driver-specific field names (S3, GCS), because older
     /// brokers know only those.
     async fn offload_policies(&mut self) -> Result<(), Failure> {
-        let values = &self.order.values;
+        let values = &self.invocation.values;
         let mut policies = json!({
             "managedLedgerOffloadDriver": values["driver"],
             "managedLedgerOffloadedReadPriority": values["offloadedReadPriority"],
@@ -399,7 +404,7 @@ impl<S: Server> VerbContext<'_, S> {
                 policies[name] = value.clone();
             }
         }
-        let own = match self.order.text("driver") {
+        let driver_prefix = match self.invocation.text("driver") {
             "S3" | "aws-s3" if !values.contains_key("region") && !values.contains_key("endpoint") => {
                 return Err(Failure::Usage("S3 needs --region or --endpoint".to_owned()));
             }
@@ -419,48 +424,49 @@ impl<S: Server> VerbContext<'_, S> {
             ("RoleSessionName", "s3-role-session-name"),
         ] {
             let Some(value) = values.get(option) else { continue };
-            let is_of_s3 = name.starts_with("Credential") || name.starts_with("Role");
-            if !is_of_s3 {
+            let is_s3_only = name.starts_with("Credential") || name.starts_with("Role");
+            if !is_s3_only {
                 policies[format!("managedLedgerOffload{name}")] = value.clone();
             }
-            if own == "s3M" || (own == "gcsM" && !is_of_s3 && name != "ServiceEndpoint") {
-                policies[format!("{own}anagedLedgerOffload{name}")] = value.clone();
+            if driver_prefix == "s3M" || (driver_prefix == "gcsM" && !is_s3_only && name != "ServiceEndpoint") {
+                policies[format!("{driver_prefix}anagedLedgerOffload{name}")] = value.clone();
             }
         }
         let path = match values.contains_key("namespace") {
             true => "/namespaces/{namespace}/offloadPolicies",
             false => "/{persistent}/offloadPolicies?isGlobal={global}",
         };
-        self.send("POST", self.order.path(path), Some(policies)).await.map(|_| ())
+        self.send("POST", self.invocation.path(path), Some(policies)).await.map(|_| ())
     }
 
     async fn create_tenant(&mut self) -> Result<(), Failure> {
-        let clusters = match self.order.values.get("allowed-clusters") {
+        let clusters = match self.invocation.values.get("allowed-clusters") {
             Some(clusters) if *clusters != json!([]) => clusters.clone(),
             _ => self.get("/clusters").await?,
         };
-        let roles = self.order.values.get("admin-roles").cloned().unwrap_or_else(|| json!([]));
+        let roles = self.invocation.values.get("admin-roles").cloned().unwrap_or_else(|| json!([]));
         let tenant = json!({"adminRoles": roles, "allowedClusters": clusters});
-        self.send("PUT", self.order.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
+        self.send("PUT", self.invocation.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
     }
 
     async fn update_tenant(&mut self) -> Result<(), Failure> {
-        let (roles, clusters) = (self.order.values.get("admin-roles"), self.order.values.get("allowed-clusters"));
+        let (roles, clusters) =
+            (self.invocation.values.get("admin-roles"), self.invocation.values.get("allowed-clusters"));
         let (roles, clusters) = match (roles, clusters) {
             (Some(roles), Some(clusters)) => (roles.clone(), clusters.clone()),
             (roles, clusters) => {
-                let now = self.get("/tenants/{tenant}").await?;
-                let or = |given: Option<&Value>, field: &str| given.cloned().unwrap_or_else(|| now[field].clone());
+                let current = self.get("/tenants/{tenant}").await?;
+                let or = |given: Option<&Value>, field: &str| given.cloned().unwrap_or_else(|| current[field].clone());
                 (or(roles, "adminRoles"), or(clusters, "allowedClusters"))
             }
         };
         let tenant = json!({"adminRoles": roles, "allowedClusters": clusters});
-        self.send("POST", self.order.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
+        self.send("POST", self.invocation.path("/tenants/{tenant}"), Some(tenant)).await.map(|_| ())
     }
 
     async fn list_clusters(&mut self) -> Result<(), Failure> {
         let clusters = self.strings("/clusters").await?;
-        let current = match self.order.is("current") {
+        let current = match self.invocation.flag("current") {
             true => self.get("/brokers/configuration/runtime").await?["clusterName"].as_str().map(str::to_owned),
             false => None,
         };
@@ -474,23 +480,23 @@ impl<S: Server> VerbContext<'_, S> {
     }
 
     async fn delete_cluster(&mut self) -> Result<(), Failure> {
-        if self.order.is("all") {
+        if self.invocation.flag("all") {
             for tenant in self.strings("/tenants").await? {
                 self.send("DELETE", format!("/admin/v2/tenants/{}?force=true", http_client::escaped(&tenant)), None)
                     .await?;
             }
         }
-        self.send("DELETE", self.order.path("/clusters/{cluster}"), None).await.map(|_| ())
+        self.send("DELETE", self.invocation.path("/clusters/{cluster}"), None).await.map(|_| ())
     }
 
     async fn update_peer_clusters(&mut self) -> Result<(), Failure> {
-        let peers = self.order.values.get("peer-clusters").filter(|peers| **peers != json!([])).cloned();
-        self.send("POST", self.order.path("/clusters/{cluster}/peers"), peers).await.map(|_| ())
+        let peers = self.invocation.values.get("peer-clusters").filter(|peers| **peers != json!([])).cloned();
+        self.send("POST", self.invocation.path("/clusters/{cluster}/peers"), peers).await.map(|_| ())
     }
 
     async fn get_schema(&mut self) -> Result<(), Failure> {
-        let version = self.order.values.get("version").and_then(Value::as_i64);
-        if self.order.is("all-version") {
+        let version = self.invocation.values.get("version").and_then(Value::as_i64);
+        if self.invocation.flag("all-version") {
             if version.is_some() {
                 return Err(Failure::Usage("give either --version or --all-version".to_owned()));
             }

@@ -95,7 +95,7 @@ impl Opt {
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) guards: Vec<Guard>,
-    pub(crate) act: Action,
+    pub(crate) action: Action,
 }
 
 /// A condition on the value of the named option.
@@ -168,16 +168,16 @@ pub(crate) fn groups() -> Vec<Group> {
 
 impl Group {
     pub(crate) fn verbs(&self) -> Vec<Verb> {
-        let mut reading = GroupParser::default();
+        let mut parser = GroupParser::default();
         let mut lines = self.lines.iter().copied().peekable();
         while let Some(head) = lines.next() {
             let mut inner = Vec::new();
             while let Some(line) = lines.next_if(|line| line.starts_with(' ')) {
                 inner.push(line.trim_start());
             }
-            reading.section(head, &inner);
+            parser.section(head, &inner);
         }
-        reading.verbs
+        parser.verbs
     }
 }
 
@@ -246,8 +246,10 @@ impl GroupParser {
             arguments: vec![argument],
             ..Verb::default()
         };
-        let send =
-            |method, path, body| Step { guards: Vec::new(), act: Action::Send(vec![Template { method, path, body }]) };
+        let send = |method, path, body| Step {
+            guards: Vec::new(),
+            action: Action::Send(vec![Template { method, path, body }]),
+        };
 
         let mut get = verb("get", "Print");
         if has("applied") {
@@ -301,7 +303,7 @@ impl Verb {
             return self.output = Output::parse(output);
         }
         if let Some(more) = line.strip_prefix("+ ") {
-            let Some(Step { act: Action::Send(requests), .. }) = self.steps.last_mut() else {
+            let Some(Step { action: Action::Send(requests), .. }) = self.steps.last_mut() else {
                 panic!("nothing to add a request to: {line}")
             };
             return requests.push(template(more));
@@ -310,12 +312,12 @@ impl Verb {
             Some(rest) => rest.split_once("] ").expect("guards end with a bracket"),
             None => ("", line),
         };
-        let act = match act.split_once(' ').expect("a step has a keyword and an operand") {
+        let action = match act.split_once(' ').expect("a step has a keyword and an operand") {
             ("no", text) => Action::Refuse(text),
             ("!", name) => Action::Special(name),
             _ => Action::Send(vec![template(act)]),
         };
-        self.steps.push(Step { guards: guards.split_whitespace().map(guard).collect(), act });
+        self.steps.push(Step { guards: guards.split_whitespace().map(guard).collect(), action });
     }
 
     fn include(&mut self, name: &'static str) {

@@ -218,8 +218,8 @@ pub(crate) fn topic(text: &str) -> Result<TopicName, String> {
 pub(crate) fn package(text: &str) -> Option<String> {
     let (kind, rest) = text.split_once("://")?;
     let (name, version) = rest.split_once('@').map_or((rest, None), |(name, version)| (name, Some(version)));
-    let is_whole = ["function", "sink", "source"].contains(&kind) && name.split('/').count() == 3;
-    is_whole.then(|| [Some(kind), Some(name), version].into_iter().flatten().collect::<Vec<_>>().join("/"))
+    let is_valid = ["function", "sink", "source"].contains(&kind) && name.split('/').count() == 3;
+    is_valid.then(|| [Some(kind), Some(name), version].into_iter().flatten().collect::<Vec<_>>().join("/"))
 }
 
 fn parse_whole(text: &str) -> Option<i64> {

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use crate::{Failure, Settings};
 
 /// The maximum number of adds in flight when a command writes many entries.
-const WINDOW: usize = 64;
+const MAX_ADDS_IN_FLIGHT: usize = 64;
 
 /// Resolves a bookie's id and returns a client for that bookie.
 pub(crate) async fn bookie(
@@ -91,30 +91,30 @@ pub(crate) fn new_ledger(quorums: Quorums, digest: DigestType) -> LedgersConfig 
 /// [`Failure::Write`] if bookies failed and could not be replaced. The ledger is then closed at the last confirmed
 /// entry.
 pub(crate) async fn write(
-    mut written: OpenLedger<'_>,
+    mut writer: OpenLedger<'_>,
     count: usize,
     payload_of: impl Fn(usize) -> Bytes,
     mut progress: impl FnMut(usize) -> Result<(), Failure>,
 ) -> Result<EntryId, Failure> {
-    let ledger = written.ledger();
+    let ledger = writer.ledger();
     let mut reports = tokio::time::interval(Duration::from_secs(1));
     for entry in 0..count {
         // An earlier add has failed; `close` reports the reason.
-        if written.add(payload_of(entry)).is_err() {
+        if writer.add(payload_of(entry)).is_err() {
             break;
         }
-        while written.pending() >= WINDOW {
+        while writer.pending() >= MAX_ADDS_IN_FLIGHT {
             // Both branches are cancellation safe: neither consumes anything before it completes.
             tokio::select! {
-                () = written.progress() => {}
-                _ = reports.tick() => match written.last_confirmed().next().0 {
+                () = writer.progress() => {}
+                _ = reports.tick() => match writer.last_confirmed().next().0 {
                     0 => {}
                     confirmed => progress(confirmed as usize)?,
                 },
             }
         }
     }
-    written.close().await.map_err(|error| match error {
+    writer.close().await.map_err(|error| match error {
         WriteError::Add(source) => Failure::Write { ledger, source },
         WriteError::Ledger(error) => error.into(),
     })

@@ -18,7 +18,7 @@ pub struct Invocation {
     pub sets: Vec<String>,
     pub(crate) formats: Formats,
     pub(crate) command: &'static Command,
-    pub(crate) given: CommandArgs,
+    pub(crate) args: CommandArgs,
 }
 
 /// The options and arguments of one command.
@@ -65,11 +65,11 @@ impl Invocation {
             && matches!(word.as_str(), "-help" | "--help" | "-h")
             && find_option(command.options, word).is_none()
         {
-            let given = CommandArgs { options: Vec::new(), arguments: vec![name.to_owned()] };
-            return Ok(Invocation { conf, sets, formats, command: find("help")?, given });
+            let args = CommandArgs { options: Vec::new(), arguments: vec![name.to_owned()] };
+            return Ok(Invocation { conf, sets, formats, command: find("help")?, args });
         }
-        let given = CommandArgs::parse(command, rest.get(1..).unwrap_or_default())?;
-        Ok(Invocation { conf, sets, formats, command, given })
+        let args = CommandArgs::parse(command, rest.get(1..).unwrap_or_default())?;
+        Ok(Invocation { conf, sets, formats, command, args })
     }
 }
 
@@ -77,7 +77,7 @@ impl Invocation {
     /// Returns whether the command needs the id of the configured bookie
     /// ([`Settings::bookie_id`](crate::Settings::bookie_id)).
     pub fn needs_bookie_id(&self) -> bool {
-        matches!(self.command.act, Action::BookieSanity | Action::DecommissionBookie)
+        matches!(self.command.action, Action::BookieSanity | Action::DecommissionBookie)
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn find(name: &str) -> Result<&'static Command, Failure> {
 impl CommandArgs {
     fn parse(command: &'static Command, mut rest: &[String]) -> Result<CommandArgs, Failure> {
         let mut given = CommandArgs::default();
-        if let Action::Unsupported(_) = command.act {
+        if let Action::Unsupported(_) = command.action {
             // The options of an unsupported command are not parsed.
             return Ok(given);
         }
@@ -187,14 +187,14 @@ mod tests {
             "readledger --ledgerid 7 --firstentryid=-1",
             "readledger --l=7 -ledgerid 7 -fe=-1",
         ] {
-            let given = parse(line).unwrap().given;
+            let given = parse(line).unwrap().args;
             assert_eq!(given.value("ledgerid"), Some("7"), "{line}");
             assert_eq!(given.number("firstentryid").unwrap(), Some(-1), "{line}");
         }
         let invocation = parse("-conf a.conf --set k=v -ledgeridformat hex listledgers -m").unwrap();
         assert_eq!(invocation.conf, Some("a.conf".into()));
         assert_eq!(invocation.sets, ["k=v"]);
-        assert!(invocation.given.has("meta"));
+        assert!(invocation.args.has("meta"));
         assert_eq!(parse("").unwrap().command.name, "help");
     }
 

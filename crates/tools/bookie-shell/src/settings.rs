@@ -13,7 +13,7 @@ pub struct Settings {
     /// `ledgerManagerFactoryClass`. `None` if neither is set.
     pub metadata: Option<ServiceUri>,
     /// The metadata connection options from `metadataStoreConfigPath` and `zkEnableSecurity`.
-    pub connecting: ConnectOptions,
+    pub connect_options: ConnectOptions,
     pub journal_directories: Vec<PathBuf>,
     pub ledger_directories: Vec<PathBuf>,
     /// The configured bookie's `bookieId`, or else its advertised address and port.
@@ -66,7 +66,7 @@ impl Settings {
         })?;
         let config_path = text("metadataStoreConfigPath").map(PathBuf::from);
         Ok(Settings {
-            connecting: ConnectOptions { config_path, private_nodes, ..ConnectOptions::default() },
+            connect_options: ConnectOptions { config_path, private_nodes, ..ConnectOptions::default() },
             metadata,
             journal_directories: folders("journalDirectories", "journalDirectory", "/tmp/bk-txn"),
             ledger_directories: folders("ledgerDirectories", "", "/tmp/bk-data"),

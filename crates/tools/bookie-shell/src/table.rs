@@ -9,7 +9,7 @@ pub(crate) struct Command {
     pub(crate) options: &'static [Opt],
     /// The positional arguments as shown in the help: `""` for none, `<x>` for required, `[x]` for optional.
     pub(crate) arguments: &'static str,
-    pub(crate) act: Action,
+    pub(crate) action: Action,
 }
 
 /// A command-line option.
@@ -97,18 +97,18 @@ const fn value(short: &'static str, long: &'static str, about: &'static str) -> 
     Opt { short, long, takes: Takes::Value, about }
 }
 
-const fn command(name: &'static str, about: &'static str, options: &'static [Opt], act: Action) -> Command {
-    Command { name, about, options, arguments: "", act }
+const fn command(name: &'static str, about: &'static str, options: &'static [Opt], action: Action) -> Command {
+    Command { name, about, options, arguments: "", action }
 }
 
-const fn for_bookie(name: &'static str, about: &'static str, options: &'static [Opt], act: Action) -> Command {
-    Command { name, about, options, arguments: "<bookie-id>", act }
+const fn for_bookie(name: &'static str, about: &'static str, options: &'static [Opt], action: Action) -> Command {
+    Command { name, about, options, arguments: "<bookie-id>", action }
 }
 
 /// Defines an unsupported command that works on the files of a Java bookie, which a Hulse bookie does not have.
 const fn java_storage_command(name: &'static str, about: &'static str) -> Command {
     let why = "this command reads or converts the files of a Java bookie; use BookKeeper's own shell for those";
-    Command { name, about, options: &[], arguments: "[...]", act: Action::Unsupported(why) }
+    Command { name, about, options: &[], arguments: "[...]", action: Action::Unsupported(why) }
 }
 
 const COOKIE_FILE: Opt = value("cf", "cookie-file", "File with the cookie");
@@ -273,14 +273,14 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("ep", "endpos", "Only entries that start at or before this offset"),
         ],
         arguments: "<number or file name of the segment>",
-        act: Action::ReadLog,
+        action: Action::ReadLog,
     },
     Command {
         name: "readlogmetadata",
         about: "Print how many bytes of a segment belong to each ledger; the bookie must be stopped",
         options: &[],
         arguments: "<number or file name of the segment>",
-        act: Action::ReadLogMetadata,
+        action: Action::ReadLogMetadata,
     },
     command(
         "activeledgers",
@@ -304,7 +304,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         about: "Print the location of each entry of a ledger; the bookie must be stopped",
         options: &[flag("m", "meta", "Print the ledger's entry count and state instead")],
         arguments: "<ledger-id>",
-        act: Action::LedgerIndex,
+        action: Action::LedgerIndex,
     },
     command(
         "localconsistencycheck",
@@ -330,7 +330,7 @@ pub(crate) const COMMANDS: &[Command] = &[
             value("rate", "replicationRate", "Rate limit in bytes per second"),
         ],
         arguments: "<bookie-id[,bookie-id...]>",
-        act: Action::Recover,
+        action: Action::Recover,
     },
     command(
         "decommissionbookie",
@@ -344,7 +344,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         about: "Force the auditor's periodic checks to run",
         options: &[],
         arguments: "[...]",
-        act: Action::Unsupported(
+        action: Action::Unsupported(
             "this command affects only BookKeeper's Java auditor, when that starts; use `triggeraudit` to check for lost bookies",
         ),
     },
@@ -363,21 +363,21 @@ pub(crate) const COMMANDS: &[Command] = &[
         about: "Replace this bookie's id in all ledgers",
         options: &[],
         arguments: "[...]",
-        act: Action::Unsupported(RENAME),
+        action: Action::Unsupported(RENAME),
     },
     Command {
         name: "updateBookieInLedger",
         about: "Replace a bookie's id in all ledgers",
         options: &[],
         arguments: "[...]",
-        act: Action::Unsupported(RENAME),
+        action: Action::Unsupported(RENAME),
     },
     Command {
         name: "help",
         about: "Print this list, or the options of a command",
         options: &[],
         arguments: "[COMMAND]",
-        act: Action::Help,
+        action: Action::Help,
     },
 ];
 

@@ -18,8 +18,8 @@
     reason = "they panic when the pipe is closed: use `print_line` and `print_error`"
 )]
 
-mod access;
 pub mod client;
+mod connection_args;
 mod failure;
 mod options;
 pub mod perf;

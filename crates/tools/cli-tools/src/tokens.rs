@@ -36,7 +36,7 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct CreateSecretKey {
     /// Signature algorithm of the key: HS256, HS384 or HS512
-    #[arg(short = 'a', long, value_name = "NAME", default_value = "HS256", value_parser = SECRETS)]
+    #[arg(short = 'a', long, value_name = "NAME", default_value = "HS256", value_parser = SECRET_KEY_ALGORITHMS)]
     signature_algorithm: String,
     /// Output file, readable only by its owner [default: standard output]
     #[arg(short, long, value_name = "FILE")]
@@ -46,13 +46,14 @@ pub struct CreateSecretKey {
     base64: bool,
 }
 
-const PAIRS: [&str; 9] = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512"];
-const SECRETS: [&str; 3] = ["HS256", "HS384", "HS512"];
+const KEY_PAIR_ALGORITHMS: [&str; 9] =
+    ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512"];
+const SECRET_KEY_ALGORITHMS: [&str; 3] = ["HS256", "HS384", "HS512"];
 
 #[derive(Debug, Args)]
 pub struct CreateKeyPair {
     /// Signature algorithm of the keys
-    #[arg(short = 'a', long, value_name = "NAME", default_value = "RS256", value_parser = PAIRS)]
+    #[arg(short = 'a', long, value_name = "NAME", default_value = "RS256", value_parser = KEY_PAIR_ALGORITHMS)]
     signature_algorithm: String,
     /// Output file for the private key, readable only by its owner
     #[arg(long, value_name = "FILE")]
@@ -69,7 +70,7 @@ Example:
   hulse tokens create --secret-key file:///path/secret.key --subject alice --expiry-time 30d > alice.token")]
 pub struct Create {
     /// Signature algorithm [default: derived from the type and length of the key]
-    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
+    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRET_KEY_ALGORITHMS.iter().chain(&KEY_PAIR_ALGORITHMS)))]
     signature_algorithm: Option<String>,
     /// Subject of the token: the role that it authenticates
     #[arg(short, long, value_name = "ROLE")]
@@ -106,7 +107,7 @@ pub struct Token {
 #[derive(Debug, Args)]
 pub struct Validate {
     /// Signature algorithm that the key must support
-    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRETS.iter().chain(&PAIRS)))]
+    #[arg(short = 'a', long, value_name = "NAME", value_parser = PossibleValuesParser::new(SECRET_KEY_ALGORITHMS.iter().chain(&KEY_PAIR_ALGORITHMS)))]
     signature_algorithm: Option<String>,
     #[command(flatten)]
     token: Token,

@@ -25,28 +25,29 @@ pub struct Rule {
 
 impl Isolation {
     /// Compiles the policies. One with an invalid regular expression is skipped and reported to `on_invalid`.
-    pub fn new(policies: &IsolationPolicies, mut unreadable: impl FnMut(BrokerError)) -> Isolation {
+    pub fn new(policies: &IsolationPolicies, mut on_invalid: impl FnMut(BrokerError)) -> Isolation {
         Isolation(
             policies
                 .iter()
-                .filter_map(|(name, policy)| Rule::new(name, policy).map_err(&mut unreadable).ok())
+                .filter_map(|(name, policy)| Rule::new(name, policy).map_err(&mut on_invalid).ok())
                 .collect(),
         )
     }
 
     /// Returns the first policy that matches the namespace.
-    pub fn of(&self, namespace: &str) -> Option<&Rule> {
-        self.0.iter().find(|rule| rule.namespaces.has(namespace))
+    pub fn rule_for(&self, namespace: &str) -> Option<&Rule> {
+        self.0.iter().find(|rule| rule.namespaces.matches(namespace))
     }
 
     /// Returns the running brokers that may own the namespace's bundles.
     pub(super) fn allowed<'b>(&self, namespace: &str, running: &[&'b str]) -> Vec<&'b str> {
         let running = running.iter().copied();
-        let Some(rule) = self.of(namespace) else {
+        let Some(rule) = self.rule_for(namespace) else {
             return running.filter(|broker| !self.0.iter().any(|rule| rule.is_primary(broker))).collect();
         };
-        let are_few = running.clone().filter(|broker| rule.is_primary(broker)).count() < rule.min_primaries;
-        running.filter(|broker| rule.is_primary(broker) || are_few && rule.is_secondary(broker)).collect()
+        let has_too_few_primaries =
+            running.clone().filter(|broker| rule.is_primary(broker)).count() < rule.min_primaries;
+        running.filter(|broker| rule.is_primary(broker) || has_too_few_primaries && rule.is_secondary(broker)).collect()
     }
 }
 
@@ -63,12 +64,12 @@ impl Rule {
 
     /// Returns whether the broker id (`host:port`) or its host matches a primary pattern.
     pub fn is_primary(&self, broker: &str) -> bool {
-        self.primary.has_broker(broker)
+        self.primary.matches_broker(broker)
     }
 
     /// Returns whether the broker id (`host:port`) or its host matches a secondary pattern.
     pub fn is_secondary(&self, broker: &str) -> bool {
-        self.secondary.has_broker(broker)
+        self.secondary.matches_broker(broker)
     }
 }
 
@@ -102,13 +103,13 @@ impl Patterns {
         Patterns(moved.into_iter().filter_map(|text| compile_anchored(text)).collect())
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn matches(&self, name: &str) -> bool {
         self.0.iter().any(|pattern| pattern.is_match(name))
     }
 
     /// Matches a broker by its host, or by host and port.
-    fn has_broker(&self, id: &str) -> bool {
-        self.has(id) || id.rsplit_once(':').is_some_and(|(host, _)| self.has(host))
+    fn matches_broker(&self, id: &str) -> bool {
+        self.matches(id) || id.rsplit_once(':').is_some_and(|(host, _)| self.matches(host))
     }
 }
 
@@ -176,7 +177,10 @@ mod tests {
             [("p", "changed", "ac"), ("q", "changed", "abc"), ("p", "all_matching", "abc"), ("q", "none", "")]
         {
             let moved = Patterns::namespaces_to_unload(Some(&old), &policy(&["b", "c"], primary, scope));
-            assert_eq!(["a", "b", "c", "d"].into_iter().filter(|name| moved.has(name)).collect::<String>(), expected);
+            assert_eq!(
+                ["a", "b", "c", "d"].into_iter().filter(|name| moved.matches(name)).collect::<String>(),
+                expected
+            );
         }
     }
 

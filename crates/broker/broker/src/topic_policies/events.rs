@@ -113,17 +113,17 @@ impl Broker {
         version: Option<i64>,
         schemas: &mut Schemas,
     ) -> Result<Arc<avro::Schema>, BrokerError> {
-        let ours = || Arc::new(events::schema().clone());
-        let Some(version) = version else { return Ok(ours()) };
+        let built_in = || Arc::new(events::schema().clone());
+        let Some(version) = version else { return Ok(built_in()) };
         if let Some(schema) = schemas.0.get(&version) {
             return Ok(schema.clone());
         }
         let schema = match self.schema(topic, Some(version)).await? {
             Some(stored) => avro::Schema::parse(&stored.schema.data).map(Arc::new).unwrap_or_else(|error| {
                 tracing::error!(%topic, version, %error, "cannot parse the schema of topic-level policies: trying the built-in schema");
-                ours()
+                built_in()
             }),
-            None => ours(),
+            None => built_in(),
         };
         schemas.0.insert(version, schema.clone());
         Ok(schema)
@@ -149,7 +149,7 @@ impl Broker {
         event: Event,
         owner: &NamespaceEphemeralData,
     ) -> Result<Position, BrokerError> {
-        let cannot = |error: &dyn std::error::Error| {
+        let write_error = |error: &dyn std::error::Error| {
             let message = format!("cannot write to {topic} at {}: {}", owner.native_url, ErrorChain(error));
             BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
         };
@@ -169,7 +169,7 @@ impl Broker {
             send_timeout: Some(super::READ_BACK_TIMEOUT),
             ..Default::default()
         };
-        let producer = client.producer(topic.as_str(), options).await.map_err(|error| cannot(&error))?;
+        let producer = client.producer(topic.as_str(), options).await.map_err(|error| write_error(&error))?;
         let message = client::OutgoingMessage {
             is_null: event.value.is_none(),
             payload: event.value.unwrap_or_default().into(),
@@ -178,7 +178,7 @@ impl Broker {
             schema_version: Some(version),
             ..Default::default()
         };
-        let sent = producer.send(message).await.map_err(|error| cannot(&error))?;
+        let sent = producer.send(message).await.map_err(|error| write_error(&error))?;
         producer.close().await;
         client.close().await;
         Ok(position(sent))

@@ -16,7 +16,7 @@ use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
 
 use super::events::{Schemas, StoredEvent, position};
-use super::{FollowedNamespace, Progress, change_events};
+use super::{FollowedNamespace, Progress, change_events_topic};
 use crate::serving::Broker;
 
 /// Base delay before reading again, which gives the topic's next owner time to take it over.
@@ -39,7 +39,7 @@ impl Broker {
     }
 
     async fn keep_following(&self, name: &NamespaceName, followed: &FollowedNamespace) {
-        let Ok(topic) = change_events(name) else { return };
+        let Ok(topic) = change_events_topic(name) else { return };
         let mut failures = 0;
         loop {
             // Watch before checking, so that a creation of the topic after the check is noticed.
@@ -75,7 +75,7 @@ impl Broker {
         read_to: Position,
         followed: &FollowedNamespace,
     ) {
-        let has_changed = followed.in_force.set_topics(table);
+        let has_changed = followed.effective.set_topics(table);
         followed.progress.send_replace(Progress::ReadTo(read_to));
         if has_changed {
             // Topics that opened without waiting for the policies are all notified at once.
@@ -107,7 +107,7 @@ impl Broker {
                 let (key, value) = (message.key.as_str(), message.value.as_deref());
                 let applied = match &mut table {
                     Some(table) => table.apply(key, value, &schema),
-                    None => followed.in_force.apply(key, value, &schema),
+                    None => followed.effective.apply(key, value, &schema),
                 };
                 match applied {
                     Ok(Some(changed)) if table.is_none() => self.push_topic_policies(&changed, followed),

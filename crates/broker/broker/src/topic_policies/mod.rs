@@ -38,7 +38,7 @@ pub(crate) struct FollowedNamespaces {
 /// The policy state of a namespace that has topics on this broker.
 pub(crate) struct FollowedNamespace {
     /// The policies in effect for the namespace's topics.
-    pub(crate) in_force: Arc<EffectivePolicies>,
+    pub(crate) effective: Arc<EffectivePolicies>,
     progress: watch::Sender<Progress>,
     /// Serializes policy changes, so that each one starts from the result of the previous one.
     write_lock: tokio::sync::Mutex<()>,
@@ -81,7 +81,7 @@ impl FollowedNamespaces {
 impl FollowedNamespace {
     fn new(of_namespace: Effective, group: SharedLimits) -> Self {
         Self {
-            in_force: Arc::new(EffectivePolicies::new(of_namespace, group)),
+            effective: Arc::new(EffectivePolicies::new(of_namespace, group)),
             progress: watch::Sender::new(Progress::Loading),
             write_lock: tokio::sync::Mutex::default(),
             deleted: Notify::new(),
@@ -111,36 +111,40 @@ impl FollowedNamespace {
     }
 }
 
-fn change_events(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
+fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
     TopicName::of(Domain::Persistent, namespace, CHANGE_EVENTS)
         .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string()))
 }
 
 impl Broker {
     /// Returns the effective policies of a topic's namespace, including the topic-level ones.
-    pub(crate) async fn in_force(&self, topic: &TopicName, namespace: &Namespace) -> Arc<EffectivePolicies> {
+    pub(crate) async fn load_effective_policies(
+        &self,
+        topic: &TopicName,
+        namespace: &Namespace,
+    ) -> Arc<EffectivePolicies> {
         let name = topic.namespace();
-        let followed = self.followed(&name, namespace);
+        let followed = self.ensure_followed(&name, namespace);
         // System topics do not wait, because the policies themselves are stored in one.
         if !is_system(topic) {
             followed.wait_until_loaded(&name).await;
         }
-        followed.in_force.clone()
+        followed.effective.clone()
     }
 
     /// Returns the policies that are in effect for the topic.
     pub async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
         let namespace = self.namespace_of(topic).await?;
-        Ok(self.in_force(topic, &namespace).await.for_topic(topic))
+        Ok(self.load_effective_policies(topic, &namespace).await.for_topic(topic))
     }
 
     /// Returns whether topic-level policies apply in a namespace. The heartbeat namespace has none.
-    fn keeps_topic_policies(&self, name: &NamespaceName) -> bool {
+    fn has_topic_policies(&self, name: &NamespaceName) -> bool {
         self.config().topic_policies && !self.is_heartbeat(name)
     }
 
     /// Returns the namespace's policy state, and starts following the namespace if this broker does not do so yet.
-    fn followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<FollowedNamespace> {
+    fn ensure_followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<FollowedNamespace> {
         let followed = {
             let mut all = self.inner().followed.all.lock();
             if let Some(followed) = all.get(name) {
@@ -155,7 +159,7 @@ impl Broker {
         };
         // The namespace's policies may have changed since they were read, while there was no entry here to update.
         let _ = self.inner().followed.refresh_requests.send(name.clone());
-        if !self.keeps_topic_policies(name) {
+        if !self.has_topic_policies(name) {
             followed.progress.send_replace(Progress::NotWaiting);
         } else {
             let (broker, name, follows) = (self.clone(), name.clone(), followed.clone());
@@ -173,9 +177,9 @@ impl Broker {
             match self.inner().tenancy.namespace(name).await? {
                 Some(namespace) => {
                     let policies = namespace.effective_policies(&self.settings().policies());
-                    followed.in_force.set_namespace(policies, namespace.group.clone());
+                    followed.effective.set_namespace(policies, namespace.group.clone());
                     for shard in self.all_shards() {
-                        let (namespace, policies) = (namespace.clone(), followed.in_force.clone());
+                        let (namespace, policies) = (namespace.clone(), followed.effective.clone());
                         shard.post(Command::Policies { name: name.clone(), namespace, policies });
                     }
                 }
@@ -188,7 +192,7 @@ impl Broker {
 
     fn push_topic_policies(&self, topic: &TopicName, followed: &FollowedNamespace) {
         for shard in self.all_shards() {
-            shard.post(Command::TopicPolicies { topic: topic.clone(), policies: followed.in_force.clone() });
+            shard.post(Command::TopicPolicies { topic: topic.clone(), policies: followed.effective.clone() });
         }
     }
 
@@ -199,8 +203,8 @@ impl Broker {
         topic: &TopicName,
         scope: Scope,
     ) -> Result<Option<Arc<TopicPolicies>>, BrokerError> {
-        let followed = self.known_policies(topic).await?;
-        Ok(followed.in_force.topic_policies(topic, scope))
+        let followed = self.policy_state_as_owner(topic).await?;
+        Ok(followed.effective.topic_policies(topic, scope))
     }
 
     /// Updates a topic's policies by read-modify-write. On return they are durable and in effect on this broker; other
@@ -214,9 +218,9 @@ impl Broker {
         scope: Scope,
         change: impl FnOnce(&mut TopicPolicies) -> Result<(), E>,
     ) -> Result<(), E> {
-        let followed = self.known_policies(topic).await?;
+        let followed = self.policy_state_as_owner(topic).await?;
         let _write_guard = followed.write_lock.lock().await;
-        let own = followed.in_force.topic_policies(topic, scope);
+        let own = followed.effective.topic_policies(topic, scope);
         let own = own.as_deref().cloned().unwrap_or_else(|| TopicPolicies::of(scope));
         let mut changed = own.clone();
         change(&mut changed)?;
@@ -239,18 +243,18 @@ impl Broker {
             tracing::warn!(%topic, %error, "cannot delete the grants of a topic that was deleted: revoke them");
         }
         let dropped = async {
-            if is_system(topic) || !self.keeps_topic_policies(&topic.namespace()) {
+            if is_system(topic) || !self.has_topic_policies(&topic.namespace()) {
                 return Ok(());
             }
             let namespace = self.namespace_of(topic).await?;
-            let followed = self.readable(topic, &namespace).await?;
+            let followed = self.loaded_policy_state(topic, &namespace).await?;
             let _write_guard = followed.write_lock.lock().await;
             let (name, cluster) = (topic.namespace(), &self.config().cluster);
-            if followed.in_force.topic_policies(topic, Scope::Local).is_some() {
+            if followed.effective.topic_policies(topic, Scope::Local).is_some() {
                 self.write_event(&name, Event::remove_local(topic, cluster), &followed).await?;
             }
             if followed
-                .in_force
+                .effective
                 .topic_policies(topic, Scope::Global)
                 .is_some_and(|own| *own != TopicPolicies::of(Scope::Global))
             {
@@ -268,7 +272,7 @@ impl Broker {
 
     /// Returns the policy state of the topic's namespace, provided that this broker owns the topic and has read all
     /// stored policies.
-    async fn known_policies(&self, topic: &TopicName) -> Result<Arc<FollowedNamespace>, BrokerError> {
+    async fn policy_state_as_owner(&self, topic: &TopicName) -> Result<Arc<FollowedNamespace>, BrokerError> {
         if !self.config().topic_policies {
             let message = "Topic level policies is disabled, to enable the topic level policy and retry.";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
@@ -279,14 +283,18 @@ impl Broker {
         if let Owner::Other(other) = owner {
             return Err(crate::serving::served_elsewhere_error(topic, &other));
         }
-        self.readable(topic, &namespace).await
+        self.loaded_policy_state(topic, &namespace).await
     }
 
     /// Returns the policy state of the topic's namespace. Fails with `ServiceNotReady` unless all stored policies have
     /// been read.
-    async fn readable(&self, topic: &TopicName, namespace: &Namespace) -> Result<Arc<FollowedNamespace>, BrokerError> {
+    async fn loaded_policy_state(
+        &self,
+        topic: &TopicName,
+        namespace: &Namespace,
+    ) -> Result<Arc<FollowedNamespace>, BrokerError> {
         let name = topic.namespace();
-        let followed = self.followed(&name, namespace);
+        let followed = self.ensure_followed(&name, namespace);
         followed.wait_until_loaded(&name).await;
         if !matches!(*followed.progress.borrow(), Progress::ReadTo(_)) {
             let message = format!("the topic-level policies of {name} cannot be read at the moment");
@@ -302,7 +310,7 @@ impl Broker {
         event: Event,
         followed: &FollowedNamespace,
     ) -> Result<(), BrokerError> {
-        let topic = change_events(name)?;
+        let topic = change_events_topic(name)?;
         let position = self.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
         let mut progress = followed.progress.subscribe();
         let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));

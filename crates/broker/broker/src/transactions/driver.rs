@@ -16,7 +16,7 @@ use transactions::formats::transaction_log;
 
 use super::record_log::RecordLog;
 use super::recovering::recover;
-use super::{ActiveTransaction, CoordinatorStats, log_of};
+use super::{ActiveTransaction, CoordinatorStats, log_topic};
 use crate::serving::{Broker, Creation};
 
 /// Number of transaction ids that are reserved at once. The log's metadata node stores the end of the reserved range,
@@ -25,7 +25,7 @@ const ID_RESERVATION_SIZE: u64 = 1 << 20;
 
 /// How long the final record of a transaction is held back to share a commit with the next record. No request waits for
 /// it, but the next transaction would otherwise have to wait for its fsync.
-const LAST_RECORD_MS: u64 = 5;
+const FINAL_RECORD_DELAY_MS: u64 = 5;
 
 /// A result that the driver's own tasks send back to it.
 enum TaskResult {
@@ -67,7 +67,7 @@ pub(super) struct CoordinatorDriver {
 impl CoordinatorDriver {
     /// Recovers the coordinator from its log.
     pub(super) async fn start(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
-        let (topic, began_ms) = (log_of(id), unix_ms());
+        let (topic, began_ms) = (log_topic(id), unix_ms());
         let (log, mut state_machine, forgotten) = recover(broker, id, max_active).await?;
         let reserved = state_machine.newest().map_or(0, |newest| newest + 1) + ID_RESERVATION_SIZE;
         reserve(broker, &topic, reserved).await?;
@@ -100,16 +100,16 @@ impl CoordinatorDriver {
         self.perform(&results_tx);
         // One timer serves all iterations and is only ever moved earlier, so a series of transactions sets it
         // occasionally rather than once each.
-        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        let mut alarm_ms = None;
+        let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut timer_ms = None;
         while self.state_machine.newest().is_none_or(|newest| newest < self.reserved) {
             self.reserve_more(&results_tx);
             let next_ms = self.state_machine.next_time_ms().into_iter().chain(self.log.flush_ms()).min();
-            if let Some(due_ms) = next_ms.filter(|due_ms| alarm_ms.is_none_or(|set_ms| *due_ms < set_ms)) {
-                alarm_ms = Some(due_ms);
+            if let Some(due_ms) = next_ms.filter(|due_ms| timer_ms.is_none_or(|set_ms| *due_ms < set_ms)) {
+                timer_ms = Some(due_ms);
                 // The wall clock may jump.
                 let wait_ms = due_ms.saturating_sub(unix_ms()).min(60_000);
-                alarm.set(tokio::time::sleep(Duration::from_millis(wait_ms)));
+                timer.set(tokio::time::sleep(Duration::from_millis(wait_ms)));
             }
             // The order of the branches does not matter, and all are cancel-safe.
             let event = tokio::select! {
@@ -128,17 +128,17 @@ impl CoordinatorDriver {
                         continue;
                     }
                 },
-                Some(asked) = commands.recv() => match self.event_of(asked) {
+                Some(command) = commands.recv() => match self.event_of(command) {
                     Some(event) => event,
                     None => continue,
                 },
-                () = alarm.as_mut(), if alarm_ms.is_some() => {
+                () = timer.as_mut(), if timer_ms.is_some() => {
                     // Compare with the requested time rather than the clock, which may have been set back since.
-                    let rung_ms = alarm_ms.take();
-                    if self.log.flush_ms().is_some_and(|due_ms| Some(due_ms) <= rung_ms) {
+                    let fired_ms = timer_ms.take();
+                    if self.log.flush_ms().is_some_and(|due_ms| Some(due_ms) <= fired_ms) {
                         self.log.flush();
                     }
-                    Event::TimePasses
+                    Event::Tick
                 }
             };
             self.state_machine.on_event(unix_ms(), event, &mut self.effects);
@@ -149,10 +149,10 @@ impl CoordinatorDriver {
     }
 
     /// Converts a command into an event. A read-only query is answered here and gives `None`.
-    fn event_of(&mut self, asked: CoordinatorCommand) -> Option<Event> {
+    fn event_of(&mut self, command: CoordinatorCommand) -> Option<Event> {
         let active =
             self.state_machine.active().filter(|one| !matches!(one.status, Status::Committed | Status::Aborted));
-        match asked {
+        match command {
             CoordinatorCommand::Request { what, reply } => {
                 self.requests += 1;
                 let request = RequestId(self.requests);
@@ -204,8 +204,8 @@ impl CoordinatorDriver {
     fn perform(&mut self, results_tx: &mpsc::UnboundedSender<TaskResult>) {
         for effect in self.effects.drain(..) {
             match effect {
-                Effect::Write(record) if is_last(&record.what) => {
-                    self.log.write_later(transaction_log::write(&record), record.written_ms + LAST_RECORD_MS);
+                Effect::Write(record) if is_final_record(&record.what) => {
+                    self.log.write_later(transaction_log::write(&record), record.written_ms + FINAL_RECORD_DELAY_MS);
                 }
                 Effect::Write(record) => {
                     // An id beyond the reservation could be issued again once the log is trimmed.
@@ -225,9 +225,9 @@ impl CoordinatorDriver {
                     let (broker, results_tx) = (self.broker.clone(), results_tx.clone());
                     // The task ends when the topic answers or closes.
                     drop(tokio::task::spawn_local(async move {
-                        let knows = broker.notify_participant(&participant, id, outcome, oldest).await;
+                        let succeeded = broker.notify_participant(&participant, id, outcome, oldest).await;
                         // If this coordinator has stopped, its next run notifies the participant again.
-                        let _ = results_tx.send(TaskResult::Notified(id, participant, knows));
+                        let _ = results_tx.send(TaskResult::Notified(id, participant, succeeded));
                     }));
                 }
             }
@@ -235,8 +235,8 @@ impl CoordinatorDriver {
     }
 }
 
-fn is_last(step: &Step) -> bool {
-    matches!(step, Step::Move { to: Status::Committed | Status::Aborted, .. })
+fn is_final_record(step: &Step) -> bool {
+    matches!(step, Step::ChangeStatus { to: Status::Committed | Status::Aborted, .. })
 }
 
 async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {

@@ -24,7 +24,7 @@ impl IssuedIds {
     }
 
     /// Returns false if the id is known not to have been issued.
-    pub(super) fn may_have(&self, id: TxnId) -> bool {
+    pub(super) fn may_be_issued(&self, id: TxnId) -> bool {
         self.newest.get(&id.coordinator).map_or(!self.is_complete, |newest| Some(id.sequence) <= *newest)
     }
 }
@@ -37,11 +37,11 @@ mod tests {
     fn an_id_may_exist_until_it_is_known_not_to() {
         let mut known = IssuedIds::default();
         let ids = [(0, 7), (0, 8), (1, 0), (2, 0)].map(|(coordinator, sequence)| TxnId::new(coordinator, sequence));
-        assert_eq!(ids.map(|id| known.may_have(id)), [true; 4]);
+        assert_eq!(ids.map(|id| known.may_be_issued(id)), [true; 4]);
         known.record(0, Some(7));
         known.record(1, None);
-        assert_eq!(ids.map(|id| known.may_have(id)), [true, false, false, true]);
+        assert_eq!(ids.map(|id| known.may_be_issued(id)), [true, false, false, true]);
         known.is_complete = true;
-        assert_eq!(ids.map(|id| known.may_have(id)), [true, false, false, false]);
+        assert_eq!(ids.map(|id| known.may_be_issued(id)), [true, false, false, false]);
     }
 }

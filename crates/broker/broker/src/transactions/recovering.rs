@@ -11,7 +11,7 @@ use transactions::Coordinator;
 use transactions::coordinator::Record;
 use transactions::formats::transaction_log;
 
-use super::log_of;
+use super::log_topic;
 use super::record_log::{OpenedLog, RecordLog};
 use crate::serving::{Broker, Creation};
 
@@ -22,7 +22,7 @@ pub(super) async fn recover(
     id: u64,
     max_active: Option<usize>,
 ) -> Result<(RecordLog, Coordinator, Vec<Position>), BrokerError> {
-    let topic = log_of(id);
+    let topic = log_topic(id);
     let OpenedLog { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
     let read = |entry: &[u8], at: &dyn std::fmt::Display| {
         transaction_log::read(entry).map_err(|error| {
@@ -46,27 +46,27 @@ pub(super) async fn recover(
         }
         records.extend(of_entry.into_iter().map(|record| (entry.position, record)));
     }
-    let (mut state_machine, mut forgotten) = replayed(Coordinator::new(id, max_active, newest), &records);
+    let (mut state_machine, mut forgotten) = replay_records(Coordinator::new(id, max_active, newest), &records);
     if is_batched {
-        let restated = state_machine.snapshot_records();
+        let rewritten = state_machine.snapshot_records();
         tracing::info!(
             coordinator = id,
-            records = restated.len(),
+            records = rewritten.len(),
             "rewriting batched transaction log records as one entry each"
         );
-        restated.iter().for_each(|record| log.write(transaction_log::write(record)));
+        rewritten.iter().for_each(|record| log.write(transaction_log::write(record)));
         let mut records = Vec::new();
-        for record in restated {
+        for record in rewritten {
             records.push((log.next().await?, record));
         }
-        (state_machine, forgotten) = replayed(Coordinator::new(id, max_active, state_machine.newest()), &records);
+        (state_machine, forgotten) = replay_records(Coordinator::new(id, max_active, state_machine.newest()), &records);
         forgotten.splice(..0, needed.iter().map(|old| old.entry.position));
     }
     Ok((log, state_machine, forgotten))
 }
 
 /// Replays records into a coordinator. Returns it with the positions of the records that it does not need.
-fn replayed(mut coordinator: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
+fn replay_records(mut coordinator: Coordinator, records: &[(Position, Record)]) -> (Coordinator, Vec<Position>) {
     let forgotten =
         records.iter().flat_map(|(position, record)| coordinator.replay(record.clone(), to_txn_position(*position)));
     let forgotten = forgotten.map(from_txn_position).collect();

@@ -20,14 +20,14 @@ impl Broker {
     /// # Errors
     /// `ServiceNotReady`: retry.
     pub async fn announce_transactions(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        if !self.announces(topic) {
+        if !self.needs_snapshot(topic) {
             return Ok(());
         }
-        let cannot = |error: &dyn std::fmt::Display| {
+        let write_error = |error: &dyn std::fmt::Display| {
             BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("cannot write the snapshot of {topic}: {error}"))
         };
         let snapshots =
-            TopicName::of(Domain::Persistent, &topic.namespace(), SNAPSHOTS).map_err(|error| cannot(&error))?;
+            TopicName::of(Domain::Persistent, &topic.namespace(), SNAPSHOTS).map_err(|error| write_error(&error))?;
         // Pulsar creates the snapshot topic as partitioned if that is the default for new topics, and reads all
         // partitions.
         let is_partitioned = self.partitioned_metadata(&snapshots).await?.is_some();
@@ -35,7 +35,7 @@ impl Broker {
         let value = write_snapshot(topic.as_str(), Position::new(-1, -1), std::iter::empty());
         let event =
             Event { key: topic.to_string(), value: Some(value), replicate_to: Some(vec!["__local__".to_owned()]) };
-        self.publish_event(&snapshots, SNAPSHOT_SCHEMA, event).await.map_err(|error| cannot(&error))?;
+        self.publish_event(&snapshots, SNAPSHOT_SCHEMA, event).await.map_err(|error| write_error(&error))?;
         let mut announced = self.inner().coordinators.announced.lock();
         if announced.len() >= MAX_ANNOUNCED {
             announced.clear();
@@ -47,12 +47,12 @@ impl Broker {
     /// Writes the snapshot before a transaction marker unless that was done already, for producers that do not declare
     /// that they use transactions.
     pub(super) async fn announce_once(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let is_due = self.announces(topic) && !self.inner().coordinators.announced.lock().contains(topic);
+        let is_due = self.needs_snapshot(topic) && !self.inner().coordinators.announced.lock().contains(topic);
         if is_due && self.is_stored_or_open(topic).await? { self.announce_transactions(topic).await } else { Ok(()) }
     }
 
     /// Returns whether the topic needs a snapshot. The topics of a standalone broker never move to another broker.
-    fn announces(&self, topic: &TopicName) -> bool {
+    fn needs_snapshot(&self, topic: &TopicName) -> bool {
         !self.config().initializes_cluster && self.has_transactions() && topic.is_persistent() && !is_system(topic)
     }
 }

@@ -13,7 +13,7 @@ use transactions::TxnId;
 use transactions::coordinator::{Counters, Participant, Status};
 
 use super::driver::CoordinatorCommand;
-use super::log_of;
+use super::log_topic;
 use crate::serving::{Broker, Creation};
 
 /// The state of one running transaction coordinator.
@@ -80,7 +80,7 @@ impl Broker {
     /// Returns the statistics of a coordinator's log. Fails like [`Self::connect_coordinator`].
     pub async fn coordinator_log_stats(&self, id: u64) -> Result<LogStats, BrokerError> {
         self.connect_coordinator(id).await?;
-        let log = log_of(id);
+        let log = log_topic(id);
         let managed_ledger_internal_stats = self.topic_internal_stats(&log).await?;
         Ok(LogStats { managed_ledger_name: log.managed_ledger_name(), managed_ledger_internal_stats })
     }

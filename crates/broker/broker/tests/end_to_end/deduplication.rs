@@ -17,7 +17,7 @@ fn config() -> BrokerConfig {
     BrokerConfig {
         shards: Some(1),
         connection_liveness_check_timeout: Duration::ZERO,
-        deduplication: DeduplicationConfig { is_on: true, snapshot_entries: 3, ..DeduplicationConfig::default() },
+        deduplication: DeduplicationConfig { is_enabled: true, snapshot_entries: 3, ..DeduplicationConfig::default() },
         ..BrokerConfig::default()
     }
 }

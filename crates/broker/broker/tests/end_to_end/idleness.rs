@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use crate::test_env::{Client, TestEnv, ack, send, topic};
 
 fn config(mode: InactiveMode) -> BrokerConfig {
-    let inactive_topics = InactiveTopics { mode, check_interval: Duration::from_secs(1), after: Duration::ZERO };
+    let inactive_topics =
+        InactiveTopics { mode, check_interval: Duration::from_secs(1), max_inactive_duration: Duration::ZERO };
     BrokerConfig { shards: Some(1), inactive_topics: Some(inactive_topics), ..BrokerConfig::default() }
 }
 

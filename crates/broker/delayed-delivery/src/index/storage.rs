@@ -210,10 +210,10 @@ impl Index {
         let entries = format::write(&delays, delays.len().div_ceil(SEGMENTS).max(2));
         let summary = Summary::read(&entries[entries.len() - 1]).expect("the summary has just been encoded");
         let bucket = Bucket::new(summary, BucketLocation::Memory(entries));
-        self.last_number += 1;
-        self.heads.extend(bucket.head().map(|head| (head, self.last_number)));
-        self.buckets.insert(self.last_number, bucket);
-        self.storage.storing = Some((self.last_number, Step::Sealed));
+        self.last_bucket_id += 1;
+        self.heads.extend(bucket.head().map(|head| (head, self.last_bucket_id)));
+        self.buckets.insert(self.last_bucket_id, bucket);
+        self.storage.storing = Some((self.last_bucket_id, Step::Sealed));
     }
 
     /// Applies the result of a job. Returns false if the index has lost entries and has been
@@ -273,10 +273,10 @@ impl Index {
         storage.unopened.remove(&ledger);
         // The reader has not started yet and will find the bucket's entries in the log.
         let Ok(summary) = result else { return storage.schedule_deletion(ledger) };
-        self.last_number += 1;
-        storage.stored.insert(ledger, self.last_number);
-        self.ahead.insert((summary.first, self.last_number));
-        self.buckets.insert(self.last_number, Bucket::new(summary, BucketLocation::Ledger(ledger)));
+        self.last_bucket_id += 1;
+        storage.stored.insert(ledger, self.last_bucket_id);
+        self.ahead.insert((summary.first, self.last_bucket_id));
+        self.buckets.insert(self.last_bucket_id, Bucket::new(summary, BucketLocation::Ledger(ledger)));
     }
 
     fn loaded(

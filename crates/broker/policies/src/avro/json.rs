@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::{AvroError, Kind, Named, Schema, write_bytes, write_long, wrong};
+use super::{AvroError, Kind, Named, Schema, invalid, write_bytes, write_long};
 
 /// Maximum number of union branches and enum symbols, which are searched linearly.
 const MAX_CHOICES: usize = 1024;
@@ -25,10 +25,10 @@ impl AvroJson {
         for named in &schema.named {
             let mut seen = HashSet::new();
             match named {
-                Named::Enum(symbols) if symbols.len() > MAX_CHOICES => return wrong("an enum has too many symbols"),
+                Named::Enum(symbols) if symbols.len() > MAX_CHOICES => return invalid("an enum has too many symbols"),
                 // With duplicate field names, one value would be written twice at each nesting level.
                 Named::Record(fields) if !fields.iter().all(|field| seen.insert(&field.name)) => {
-                    return wrong("a record has a field twice");
+                    return invalid("a record has a field twice");
                 }
                 Named::Enum(_) | Named::Record(_) | Named::Fixed(_) => {}
             }
@@ -50,17 +50,17 @@ impl AvroJson {
 
     fn write(&self, kind: &Kind, value: &Value, to: &mut Vec<u8>) -> Result<(), AvroError> {
         match (kind, value) {
-            (Kind::Union(kinds), _) if kinds.len() > MAX_CHOICES => return wrong("a union has too many branches"),
+            (Kind::Union(kinds), _) if kinds.len() > MAX_CHOICES => return invalid("a union has too many branches"),
             (Kind::Union(kinds), _) => {
                 let only = value.as_object().filter(|members| members.len() == 1).and_then(|one| one.iter().next());
                 let (name, value) = match only {
                     Some((name, value)) => (name.as_str(), value),
                     None if value.is_null() => ("null", value),
-                    None => return wrong(r#"the value of a union names its type, as {"int":1} does"#),
+                    None => return invalid(r#"the value of a union names its type, as {"int":1} does"#),
                 };
                 let named = self.0.names.get(name);
-                let Some(branch) = kinds.iter().position(|kind| is_called(kind, name, named)) else {
-                    return wrong(format!("the union has no type `{name}`"));
+                let Some(branch) = kinds.iter().position(|kind| has_name(kind, name, named)) else {
+                    return invalid(format!("the union has no type `{name}`"));
                 };
                 write_long(branch as i64, to);
                 self.write(&kinds[branch], value, to)?;
@@ -82,7 +82,7 @@ impl AvroJson {
                 (Named::Record(fields), Value::Object(members)) => {
                     for field in fields {
                         let Some(value) = members.get(&field.name) else {
-                            return wrong(format!("`{}` is missing", field.name));
+                            return invalid(format!("`{}` is missing", field.name));
                         };
                         self.write(&field.kind, value, to)
                             .map_err(|error| AvroError(format!("{}: {error}", field.name)))?;
@@ -99,7 +99,7 @@ impl AvroJson {
 
 /// Returns whether a union branch has this name. `named` is the index of the named type with that name, if there is
 /// one.
-fn is_called(kind: &Kind, name: &str, named: Option<&usize>) -> bool {
+fn has_name(kind: &Kind, name: &str, named: Option<&usize>) -> bool {
     match kind {
         Kind::Named(index) => named == Some(index),
         Kind::Union(_) => false,

@@ -118,9 +118,9 @@ impl CompactionJob {
             }
         };
         let created = ledgers.write_with(self.ledger, DigestType::Crc32, self.custom_metadata()).await;
-        let mut written = created.map_err(CompactingError::Create)?;
-        let copied = self.copy(second, &mut written, ledgers).await;
-        let closed = written.close().await.map_err(CompactingError::Write);
+        let mut output = created.map_err(CompactingError::Create)?;
+        let copied = self.copy(second, &mut output, ledgers).await;
+        let closed = output.close().await.map_err(CompactingError::Write);
         let result = match (copied, closed) {
             // The error from closing explains why entries were rejected.
             (Err(CompactingError::NotOpen(_)), Err(error)) => Err(error),
@@ -165,21 +165,21 @@ impl CompactionJob {
     async fn copy(
         &self,
         mut second: SecondPass,
-        written: &mut OpenLedger<'_>,
+        output: &mut OpenLedger<'_>,
         ledgers: &Ledgers,
     ) -> Result<Summary, CompactingError> {
         let mut source = InputReader::new(self, ledgers);
-        let mut unanswered = 0;
+        let mut unconfirmed_bytes = 0;
         while let Some(entries) = source.next().await? {
             for entry in &entries {
-                let Some(left) = second.process(self.id_of(entry.position), &entry.payload())? else { continue };
-                unanswered += left.len();
-                written.add(left)?;
-                while unanswered > IO_WINDOW_BYTES && written.pending() > 0 {
-                    written.progress().await;
+                let Some(kept) = second.process(self.id_of(entry.position), &entry.payload())? else { continue };
+                unconfirmed_bytes += kept.len();
+                output.add(kept)?;
+                while unconfirmed_bytes > IO_WINDOW_BYTES && output.pending() > 0 {
+                    output.progress().await;
                 }
-                if written.pending() == 0 {
-                    unanswered = 0;
+                if output.pending() == 0 {
+                    unconfirmed_bytes = 0;
                 }
             }
         }

@@ -23,16 +23,9 @@ const MAX_READ_GAP: i64 = 4;
 /// A background task for delayed delivery.
 pub(crate) enum DelayTask {
     /// Runs one I/O job of a subscription's index.
-    Index {
-        owner: IndexOwner,
-        job: Job,
-    },
+    Index { owner: IndexOwner, job: Job },
     /// Reads scattered entries. `positions` must be non-empty, sorted, and refer to confirmed entries.
-    Gather {
-        reader: u64,
-        positions: Vec<Position>,
-        max_bytes: usize,
-    },
+    Gather { reader: u64, positions: Vec<Position>, max_bytes: usize },
 }
 
 /// The result of a [`DelayTask`].

@@ -58,9 +58,9 @@ impl OutboundBudget {
 
     /// The free bytes available to a connection, given `unflushed` bytes that are about to be queued but are not
     /// charged yet. Only a connection whose peer is known to read may use the reserve.
-    pub(crate) fn free(&self, peer_reads: bool, elsewhere: usize) -> usize {
+    pub(crate) fn free(&self, peer_reads: bool, unflushed: usize) -> usize {
         let limit = if peer_reads { self.limit } else { self.limit - self.limit / RESERVE };
-        limit.saturating_sub(self.used_bytes() + elsewhere)
+        limit.saturating_sub(self.used_bytes() + unflushed)
     }
 
     /// The bytes that one connection may queue while `free` bytes are free.

@@ -220,8 +220,8 @@ impl Outbox {
 
     /// Whether a message of this weight may be queued. `pending` bytes are about to be queued for this connection, and
     /// `unflushed` bytes for all connections including this one.
-    pub(crate) fn admits(&self, weight: usize, pending: usize, elsewhere: usize) -> Admission {
-        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), elsewhere);
+    pub(crate) fn admits(&self, weight: usize, pending: usize, unflushed: usize) -> Admission {
+        let free = self.budget.free(self.peer_reads.load(Ordering::Relaxed), unflushed);
         let limit = OutboundBudget::connection_limit(free);
         let queued = self.bytes() + pending;
         if queued + weight <= limit {
@@ -232,7 +232,7 @@ impl Outbox {
             return Admission::WaitForDrain(if weight <= limit / 2 { limit / 4 } else { 0 });
         }
         // A message larger than the whole budget is admitted when nothing else is queued.
-        let is_alone = self.budget.used_bytes() + elsewhere == 0;
+        let is_alone = self.budget.used_bytes() + unflushed == 0;
         if weight <= free || is_alone { Admission::Yes } else { Admission::WaitForBudget }
     }
 

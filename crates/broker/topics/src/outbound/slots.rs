@@ -25,7 +25,7 @@ struct Slot {
     /// The total weight of `items`.
     bytes: usize,
     /// Topics that have messages for the outbox and wait for it to drain.
-    stalled: Stalled,
+    waiting: WaitingTopics,
 }
 
 /// How many waiting topics resume at once when a connection has drained. The others follow while it has capacity;
@@ -34,14 +34,14 @@ const RESUMED_AT_ONCE: usize = 8;
 
 /// A FIFO set of waiting topics. Order matters because the first topics may use up all the capacity.
 #[derive(Default)]
-struct Stalled {
+struct WaitingTopics {
     order: VecDeque<u64>,
     all: FxHashSet<u64>,
     /// The number of topics at the front that were already waiting when the connection last drained.
     due: usize,
 }
 
-impl Stalled {
+impl WaitingTopics {
     /// Returns true if the topic was not already waiting.
     fn insert(&mut self, topic: u64) -> bool {
         let is_new = self.all.insert(topic);
@@ -54,7 +54,7 @@ impl Stalled {
         let topic = self.order.pop_front()?;
         self.all.remove(&topic);
         if self.order.is_empty() && self.order.capacity() > RESUMED_AT_ONCE {
-            *self = Stalled::default();
+            *self = WaitingTopics::default();
         }
         Some(topic)
     }
@@ -103,8 +103,13 @@ impl Outboxes {
     /// Adds a user of the outbox. Each call must be matched by one [`Self::release`].
     pub(crate) fn register(&mut self, outbox: &Arc<Outbox>) -> OutSlot {
         let index = *self.by_id.entry(outbox.id()).or_insert_with(|| {
-            let slot =
-                Slot { outbox: outbox.clone(), users: 0, items: Vec::new(), bytes: 0, stalled: Stalled::default() };
+            let slot = Slot {
+                outbox: outbox.clone(),
+                users: 0,
+                items: Vec::new(),
+                bytes: 0,
+                waiting: WaitingTopics::default(),
+            };
             match self.free.pop() {
                 Some(index) => {
                     self.slots[index] = Some(slot);
@@ -166,12 +171,12 @@ impl Outboxes {
 
     /// Whether the connection can take a message of this weight. If not, `topic` is resumed when a retry is worthwhile.
     pub(crate) fn admits(&mut self, slot: OutSlot, weight: usize, topic: u64) -> bool {
-        let elsewhere = self.bytes;
+        let unflushed = self.bytes;
         let data = self.slot(slot);
-        match data.outbox.admits(weight, data.bytes, elsewhere) {
+        match data.outbox.admits(weight, data.bytes, unflushed) {
             Admission::Yes => true,
             Admission::WaitForDrain(left) => {
-                if data.stalled.insert(topic) {
+                if data.waiting.insert(topic) {
                     self.congested.push((slot.0, left));
                 }
                 false
@@ -190,7 +195,7 @@ impl Outboxes {
     }
 
     fn resume(&mut self, index: usize) -> Vec<u64> {
-        let stalled = &mut self.slot(OutSlot(index)).stalled;
+        let stalled = &mut self.slot(OutSlot(index)).waiting;
         stalled.due = stalled.order.len();
         let first = std::iter::from_fn(|| stalled.next_due()).take(RESUMED_AT_ONCE).collect();
         if stalled.due > 0 && !self.resuming.contains(&index) {
@@ -207,7 +212,7 @@ impl Outboxes {
     /// Returns another waiting topic whose connection has drained and still has capacity.
     pub(crate) fn next_resumed(&mut self) -> Option<u64> {
         while let Some(index) = self.resuming.pop_front() {
-            let Some(slot) = self.slots[index].as_mut().filter(|slot| slot.stalled.due > 0) else { continue };
+            let Some(slot) = self.slots[index].as_mut().filter(|slot| slot.waiting.due > 0) else { continue };
             if let Admission::WaitForDrain(left) =
                 slot.outbox.admits(Outgoing::message_weight(0), slot.bytes, self.bytes)
             {
@@ -215,7 +220,7 @@ impl Outboxes {
                 continue;
             }
             self.resuming.push_back(index);
-            return slot.stalled.next_due();
+            return slot.waiting.next_due();
         }
         None
     }
@@ -269,7 +274,7 @@ mod tests {
 
     #[test]
     fn topics_resume_in_the_order_in_which_they_stalled() {
-        let mut stalled = Stalled::default();
+        let mut stalled = WaitingTopics::default();
         assert_eq!([9, 2, 9, 5, 1].map(|topic| stalled.insert(topic)), [true, true, false, true, true]);
         stalled.due = 4;
         assert_eq!(stalled.next_due(), Some(9));

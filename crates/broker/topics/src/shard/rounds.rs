@@ -32,7 +32,7 @@ pub(super) enum RoundOperation {
 
 /// One operation in progress.
 struct Round {
-    visit: RoundOperation,
+    operation: RoundOperation,
     /// The topics not visited yet.
     left: std::vec::IntoIter<u64>,
 }
@@ -63,8 +63,8 @@ impl Rounds {
         shrink(&mut self.unused);
     }
 
-    fn begin(&mut self, visit: RoundOperation, topics: Vec<u64>) {
-        self.queue.push_back(Round { visit, left: topics.into_iter() });
+    fn begin(&mut self, operation: RoundOperation, topics: Vec<u64>) {
+        self.queue.push_back(Round { operation, left: topics.into_iter() });
     }
 
     /// Selects the topics to tick in this second.
@@ -88,12 +88,12 @@ impl Rounds {
 }
 
 impl<G: ShardRuntime> Shard<G> {
-    pub(super) fn visit_all(&mut self, visit: RoundOperation) {
-        self.rounds.begin(visit, self.topics.keys().copied().collect());
+    pub(super) fn visit_all(&mut self, operation: RoundOperation) {
+        self.rounds.begin(operation, self.topics.keys().copied().collect());
     }
 
     pub(super) fn begin_ticks(&mut self) {
-        if !self.rounds.queue.iter().any(|round| matches!(round.visit, RoundOperation::Tick)) {
+        if !self.rounds.queue.iter().any(|round| matches!(round.operation, RoundOperation::Tick)) {
             let due = self.rounds.next_to_tick(self.topics.keys().copied());
             self.rounds.begin(RoundOperation::Tick, due);
         }
@@ -106,17 +106,17 @@ impl<G: ShardRuntime> Shard<G> {
         while let Some(mut round) = self.rounds.queue.pop_front() {
             for key in round.left.by_ref().take(visits) {
                 visits -= 1;
-                match &round.visit {
+                match &round.operation {
                     RoundOperation::Tick => self.tick_topic(key, now),
                     RoundOperation::DeleteIfInactive => self.visit(key, now, Topic::delete_if_inactive),
                     RoundOperation::CloseIfUnused => self.with_topic(key, now, Topic::close_if_unused),
                     RoundOperation::CheckQuotas(_) => self.visit(key, now, Topic::check_quotas),
                     RoundOperation::OldestTransactions(oldest) => {
-                        self.visit(key, now, |topic, turn| topic.end_transactions_before(oldest, turn));
+                        self.visit(key, now, |topic, ctx| topic.end_transactions_before(oldest, ctx));
                     }
                 }
             }
-            match round.visit {
+            match round.operation {
                 _ if round.left.len() > 0 => return self.rounds.queue.push_front(round),
                 RoundOperation::Tick => {
                     self.rounds.begin(RoundOperation::CloseIfUnused, self.rounds.surplus(self.max_unused_topics))

@@ -49,6 +49,9 @@ impl ShardInspector<'_> {
 
     /// Returns the publish latencies of all topics of the shard.
     pub fn publishes(&self) -> PublishLatencyStats {
-        PublishLatencyStats { since_start: self.env.publishes.read(), recent: self.env.publishes.recent() }
+        PublishLatencyStats {
+            since_start: self.env.publish_latencies.read(),
+            recent: self.env.publish_latencies.recent(),
+        }
     }
 }

@@ -17,7 +17,7 @@ pub struct BufferStats {
     pub recovered_ms: (u64, u64),
     pub counts: TransactionCounts,
     /// For each coordinator, the sequence number below which every transaction has ended everywhere.
-    pub over_below: BTreeMap<u64, u64>,
+    pub low_water_marks: BTreeMap<u64, u64>,
     /// The first message of the requested transaction, while that transaction is open.
     pub first_message: Option<Position>,
     /// Whether the requested transaction is aborted.
@@ -44,7 +44,7 @@ pub struct PendingAckStats {
     /// The transaction and position of the pending cumulative acknowledgement.
     pub cumulative: Option<(TxnId, Position)>,
     /// As [`BufferStats::low_water_marks`].
-    pub over_below: BTreeMap<u64, u64>,
+    pub low_water_marks: BTreeMap<u64, u64>,
     /// When recovery of the pending-ack log began and ended, in Unix milliseconds; 0 means not yet.
     pub recovered_ms: (u64, u64),
 }

@@ -34,7 +34,7 @@ pub(crate) struct Consumer {
     /// Messages that may still be sent. A whole batch goes out on the last permit, so it may be negative.
     pub(super) permits: i64,
     /// The number of entries sent and not acknowledged. Only for Shared and Key_Shared subscriptions.
-    pub(super) held: usize,
+    pub(super) pending_entries: usize,
     /// The positions of those entries, mixed with stale positions that the consumer no longer holds.
     pub(super) sent: VecDeque<Position>,
     /// The number of unacknowledged messages in those entries.
@@ -44,7 +44,7 @@ pub(crate) struct Consumer {
     pub(super) blocked: bool,
     /// Key_Shared only: the weight (bytes counted in the outbox) of the message that the consumer's connection had no
     /// capacity for; otherwise 0.
-    pub(super) refused: usize,
+    pub(super) refused_weight: usize,
 }
 
 /// The round-robin order of consumers: by priority, then by join order.
@@ -93,11 +93,11 @@ impl Consumer {
             counters: ConsumerCounters::default(),
             rates: Rates::default(),
             permits: 0,
-            held: 0,
+            pending_entries: 0,
             sent: VecDeque::new(),
             unacked: 0,
             blocked: false,
-            refused: 0,
+            refused_weight: 0,
         }
     }
 
@@ -127,6 +127,6 @@ impl Consumer {
     pub(super) fn can_receive(&self, weight: usize, topic: u64, out: &mut Outboxes) -> bool {
         #[cfg(test)]
         super::tests::CONSUMER_CHECKS.with(|checks| checks.set(checks.get() + 1));
-        self.is_ready() && out.admits(self.slot, weight.max(self.refused), topic)
+        self.is_ready() && out.admits(self.slot, weight.max(self.refused_weight), topic)
     }
 }

@@ -105,8 +105,8 @@ impl Consumers {
         self.order.insert(self.index_of(&consumer, order), consumer.key);
         let others = self.connections.get(&consumer.slot).copied().unwrap_or(0);
         self.connections.insert(consumer.slot, others + 1);
-        if let Some(untold) = &mut self.not_notified {
-            untold.push(consumer.key);
+        if let Some(not_notified) = &mut self.not_notified {
+            not_notified.push(consumer.key);
         }
         self.by_key.insert(consumer.key, Box::new(consumer));
     }
@@ -172,8 +172,8 @@ impl Consumers {
                 self.turn_entries += 1;
                 return Some(self.turn.key);
             }
-            let behind = if is_in_level { self.turn } else { last };
-            let level = self.ready.range((Excluded(behind), Included(last))).chain(self.ready.range(first..=behind));
+            let after = if is_in_level { self.turn } else { last };
+            let level = self.ready.range((Excluded(after), Included(last))).chain(self.ready.range(first..=after));
             if let Some(chosen) = level.copied().find(&mut is_able) {
                 (self.turn, self.turn_entries) = (chosen, 1);
                 return Some(chosen.key);
@@ -198,7 +198,7 @@ impl Consumers {
     /// Records that an entry is being sent to a consumer. No consumer may hold it yet.
     pub(super) fn hold(&mut self, position: Position, pending: Pending) {
         let Some(consumer) = self.by_key.get_mut(&pending.consumer) else { return };
-        if consumer.sent.len() > 2 * consumer.held + 16 {
+        if consumer.sent.len() > 2 * consumer.pending_entries + 16 {
             let mut sent = Vec::from(std::mem::take(&mut consumer.sent));
             sent.retain(|position| self.pending.get(position).is_some_and(|held| held.consumer == pending.consumer));
             // A redelivered entry may have gone to the same consumer again.
@@ -207,7 +207,7 @@ impl Consumers {
             consumer.sent = sent.into();
         }
         consumer.sent.push_back(position);
-        consumer.held += 1;
+        consumer.pending_entries += 1;
         consumer.unacked += u64::from(pending.messages);
         self.unacked += u64::from(pending.messages);
         let before = self.pending.insert(position, pending);
@@ -228,15 +228,15 @@ impl Consumers {
     pub(super) fn take(&mut self, position: Position) -> Option<Pending> {
         let pending = self.pending.remove(&position)?;
         let consumer = self.by_key.get_mut(&pending.consumer)?;
-        let (entries, messages) = (consumer.held, consumer.unacked);
+        let (entries, messages) = (consumer.pending_entries, consumer.unacked);
         assert!(
             entries > 0 && messages >= u64::from(pending.messages),
             "{position} is taken from a consumer that holds only {entries} entries with {messages} messages"
         );
-        consumer.held -= 1;
+        consumer.pending_entries -= 1;
         consumer.unacked -= u64::from(pending.messages);
         self.unacked -= u64::from(pending.messages);
-        if consumer.held == 0 {
+        if consumer.pending_entries == 0 {
             consumer.sent.clear();
         } else if consumer.sent.front() == Some(&position) {
             consumer.sent.pop_front();

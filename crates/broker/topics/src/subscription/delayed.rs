@@ -181,9 +181,9 @@ impl Subscription {
         if !delayed.index.has_buckets() || std::mem::take(&mut delayed.gathering_failed) {
             return None;
         }
-        let most = self.consumers.permits(self.limits.read_entries, self.refused, self.topic, out);
-        let behind = self.replay.from(from.next_entry()).take(MAX_SCANNED);
-        let taken = behind.filter(|(_, slot)| slot.is_none_or(|slot| self.is_deliverable(slot, out)));
+        let most = self.consumers.permits(self.limits.read_entries, self.refused_weight, self.topic, out);
+        let following = self.replay.from(from.next_entry()).take(MAX_SCANNED);
+        let taken = following.filter(|(_, slot)| slot.is_none_or(|slot| self.is_deliverable(slot, out)));
         Some([from].into_iter().chain(taken.map(|(position, _)| position)).take(most.max(1)).collect())
     }
 }

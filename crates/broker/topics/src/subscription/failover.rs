@@ -22,7 +22,7 @@ pub(super) fn order((a_priority, a_name): (i32, &str), (b_priority, b_name): (i3
 
 /// A consumer's rank for a topic on the hash ring. The consumer with the smallest rank becomes active.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+struct RingRank {
     priority: i32,
     /// The distance on the ring from the hash of the topic's name to the consumer's next point.
     distance: u32,
@@ -31,7 +31,7 @@ struct Claim {
     key: Reverse<u64>,
 }
 
-impl Claim {
+impl RingRank {
     fn new(key: u64, priority: i32, name: &str, topic: &str) -> Self {
         let topic = murmur3(topic.as_bytes());
         let distances = (0..POINTS).map(|point| murmur3(format!("{name}{point}").as_bytes()).wrapping_sub(topic));
@@ -50,7 +50,7 @@ pub(super) struct Failover {
     /// When dispatch to the active consumer begins. The delay gives the previous consumer time to acknowledge its
     /// messages.
     pub due_ms: Option<u64>,
-    claims: BTreeSet<Claim>,
+    ranks: BTreeSet<RingRank>,
     /// The consumers that need an active-consumer notification.
     to_notify: BTreeSet<u64>,
 }
@@ -58,11 +58,11 @@ pub(super) struct Failover {
 impl Failover {
     /// Adds a consumer. `topic` is the topic's full name.
     pub(super) fn add(&mut self, consumer: &Consumer, topic: &str) {
-        self.claims.insert(Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
+        self.ranks.insert(RingRank::new(consumer.key, consumer.priority, &consumer.name, topic));
     }
 
     pub(super) fn remove(&mut self, consumer: &Consumer, topic: &str) {
-        self.claims.remove(&Claim::new(consumer.key, consumer.priority, &consumer.name, topic));
+        self.ranks.remove(&RingRank::new(consumer.key, consumer.priority, &consumer.name, topic));
     }
 
     /// Chooses the active consumer. `best` lists the consumers with the highest priority, in [`order`].
@@ -72,7 +72,7 @@ impl Failover {
     fn choose(&self, best: &[u64], partition: Option<u32>) -> Option<u64> {
         match partition {
             Some(partition) => Some(best[(partition as usize).checked_rem(best.len())?]),
-            None => self.claims.first().map(|claim| claim.key.0),
+            None => self.ranks.first().map(|rank| rank.key.0),
         }
     }
 }
@@ -150,9 +150,9 @@ mod tests {
 
     fn check(topic: &str, partition: Option<u32>, by_hash: bool, names: &str, expected: &str) {
         let names: Vec<&str> = names.split(' ').collect();
-        let claims = names.iter().zip(0..).map(|(name, key)| Claim::new(key, 0, name, topic)).collect();
+        let ranks = names.iter().zip(0..).map(|(name, key)| RingRank::new(key, 0, name, topic)).collect();
         let keys: Vec<u64> = (0..names.len() as u64).collect();
-        let failover = Failover { claims, ..Failover::default() };
+        let failover = Failover { ranks, ..Failover::default() };
         let index = failover.choose(&keys, partition.filter(|_| !by_hash)).unwrap() as usize;
         assert_eq!(names[index], expected, "{topic} {partition:?} {by_hash}");
     }

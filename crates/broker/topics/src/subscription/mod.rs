@@ -9,13 +9,13 @@
 //! number of bytes it counts for in its connection's outbox.
 
 mod acks;
-mod by_key;
 mod chunks;
 mod consumer;
 mod consumers;
 mod delayed;
 mod failover;
-mod keyed;
+mod key_shared_dispatch;
+mod key_shared_state;
 mod replay;
 mod ring;
 mod selector;
@@ -40,7 +40,7 @@ use small_collections::OnDemand;
 use self::chunks::Chunks;
 use self::consumers::{ConsumerOrder, Consumers};
 use self::failover::Failover;
-use self::keyed::KeySharedState;
+use self::key_shared_state::KeySharedState;
 use self::replay::Replay;
 use self::sticky::Sticky;
 use self::throttle::Throttle;
@@ -49,9 +49,9 @@ use crate::consuming::{KeySharedPolicy, SubscriptionType};
 use crate::outbound::{OutSlot, Outboxes, Outgoing};
 use crate::topic::{CompactedReader, DropRate, PendingAckState, Rates, Usage};
 
-pub(crate) use self::by_key::KeyAssignment;
 pub(crate) use self::consumer::Consumer;
 pub(crate) use self::delayed::Delayed;
+pub(crate) use self::key_shared_dispatch::KeyAssignment;
 
 /// Settings of a dispatcher; policies may change them.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +116,7 @@ impl Mode {
 #[derive(Clone, Copy, Debug, Default)]
 struct FailedRead {
     /// No read of this kind starts until the backoff has elapsed.
-    waits: bool,
+    is_backing_off: bool,
     backoff: Backoff,
 }
 
@@ -207,7 +207,7 @@ pub(crate) struct Subscription {
     /// The target of the last seek. It is kept here because the cursor cannot represent trimmed positions.
     pub seek_target: Option<Position>,
     /// On a non-persistent topic, the message id that consumers see instead of the entry's position.
-    pub shown_as: Option<Position>,
+    pub visible_position: Option<Position>,
     /// The topic's key in the shard.
     topic: u64,
     partition: i32,
@@ -227,7 +227,7 @@ pub(crate) struct Subscription {
     /// half of the limit.
     blocked: bool,
     /// The weight of the message that no consumer could take, if dispatch is waiting for that; otherwise 0.
-    refused: usize,
+    refused_weight: usize,
 }
 
 /// A subscription's message and byte totals since the topic was opened. Times are in Unix milliseconds.
@@ -300,7 +300,7 @@ impl Subscription {
             properties: BTreeMap::new(),
             compacted: None,
             seek_target: None,
-            shown_as: None,
+            visible_position: None,
             topic,
             partition,
             mode: None,
@@ -311,7 +311,7 @@ impl Subscription {
             chunks: Chunks::default(),
             redeliveries: FxHashMap::default(),
             blocked: false,
-            refused: 0,
+            refused_weight: 0,
         }
     }
 
@@ -506,7 +506,7 @@ impl Subscription {
             keyed.forget_all();
         }
         self.reading = None;
-        self.refused = 0;
+        self.refused_weight = 0;
         self.reset_read_backoff();
     }
 
@@ -518,7 +518,7 @@ impl Subscription {
     /// Suspends this kind of read until [`Self::retry_reads`] finds that its backoff has elapsed.
     pub(crate) fn read_failed(&mut self, kind: ReadKind, now_ms: u64) {
         let failed = self.failed_read(kind);
-        failed.waits = true;
+        failed.is_backing_off = true;
         failed.backoff.failed(now_ms);
     }
 
@@ -531,11 +531,11 @@ impl Subscription {
 
     /// Undoes [`Self::pause_for_transaction`]. Returns true if dispatch was paused.
     pub(crate) fn resume_after_transaction(&mut self) -> bool {
-        let was_held = std::mem::take(&mut self.paused_by_transaction);
-        if was_held {
+        let was_paused = std::mem::take(&mut self.paused_by_transaction);
+        if was_paused {
             self.reset_read_backoff();
         }
-        was_held
+        was_paused
     }
 
     /// Clears the backoff of failed reads, because the entries are no longer needed or may be readable now.
@@ -548,8 +548,8 @@ impl Subscription {
     pub(crate) fn retry_reads(&mut self, now_ms: u64) -> bool {
         let mut is_due = false;
         for failed in [&mut self.failed_next, &mut self.failed_replay] {
-            if failed.waits && failed.backoff.is_due(now_ms) {
-                failed.waits = false;
+            if failed.is_backing_off && failed.backoff.is_due(now_ms) {
+                failed.is_backing_off = false;
                 is_due = true;
             }
         }
@@ -568,7 +568,7 @@ impl Subscription {
     pub(crate) fn discard_read_entries(&mut self, dropped: u64) {
         self.dropped.total += dropped;
         self.forget_through(Position::LATEST);
-        self.refused = 0;
+        self.refused_weight = 0;
     }
 
     /// Adds permits to a consumer. Returns false if the consumer is unknown.

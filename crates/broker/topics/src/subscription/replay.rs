@@ -9,7 +9,7 @@ use managed_ledger::Position;
 use rustc_hash::FxHashMap;
 use small_collections::StaticDefault;
 
-use super::keyed::Receiver;
+use super::key_shared_state::Receiver;
 use super::selector::{OwnedRange, Slot};
 
 /// The entries to replay, ordered by position. On Key_Shared subscriptions each slot also has its own queue, which is

@@ -21,7 +21,7 @@ pub(super) struct Ring {
     points_per_consumer: u32,
     /// The consumers that have a point on each slot, in the order added.
     points: BTreeMap<u16, Vec<u64>>,
-    members: FxHashMap<u64, Member>,
+    consumers: FxHashMap<u64, RingConsumer>,
     numbers: BTreeMap<Arc<str>, Numbers>,
 }
 
@@ -33,7 +33,7 @@ struct Numbers {
 }
 
 /// The name and number from which a consumer's points are computed.
-struct Member {
+struct RingConsumer {
     name: Arc<str>,
     /// Distinguishes consumers with the same name. It is the lowest free number at the time of joining.
     number: u32,
@@ -41,7 +41,7 @@ struct Member {
 
 impl Ring {
     pub(super) fn new(points_per_consumer: u32) -> Self {
-        Self { points_per_consumer, points: BTreeMap::new(), members: FxHashMap::default(), numbers: BTreeMap::new() }
+        Self { points_per_consumer, points: BTreeMap::new(), consumers: FxHashMap::default(), numbers: BTreeMap::new() }
     }
 
     /// The slot of a key with this hash.
@@ -53,22 +53,22 @@ impl Ring {
         let numbers = self.numbers.entry(name.clone()).or_default();
         let number = numbers.free.pop_first().unwrap_or(numbers.end);
         numbers.end = numbers.end.max(number + 1);
-        let member = Member { name: name.clone(), number };
-        for point in member.points(self.points_per_consumer) {
+        let placed = RingConsumer { name: name.clone(), number };
+        for point in placed.points(self.points_per_consumer) {
             self.points.entry(point).or_default().push(consumer);
         }
-        self.members.insert(consumer, member);
+        self.consumers.insert(consumer, placed);
     }
 
     pub(super) fn remove(&mut self, consumer: u64) {
-        let Some(member) = self.members.remove(&consumer) else { return };
-        if let Some(numbers) = self.numbers.get_mut(&member.name) {
-            numbers.free.insert(member.number);
+        let Some(placed) = self.consumers.remove(&consumer) else { return };
+        if let Some(numbers) = self.numbers.get_mut(&placed.name) {
+            numbers.free.insert(placed.number);
             if numbers.free.len() == numbers.end as usize {
-                self.numbers.remove(&member.name);
+                self.numbers.remove(&placed.name);
             }
         }
-        for point in member.points(self.points_per_consumer) {
+        for point in placed.points(self.points_per_consumer) {
             if let Some(here) = self.points.get_mut(&point) {
                 here.retain(|other| *other != consumer);
                 if here.is_empty() {
@@ -84,14 +84,15 @@ impl Ring {
     }
 
     pub(super) fn owned_by(&self, consumer: u64) -> Vec<OwnedRange> {
-        let points = self.members.get(&consumer).into_iter().flat_map(|member| member.points(self.points_per_consumer));
-        let behind = |point: Option<(&u16, _)>| point.map_or(1, |(point, _)| u32::from(*point) + 1);
+        let points =
+            self.consumers.get(&consumer).into_iter().flat_map(|placed| placed.points(self.points_per_consumer));
+        let slot_after = |point: Option<(&u16, _)>| point.map_or(1, |(point, _)| u32::from(*point) + 1);
         let up_to = |point: u16| OwnedRange {
-            first: behind(self.points.range(..point).next_back()),
+            first: slot_after(self.points.range(..point).next_back()),
             last: point.into(),
             consumer,
         };
-        let rest = OwnedRange { first: behind(self.points.last_key_value()), last: SLOTS, consumer };
+        let rest = OwnedRange { first: slot_after(self.points.last_key_value()), last: SLOTS, consumer };
         let is_own = |one: &OwnedRange| {
             one.first <= one.last && self.select(Slot::at_least_one(one.last as u16)) == Some(consumer)
         };
@@ -120,7 +121,7 @@ impl Ring {
     }
 }
 
-impl Member {
+impl RingConsumer {
     fn points(&self, count: u32) -> impl Iterator<Item = u16> + '_ {
         (0..count).map(|point| {
             let text = format!("{}\0{}\0{point}", self.name, self.number);

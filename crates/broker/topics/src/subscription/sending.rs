@@ -20,7 +20,7 @@ impl Subscription {
         if let Some(Mode::KeyShared(_)) = self.mode {
             return self.next_key_shared_read(out);
         }
-        let (topic, weight) = (self.topic, self.refused);
+        let (topic, weight) = (self.topic, self.refused_weight);
         let most = self.limits.read_entries;
         // Check the connections too; otherwise entries would be read repeatedly without being sent.
         let entries = match self.active_consumer() {
@@ -33,9 +33,9 @@ impl Subscription {
         if entries == 0 {
             return None;
         }
-        let Some(first) = self.replay.first().filter(|_| !self.failed_replay.waits) else {
+        let Some(first) = self.replay.first().filter(|_| !self.failed_replay.is_backing_off) else {
             let next = ReadRequest { kind: ReadKind::Next, from: self.read_position, entries };
-            return (!self.failed_next.waits && !self.waits_for_index()).then_some(next);
+            return (!self.failed_next.is_backing_off && !self.waits_for_index()).then_some(next);
         };
         // Consecutive entries are read together; a gap ends the read.
         let mut expected = first;
@@ -74,10 +74,10 @@ impl Subscription {
     }
 
     /// Advances past the entries `from..end`, which will never be read.
-    pub(crate) fn skip_range(&mut self, kind: ReadKind, from: Position, behind: Position) {
+    pub(crate) fn skip_range(&mut self, kind: ReadKind, from: Position, end: Position) {
         match kind {
-            ReadKind::Next => self.read_position = behind,
-            ReadKind::Replay => self.forget_replay(from, behind),
+            ReadKind::Next => self.read_position = end,
+            ReadKind::Replay => self.forget_replay(from, end),
         }
     }
 
@@ -103,10 +103,10 @@ impl Subscription {
         }
         let weight = Outgoing::message_weight(entry.payload.len());
         let Some(key) = self.choose(weight, entry.chunk, out) else {
-            self.refused = weight;
+            self.refused_weight = weight;
             return false;
         };
-        self.refused = 0;
+        self.refused_weight = 0;
         if let (Some(chunk), Some(Mode::Shared)) = (entry.chunk, &self.mode) {
             self.chunks.sent(chunk, key);
         }
@@ -147,7 +147,7 @@ impl Subscription {
             consumer.counters.last_consumed_ms = now_ms;
             let message = OutgoingMessage {
                 consumer_id: consumer.consumer_id,
-                position: self.shown_as.unwrap_or(entry.position),
+                position: self.visible_position.unwrap_or(entry.position),
                 partition: self.partition,
                 redelivery_count,
                 ack_set: entry.ack_set,

@@ -18,18 +18,18 @@ pub(crate) struct Throttle {
     messages_per_entry: u64,
     /// Throttling is suspended because the subscription has no backlog and only subscriptions with a backlog are
     /// throttled.
-    pub is_off: bool,
+    pub is_suspended: bool,
 }
 
 impl Throttle {
     /// The time until which nothing may be sent, or `None` if the subscription is not throttled.
     pub(crate) fn throttled_until(&self, now: Duration) -> Option<Duration> {
-        self.sender_throttle.throttled_until(now).filter(|_| !self.is_off)
+        self.sender_throttle.throttled_until(now).filter(|_| !self.is_suspended)
     }
 
     /// Caps a read at what may be sent before the next pause, because any excess would have to be read again.
     pub(crate) fn cap_read(&self, now: Duration, limit: ReadLimit) -> ReadLimit {
-        if self.is_off {
+        if self.is_suspended {
             return limit;
         }
         let (messages, bytes) = self.sender_throttle.capacity(now);
@@ -40,7 +40,7 @@ impl Throttle {
 
     /// Charges an entry that `shard` has sent. `counted` is the number of messages it counts as.
     pub(crate) fn charge(&mut self, now: Duration, shard: usize, counted: u64, bytes: u64) {
-        if !self.is_off {
+        if !self.is_suspended {
             self.messages_per_entry = counted.max(1);
             self.sender_throttle.charge(now, shard, counted, bytes);
         }
@@ -60,7 +60,7 @@ impl Subscription {
                 own,
                 sender_throttle: SenderThrottle::new([].into()),
                 messages_per_entry: 1,
-                is_off: false,
+                is_suspended: false,
             })
         });
         throttle.own.set(now, own);

@@ -49,7 +49,7 @@ pub(super) enum AgeReference {
 /// The action that a topic takes when its backlog exceeds a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuotaAction {
-    SendProducersAway,
+    DisconnectProducers,
     /// Acknowledge everything up to and including this position.
     EvictThrough(Position),
     /// Acknowledge everything published longer ago than this.
@@ -66,13 +66,13 @@ impl AgeReference {
 
 impl Quotas {
     /// Whether an age limit is set.
-    pub(super) fn limit_age(&self) -> bool {
+    pub(super) fn has_age_limit(&self) -> bool {
         self.age.limit_seconds > 0
     }
 
     /// Whether a size limit or an age limit is set.
     pub(super) fn has_any_limit(&self) -> bool {
-        self.size.limit_bytes >= 0 || self.limit_age()
+        self.size.limit_bytes >= 0 || self.has_age_limit()
     }
 
     fn is_exceeded(&self, quota: QuotaType, backlog: &Backlog<'_>, unix_ms: u64) -> bool {
@@ -101,7 +101,7 @@ impl Quotas {
 
     /// The action to take now, and the quota that requires it. As in Pulsar, the age is not checked while the size
     /// quota is exceeded.
-    pub(super) fn remedy(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<(QuotaType, QuotaAction)> {
+    pub(super) fn action(&self, backlog: &Backlog<'_>, unix_ms: u64) -> Option<(QuotaType, QuotaAction)> {
         let exceeded = |quota: &QuotaType| self.is_exceeded(*quota, backlog, unix_ms);
         let quota = [QuotaType::Size, QuotaType::Age].into_iter().find(exceeded)?;
         let policy = match quota {
@@ -110,7 +110,7 @@ impl Quotas {
         };
         let remedy = match (policy, quota, backlog.since) {
             (BacklogPolicy::ProducerRequestHold | BacklogPolicy::ProducerException, _, _) => {
-                QuotaAction::SendProducersAway
+                QuotaAction::DisconnectProducers
             }
             (BacklogPolicy::ConsumerBacklogEviction, QuotaType::Size, _) => {
                 QuotaAction::EvictThrough(backlog.end_of_surplus((self.size.limit_bytes as f64 * TARGET) as u64)?)
@@ -134,28 +134,28 @@ impl Backlog<'_> {
 
     /// The last entry to evict so that at least `target` bytes remain.
     fn end_of_surplus(&self, target: u64) -> Option<Position> {
-        let behind = self.mark_delete?;
+        let mark_delete = self.mark_delete?;
         let mut surplus = self.bytes().saturating_sub(target);
         let mut end = None;
-        for part in self.ledgers {
-            let passed = entries_passed(part, behind);
-            let left = part.entries - passed;
-            let fitting = u128::from(surplus) * u128::from(part.entries) / u128::from(part.bytes.max(1));
+        for ledger in self.ledgers {
+            let passed = entries_passed(ledger, mark_delete);
+            let left = ledger.entries - passed;
+            let fitting = u128::from(surplus) * u128::from(ledger.entries) / u128::from(ledger.bytes.max(1));
             let evicted = left.min(u64::try_from(fitting).unwrap_or(u64::MAX));
             if evicted > 0 {
-                end = Some(Position::new(part.ledger.0, (passed + evicted) as i64 - 1));
+                end = Some(Position::new(ledger.ledger.0, (passed + evicted) as i64 - 1));
             }
             if evicted < left {
                 break;
             }
-            surplus = surplus.saturating_sub(bytes_left(part, behind));
+            surplus = surplus.saturating_sub(bytes_left(ledger, mark_delete));
         }
         end
     }
 
     /// The last entry of the ledgers that were closed before that time.
     fn end_of_ledgers_closed_before(&self, unix_ms: u64) -> Option<Position> {
-        let is_old = |part: &&LedgerStats| part.closed_ms.is_some_and(|closed_ms| closed_ms < unix_ms);
+        let is_old = |ledger: &&LedgerStats| ledger.closed_ms.is_some_and(|closed_ms| closed_ms < unix_ms);
         let last = self.ledgers.iter().take_while(is_old).filter(|part| part.entries > 0).last()?;
         Some(Position::new(last.ledger.0, last.entries as i64 - 1))
     }
@@ -172,18 +172,18 @@ pub(super) fn closed_ms_after(ledgers: &[LedgerStats], position: Position) -> Op
 }
 
 /// The number of the ledger's entries at or before `position`.
-fn entries_passed(part: &LedgerStats, position: Position) -> u64 {
-    match part.ledger.cmp(&position.ledger) {
-        std::cmp::Ordering::Less => part.entries,
-        std::cmp::Ordering::Equal => u64::try_from(position.entry.0.saturating_add(1)).unwrap_or(0).min(part.entries),
+fn entries_passed(ledger: &LedgerStats, position: Position) -> u64 {
+    match ledger.ledger.cmp(&position.ledger) {
+        std::cmp::Ordering::Less => ledger.entries,
+        std::cmp::Ordering::Equal => u64::try_from(position.entry.0.saturating_add(1)).unwrap_or(0).min(ledger.entries),
         std::cmp::Ordering::Greater => 0,
     }
 }
 
-fn bytes_left(part: &LedgerStats, position: Position) -> u64 {
-    match entries_passed(part, position) {
-        passed if passed == part.entries => 0,
-        passed => part.bytes - part.bytes / part.entries * passed,
+fn bytes_left(ledger: &LedgerStats, position: Position) -> u64 {
+    match entries_passed(ledger, position) {
+        passed if passed == ledger.entries => 0,
+        passed => ledger.bytes - ledger.bytes / ledger.entries * passed,
     }
 }
 
@@ -237,9 +237,9 @@ mod tests {
             None => mark_delete.and_then(|behind| closed_ms_after(&parts, behind)).map(AgeReference::LedgerClosed),
         };
         let backlog = Backlog { ledgers: &parts, mark_delete, since };
-        let found = match limits.remedy(&backlog, NOW_MS) {
+        let found = match limits.action(&backlog, NOW_MS) {
             None => "nothing".to_owned(),
-            Some((quota, QuotaAction::SendProducersAway)) => format!("{quota:?}: producers go"),
+            Some((quota, QuotaAction::DisconnectProducers)) => format!("{quota:?}: producers go"),
             Some((quota, QuotaAction::EvictThrough(position))) => format!("{quota:?}: through {position}"),
             Some((quota, QuotaAction::EvictOlderThan(age))) => format!("{quota:?}: older than {age:?}"),
         };

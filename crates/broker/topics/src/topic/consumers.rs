@@ -28,7 +28,7 @@ impl Topic {
         let name: Arc<str> = request.subscription.as_str().into();
         if self.consuming.subscriptions.get(&name).is_some_and(|present| present.resetting) {
             // Clients that wait too long send a new request, so drop the abandoned ones.
-            let returning = self.consuming.returning.entry(name).or_default();
+            let returning = self.consuming.waiting_for_reset.entry(name).or_default();
             returning.retain(|joining| !joining.is_abandoned());
             return returning.push(PendingJoin::Consumer { request, reply });
         }
@@ -58,8 +58,8 @@ impl Topic {
             let message = format!("Topic[{{{}}}] doesn't support {} sub type!", self.name, request.sub_type.name());
             return refused(BrokerErrorKind::NotAllowed, message);
         }
-        let is_kept = self.ledger.managed().is_some();
-        if request.read_compacted && !is_kept {
+        let is_persistent = self.ledger.managed().is_some();
+        if request.read_compacted && !is_persistent {
             return refused(BrokerErrorKind::NotAllowed, "readCompacted only valid on persistent topics");
         }
         let shared = matches!(request.sub_type, SubscriptionType::Shared | SubscriptionType::KeyShared);
@@ -86,7 +86,7 @@ impl Topic {
             Some(present) => present.check_join(request.sub_type, &request.key_shared),
             None => {
                 let allowed = self.policies.auto_subscription_creation;
-                if request.durable && is_kept && !allowed && !self.consuming.creating.contains_key(name) {
+                if request.durable && is_persistent && !allowed && !self.consuming.creating.contains_key(name) {
                     let message = format!("Subscription {name} does not exist");
                     return refused(BrokerErrorKind::SubscriptionNotFound, message);
                 }
@@ -173,7 +173,7 @@ impl Topic {
     }
 
     /// Continues [`Self::join_rolled_back`] after the search by publish time: resets the cursor to the position found.
-    pub(super) fn begin_at(
+    pub(super) fn on_rollback_found(
         &mut self,
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
@@ -187,11 +187,11 @@ impl Topic {
         };
         let last = match found {
             Ok(last) if !subscription.resetting => last,
-            Ok(_) => return self.join_expected(&name, request, reply, ctx),
+            Ok(_) => return self.finish_pending_join(&name, request, reply, ctx),
             Err(error) => {
                 let error = read_error(&error);
                 tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
-                return self.join_expected(&name, request, reply, ctx);
+                return self.finish_pending_join(&name, request, reply, ctx);
             }
         };
         subscription.resetting = true;
@@ -204,7 +204,7 @@ impl Topic {
     }
 
     /// Adds the consumer once the cursor reset for its rollback has ended.
-    pub(super) fn joined_at(
+    pub(super) fn on_rollback_stored(
         &mut self,
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
@@ -217,12 +217,12 @@ impl Topic {
             tracing::warn!(topic = %self.name, subscription = %name, %error, "cannot roll the subscription back to the requested start time");
         }
         self.end_reset(&name);
-        self.join_expected(&name, request, reply, ctx);
+        self.finish_pending_join(&name, request, reply, ctx);
         self.admit_after_reset(&name, ctx);
     }
 
     /// Subscribes a consumer that was counted in `pending_joins` during its rollback.
-    fn join_expected(
+    fn finish_pending_join(
         &mut self,
         name: &Arc<str>,
         mut request: Box<NewConsumer>,

@@ -11,8 +11,8 @@ use delayed_delivery::format::{PROPERTY, read_ledger_ids, write_ledger_ids};
 use delayed_delivery::{Cursor, Index, Job, JobResult};
 use managed_ledger::{CursorId, Position};
 
-use super::owners::TokenOwner;
 use super::subscriptions::PendingOperation;
+use super::tokens::TokenOwner;
 use super::{ShardContext, State, Topic, TopicLog};
 use crate::background_tasks::BackgroundTask;
 use crate::background_tasks::delayed::{DelayTask, DelayTaskResult, IndexOwner};
@@ -34,15 +34,15 @@ impl Cursor for IndexCursor<'_> {
 impl Subscription {
     /// Loads the cursor's properties: the user properties, and the one that lists the index's ledgers.
     pub(super) fn load_properties(&mut self, mut properties: BTreeMap<String, String>) {
-        let names = properties.remove(PROPERTY).filter(|_| self.durable);
-        self.delays = names.map(|names| Delayed::new(Index::stored_in(read_ledger_ids(&names))));
+        let ledger_ids = properties.remove(PROPERTY).filter(|_| self.durable);
+        self.delays = ledger_ids.map(|names| Delayed::new(Index::stored_in(read_ledger_ids(&names))));
         self.properties = properties;
     }
 
     /// The properties to store with the cursor; the inverse of [`Self::load_properties`].
     pub(super) fn stored_properties(&self) -> BTreeMap<String, String> {
-        let names = self.delays.as_ref().and_then(|delayed| write_ledger_ids(delayed.index.ledgers()));
-        self.properties.clone().into_iter().chain(names.map(|names| (PROPERTY.to_owned(), names))).collect()
+        let ledger_ids = self.delays.as_ref().and_then(|delayed| write_ledger_ids(delayed.index.ledgers()));
+        self.properties.clone().into_iter().chain(ledger_ids.map(|names| (PROPERTY.to_owned(), names))).collect()
     }
 }
 
@@ -54,17 +54,17 @@ pub(super) fn user_properties(mut properties: BTreeMap<String, String>) -> BTree
 
 impl Topic {
     /// Starts the jobs that a subscription's index requests.
-    pub(super) fn serve_index(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
-        let is_staying = self.is_serving();
+    pub(super) fn start_index_jobs(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
+        let is_serving = self.is_serving();
         let Some(subscription) = self.consuming.subscriptions.get_mut(name).filter(|one| one.durable) else { return };
         let (cursor, reader) = (subscription.cursor, subscription.reader);
         // If the topic is closing without being deleted, its next owner continues the work.
-        let Some(delayed) = subscription.delays.as_mut().filter(|_| is_staying || self.delete.is_some()) else {
+        let Some(delayed) = subscription.delays.as_mut().filter(|_| is_serving || self.delete.is_some()) else {
             return;
         };
-        let was_held_up = delayed.index.blocks_reader();
+        let blocked_reader = delayed.index.blocks_reader();
         let jobs = delayed.index.jobs(ctx.env.config.delay_bucket_entries);
-        if was_held_up && !delayed.index.blocks_reader() {
+        if blocked_reader && !delayed.index.blocks_reader() {
             delayed.wake_at_once();
         }
         if !delayed.index.is_changing_ledgers() {
@@ -75,7 +75,7 @@ impl Topic {
             if let Job::RegisterLedger | Job::UnregisterLedgers = job {
                 let token = self.tokens.next(TokenOwner::Requests);
                 if let Job::RegisterLedger = job {
-                    self.waiting.insert(token, PendingOperation::IndexNamed(Box::new(owner)));
+                    self.waiting.insert(token, PendingOperation::RegisterIndexLedger(Box::new(owner)));
                 }
                 let properties = subscription.stored_properties();
                 self.ledger.set_subscription_properties(ctx.now, cursor, &properties, token, ctx.effects);
@@ -87,7 +87,7 @@ impl Topic {
 
     pub(super) fn delay_done(&mut self, done: DelayTaskResult, ctx: &mut ShardContext<'_>) {
         match done {
-            DelayTaskResult::Index { owner, done } => self.index_served(&owner, done, ctx),
+            DelayTaskResult::Index { owner, done } => self.on_index_job_result(&owner, done, ctx),
             DelayTaskResult::Gathered { reader, from, entries } => {
                 // These entries have gaps, so they must not be taken as the result of any other read from that
                 // position.
@@ -112,7 +112,7 @@ impl Topic {
         }
     }
 
-    pub(super) fn index_served(&mut self, owner: &IndexOwner, done: JobResult, ctx: &mut ShardContext<'_>) {
+    pub(super) fn on_index_job_result(&mut self, owner: &IndexOwner, done: JobResult, ctx: &mut ShardContext<'_>) {
         let name = &owner.subscription;
         let subscription = self.consuming.subscriptions.get_mut(name).filter(|one| one.reader == owner.reader);
         let Some(subscription) = subscription else { return };
@@ -122,7 +122,7 @@ impl Topic {
                 "cannot read the delayed-delivery index; rebuilding it from the topic");
             subscription.discard_delays();
         }
-        self.serve_index(name, ctx);
+        self.start_index_jobs(name, ctx);
         self.dirty = true;
         // A close may wait for this.
         self.after_publish(ctx);
@@ -147,7 +147,7 @@ impl Topic {
             Some(delayed) if subscription.durable => delayed.deletions.push(token),
             Some(_) | None => self.ledger.delete_cursor(subscription.cursor, token, ctx.effects),
         }
-        self.serve_index(name, ctx);
+        self.start_index_jobs(name, ctx);
     }
 
     /// Called when the topic closes. If it is being deleted, its indexes are deleted first.
@@ -155,7 +155,7 @@ impl Topic {
         if self.delete.is_some() {
             self.consuming.subscriptions.values_mut().for_each(|subscription| subscription.discard_delays());
             for name in Vec::from_iter(self.consuming.subscriptions.keys().cloned()) {
-                self.serve_index(&name, ctx);
+                self.start_index_jobs(&name, ctx);
             }
         }
     }

@@ -36,15 +36,15 @@ impl Topic {
             if subscription.reading.is_some() {
                 self.consuming.readers.entry(subscription.reader).or_insert_with(|| subscription.name.clone());
             }
-            if let TopicLog::NonPersistent(passing) = &self.ledger {
+            if let TopicLog::NonPersistent(log) = &self.ledger {
                 let taken = subscription.counters.messages_out - before;
-                subscription.discard_read_entries(passing.messages().saturating_sub(taken));
+                subscription.discard_read_entries(log.messages().saturating_sub(taken));
             }
         }
-        if let TopicLog::NonPersistent(passing) = &mut self.ledger {
-            passing.clear();
+        if let TopicLog::NonPersistent(log) = &mut self.ledger {
+            log.clear();
         }
-        indexed.iter().for_each(|name| self.serve_index(name, ctx));
+        indexed.iter().for_each(|name| self.start_index_jobs(name, ctx));
         // Dispatch may have found a transactional entry.
         self.read_transactions(ctx);
         self.request_delay_timer(ctx);
@@ -80,13 +80,13 @@ impl Topic {
                 self.dirty = true;
             }
             Err(error) => {
-                let behind = self.ledger.skip_lost(ctx.now, subscription.cursor, from, &error, ctx.effects);
+                let resume_at = self.ledger.skip_lost(ctx.now, subscription.cursor, from, &error, ctx.effects);
                 let (topic, name) = (&self.name, &subscription.name);
-                match behind {
-                    Some(behind) => {
+                match resume_at {
+                    Some(resume_at) => {
                         tracing::error!(%topic, subscription = %name, position = %from, error = %ErrorChain(&error),
                             "entries are lost; the subscription skips them (autoSkipNonRecoverableData)");
-                        subscription.skip_range(kind, from, behind);
+                        subscription.skip_range(kind, from, resume_at);
                         self.dirty = true;
                         return;
                     }
@@ -125,7 +125,7 @@ fn dispatch(
     let compaction: &Compaction = &followers.compaction;
     let max_bytes = ctx.env.config.dispatcher_max_read_bytes;
     if let Some(throttle) = &mut subscription.throttle {
-        throttle.is_off = !ctx.env.config.rates.dispatch_without_backlog
+        throttle.is_suspended = !ctx.env.config.rates.dispatch_without_backlog
             && ledger.backlog_entries(subscription.cursor) < BACKLOG_ENTRIES;
         if throttle.throttled_until(ctx.time()).is_some() {
             return;
@@ -270,7 +270,7 @@ pub(super) fn deliver_entry(
     let ack_set = match subscription
         .pending_acks
         .as_ref()
-        .map_or(Dispatchable::All, |holds| holds.dispatchable(position, ack_set))
+        .map_or(Dispatchable::All, |pending_acks| pending_acks.dispatchable(position, ack_set))
     {
         Dispatchable::All => ack_set.map(Box::from),
         Dispatchable::Some(left) => Some(left),

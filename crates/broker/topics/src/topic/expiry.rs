@@ -44,10 +44,10 @@ impl Topic {
             let Some(subscription) = self.consuming.subscriptions.get(name) else { return };
             (self.ledger.backlog_entries(subscription.cursor), self.ledger.mark_delete(subscription.cursor))
         };
-        let idle = backlog == 0 && matches!(expiry, Expiry::OlderThan(_));
+        let has_no_backlog = backlog == 0 && matches!(expiry, Expiry::OlderThan(_));
         let beyond = matches!(expiry, Expiry::Through(position) if position > self.ledger.last_confirmed());
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
-        if idle || beyond || subscription.expiring {
+        if has_no_backlog || beyond || subscription.expiring {
             return drop(reply.send(self.not_expired(name, &expiry)));
         }
         match expiry {

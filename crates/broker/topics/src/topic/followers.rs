@@ -22,7 +22,7 @@ use self::deduplication::Deduplication;
 use self::transactions::Transactions;
 use super::ShardContext;
 use super::log::TopicLog;
-use super::owners::{TokenOwner, Tokens};
+use super::tokens::{TokenOwner, Tokens};
 
 /// The state of a topic's followers.
 #[derive(Default)]

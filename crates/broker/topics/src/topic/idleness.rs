@@ -71,7 +71,7 @@ impl Topic {
                 InactiveTopicDeleteMode::DeleteWhenNoSubscriptions => InactiveMode::WithoutSubscriptions,
                 InactiveTopicDeleteMode::DeleteWhenSubscriptionsCaughtUp => InactiveMode::CaughtUp,
             },
-            after: Duration::from_secs(u64::from(policy.max_inactive_duration_seconds)),
+            max_inactive_duration: Duration::from_secs(u64::from(policy.max_inactive_duration_seconds)),
             ..broker
         })
     }
@@ -126,7 +126,7 @@ impl Topic {
         self.peeks.shrink();
         self.property_changes.shrink();
         self.consuming.creating.shrink();
-        self.consuming.returning.shrink();
+        self.consuming.waiting_for_reset.shrink();
         self.consuming.readers.shrink();
         if let Some(ledger) = self.ledger.managed_mut() {
             ledger.shrink();
@@ -149,11 +149,11 @@ impl Topic {
             },
             None => false,
         };
-        if retained || inactive_ms < policy.after.as_millis() {
+        if retained || inactive_ms < policy.max_inactive_duration.as_millis() {
             return;
         }
         // If too many deletions are in progress, this topic waits for the next check.
-        let Ok(permit) = ctx.env.retired.try_reserve() else { return };
+        let Ok(permit) = ctx.env.inactive_deletions.try_reserve() else { return };
         tracing::info!(topic = %self.name, "deleting the inactive topic");
         let (reply, deleted) = oneshot::channel();
         permit.send(InactiveTopicDeletion { topic: self.name.clone(), deleted });

@@ -103,14 +103,14 @@ impl TopicLog {
     pub(super) fn add(&mut self, now: Now, entry: NewEntry, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.add(now, entry, out),
-            TopicLog::NonPersistent(passing) => passing.add(entry, out),
+            TopicLog::NonPersistent(log) => log.add(entry, out),
         }
     }
 
     pub(super) fn read(&mut self, reader: u64, from: Position, limit: ReadLimit, out: &mut Effects) -> Read {
         match self {
             TopicLog::Managed(ledger) => ledger.read(reader, from, limit, out),
-            TopicLog::NonPersistent(passing) => passing.read(from, limit),
+            TopicLog::NonPersistent(log) => log.read(from, limit),
         }
     }
 
@@ -181,9 +181,9 @@ impl TopicLog {
     pub(super) fn create_cursor(&mut self, now: Now, new: NewCursor, token: u64, out: &mut Effects) {
         match self {
             TopicLog::Managed(ledger) => ledger.create_cursor(now, new, token, out),
-            TopicLog::NonPersistent(passing) => {
-                passing.last_cursor += 1;
-                out.push(Effect::CursorCreated { token, result: Ok(CursorId(passing.last_cursor)) });
+            TopicLog::NonPersistent(log) => {
+                log.last_cursor += 1;
+                out.push(Effect::CursorCreated { token, result: Ok(CursorId(log.last_cursor)) });
             }
         }
     }

@@ -13,7 +13,6 @@ mod expiry;
 mod followers;
 mod idleness;
 mod log;
-mod owners;
 mod peeks;
 mod pending_acks;
 mod positions;
@@ -26,6 +25,7 @@ mod storage_metrics;
 mod subscriptions;
 mod termination;
 mod throttling;
+mod tokens;
 mod unused_subscriptions;
 
 use std::collections::VecDeque;
@@ -43,7 +43,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::followers::{Followers, is_reserved};
 use self::idleness::{Activity, Idleness};
-use self::owners::{TokenOwner, Tokens};
 use self::peeks::{Peek, no_subscription};
 use self::properties::PendingChanges;
 use self::publishing::Publishing;
@@ -51,6 +50,7 @@ use self::quota_checks::QuotaChecking;
 use self::stats::TopicMeters;
 use self::subscriptions::{Consuming, PendingOperation};
 use self::throttling::Throttling;
+use self::tokens::{TokenOwner, Tokens};
 use crate::ack_log::AckLog;
 use crate::background_tasks::BackgroundTask;
 use crate::mailbox::{Mailbox, Reply, TopicRequest};
@@ -109,8 +109,8 @@ pub struct Env {
     /// The index of this shard in the broker.
     pub shard: usize,
     /// Receives the topics that are deleted for inactivity.
-    pub retired: mpsc::Sender<InactiveTopicDeletion>,
-    pub publishes: PublishLatencies,
+    pub inactive_deletions: mpsc::Sender<InactiveTopicDeletion>,
+    pub publish_latencies: PublishLatencies,
 }
 
 /// An open topic.
@@ -130,7 +130,7 @@ pub(crate) struct Topic {
     /// Something may be ready to send, so the shard calls [`Topic::dispatch`] at the end of its loop iteration.
     pub dirty: bool,
     /// The topic is already in the shard's list of topics to dispatch.
-    pub listed: bool,
+    pub is_dispatch_queued: bool,
     /// A request for a call of [`Topic::on_timer`] at this monotonic time. The shard takes it and starts a timer.
     pub timer_request_ms: Option<u64>,
     /// The earliest requested timer that has not fired yet.
@@ -159,7 +159,7 @@ pub(crate) struct Topic {
     terminating: bool,
     tokens: Tokens,
     maintenance: Maintenance,
-    measures: TopicMeters,
+    meters: TopicMeters,
     /// `None` if no rate limit applies.
     throttling: Option<Box<Throttling>>,
 }
@@ -216,7 +216,7 @@ impl Topic {
             ledger,
             state: State::Open,
             dirty: false,
-            listed: false,
+            is_dispatch_queued: false,
             timer_request_ms: None,
             next_timer_ms: None,
             caching: false,
@@ -238,7 +238,7 @@ impl Topic {
                 expiry_window: rates::Window::new(ctx.now.monotonic_ms),
                 unused_window: rates::Window::new(ctx.now.monotonic_ms),
             },
-            measures: TopicMeters::new(ctx.now.monotonic_ms),
+            meters: TopicMeters::new(ctx.now.monotonic_ms),
             throttling: None,
         };
         for (cursor, name) in topic.ledger.cursors() {
@@ -322,7 +322,7 @@ impl Topic {
         {
             return request.refuse(error);
         }
-        if self.ledger.managed().is_none() && request.needs_entries() {
+        if self.ledger.managed().is_none() && request.needs_persistent_topic() {
             let message = format!("Topic {} is non-persistent: it keeps no messages", self.name);
             return request.refuse(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
@@ -336,8 +336,9 @@ impl Topic {
             },
             TopicRequest::ConflictingConsumer { subscription, sub_type, keys, reply } => {
                 let subscription = self.consuming.subscriptions.get(subscription.as_str());
-                let rival = subscription.and_then(|subscription| subscription.conflicting_consumer(sub_type, &keys));
-                drop(reply.send(Ok(rival.map(|consumer| ctx.out.outbox(consumer.slot).clone()))));
+                let conflicting =
+                    subscription.and_then(|subscription| subscription.conflicting_consumer(sub_type, &keys));
+                drop(reply.send(Ok(conflicting.map(|consumer| ctx.out.outbox(consumer.slot).clone()))));
             }
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
@@ -486,7 +487,7 @@ impl Topic {
 
     pub(crate) fn tick(&mut self, ctx: &mut ShardContext<'_>) {
         let window_ms = ctx.env.config.stats_window.as_millis() as u64;
-        if let Some(elapsed_ms) = self.measures.window.ended(ctx.now.monotonic_ms, window_ms) {
+        if let Some(elapsed_ms) = self.meters.window.ended(ctx.now.monotonic_ms, window_ms) {
             self.measure_rates(elapsed_ms);
             self.set_dispatch_rates(ctx);
         }
@@ -556,7 +557,7 @@ impl Topic {
 
     /// Continues the state transitions that wait for the last pending publish.
     fn after_publish(&mut self, ctx: &mut ShardContext<'_>) {
-        self.answer_late(ctx);
+        self.send_queued_responses(ctx);
         if !self.publishing.pending.is_empty()
             || matches!(self.state, State::Draining { .. }) && self.has_open_ack_logs()
             || self.close_waits_for_indexes(ctx)
@@ -614,7 +615,7 @@ impl Topic {
         self.followers.deduplication = None;
         self.followers.transactions = None;
         self.stop_compaction();
-        self.consuming.returning.clear();
+        self.consuming.waiting_for_reset.clear();
         self.peeks.clear();
         self.property_changes.clear();
         self.consuming.creating.clear();

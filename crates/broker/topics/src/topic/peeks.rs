@@ -10,9 +10,9 @@ use ledger::ErrorChain;
 use managed_ledger::{CursorId, Entry, Position, Read, ReadError, ReadLimit, Scanned};
 
 use super::followers::transactions::{DeferredQuery, Visibility, visibility};
-use super::owners::TokenOwner;
 use super::quota_checks::FirstMessagePeek;
 use super::subscriptions::PendingOperation;
+use super::tokens::TokenOwner;
 use super::{ShardContext, Topic, client_position};
 use crate::consuming::LastMessageId;
 use crate::mailbox::{EntryChoice, Reply, Unacked};
@@ -202,16 +202,16 @@ impl Topic {
                 drop(reply.send(Err(BrokerError::new(BrokerErrorKind::SubscriptionNotFound, message))));
             }
             Peek::Unacked { cursor, reply } => {
-                let behind = entries.as_slice().last().map(|last| last.position.next_entry());
+                let next = entries.as_slice().last().map(|last| last.position.next_entry());
                 let unacked = entries.filter(|entry| !self.ledger.is_acked(cursor, entry.position));
                 let with_bits = |entry: Entry| Unacked {
                     remaining: self.ledger.ack_set(cursor, entry.position).map(<[i64]>::to_vec),
                     entry,
                 };
-                match (unacked.map(with_bits).collect::<Vec<_>>(), behind) {
+                match (unacked.map(with_bits).collect::<Vec<_>>(), next) {
                     // All were acknowledged during the read. An empty reply would signal the end, so read on.
-                    (none, Some(behind)) if none.is_empty() => {
-                        self.start_peek(self.ledger.next_unacked(cursor, behind), Peek::Unacked { cursor, reply }, ctx);
+                    (none, Some(next)) if none.is_empty() => {
+                        self.start_peek(self.ledger.next_unacked(cursor, next), Peek::Unacked { cursor, reply }, ctx);
                     }
                     (unacked, _) => drop(reply.send(Ok(unacked))),
                 }
@@ -297,7 +297,7 @@ impl Topic {
                 Ok(last) => self.reset(&name, last.map_or(Position::EARLIEST, Position::next_entry), None, reply, ctx),
                 Err(error) => drop(reply.send(Err(read_error(&error)))),
             },
-            TimeSearch::Join { request, reply } => self.begin_at(request, reply, result, ctx),
+            TimeSearch::Join { request, reply } => self.on_rollback_found(request, reply, result, ctx),
             TimeSearch::Expire { name, reply } => self.expire_found(&name, result, reply, ctx),
         }
     }

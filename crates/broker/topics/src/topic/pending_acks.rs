@@ -15,8 +15,8 @@ use transactions::{Outcome, PendingAcks, TxnId};
 
 use super::dispatch::count_unacked;
 use super::followers::transactions::{from_txn_position, to_txn_position};
-use super::owners::TokenOwner;
 use super::subscriptions::{PendingOperation, refused};
+use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::ack_log::{AckLog, AckLogCommand, AckLogEvent};
 use crate::consuming::TransactionalAck;
@@ -39,7 +39,7 @@ pub(crate) struct PendingAckState {
     /// The bytes of the acknowledgements that wait for the log to open.
     waiting_bytes: usize,
     /// The bytes of all pending acknowledgements; `bytes` has them by transaction.
-    held_bytes: usize,
+    pending_bytes: usize,
     bytes: BTreeMap<TxnId, usize>,
     /// A cursor reset that waits until the pending acknowledgements are recovered.
     reset: Option<Reset>,
@@ -142,7 +142,7 @@ impl PendingAckState {
     fn count(&mut self, record: &Record) {
         if let Record::Ack { id, acks } = record {
             let bytes = acks.bytes();
-            self.held_bytes += bytes;
+            self.pending_bytes += bytes;
             *self.bytes.entry(*id).or_default() += bytes;
         }
     }
@@ -152,10 +152,10 @@ impl PendingAckState {
         (self.committed, self.aborted)
     }
 
-    fn send_command(&self, now: Now, order: AckLogCommand) {
+    fn send_command(&self, now: Now, command: AckLogCommand) {
         if let Some(log) = &self.log {
             // A task that has ended has already reported that.
-            let _ = log.send((now, order));
+            let _ = log.send((now, command));
         }
     }
 
@@ -177,7 +177,7 @@ impl PendingAckState {
 
     /// Drops the records of a finished transaction.
     fn forget(&mut self, id: TxnId, token: Option<u64>, now: Now) {
-        self.held_bytes -= self.bytes.remove(&id).unwrap_or(0);
+        self.pending_bytes -= self.bytes.remove(&id).unwrap_or(0);
         let mut records = self.records.remove(&id).filter(|_| !self.trim_prefix_only).unwrap_or_default();
         // A Pulsar broker that reads the log waits for its last entry even if that entry is acknowledged, so keep it.
         // An end record alone has no effect.
@@ -250,8 +250,8 @@ impl Topic {
             now,
             commands,
         });
-        let holds = subscription.pending_acks.get_or_insert_default();
-        (holds.log, holds.state, holds.recovered_ms) = (Some(log), state, (now.unix_ms, 0));
+        let pending_acks = subscription.pending_acks.get_or_insert_default();
+        (pending_acks.log, pending_acks.state, pending_acks.recovered_ms) = (Some(log), state, (now.unix_ms, 0));
     }
 
     pub(super) fn ack_in_transaction(
@@ -302,34 +302,36 @@ impl Topic {
             let message = format!("Subscription {name} is being deleted");
             return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message), ctx);
         }
-        let holds = subscription.pending_acks.get_or_insert_default();
+        let pending_acks = subscription.pending_acks.get_or_insert_default();
         let bytes = if let Request::Ack { acks, .. } = &request { acks.bytes() } else { 0 };
-        match (&mut holds.state, request) {
-            (_, request @ Request::Ack { .. }) if holds.waiting_bytes + holds.held_bytes + bytes > MAX_BYTES => {
+        match (&mut pending_acks.state, request) {
+            (_, request @ Request::Ack { .. })
+                if pending_acks.waiting_bytes + pending_acks.pending_bytes + bytes > MAX_BYTES =>
+            {
                 let message = format!(
                     "open transactions have reached the limit of pending acknowledgements on subscription {name}: commit or abort some"
                 );
                 request.refuse(BrokerError::new(BrokerErrorKind::TooManyRequests, message), ctx);
             }
             (State::NoLog, request @ Request::Ack { .. }) => {
-                holds.waiting_bytes += bytes;
+                pending_acks.waiting_bytes += bytes;
                 self.open_ack_log(name, State::Creating(vec![request]), ctx.now);
             }
             (State::Creating(waiting) | State::Reading(waiting), request) if waiting.len() < MAX_IN_FLIGHT => {
-                holds.waiting_bytes += bytes;
+                pending_acks.waiting_bytes += bytes;
                 waiting.push(request);
             }
             (State::Unreadable(error), request) => request.refuse(error.clone(), ctx),
-            (State::Open, Request::Ack { id, acks, receipt }) if holds.writing.len() < MAX_IN_FLIGHT => {
+            (State::Open, Request::Ack { id, acks, receipt }) if pending_acks.writing.len() < MAX_IN_FLIGHT => {
                 self.add_pending_ack(name, id, acks, receipt, ctx);
             }
             (State::NoLog | State::Open, Request::End { id, outcome, oldest, reply }) => {
-                match holds.state_machine.end(id, outcome, oldest) {
-                    EndAction::Done if !holds.ending.contains_key(&id) => drop(reply.send(Ok(()))),
-                    EndAction::Done | EndAction::Wait => holds.ending.entry(id).or_default().push(reply),
+                match pending_acks.state_machine.end(id, outcome, oldest) {
+                    EndAction::Done if !pending_acks.ending.contains_key(&id) => drop(reply.send(Ok(()))),
+                    EndAction::Done | EndAction::Wait => pending_acks.ending.entry(id).or_default().push(reply),
                     EndAction::Write(records) => {
-                        holds.ending.entry(id).or_default().push(reply);
-                        holds.write_end(id, outcome, records, ctx.now);
+                        pending_acks.ending.entry(id).or_default().push(reply);
+                        pending_acks.write_end(id, outcome, records, ctx.now);
                     }
                     EndAction::Contradicts => {
                         let message =
@@ -337,7 +339,7 @@ impl Topic {
                         drop(reply.send(refused(BrokerErrorKind::NotAllowed, message)));
                     }
                 }
-                holds.abort_orphaned(ctx.now);
+                pending_acks.abort_orphaned(ctx.now);
             }
             (State::Creating(_) | State::Reading(_) | State::Open, request) => {
                 let message = format!("{MAX_IN_FLIGHT} acknowledgements on subscription {name} wait to be stored");
@@ -356,14 +358,14 @@ impl Topic {
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let (cursor, ledger) = (subscription.cursor, &self.ledger);
-        let Some(holds) = &mut subscription.pending_acks else { return };
+        let Some(pending_acks) = &mut subscription.pending_acks else { return };
         let acked = |at| match from_txn_position(at) {
             position if ledger.is_acked(cursor, position) || !ledger.contains(position) => Some(EntryPart::Whole),
             // A cursor does not store the batch size, so every message not marked as unacknowledged counts as
             // acknowledged.
             position => EntryPart::acknowledged(u32::MAX, ledger.ack_set(cursor, position)?),
         };
-        let record = match holds.state_machine.acknowledge(id, acks, acked) {
+        let record = match pending_acks.state_machine.acknowledge(id, acks, acked) {
             Ok(record) => record,
             Err(conflict) => {
                 return answer(receipt, refused(BrokerErrorKind::TransactionConflict, conflict.to_string()), ctx);
@@ -372,37 +374,37 @@ impl Topic {
         let mut left = Vec::new();
         if let Record::Ack { acks: Acks::Individual(all), .. } = &record {
             for position in all.iter().map(|(at, _)| from_txn_position(*at)) {
-                match holds.dispatchable(position, ledger.ack_set(cursor, position)) {
+                match pending_acks.dispatchable(position, ledger.ack_set(cursor, position)) {
                     Dispatchable::Some(words) => left.push((position, count_unacked(&words))),
                     Dispatchable::Nothing => left.push((position, 0)),
                     Dispatchable::All | Dispatchable::NotYet => {}
                 }
             }
         }
-        holds.count(&record);
-        holds.writing.push_back(Writing::Ack(id, receipt));
-        holds.send_command(ctx.now, AckLogCommand::Write(record));
+        pending_acks.count(&record);
+        pending_acks.writing.push_back(Writing::Ack(id, receipt));
+        pending_acks.send_command(ctx.now, AckLogCommand::Write(record));
         for (position, remaining) in left {
             self.dirty |= subscription.reduce_unacked(position, remaining);
         }
     }
 
     pub(crate) fn on_ack_log_event(&mut self, name: &Arc<str>, event: AckLogEvent, ctx: &mut ShardContext<'_>) {
-        let Some(holds) = self.pending_acks_of(name) else { return };
+        let Some(pending_acks) = self.pending_acks_of(name) else { return };
         match event {
             AckLogEvent::Opened(entries) => self.replay_acks(name, entries, ctx),
             AckLogEvent::CannotOpen(error) => {
-                let is_new = matches!(holds.state, State::Creating(_));
+                let is_new = matches!(pending_acks.state, State::Creating(_));
                 let state = if is_new { State::NoLog } else { State::Unreadable(error.clone()) };
-                holds.change_to(state).into_iter().for_each(|request| request.refuse(error.clone(), ctx));
-                if let Some(reset) = holds.reset.take() {
+                pending_acks.change_to(state).into_iter().for_each(|request| request.refuse(error.clone(), ctx));
+                if let Some(reset) = pending_acks.reset.take() {
                     drop(reset.reply.send(Err(error)));
                 }
             }
             AckLogEvent::Written(result) => self.record_written(name, result, ctx),
             AckLogEvent::Forgotten(token, result) => {
-                if let Some(id) = holds.forgetting.remove(&token) {
-                    holds.answer_end(id, &result);
+                if let Some(id) = pending_acks.forgetting.remove(&token) {
+                    pending_acks.answer_end(id, &result);
                 }
             }
             AckLogEvent::Fenced => {
@@ -410,8 +412,8 @@ impl Topic {
                 self.close(oneshot::channel().0, ctx);
             }
             AckLogEvent::Ended => {
-                holds.log = None;
-                let deleting = std::mem::take(&mut holds.deleting);
+                pending_acks.log = None;
+                let deleting = std::mem::take(&mut pending_acks.deleting);
                 if !deleting.is_empty() {
                     self.remove_subscription(name);
                 }
@@ -424,25 +426,26 @@ impl Topic {
     fn replay_acks(&mut self, name: &Arc<str>, entries: Vec<(Position, Vec<Record>)>, ctx: &mut ShardContext<'_>) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         self.dirty |= subscription.resume_after_transaction();
-        let Some(holds) = &mut subscription.pending_acks else { return };
+        let Some(pending_acks) = &mut subscription.pending_acks else { return };
         let mut committed = Vec::new();
         for (position, records) in entries {
-            holds.last_record = Some(position);
-            holds.trim_prefix_only |= records.len() > 1;
+            pending_acks.last_record = Some(position);
+            pending_acks.trim_prefix_only |= records.len() > 1;
             for record in records {
                 let (Record::Ack { id, .. } | Record::End { id, .. }) = record;
-                holds.records.entry(id).or_default().push(position);
-                holds.count(&record);
-                let released = holds.state_machine.replay(record, to_txn_position(position));
+                pending_acks.records.entry(id).or_default().push(position);
+                pending_acks.count(&record);
+                let released = pending_acks.state_machine.replay(record, to_txn_position(position));
                 if released != ReleasedAcks::default() {
                     committed.push((id, released));
                 }
             }
         }
-        let over: Vec<TxnId> = holds.records.keys().copied().filter(|id| !holds.state_machine.contains(*id)).collect();
-        over.into_iter().for_each(|id| holds.forget(id, None, ctx.now));
-        holds.recovered_ms.1 = ctx.now.unix_ms;
-        let (waiting, reset) = (holds.change_to(State::Open), holds.reset.take());
+        let finished: Vec<TxnId> =
+            pending_acks.records.keys().copied().filter(|id| !pending_acks.state_machine.contains(*id)).collect();
+        finished.into_iter().for_each(|id| pending_acks.forget(id, None, ctx.now));
+        pending_acks.recovered_ms.1 = ctx.now.unix_ms;
+        let (waiting, reset) = (pending_acks.change_to(State::Open), pending_acks.reset.take());
         committed.into_iter().for_each(|(id, released)| self.commit_acks(name, id, released, ctx));
         waiting.into_iter().for_each(|request| self.pending_ack_request(name, request, ctx));
         if let Some(Reset { position, ack_set, reply }) = reset.filter(|_| self.is_serving()) {
@@ -451,35 +454,35 @@ impl Topic {
     }
 
     fn record_written(&mut self, name: &Arc<str>, result: Result<Position, BrokerError>, ctx: &mut ShardContext<'_>) {
-        let Some(holds) = self.pending_acks_of(name) else { return };
-        let writing = holds.writing.pop_front().expect("every write result has a pending write");
+        let Some(pending_acks) = self.pending_acks_of(name) else { return };
+        let writing = pending_acks.writing.pop_front().expect("every write result has a pending write");
         let (Writing::Ack(id, _) | Writing::End(id, _)) = writing;
         match result {
             Ok(position) => {
-                holds.last_record = Some(position);
-                holds.records.entry(id).or_default().push(position);
-                holds.state_machine.recorded(id, to_txn_position(position));
+                pending_acks.last_record = Some(position);
+                pending_acks.records.entry(id).or_default().push(position);
+                pending_acks.state_machine.recorded(id, to_txn_position(position));
             }
-            Err(_) => holds.trim_prefix_only = true,
+            Err(_) => pending_acks.trim_prefix_only = true,
         }
         match (writing, result.map(drop)) {
             (Writing::Ack(_, receipt), result) => answer(receipt, result, ctx),
             // The result of the next record decides.
             (Writing::End(_, None), _) => {}
             (Writing::End(_, Some(_)), failed @ Err(_)) => {
-                holds.state_machine.end_failed(id);
-                holds.answer_end(id, &failed);
+                pending_acks.state_machine.end_failed(id);
+                pending_acks.answer_end(id, &failed);
             }
             (Writing::End(_, Some(Outcome::Committed)), Ok(())) => {
-                holds.committed += 1;
-                let released = holds.state_machine.ended(id, Outcome::Committed);
+                pending_acks.committed += 1;
+                let released = pending_acks.state_machine.ended(id, Outcome::Committed);
                 self.commit_acks(name, id, released, ctx);
             }
             (Writing::End(_, Some(Outcome::Aborted)), Ok(())) => {
-                holds.aborted += 1;
-                let released = holds.state_machine.ended(id, Outcome::Aborted);
-                holds.forget(id, None, ctx.now);
-                holds.answer_end(id, &Ok(()));
+                pending_acks.aborted += 1;
+                let released = pending_acks.state_machine.ended(id, Outcome::Aborted);
+                pending_acks.forget(id, None, ctx.now);
+                pending_acks.answer_end(id, &Ok(()));
                 self.abort_acks(name, &released);
             }
         }
@@ -541,43 +544,43 @@ impl Topic {
         ctx: &mut ShardContext<'_>,
     ) {
         let token = self.tokens.next(TokenOwner::Requests);
-        let Some(holds) = self.pending_acks_of(name) else { return };
+        let Some(pending_acks) = self.pending_acks_of(name) else { return };
         if result.is_err() {
             // The records remain in the log and are applied when the topic is next opened.
             return self.close(oneshot::channel().0, ctx);
         }
-        holds.state_machine.applied(id);
-        holds.forgetting.insert(token, id);
-        holds.forget(id, Some(token), ctx.now);
+        pending_acks.state_machine.applied(id);
+        pending_acks.forgetting.insert(token, id);
+        pending_acks.forget(id, Some(token), ctx.now);
     }
 
     /// Aborts the pending acknowledgements of the same coordinator's transactions before `oldest`, which have ended
     /// everywhere.
     pub(super) fn release_acks_before(&mut self, oldest: TxnId, now: Now) {
-        for holds in self.all_pending_acks() {
-            holds.state_machine.advance_low_water_mark(oldest.coordinator, oldest.sequence);
-            holds.abort_orphaned(now);
+        for pending_acks in self.all_pending_acks() {
+            pending_acks.state_machine.advance_low_water_mark(oldest.coordinator, oldest.sequence);
+            pending_acks.abort_orphaned(now);
         }
     }
 
     /// To be called once a second.
     pub(super) fn tick_ack_logs(&mut self, now: Now) {
-        self.all_pending_acks().for_each(|holds| holds.send_command(now, AckLogCommand::Tick));
+        self.all_pending_acks().for_each(|pending_acks| pending_acks.send_command(now, AckLogCommand::Tick));
     }
 
     pub(super) fn close_ack_logs(&mut self, now: Now) {
-        self.all_pending_acks().for_each(|holds| holds.send_command(now, AckLogCommand::Close));
+        self.all_pending_acks().for_each(|pending_acks| pending_acks.send_command(now, AckLogCommand::Close));
     }
 
     /// Stops the log tasks without closing the logs, which are recovered when they are next opened.
     pub(super) fn abandon_ack_logs(&mut self) {
-        self.all_pending_acks().for_each(|holds| holds.log = None);
+        self.all_pending_acks().for_each(|pending_acks| pending_acks.log = None);
     }
 
     pub(super) fn has_open_ack_logs(&self) -> bool {
         let mut all =
             self.consuming.subscriptions.values().filter_map(|subscription| subscription.pending_acks.as_ref());
-        all.any(|holds| holds.log.is_some())
+        all.any(|pending_acks| pending_acks.log.is_some())
     }
 
     /// The subscriptions whose logs must be deleted with the topic.
@@ -589,9 +592,9 @@ impl Topic {
     /// Removes a subscription whose cursor is deleted. Its name stays reserved until its log is deleted too, so that a
     /// new subscription cannot inherit the log.
     pub(super) fn remove_with_ack_log(&mut self, name: &Arc<str>, reply: Reply<()>, now: Now) {
-        if let Some(holds) = self.pending_acks_of(name).filter(|holds| holds.log.is_some()) {
-            holds.deleting.push(reply);
-            return holds.send_command(now, AckLogCommand::Delete);
+        if let Some(pending_acks) = self.pending_acks_of(name).filter(|holds| holds.log.is_some()) {
+            pending_acks.deleting.push(reply);
+            return pending_acks.send_command(now, AckLogCommand::Delete);
         }
         self.remove_subscription(name);
         drop(reply.send(Ok(())));
@@ -599,23 +602,26 @@ impl Topic {
 
     pub(super) fn pending_ack_stats(&mut self, name: &str) -> PendingAckStats {
         let none = PendingAckState::default();
-        let holds = self.pending_acks_of(name).map_or(&none, |holds| holds);
+        let pending_acks = self.pending_acks_of(name).map_or(&none, |holds| holds);
         PendingAckStats {
-            state: match holds.state {
+            state: match pending_acks.state {
                 State::NoLog => "None",
                 State::Creating(_) | State::Reading(_) => "Initializing",
                 State::Unreadable(_) => "Error",
                 State::Open => "Ready",
             },
-            open: holds.state_machine.len() as u64,
-            cumulative: holds.state_machine.cumulative().map(|(id, through, _)| (id, from_txn_position(through))),
-            over_below: holds.state_machine.low_water_marks().clone(),
-            recovered_ms: holds.recovered_ms,
+            open: pending_acks.state_machine.len() as u64,
+            cumulative: pending_acks
+                .state_machine
+                .cumulative()
+                .map(|(id, through, _)| (id, from_txn_position(through))),
+            low_water_marks: pending_acks.state_machine.low_water_marks().clone(),
+            recovered_ms: pending_acks.recovered_ms,
         }
     }
 
     pub(super) fn ack_log_stats(&mut self, name: &str, reply: Reply<LogStats>, now: Now) {
-        match self.pending_acks_of(name).filter(|holds| holds.log.is_some()) {
+        match self.pending_acks_of(name).filter(|pending_acks| pending_acks.log.is_some()) {
             Some(holds) => holds.send_command(now, AckLogCommand::Stats(reply)),
             None => {
                 let message = format!("no transaction has acknowledged anything on subscription {name}");
@@ -627,7 +633,8 @@ impl Topic {
     /// The pending-ack state of an entry, or of the message at `index` in a batch.
     pub(super) fn message_state(&self, name: &str, position: Position, index: Option<u32>) -> MessageState {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return MessageState::InvalidPosition };
-        let Some(holds) = subscription.pending_acks.as_ref().filter(|holds| matches!(holds.state, State::Open)) else {
+        let Some(pending_acks) = subscription.pending_acks.as_ref().filter(|holds| matches!(holds.state, State::Open))
+        else {
             return MessageState::PendingAckNotReady;
         };
         if self.ledger.mark_delete(subscription.cursor).is_some_and(|mark_delete| position <= mark_delete) {
@@ -635,10 +642,10 @@ impl Topic {
         }
         let at = to_txn_position(position);
         let is_meant = |part: &EntryPart| index.is_none_or(|index| part.contains(index));
-        let held = holds.state_machine.held(at);
+        let held = pending_acks.state_machine.held(at);
         let is_beyond =
             held.as_ref().and_then(EntryPart::batch).zip(index).is_some_and(|(batch, index)| index >= batch);
-        let is_covered = holds
+        let is_covered = pending_acks
             .state_machine
             .cumulative()
             .is_some_and(|(_, through, part)| at < through || at == through && is_meant(part));

@@ -7,10 +7,10 @@ use delayed_delivery::{Failure, JobResult};
 use managed_ledger::{Ack as CursorAck, CursorError, Position};
 
 use super::dispatch::count_unacked;
-use super::owners::TokenOwner;
 use super::peeks::{TimeSearch, no_subscription};
 use super::pending_acks::Reset;
 use super::subscriptions::{PendingOperation, cursor_error, refused};
+use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::consuming::{Ack, AckId, SeekTo};
 use crate::mailbox::Reply;
@@ -41,7 +41,7 @@ impl Topic {
         });
         let now_ms = ctx.now.unix_ms;
         let before = self.ledger.mark_delete(subscription.cursor);
-        let mut handed_over = false;
+        let mut is_token_used = false;
         match ack {
             Ack::Individual(ids) => {
                 let is_entry = |id: &&AckId| id.position.entry.0 >= 0 && was_sent(id);
@@ -51,7 +51,7 @@ impl Topic {
                     let ack = CursorAck::Individual { position: id.position, remaining };
                     // Each result covers the earlier acknowledgements, so only the last one needs the token.
                     let token = token.filter(|_| ids.peek().is_none());
-                    handed_over |= token.is_some();
+                    is_token_used |= token.is_some();
                     self.ledger.ack(ctx.now, subscription.cursor, &ack, token, ctx.effects);
                     let left = match self.ledger.ack_set(subscription.cursor, id.position) {
                         Some(words) => count_unacked(words),
@@ -68,7 +68,7 @@ impl Topic {
             Ack::Cumulative(id) if was_sent(id) && !subscription.is_shared() => {
                 let remaining = id.ack_set.as_deref().unwrap_or_default().to_vec();
                 let ack = CursorAck::Cumulative { position: id.position, remaining };
-                handed_over = token.is_some();
+                is_token_used = token.is_some();
                 self.ledger.ack(ctx.now, subscription.cursor, &ack, token, ctx.effects);
                 subscription.acked_up_to(id.position, now_ms);
                 subscription.count_acks(key, 1);
@@ -82,7 +82,7 @@ impl Topic {
         }
         // On a terminated topic, the last acknowledgement triggers the end-of-topic notification.
         self.dirty |= self.ledger.terminated().is_some();
-        if let Some(token) = token.filter(|_| !handed_over) {
+        if let Some(token) = token.filter(|_| !is_token_used) {
             self.ack_done(token, Ok(()), ctx);
         }
     }
@@ -101,8 +101,8 @@ impl Topic {
                 }
             }
             Some(PendingOperation::Commit { name, id }) => self.acks_committed(&name, id, result, ctx),
-            Some(PendingOperation::IndexNamed(owner)) => {
-                self.index_served(&owner, JobResult::Registered(result.map_err(|_| Failure::Transient)), ctx);
+            Some(PendingOperation::RegisterIndexLedger(owner)) => {
+                self.on_index_job_result(&owner, JobResult::Registered(result.map_err(|_| Failure::Transient)), ctx);
             }
             Some(PendingOperation::Epoch) => {
                 self.epoch_stored(token, result.map_err(|error| cursor_error(&error)), ctx);
@@ -114,7 +114,7 @@ impl Topic {
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
                 self.admit_after_reset(&name, ctx);
             }
-            Some(PendingOperation::Join { request, reply }) => self.joined_at(request, reply, result, ctx),
+            Some(PendingOperation::Join { request, reply }) => self.on_rollback_stored(request, reply, result, ctx),
             Some(PendingOperation::Properties { reply }) => {
                 drop(reply.send(result.map_err(|error| cursor_error(&error))));
                 self.store_properties(ctx);
@@ -149,11 +149,13 @@ impl Topic {
         if subscription.resetting {
             return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, "Failed to fence subscription")));
         }
-        if let Some(slot) = subscription.pending_acks.as_mut().and_then(|holds| holds.deferred_reset_slot()) {
+        if let Some(slot) =
+            subscription.pending_acks.as_mut().and_then(|pending_acks| pending_acks.deferred_reset_slot())
+        {
             *slot = Some(Reset { position, ack_set, reply });
             return;
         }
-        if subscription.pending_acks.as_ref().is_some_and(|holds| holds.may_be_cumulative()) {
+        if subscription.pending_acks.as_ref().is_some_and(|pending_acks| pending_acks.may_be_cumulative()) {
             let why = "a transaction may acknowledge cumulatively on the subscription, which would undo this: try again when it has ended";
             return drop(reply.send(refused(BrokerErrorKind::ConsumerBusy, why)));
         }
@@ -194,7 +196,7 @@ impl Topic {
 
     /// Admits the consumers that arrived while the cursor was being reset.
     pub(super) fn admit_after_reset(&mut self, name: &Arc<str>, ctx: &mut ShardContext<'_>) {
-        let returning = self.consuming.returning.remove(name).unwrap_or_default();
+        let returning = self.consuming.waiting_for_reset.remove(name).unwrap_or_default();
         for joining in returning.into_iter().filter(|joining| !joining.is_abandoned()) {
             joining.resume(self, ctx);
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::followers::transactions::OPEN_FROM;
-use super::owners::TokenOwner;
 use super::subscriptions::PendingOperation;
+use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::mailbox::{PropertyChanges, Reply};
 

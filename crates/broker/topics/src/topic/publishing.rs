@@ -17,8 +17,8 @@ use small_collections::{OnDemand, SmallMap};
 use tokio::sync::oneshot;
 
 use self::access::Access;
-use super::owners::TokenOwner;
 use super::stats::DropRate;
+use super::tokens::TokenOwner;
 use super::{Rates, ShardContext, State, Topic, answer};
 use crate::moves::{MoveEnd, Moved};
 use crate::outbound::{OutSlot, Outgoing};
@@ -94,7 +94,7 @@ pub(super) struct PendingPublish {
 }
 
 /// The response to a publish that was not stored. It waits so that responses stay in order.
-pub(super) struct LateAnswer {
+pub(super) struct QueuedResponse {
     /// The token of the preceding publish.
     after: u64,
     producer: u64,
@@ -109,7 +109,7 @@ pub(super) struct Publishing {
     /// The publishes passed to the managed ledger and not yet confirmed, in order.
     pub pending: VecDeque<PendingPublish>,
     /// The queued responses to publishes that were not stored, in order.
-    late_answers: OnDemand<VecDeque<LateAnswer>>,
+    queued_responses: OnDemand<VecDeque<QueuedResponse>>,
 }
 
 impl Publishing {
@@ -120,7 +120,7 @@ impl Publishing {
             by_name: SmallMap::default(),
             access: Access::new(epoch),
             pending: VecDeque::new(),
-            late_answers: OnDemand::default(),
+            queued_responses: OnDemand::default(),
         }
     }
 
@@ -135,7 +135,7 @@ impl Publishing {
 
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
-        self.late_answers.shrink();
+        self.queued_responses.shrink();
         self.access.shrink();
     }
 
@@ -182,10 +182,10 @@ impl Topic {
             let producer = &self.publishing.producers[&old];
             let outbox = ctx.out.outbox(producer.slot);
             let same_connection = outbox.id() == request.outbox.id();
-            let successor =
+            let replaces_old =
                 same_connection && producer.producer_id == request.producer_id && producer.epoch < request.epoch;
             // A closed connection may not have closed its producers yet.
-            if !successor && !outbox.is_closed() {
+            if !replaces_old && !outbox.is_closed() {
                 let by = outbox.clone();
                 let message = format!("Producer with name '{name}' is already connected to topic '{}'", self.name);
                 let error = BrokerError::new(BrokerErrorKind::ProducerBusy, message);
@@ -246,11 +246,12 @@ impl Topic {
             return self.refuse_publish(key, &publish, "Exceed maximum message size", ctx);
         }
         let delayed = &self.policies.delayed_delivery;
-        if let Some(max) = delayed.max_delay.filter(|max| delayed.is_on && delay_of(&publish.payload) > Some(*max)) {
+        if let Some(max) = delayed.max_delay.filter(|max| delayed.is_enabled && delay_of(&publish.payload) > Some(*max))
+        {
             let why = format!("Exceeds max allowed delivery delay of {} milliseconds", max.as_millis());
             return self.refuse_publish(key, &publish, &why, ctx);
         }
-        if publish.transaction.is_some_and(|id| !self.admits(id, key, &publish, ctx)) {
+        if publish.transaction.is_some_and(|id| !self.admits_transactional(id, key, &publish, ctx)) {
             return;
         }
         let token = self.tokens.next(TokenOwner::Publishing);
@@ -300,7 +301,7 @@ impl Topic {
     pub(crate) fn dropped(&mut self, key: u64, publish: DroppedPublish, ctx: &mut ShardContext<'_>) {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.dropped.total += u64::from(publish.messages);
-        self.measures.dropped.total += u64::from(publish.messages);
+        self.meters.dropped.total += u64::from(publish.messages);
         let receipt = Outgoing::Receipt {
             producer_id: producer.producer_id,
             sequence_id: publish.sequence_id,
@@ -312,13 +313,13 @@ impl Topic {
 
     pub(super) fn publish_added(&mut self, token: u64, position: Position, ctx: &mut ShardContext<'_>) {
         let publish = self.publishing.answered(token);
-        self.measures.counters.entries_in += 1;
-        self.measures.counters.messages_in += u64::from(publish.messages);
-        self.measures.counters.bytes_in += publish.bytes as u64;
-        self.measures.counters.chunks_in += u64::from(publish.is_chunk);
+        self.meters.counters.entries_in += 1;
+        self.meters.counters.messages_in += u64::from(publish.messages);
+        self.meters.counters.bytes_in += publish.bytes as u64;
+        self.meters.counters.chunks_in += u64::from(publish.is_chunk);
         let latency_us = ctx.now.monotonic_us.saturating_sub(publish.since_us);
-        ctx.env.publishes.add(latency_us);
-        self.measures.storage.written(latency_us, publish.bytes as u64);
+        ctx.env.publish_latencies.add(latency_us);
+        self.meters.storage.written(latency_us, publish.bytes as u64);
         let Some(producer) = self.publishing.producers.get_mut(&publish.producer) else { return };
         producer.messages_in += u64::from(publish.messages);
         producer.bytes_in += publish.bytes as u64;
@@ -360,17 +361,17 @@ impl Topic {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
         let after = self.publishing.pending.back().map_or(0, |publish| publish.token);
-        self.publishing.late_answers.push_back(LateAnswer { after, producer: key, answer });
-        self.answer_late(ctx);
+        self.publishing.queued_responses.push_back(QueuedResponse { after, producer: key, answer });
+        self.send_queued_responses(ctx);
     }
 
     /// Sends the queued responses whose preceding publishes have been answered.
-    pub(super) fn answer_late(&mut self, ctx: &mut ShardContext<'_>) {
-        if self.publishing.late_answers.is_empty() {
+    pub(super) fn send_queued_responses(&mut self, ctx: &mut ShardContext<'_>) {
+        if self.publishing.queued_responses.is_empty() {
             return;
         }
         let first = self.publishing.pending.front().map_or(u64::MAX, |publish| publish.token);
-        while let Some(late) = self.publishing.late_answers.pop_front_if(|late| late.after < first) {
+        while let Some(late) = self.publishing.queued_responses.pop_front_if(|late| late.after < first) {
             if let Some(producer) = self.publishing.producers.get(&late.producer) {
                 ctx.out.push(producer.slot, late.answer);
                 self.producer_answered(late.producer, ctx);

@@ -102,7 +102,7 @@ impl Topic {
             return;
         }
         match self.backlog_start_of_unknown_age() {
-            Some(mark_delete) if self.maintenance.quota.is_precise || self.maintenance.quota.quotas.limit_age() => {
+            Some(mark_delete) if self.maintenance.quota.is_precise || self.maintenance.quota.quotas.has_age_limit() => {
                 self.read_first_message(mark_delete, None, ctx);
             }
             _ => self.enforce_quotas(ctx),
@@ -111,13 +111,13 @@ impl Topic {
 
     fn enforce_quotas(&mut self, ctx: &mut ShardContext<'_>) {
         let storage = self.ledger.stats();
-        let Some((quota, remedy)) = self.maintenance.quota.quotas.remedy(&self.backlog(&storage), ctx.now.unix_ms)
+        let Some((quota, remedy)) = self.maintenance.quota.quotas.action(&self.backlog(&storage), ctx.now.unix_ms)
         else {
             return;
         };
         match remedy {
-            QuotaAction::SendProducersAway if self.publishing.producers.is_empty() => return,
-            QuotaAction::SendProducersAway => {
+            QuotaAction::DisconnectProducers if self.publishing.producers.is_empty() => return,
+            QuotaAction::DisconnectProducers => {
                 tracing::info!(topic = %self.name, ?quota, "backlog over its quota: disconnecting producers");
                 self.state = State::DisconnectingProducers;
                 return self.after_publish(ctx);

@@ -16,12 +16,12 @@ impl<const N: usize> Default for Rates<N> {
 
 impl<const N: usize> Rates<N> {
     /// Ends a window of `elapsed_ms`, given the counters' current values.
-    pub(crate) fn roll(&mut self, present: [u64; N], elapsed_ms: u64) {
-        for (index, value) in present.into_iter().enumerate() {
+    pub(crate) fn roll(&mut self, current: [u64; N], elapsed_ms: u64) {
+        for (index, value) in current.into_iter().enumerate() {
             let grown = value.saturating_sub(self.before[index]);
             self.per_second[index] = grown as f64 * 1000.0 / elapsed_ms.max(1) as f64;
         }
-        self.before = present;
+        self.before = current;
     }
 
     pub(crate) fn per_second(&self) -> [f64; N] {

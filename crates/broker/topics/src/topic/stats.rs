@@ -75,7 +75,7 @@ const MAX_SHOWN_RANGES: usize = 1000;
 impl Topic {
     /// Messages and bytes sent to consumers, since the topic was opened.
     pub(super) fn out_counters(&self) -> (u64, u64) {
-        let before = (self.measures.counters.messages_out_before, self.measures.counters.bytes_out_before);
+        let before = (self.meters.counters.messages_out_before, self.meters.counters.bytes_out_before);
         self.consuming.subscriptions.values().fold(before, |(messages, bytes), subscription| {
             (messages + subscription.counters.messages_out, bytes + subscription.counters.bytes_out)
         })
@@ -84,11 +84,11 @@ impl Topic {
     /// Updates all rates at the end of a statistics window.
     pub(super) fn measure_rates(&mut self, elapsed_ms: u64) {
         let (messages_out, bytes_out) = self.out_counters();
-        let counters = &self.measures.counters;
-        self.measures.rates.roll([counters.messages_in, counters.bytes_in, messages_out, bytes_out], elapsed_ms);
-        self.measures.dropped.roll(elapsed_ms);
+        let counters = &self.meters.counters;
+        self.meters.rates.roll([counters.messages_in, counters.bytes_in, messages_out, bytes_out], elapsed_ms);
+        self.meters.dropped.roll(elapsed_ms);
         let reads = self.ledger.managed_mut().map(ManagedLedger::take_read_counts).unwrap_or_default();
-        self.measures.storage.roll(reads, elapsed_ms);
+        self.meters.storage.roll(reads, elapsed_ms);
         for producer in self.publishing.producers.values_mut() {
             producer.rates.roll([producer.messages_in, producer.bytes_in, producer.chunks_in], elapsed_ms);
             producer.dropped.roll(elapsed_ms);
@@ -118,7 +118,7 @@ impl Topic {
     pub(super) fn stats(&self, detail: StatsDetail, env: &Env, now: Now) -> TopicStats {
         let storage = self.ledger.stats();
         let (messages_out, bytes_out) = self.out_counters();
-        let rates = self.measures.rates.per_second();
+        let rates = self.meters.rates.per_second();
         let subscriptions: BTreeMap<String, SubscriptionStats> = self
             .consuming
             .subscriptions
@@ -155,7 +155,7 @@ impl Topic {
             .consuming
             .subscriptions
             .values()
-            .fold(self.measures.dropped.per_second, |sum, subscription| sum + subscription.dropped.per_second);
+            .fold(self.meters.dropped.per_second, |sum, subscription| sum + subscription.dropped.per_second);
         let transactions = self.transaction_counts().unwrap_or_default();
         TopicStats {
             msg_drop_rate: self.ledger.managed().is_none().then_some(all_drops),
@@ -163,13 +163,13 @@ impl Topic {
             msg_throughput_in: rates[1],
             msg_rate_out: rates[2],
             msg_throughput_out: rates[3],
-            bytes_in_counter: self.measures.counters.bytes_in,
-            msg_in_counter: self.measures.counters.messages_in,
+            bytes_in_counter: self.meters.counters.bytes_in,
+            msg_in_counter: self.meters.counters.messages_in,
             bytes_out_counter: bytes_out,
             msg_out_counter: messages_out,
             // The average over the last window, as in Pulsar.
             average_msg_size: average(rates[1], rates[0]),
-            msg_chunk_published: self.measures.counters.chunks_in > 0,
+            msg_chunk_published: self.meters.counters.chunks_in > 0,
             storage_size: storage.bytes,
             backlog_size: slowest.map_or(0, |(_, position)| bytes_after(&storage.ledgers, position)),
             backlog_quota_limit_size: backlog_quota.limit_bytes,
@@ -214,9 +214,9 @@ impl Topic {
         let mark_delete = self.ledger.mark_delete(subscription.cursor);
         let backlog_size = mark_delete.map_or(0, |position| bytes_after(&storage.ledgers, position));
         let counters = subscription.counters;
-        let shares = subscription.key_assignment();
+        let assignment = subscription.key_assignment();
         let mut consumers: Vec<ConsumerStats> =
-            subscription.consumers().iter().map(|consumer| consumer_stats(consumer, shares.as_ref())).collect();
+            subscription.consumers().iter().map(|consumer| consumer_stats(consumer, assignment.as_ref())).collect();
         let [messages_out, bytes_out, redelivered, acked, expired] = subscription.rates.per_second();
         let draining_hashes_count = consumers.iter().map(|consumer| consumer.draining_hashes_count).sum();
         let draining_hashes_cleared_total =
@@ -256,8 +256,8 @@ impl Topic {
             last_consumed_timestamp: counters.last_consumed_ms,
             last_acked_timestamp: counters.last_acked_ms,
             unreadable_position: self.unreadable(subscription).map(|position| position.to_string()),
-            allow_out_of_order_delivery: shares.as_ref().is_some_and(KeyAssignment::allows_out_of_order_delivery),
-            key_shared_mode: shares.as_ref().map(|shares| shares.mode().name().to_owned()),
+            allow_out_of_order_delivery: assignment.as_ref().is_some_and(KeyAssignment::allows_out_of_order_delivery),
+            key_shared_mode: assignment.as_ref().map(|shares| shares.mode().name().to_owned()),
             draining_hashes_count,
             draining_hashes_cleared_total,
             draining_hashes_unacked_messages,
@@ -271,7 +271,7 @@ impl Topic {
 
     pub(super) fn internal_stats(&self) -> TopicInternalStats {
         TopicInternalStats {
-            entries_added_counter: self.measures.counters.entries_in,
+            entries_added_counter: self.meters.counters.entries_in,
             compacted_ledger: self.followers.compaction.ledger_stats(),
             cursors: self
                 .consuming
@@ -316,7 +316,7 @@ impl Topic {
 
     pub(crate) fn metrics(&self, detail: MetricsDetail, now: Now) -> TopicMetrics {
         let (messages_out, bytes_out) = self.out_counters();
-        let [rate_in, throughput_in, rate_out, throughput_out] = self.measures.rates.per_second();
+        let [rate_in, throughput_in, rate_out, throughput_out] = self.meters.rates.per_second();
         let subscription_metrics: Vec<SubscriptionMetrics> =
             self.consuming.subscriptions.values().map(|one| self.subscription_metrics(one, detail, now)).collect();
         let mut producer_metrics = Vec::new();
@@ -338,8 +338,8 @@ impl Topic {
             producers: self.publishing.producers.len() as u64,
             subscriptions: self.consuming.subscriptions.len() as u64,
             consumers: self.consuming.consumers.len() as u64,
-            msg_in: self.measures.counters.messages_in,
-            bytes_in: self.measures.counters.bytes_in,
+            msg_in: self.meters.counters.messages_in,
+            bytes_in: self.meters.counters.bytes_in,
             msg_out: messages_out,
             bytes_out,
             rate_in,
@@ -352,7 +352,7 @@ impl Topic {
             backlog_size: self.slowest().map_or(0, |(_, position)| bytes_after(&storage.ledgers, position)),
             backlog_quota: self.quota_metrics(&storage, now),
             cached_bytes: storage.cached_bytes as u64,
-            storage: self.measures.storage.last().map(Box::new),
+            storage: self.meters.storage.last().map(Box::new),
             transactions: self.transaction_counts(),
             subscription_metrics,
             producer_metrics,
@@ -389,7 +389,7 @@ impl Topic {
         }
         SubscriptionMetrics {
             subscription: subscription.name.to_string(),
-            transactions: subscription.pending_acks.as_ref().map(|holds| holds.outcome_counts()),
+            transactions: subscription.pending_acks.as_ref().map(|pending_acks| pending_acks.outcome_counts()),
             backlog,
             delayed: subscription.delayed_count(backlog, now.unix_ms),
             unacked: subscription.unacked(),
@@ -420,10 +420,10 @@ fn average(sum: f64, count: f64) -> f64 {
 }
 
 /// Returns a consumer's statistics. `assignment` is the key assignment of its subscription, if that is Key_Shared.
-pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyAssignment<'_>>) -> ConsumerStats {
+pub(super) fn consumer_stats(consumer: &Consumer, assignment: Option<&KeyAssignment<'_>>) -> ConsumerStats {
     let counters = consumer.counters;
-    let draining = shares.map(|shares| shares.draining(consumer.key));
-    let ranges = shares.and_then(|shares| shares.ranges.get(&consumer.key)).filter(|ranges| !ranges.is_empty());
+    let draining = assignment.map(|shares| shares.draining(consumer.key));
+    let ranges = assignment.and_then(|shares| shares.ranges.get(&consumer.key)).filter(|ranges| !ranges.is_empty());
     let [messages_out, bytes_out, redelivered, acked] = consumer.rates.per_second();
     ConsumerStats {
         msg_rate_out: messages_out,
@@ -431,7 +431,7 @@ pub(super) fn consumer_stats(consumer: &Consumer, shares: Option<&KeyAssignment<
         msg_rate_redeliver: redelivered,
         message_ack_rate: acked,
         draining_hashes_count: draining.as_ref().map_or(0, Vec::len) as u32,
-        draining_hashes_cleared_total: shares.map_or(0, |shares| shares.drained(consumer.key)),
+        draining_hashes_cleared_total: assignment.map_or(0, |shares| shares.drained(consumer.key)),
         draining_hashes_unacked_messages: draining.iter().flatten().map(|one| one.unack_msgs).sum(),
         draining_hashes: draining,
         key_hash_range_arrays: ranges.map(|ranges| ranges.iter().map(|(first, last)| [*first, *last]).collect()),
@@ -471,11 +471,11 @@ fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
     let ledgers: Vec<LedgerStats> = storage
         .ledgers
         .iter()
-        .map(|part| LedgerStats {
-            ledger_id: part.ledger.0,
+        .map(|stats| LedgerStats {
+            ledger_id: stats.ledger.0,
             // Pulsar reports a ledger's entries and size only once it is closed.
-            entries: if part.closed_ms.is_some() { part.entries } else { 0 },
-            size: if part.closed_ms.is_some() { part.bytes } else { 0 },
+            entries: if stats.closed_ms.is_some() { stats.entries } else { 0 },
+            size: if stats.closed_ms.is_some() { stats.bytes } else { 0 },
             ..LedgerStats::default()
         })
         .collect();

@@ -20,8 +20,8 @@ impl<const N: usize> Default for WindowHistogram<N> {
 
 impl<const N: usize> WindowHistogram<N> {
     fn add(&mut self, bounds: &[u64], value: u64) {
-        let range = bounds.iter().position(|bound| value <= *bound).unwrap_or(N - 1);
-        self.counts[range] = self.counts[range].saturating_add(1);
+        let bucket = bounds.iter().position(|bound| value <= *bound).unwrap_or(N - 1);
+        self.counts[bucket] = self.counts[bucket].saturating_add(1);
         self.sum = self.sum.saturating_add(value);
     }
 
@@ -90,7 +90,7 @@ impl StorageMetrics {
 /// Collects a topic's [`StorageMetrics`]. A window without writes or reads allocates nothing.
 #[derive(Default)]
 pub(super) struct StorageMeter {
-    present: Option<Box<Written>>,
+    current: Option<Box<Written>>,
     /// The metrics of the last complete window; `None` if it had no writes or reads.
     last: Option<Box<StorageMetrics>>,
     /// The topic has been written or read since it was opened.
@@ -106,16 +106,16 @@ struct Written {
 
 impl StorageMeter {
     pub(super) fn written(&mut self, latency_us: u64, bytes: u64) {
-        let present = self.present.get_or_insert_default();
-        present.latency_us.add(&LATENCY_US, latency_us);
-        present.bytes.add(&ENTRY_BYTES, bytes);
+        let current = self.current.get_or_insert_default();
+        current.latency_us.add(&LATENCY_US, latency_us);
+        current.bytes.add(&ENTRY_BYTES, bytes);
         self.was_used = true;
     }
 
     /// Ends a window in which `reads` happened.
     pub(super) fn roll(&mut self, reads: ReadCounts, elapsed_ms: u64) {
-        let is_used = self.present.is_some() || reads != ReadCounts::default();
-        let written = self.present.take().map_or_else(Written::default, |written| *written);
+        let is_used = self.current.is_some() || reads != ReadCounts::default();
+        let written = self.current.take().map_or_else(Written::default, |written| *written);
         let rate = |count: u64| count as f64 * 1000.0 / elapsed_ms.max(1) as f64;
         let last = StorageMetrics {
             write_latency_us: written.latency_us,
@@ -164,8 +164,8 @@ impl PublishLatencies {
 
     /// Ends a window.
     pub(crate) fn roll(&self) {
-        let present = self.read();
-        self.recent.set(present.since(&self.before.replace(present)));
+        let current = self.read();
+        self.recent.set(current.since(&self.before.replace(current)));
     }
 
     /// The counts of the last complete window.
@@ -206,11 +206,11 @@ impl PublishCounts {
         let all: u64 = self.counts.iter().sum();
         let wanted = ((all as f64 * part).ceil() as u64).max(1);
         let mut seen = 0;
-        let range = self.counts.iter().position(|count| {
+        let bucket = self.counts.iter().position(|count| {
             seen += count;
             seen >= wanted
         })?;
-        Some(PUBLISH_US[range.min(PUBLISH_US.len() - 1)])
+        Some(PUBLISH_US[bucket.min(PUBLISH_US.len() - 1)])
     }
 }
 

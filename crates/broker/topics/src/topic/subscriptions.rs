@@ -10,8 +10,8 @@ use small_collections::{OnDemand, SmallMap};
 use transactions::TxnId;
 
 use super::delayed::user_properties;
-use super::owners::TokenOwner;
 use super::peeks::TimeSearch;
+use super::tokens::TokenOwner;
 use super::{ShardContext, Topic, is_reserved};
 use crate::background_tasks::delayed::IndexOwner;
 use crate::consuming::{ConsumerHandle, NewConsumer, SubscriptionStart};
@@ -105,7 +105,7 @@ pub(super) enum PendingOperation {
         reply: Reply<ConsumerHandle>,
     },
     /// A new ledger of the delayed-delivery index is being recorded in the cursor.
-    IndexNamed(Box<IndexOwner>),
+    RegisterIndexLedger(Box<IndexOwner>),
     /// A search by publish time.
     Find(TimeSearch),
     Scan {
@@ -130,7 +130,7 @@ pub(super) struct Consuming {
     /// The subscriptions being created, with the requests that wait for them.
     pub creating: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
     /// The consumers that arrived while their subscription's cursor was being reset.
-    pub returning: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
+    pub waiting_for_reset: OnDemand<FxHashMap<Arc<str>, Vec<PendingJoin>>>,
 }
 
 impl Consuming {
@@ -154,7 +154,7 @@ impl Topic {
         let mut subscription =
             Subscription::new(self.key, self.partition, name.clone(), cursor, reader, durable, limits);
         subscription.load_properties(properties);
-        subscription.shown_as = self.ledger.visible_position();
+        subscription.visible_position = self.ledger.visible_position();
         self.consuming.subscriptions.insert(name.clone(), Box::new(subscription));
         self.set_dispatch_rates_of(Some(&name), ctx);
     }
@@ -185,7 +185,7 @@ impl Topic {
             look_ahead_per_consumer: config.key_shared_look_ahead_per_consumer,
             look_ahead_per_subscription: config.key_shared_look_ahead_per_subscription,
             // A non-persistent topic cannot delay messages.
-            delays: (delayed.is_on && is_persistent).then_some(delays),
+            delays: (delayed.is_enabled && is_persistent).then_some(delays),
         }
     }
 
@@ -391,8 +391,8 @@ impl Topic {
         if let Some(gone) = self.consuming.subscriptions.remove(name) {
             self.ledger.forget_reader(gone.reader);
             self.consuming.readers.remove(&gone.reader);
-            self.measures.counters.messages_out_before += gone.counters.messages_out;
-            self.measures.counters.bytes_out_before += gone.counters.bytes_out;
+            self.meters.counters.messages_out_before += gone.counters.messages_out;
+            self.meters.counters.bytes_out_before += gone.counters.bytes_out;
         }
     }
 

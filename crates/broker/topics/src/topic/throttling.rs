@@ -19,7 +19,7 @@ use crate::subscription::Subscription;
 pub(super) struct Throttling {
     publish: Arc<Limit>,
     dispatch: Arc<Limit>,
-    subscribing: AttemptLimiter,
+    subscribe_limiter: AttemptLimiter,
     /// The limits for the topic's producers, as last sent to their listeners.
     producer_limits: Arc<[Arc<Limit>]>,
 }
@@ -27,7 +27,7 @@ pub(super) struct Throttling {
 impl Default for Throttling {
     fn default() -> Self {
         let [publish, dispatch] = [Rates::NONE; 2].map(|rates| Arc::new(Limit::new(rates)));
-        Self { publish, dispatch, subscribing: AttemptLimiter::new(None), producer_limits: [].into() }
+        Self { publish, dispatch, subscribe_limiter: AttemptLimiter::new(None), producer_limits: [].into() }
     }
 }
 
@@ -112,17 +112,18 @@ impl Topic {
     pub(super) fn set_rates(&mut self, ctx: &mut ShardContext<'_>) {
         let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
         let [all, group] = [&ctx.env.limits, &self.group];
-        let shares = [&all.publish, &all.dispatch, &group.publish, &group.dispatch].into_iter().any(Option::is_some);
+        let has_shared_limits =
+            [&all.publish, &all.dispatch, &group.publish, &group.dispatch].into_iter().any(Option::is_some);
         let per_subscription = self.policies.subscription_dispatch_rate.is_some()
             || !self.policies.subscription_dispatch_rates.is_empty()
             || ctx.env.config.rates.dispatch_per_subscription.is_limited();
-        let is_limited = (effective.is_limited() || per_subscription || shares) && !is_system(&self.name);
+        let is_limited = (effective.is_limited() || per_subscription || has_shared_limits) && !is_system(&self.name);
         if !is_limited && self.throttling.is_none() {
             return;
         }
         let throttling = self.throttling.get_or_insert_default();
         throttling.publish.set(ctx.time(), effective.publish);
-        throttling.subscribing.set(effective.subscribe);
+        throttling.subscribe_limiter.set(effective.subscribe);
         let mut limits: Vec<Arc<Limit>> = [&all.publish, &group.publish].into_iter().flatten().cloned().collect();
         // The topic's own limit also counts how often producers were throttled, by whichever limit.
         if effective.publish.is_limited() || !limits.is_empty() {
@@ -149,7 +150,7 @@ impl Topic {
         let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
         let now = ctx.time();
         let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
-        let [messages, bytes, ..] = self.measures.rates.per_second();
+        let [messages, bytes, ..] = self.meters.rates.per_second();
         let rates = effective.dispatch.with((messages, bytes));
         throttling.dispatch.set(now, rates);
         let shared = [&ctx.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
@@ -193,7 +194,7 @@ impl Topic {
             return Ok(());
         };
         let host = request.peer.address.rsplit_once(':').map(|(host, _)| host);
-        if throttling.subscribing.allow(ctx.time(), &(host, &request.name, request.consumer_id)) {
+        if throttling.subscribe_limiter.allow(ctx.time(), &(host, &request.name, request.consumer_id)) {
             return Ok(());
         }
         tracing::warn!(topic = %self.name, subscription = %request.subscription, consumer = %request.name, address = %request.peer.address,

@@ -54,24 +54,24 @@ struct UnusedRecord {
 
 /// What to do with a subscription's [`UnusedRecord`], or with the subscription itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum Action {
     Nothing,
     Write(UnusedRecord),
-    Erase,
-    Delete,
+    EraseRecord,
+    DeleteSubscription,
 }
 
 impl Usage {
     /// Marks the subscription as used. `stored` reads the cursor's record; it is called only the first time after the
     /// topic is opened.
-    fn mark_used(&mut self, kept: impl FnOnce() -> Option<UnusedRecord>) -> Step {
-        let is_noted = match *self {
+    fn mark_used(&mut self, stored: impl FnOnce() -> Option<UnusedRecord>) -> Action {
+        let has_record = match *self {
             Usage::Used => false,
-            Usage::Unknown => kept().is_some(),
+            Usage::Unknown => stored().is_some(),
             Usage::Unused { is_recorded, .. } => is_recorded,
         };
         *self = Usage::Used;
-        if is_noted { Step::Erase } else { Step::Nothing }
+        if has_record { Action::EraseRecord } else { Action::Nothing }
     }
 
     /// Records a tick during which the subscription is unused. `now_ms` is monotonic time. `limit_ms` is the expiration
@@ -79,15 +79,15 @@ impl Usage {
     fn tick_unused(
         &mut self,
         entry: i64,
-        kept: impl FnOnce() -> Option<UnusedRecord>,
+        stored: impl FnOnce() -> Option<UnusedRecord>,
         now_ms: u64,
         limit_ms: Option<u64>,
-    ) -> Step {
-        let (unused_ms, is_noted) = match *self {
-            Usage::Unknown => match kept() {
-                Some(note) if note.entry == entry => (note.unused_ms, true),
+    ) -> Action {
+        let (unused_ms, has_record) = match *self {
+            Usage::Unknown => match stored() {
+                Some(record) if record.entry == entry => (record.unused_ms, true),
                 // The cursor has moved since, so a broker that does not know the record has served consumers.
-                note => (0, note.is_some()),
+                record => (0, record.is_some()),
             },
             Usage::Used => (0, false),
             Usage::Unused { unused_ms, checked_ms, is_recorded } => {
@@ -99,9 +99,9 @@ impl Usage {
             }
         };
         let (is_recorded, step) = match limit_ms {
-            Some(limit_ms) if unused_ms >= limit_ms => (is_noted, Step::Delete),
-            Some(_) => (true, Step::Write(UnusedRecord { unused_ms, entry })),
-            None => (is_noted, Step::Nothing),
+            Some(limit_ms) if unused_ms >= limit_ms => (has_record, Action::DeleteSubscription),
+            Some(_) => (true, Action::Write(UnusedRecord { unused_ms, entry })),
+            None => (has_record, Action::Nothing),
         };
         *self = Usage::Unused { unused_ms, checked_ms: now_ms, is_recorded };
         step
@@ -117,7 +117,7 @@ impl Topic {
         };
         let Some(ledger) = self.ledger.managed_mut() else { return };
         let cursor = subscription.cursor;
-        if subscription.in_use.mark_used(|| read_record(ledger, cursor)) == Step::Erase {
+        if subscription.in_use.mark_used(|| read_record(ledger, cursor)) == Action::EraseRecord {
             write_record(ledger, cursor, None, ctx);
         }
     }
@@ -138,17 +138,17 @@ impl Topic {
             let is_busy = subscription.pending_joins > 0 || subscription.resetting || subscription.deleting;
             let is_used = is_busy || !subscription.consumers().is_empty();
             let entry = ledger.mark_delete(cursor).map_or(-1, |position| position.entry.0);
-            let kept = || read_record(ledger, cursor);
+            let stored = || read_record(ledger, cursor);
             let step = match is_used {
-                true => subscription.in_use.mark_used(kept),
-                false => subscription.in_use.tick_unused(entry, kept, ctx.now.monotonic_ms, limit_ms),
+                true => subscription.in_use.mark_used(stored),
+                false => subscription.in_use.tick_unused(entry, stored, ctx.now.monotonic_ms, limit_ms),
             };
             match step {
-                Step::Nothing => {}
-                Step::Write(note) => write_record(ledger, cursor, Some(note), ctx),
-                Step::Erase => write_record(ledger, cursor, None, ctx),
-                Step::Delete if is_replicated(ledger, cursor) => {}
-                Step::Delete => expired.push(name.clone()),
+                Action::Nothing => {}
+                Action::Write(record) => write_record(ledger, cursor, Some(record), ctx),
+                Action::EraseRecord => write_record(ledger, cursor, None, ctx),
+                Action::DeleteSubscription if is_replicated(ledger, cursor) => {}
+                Action::DeleteSubscription => expired.push(name.clone()),
             }
         }
         for name in expired {
@@ -160,27 +160,32 @@ impl Topic {
     }
 }
 
-fn cursor_numbers(ledger: &ManagedLedger, cursor: CursorId) -> Vec<(String, i64)> {
+fn numeric_properties(ledger: &ManagedLedger, cursor: CursorId) -> Vec<(String, i64)> {
     ledger.cursor_stats(cursor, 0).map(|stats| stats.properties).unwrap_or_default()
 }
 
 fn read_record(ledger: &ManagedLedger, cursor: CursorId) -> Option<UnusedRecord> {
-    let numbers = cursor_numbers(ledger, cursor);
+    let numbers = numeric_properties(ledger, cursor);
     let number = |wanted: &str| numbers.iter().find(|(name, _)| name == wanted).map(|(_, number)| *number);
     Some(UnusedRecord { unused_ms: u64::try_from(number(UNUSED)?).ok()?, entry: number(ENTRY)? })
 }
 
-fn write_record(ledger: &mut ManagedLedger, cursor: CursorId, note: Option<UnusedRecord>, ctx: &mut ShardContext<'_>) {
-    let mut numbers = cursor_numbers(ledger, cursor);
+fn write_record(
+    ledger: &mut ManagedLedger,
+    cursor: CursorId,
+    record: Option<UnusedRecord>,
+    ctx: &mut ShardContext<'_>,
+) {
+    let mut numbers = numeric_properties(ledger, cursor);
     numbers.retain(|(name, _)| name != UNUSED && name != ENTRY);
-    if let Some(UnusedRecord { unused_ms, entry }) = note {
+    if let Some(UnusedRecord { unused_ms, entry }) = record {
         numbers.extend([(UNUSED.to_owned(), unused_ms as i64), (ENTRY.to_owned(), entry)]);
     }
     ledger.set_cursor_properties(ctx.now, cursor, numbers, None, ctx.effects);
 }
 
 fn is_replicated(ledger: &ManagedLedger, cursor: CursorId) -> bool {
-    cursor_numbers(ledger, cursor).iter().any(|(name, number)| name == REPLICATED && *number == 1)
+    numeric_properties(ledger, cursor).iter().any(|(name, number)| name == REPLICATED && *number == 1)
 }
 
 #[cfg(test)]
@@ -209,30 +214,30 @@ mod tests {
                 '!' => state.tick_unused(entry, || kept, second * 1000, Some(10_000)),
                 'a' => {
                     entry += 1;
-                    Step::Nothing
+                    Action::Nothing
                 }
                 'o' => {
                     (state, second) = (Usage::default(), 0);
-                    Step::Nothing
+                    Action::Nothing
                 }
                 's' => {
                     second += 100_000;
-                    Step::Nothing
+                    Action::Nothing
                 }
                 other => panic!("no such letter: {other}"),
             };
             second += u64::from(!"ja".contains(letter));
             match step {
-                Step::Nothing => {}
-                Step::Write(note) => {
+                Action::Nothing => {}
+                Action::Write(note) => {
                     kept = Some(note);
                     seen.push(format!("w{}", note.unused_ms / 1000));
                 }
-                Step::Erase => {
+                Action::EraseRecord => {
                     kept = None;
                     seen.push("e".to_owned());
                 }
-                Step::Delete => seen.push("d".to_owned()),
+                Action::DeleteSubscription => seen.push("d".to_owned()),
             }
         }
         assert_eq!(seen.join(" "), expected, "{input}");
@@ -253,7 +258,7 @@ mod tests {
     fn rare_ticks_count_for_all_their_time() {
         let mut state = Usage::Used;
         state.tick_unused(7, || None, 0, None);
-        assert!(matches!(state.tick_unused(7, || None, 16_000, Some(16_000)), Step::Delete));
+        assert!(matches!(state.tick_unused(7, || None, 16_000, Some(16_000)), Action::DeleteSubscription));
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub struct Segments {
     /// The segments that are being written, oldest first.
     unwritten: Vec<Segment>,
     /// The aborted transactions that do not fill a segment yet.
-    rest: Vec<TxnId>,
+    remainder: Vec<TxnId>,
 }
 
 impl Segments {
@@ -58,23 +58,23 @@ impl Segments {
             next_sequence: 0,
             listed: Vec::new(),
             unwritten: Vec::new(),
-            rest: Vec::new(),
+            remainder: Vec::new(),
         }
     }
 
     /// Restores the state from the contents of an index.
-    pub fn restore(capacity: usize, listed: Vec<WrittenSegment>, rest: Vec<TxnId>) -> Segments {
+    pub fn restore(capacity: usize, listed: Vec<WrittenSegment>, remainder: Vec<TxnId>) -> Segments {
         let next_sequence = listed.iter().map(|one| one.sequence + 1).max().unwrap_or(0);
-        Segments { next_sequence, listed, rest, ..Segments::new(capacity) }
+        Segments { next_sequence, listed, remainder, ..Segments::new(capacity) }
     }
 
     /// Records an aborted transaction; call this once for each. Returns a segment to write if one has just become full.
     pub fn aborted(&mut self, id: TxnId, marker: Position) -> Option<&Segment> {
-        self.rest.push(id);
-        if self.rest.len() < self.capacity {
+        self.remainder.push(id);
+        if self.remainder.len() < self.capacity {
             return None;
         }
-        let aborted = std::mem::take(&mut self.rest);
+        let aborted = std::mem::take(&mut self.remainder);
         self.unwritten.push(Segment { sequence: self.next_sequence, last_marker: marker, aborted });
         self.next_sequence += 1;
         self.unwritten.last()
@@ -104,6 +104,6 @@ impl Segments {
     /// Returns the contents of the index: the written segments, and the transactions that are in none of them.
     pub fn index(&self) -> (&[WrittenSegment], impl Iterator<Item = TxnId>) {
         let unwritten = self.unwritten.iter().flat_map(|segment| &segment.aborted);
-        (&self.listed, unwritten.chain(&self.rest).copied())
+        (&self.listed, unwritten.chain(&self.remainder).copied())
     }
 }

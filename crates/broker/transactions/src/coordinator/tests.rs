@@ -47,7 +47,7 @@ impl Fixture {
             }
             "wait" => {
                 self.now_ms += words[1].parse::<u64>().unwrap();
-                Event::TimePasses
+                Event::Tick
             }
             other => panic!("no event is called `{other}`"),
         };
@@ -74,7 +74,7 @@ fn show(effect: &Effect) -> String {
                 let names: Vec<_> = all.iter().map(|(topic, name)| format!("{topic}/{name}")).collect();
                 format!("write {} +{}", id.sequence, names.join("+"))
             }
-            Step::Move { to, .. } => format!("write {} {to}", id.sequence),
+            Step::ChangeStatus { to, .. } => format!("write {} {to}", id.sequence),
         },
         Effect::Notify { id, participant, outcome, oldest } => {
             let name = match participant {
@@ -207,7 +207,7 @@ fn a_coordinator_that_lost_its_log_refuses_everything() {
 fn the_next_coordinator_continues_where_the_log_ends() {
     let begin = |id| (id, Step::Begin { opened_ms: 0, ttl_ms: 60_000, owner: None });
     let join = |id| (id, Step::JoinTopics(vec!["t".into()]));
-    let to = |id, from, to| (id, Step::Move { from, to });
+    let to = |id, from, to| (id, Step::ChangeStatus { from, to });
     use Status::{Aborted, Aborting, Committed, Committing, Open};
     for (log, expected) in [
         (vec![], ""),
@@ -268,8 +268,8 @@ fn a_full_coordinator_has_capacity_again_when_transactions_end() {
 fn partly_written_snapshot_records_replay_to_the_same_state() {
     let begin = || Step::Begin { opened_ms: 1, ttl_ms: 2, owner: None };
     let join = || Step::JoinTopics(vec!["t".into()]);
-    let decide = || Step::Move { from: Status::Open, to: Status::Committing };
-    let end = Step::Move { from: Status::Committing, to: Status::Committed };
+    let decide = || Step::ChangeStatus { from: Status::Open, to: Status::Committing };
+    let end = Step::ChangeStatus { from: Status::Committing, to: Status::Committed };
     let steps = [
         (0, begin()),
         (1, begin()),

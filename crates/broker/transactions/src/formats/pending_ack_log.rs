@@ -144,22 +144,22 @@ impl TryFrom<Entry> for Record {
     type Error = FormatError;
 
     fn try_from(entry: Entry) -> Result<Record, FormatError> {
-        let no = |field| FormatError::NoField { field };
+        let missing = |field| FormatError::NoField { field };
         let id = TxnId::new(entry.most_bits.unwrap_or(0), entry.least_bits.unwrap_or(0));
         let kind = match entry.ack_type.map(AckType::try_from) {
             Some(Ok(AckType::Individual)) => AckKind::Individual,
             Some(Ok(AckType::Cumulative)) => AckKind::Cumulative,
-            None | Some(Err(_)) => return Err(no("ack_type")),
+            None | Some(Err(_)) => return Err(missing("ack_type")),
         };
         let operation = entry.operation.and_then(|operation| Operation::try_from(operation).ok());
-        let outcome = match (operation.ok_or(no("pending_ack_op"))?, kind) {
+        let outcome = match (operation.ok_or(missing("pending_ack_op"))?, kind) {
             (Operation::Ack, AckKind::Individual) => {
                 let acks = entry.acks.iter().filter_map(|ack| Some((ack.position(), ack.part()?))).collect();
                 return Ok(Record::Ack { id, acks: Acks::Individual(acks) });
             }
             (Operation::Ack, AckKind::Cumulative) => {
-                let ack = entry.acks.first().ok_or(no("pending_ack_metadata"))?;
-                let part = ack.part().ok_or(no("ack_set"))?;
+                let ack = entry.acks.first().ok_or(missing("pending_ack_metadata"))?;
+                let part = ack.part().ok_or(missing("ack_set"))?;
                 return Ok(Record::Ack { id, acks: Acks::Cumulative(ack.position(), part) });
             }
             (Operation::Commit, _) => Outcome::Committed,

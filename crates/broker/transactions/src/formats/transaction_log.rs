@@ -133,7 +133,7 @@ impl From<&Record> for Entry {
                 entry.subscriptions = all.iter().map(subscription).collect();
                 Operation::AddSubscription
             }
-            Step::Move { from, to } => {
+            Step::ChangeStatus { from, to } => {
                 entry.expected_status = Some(TxnStatus::from(*from) as i32);
                 entry.new_status = Some(TxnStatus::from(*to) as i32);
                 Operation::Update
@@ -148,13 +148,13 @@ impl TryFrom<Entry> for Record {
     type Error = FormatError;
 
     fn try_from(entry: Entry) -> Result<Record, FormatError> {
-        let no = |field| FormatError::NoField { field };
+        let missing = |field| FormatError::NoField { field };
         let status = |status: Option<i32>, field| {
             let known = status.and_then(|status| TxnStatus::try_from(status).ok());
-            known.map(Status::from).ok_or(no(field))
+            known.map(Status::from).ok_or(missing(field))
         };
         let operation = entry.operation.and_then(|operation| Operation::try_from(operation).ok());
-        let what = match operation.ok_or(no("metadata_op"))? {
+        let what = match operation.ok_or(missing("metadata_op"))? {
             Operation::New => Step::Begin {
                 opened_ms: entry.start_time.unwrap_or(0),
                 ttl_ms: entry.timeout_ms.unwrap_or(0),
@@ -165,7 +165,7 @@ impl TryFrom<Entry> for Record {
                 let names = |one: Subscription| (one.topic.into(), one.subscription.into());
                 Step::JoinSubscriptions(entry.subscriptions.into_iter().map(names).collect())
             }
-            Operation::Update => Step::Move {
+            Operation::Update => Step::ChangeStatus {
                 from: status(entry.expected_status, "expected_status")?,
                 to: status(entry.new_status, "new_status")?,
             },

@@ -14,7 +14,7 @@ pub enum EntryPart {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchSubset {
     /// Number of messages in the batch.
-    batch: u32,
+    batch_size: u32,
     /// A set bit marks a message that is not in the subset. At least one bit is set, and the last word is not zero.
     excluded: Box<[u64]>,
 }
@@ -24,8 +24,8 @@ impl EntryPart {
     /// unacknowledged message. Missing words count as zero, and bits beyond the batch are ignored. Returns `None` if
     /// nothing is acknowledged.
     pub fn acknowledged(batch: u32, remaining: &[i64]) -> Option<EntryPart> {
-        let others = remaining.iter().enumerate().map(|(at, word)| *word as u64 & in_batch(batch, at));
-        let part = EntryPart::of(batch, others.collect());
+        let excluded = remaining.iter().enumerate().map(|(at, word)| *word as u64 & in_batch(batch, at));
+        let part = EntryPart::of(batch, excluded.collect());
         match &part {
             EntryPart::Partial(some) if some.excluded.iter().map(|word| word.count_ones()).sum::<u32>() == batch => {
                 None
@@ -42,12 +42,12 @@ impl EntryPart {
         EntryPart::acknowledged(bits, remaining).or_else(|| EntryPart::acknowledged(bits.saturating_add(1), remaining))
     }
 
-    fn of(batch: u32, mut others: Vec<u64>) -> EntryPart {
-        others.truncate(others.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
-        if others.is_empty() {
+    fn of(batch_size: u32, mut excluded: Vec<u64>) -> EntryPart {
+        excluded.truncate(excluded.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
+        if excluded.is_empty() {
             EntryPart::Whole
         } else {
-            EntryPart::Partial(BatchSubset { batch, excluded: others.into() })
+            EntryPart::Partial(BatchSubset { batch_size, excluded: excluded.into() })
         }
     }
 
@@ -72,7 +72,7 @@ impl EntryPart {
     pub fn batch(&self) -> Option<u32> {
         match self {
             EntryPart::Whole => None,
-            EntryPart::Partial(some) => Some(some.batch),
+            EntryPart::Partial(some) => Some(some.batch_size),
         }
     }
 
@@ -88,8 +88,8 @@ impl EntryPart {
     pub fn overlaps(&self, other: &EntryPart) -> bool {
         let (EntryPart::Partial(own), EntryPart::Partial(other)) = (self, other) else { return true };
         let words = own.excluded.len().max(other.excluded.len());
-        let is_behind = own.batch.min(other.batch) as usize > words * 64;
-        is_behind || (0..words).any(|at| own.word(at) & other.word(at) != 0)
+        let overlaps_beyond_words = own.batch_size.min(other.batch_size) as usize > words * 64;
+        overlaps_beyond_words || (0..words).any(|at| own.word(at) & other.word(at) != 0)
     }
 
     /// Returns whether this part includes every message of `other`.
@@ -99,8 +99,8 @@ impl EntryPart {
             (EntryPart::Partial(_), EntryPart::Whole) => false,
             (EntryPart::Partial(own), EntryPart::Partial(other)) => {
                 let words = own.excluded.len().max(other.excluded.len());
-                let has_behind = own.batch >= other.batch || other.batch as usize <= words * 64;
-                has_behind && (0..words).all(|at| other.word(at) & !own.word(at) == 0)
+                let covers_beyond_words = own.batch_size >= other.batch_size || other.batch_size as usize <= words * 64;
+                covers_beyond_words && (0..words).all(|at| other.word(at) & !own.word(at) == 0)
             }
         }
     }
@@ -111,15 +111,15 @@ impl EntryPart {
             *self = EntryPart::Whole;
             return;
         };
-        let others = own.excluded.iter().zip(&other.excluded).map(|(own, other)| own & other).collect();
-        *self = EntryPart::of(own.batch.max(other.batch), others);
+        let excluded = own.excluded.iter().zip(&other.excluded).map(|(own, other)| own & other).collect();
+        *self = EntryPart::of(own.batch_size.max(other.batch_size), excluded);
     }
 }
 
 impl BatchSubset {
     /// Returns one word of the bit set of included messages.
     fn word(&self, at: usize) -> u64 {
-        !self.excluded.get(at).copied().unwrap_or(0) & in_batch(self.batch, at)
+        !self.excluded.get(at).copied().unwrap_or(0) & in_batch(self.batch_size, at)
     }
 }
 

@@ -16,8 +16,8 @@ const SIZE_BOUNDS: [f64; 9] = [0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384
 /// storage).
 pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     let mut sums = Sums::default();
-    for portion in admin.broker.open_topics().await {
-        admin.broker.metrics_of(portion, MetricsDetail::default()).await.iter().for_each(|topic| sums.add(topic));
+    for batch in admin.broker.open_topics().await {
+        admin.broker.metrics_of(batch, MetricsDetail::default()).await.iter().for_each(|topic| sums.add(topic));
     }
     let idle = StorageMetrics::default();
     let all = sums.broker.metrics.storage.as_deref().unwrap_or(&idle);
@@ -53,7 +53,7 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
             "brk_no_of_consumers": sum.consumers,
             "brk_msg_backlog": sum.backlog,
         });
-        add_ranges(&mut metrics, "brk_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, 1.0);
+        add_buckets(&mut metrics, "brk_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, 1.0);
         groups.push(json!({ "metrics": metrics, "dimensions": { "namespace": namespace } }));
         let mut metrics = json!({
             "brk_ml_NumberOfMessagesInBacklog": sum.backlog,
@@ -75,12 +75,18 @@ pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
 fn add_writes(metrics: &mut Value, storage: &StorageMetrics) {
     let per_second = storage.write_rate / storage.entry_bytes.count().max(1) as f64;
     metrics["brk_ml_AddEntryBytesRate"] = json!(storage.entry_bytes.sum as f64 * per_second);
-    add_ranges(metrics, "brk_ml_AddEntryLatencyBuckets", &LATENCY_BOUNDS, &storage.write_latency_us.counts, per_second);
-    add_ranges(metrics, "brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second);
+    add_buckets(
+        metrics,
+        "brk_ml_AddEntryLatencyBuckets",
+        &LATENCY_BOUNDS,
+        &storage.write_latency_us.counts,
+        per_second,
+    );
+    add_buckets(metrics, "brk_ml_EntrySizeBuckets", &SIZE_BOUNDS, &storage.entry_bytes.counts, per_second);
 }
 
 /// Adds one metric per histogram bucket, with its count multiplied by `factor`.
-fn add_ranges<const N: usize>(metrics: &mut Value, name: &str, bounds: &[f64; N], counts: &[u32; N], factor: f64) {
+fn add_buckets<const N: usize>(metrics: &mut Value, name: &str, bounds: &[f64; N], counts: &[u32; N], factor: f64) {
     let ranges = bounds.windows(2).map(|ends| format!("{:.1}_{:.1}", ends[0], ends[1])).chain(["OVERFLOW".to_owned()]);
     for (range, count) in ranges.zip(counts) {
         metrics[format!("{name}_{range}")] = json!(f64::from(*count) * factor);

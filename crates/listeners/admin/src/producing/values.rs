@@ -40,12 +40,12 @@ fn info(field: &str, text: &str) -> Result<(String, Schema), String> {
 /// How the key and the payload of each message are encoded for one schema.
 pub(super) struct Encoding {
     /// `None` if keys are plain text.
-    key: Option<Writer>,
-    value: Writer,
+    key: Option<ValueEncoder>,
+    value: ValueEncoder,
 }
 
 /// Encodes text as a value of one schema type.
-enum Writer {
+enum ValueEncoder {
     /// An encoding function, and a description of its expected input for error messages.
     Plain(fn(&str) -> Option<Vec<u8>>, &'static str),
     Avro(AvroJson),
@@ -58,14 +58,14 @@ impl Encoding {
             return Err("only the UTF-8 charset is supported for strings".to_owned());
         }
         if schema.kind != SchemaType::KeyValue {
-            return Ok(Self { key: None, value: Writer::of(schema.kind, &schema.data)? });
+            return Ok(Self { key: None, value: ValueEncoder::of(schema.kind, &schema.data)? });
         }
         let parts = schema.key_and_value().filter(|_| property("kv.encoding.type") == Some("SEPARATED"));
         let (key, value) = parts.ok_or("only the SEPARATED encoding is supported for key-value schemas")?;
         let kind = |name| property(name).and_then(SchemaType::from_name).unwrap_or(SchemaType::None);
         Ok(Self {
-            key: Some(Writer::of(kind("key.schema.type"), &key)?),
-            value: Writer::of(kind("value.schema.type"), &value)?,
+            key: Some(ValueEncoder::of(kind("key.schema.type"), &key)?),
+            value: ValueEncoder::of(kind("value.schema.type"), &value)?,
         })
     }
 
@@ -85,7 +85,7 @@ impl Encoding {
     }
 }
 
-impl Writer {
+impl ValueEncoder {
     fn of(kind: SchemaType, definition: &[u8]) -> Result<Self, String> {
         use SchemaType as Type;
         macro_rules! number {

@@ -45,7 +45,7 @@ fn with_authorization(test: impl AsyncFnOnce(TestService)) {
 }
 
 /// Creates tenant `t` with the admin `admin` and tenant `o` with the admin `other-admin`, each with a namespace `n` and
-/// a topic `x`. In `t/n`, the role `producer` is_allowed produce and the role `consumer` may consume. Existing objects are
+/// a topic `x`. In `t/n`, the role `producer` may produce and the role `consumer` may consume. Existing objects are
 /// kept.
 async fn create_tenants(api: &TestService) {
     let broker = &api.fixture.admin.broker;

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Query, change, own_policies};
 use crate::Admin;
-use crate::path::OwnTopic;
+use crate::path::PolicyTopic;
 use crate::permission_checks::{Routes, get, post};
 use crate::policies::{QuotaQuery, is_within, parse_quota};
 use crate::reply::{self, Answer, Refusal};
@@ -26,7 +26,11 @@ pub(super) fn routes() -> Routes {
         .route("/{tenant}/{namespace}/{topic}/backlogQuota", post(change, set).delete(change, remove))
 }
 
-async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, QueryParams(query): QueryParams<Query>) -> Answer {
+async fn read(
+    State(admin): State<Admin>,
+    PolicyTopic(topic): PolicyTopic,
+    QueryParams(query): QueryParams<Query>,
+) -> Answer {
     let own = own_policies(&admin, &topic, query.scope()).await?.remove(FIELD).unwrap_or_else(|| json!({}));
     if query.applied() && own.as_object().is_none_or(Map::is_empty) {
         let policies = admin.broker.inherited_policies(&topic).await?;
@@ -39,7 +43,7 @@ async fn read(State(admin): State<Admin>, OwnTopic(topic): OwnTopic, QueryParams
 
 async fn set(
     State(admin): State<Admin>,
-    OwnTopic(topic): OwnTopic,
+    PolicyTopic(topic): PolicyTopic,
     QueryParams(query): QueryParams<Query>,
     QueryParams(quota): QueryParams<QuotaQuery>,
     body: Body,
@@ -51,7 +55,7 @@ async fn set(
 
 async fn remove(
     State(admin): State<Admin>,
-    OwnTopic(topic): OwnTopic,
+    PolicyTopic(topic): PolicyTopic,
     QueryParams(query): QueryParams<Query>,
     QueryParams(quota): QueryParams<QuotaQuery>,
 ) -> Answer {

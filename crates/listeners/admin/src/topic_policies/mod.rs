@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::Admin;
-use crate::path::{OwnTopic, Subscription};
+use crate::path::{PolicyTopic, Subscription};
 use crate::permission_checks::{Endpoint, Routes, get};
 use crate::policies::values;
 use crate::reply::{self, Answer, Refusal};
@@ -72,7 +72,7 @@ fn endpoint(policy: &'static Policy) -> Endpoint {
     }
     endpoint.delete(
         writing,
-        move |State(admin): State<Admin>, OwnTopic(topic), QueryParams(query): QueryParams<Query>| async move {
+        move |State(admin): State<Admin>, PolicyTopic(topic), QueryParams(query): QueryParams<Query>| async move {
             change(&admin, &topic, query.scope(), |fields| policy.location.put(fields, None)).await
         },
     )
@@ -130,7 +130,7 @@ async fn change(
 async fn read(
     policy: &'static Policy,
     State(admin): State<Admin>,
-    OwnTopic(topic): OwnTopic,
+    PolicyTopic(topic): PolicyTopic,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
     if let Some(value) = policy.location.find(&own_policies(&admin, &topic, query.scope()).await?) {
@@ -148,7 +148,7 @@ async fn read(
 async fn write(
     policy: &'static Policy,
     State(admin): State<Admin>,
-    OwnTopic(topic): OwnTopic,
+    PolicyTopic(topic): PolicyTopic,
     QueryParams(query): QueryParams<Query>,
     body: Body,
 ) -> Answer {
@@ -163,13 +163,13 @@ impl PolicyLocation {
     fn find(self, fields: &Map<String, Value>) -> Option<Value> {
         match self {
             PolicyLocation::Field(name) => fields.get(name).filter(|value| !value.is_null()).cloned(),
-            PolicyLocation::Delays => {
+            PolicyLocation::DelayedDelivery => {
                 let found = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
-                let is_set = table::DELAYS.iter().any(|(_, field, _)| found(field).is_some());
+                let is_set = table::DELAYED_DELIVERY_FIELDS.iter().any(|(_, field, _)| found(field).is_some());
                 let member = |(name, field, unset): &(&str, &str, fn() -> Value)| {
                     ((*name).to_owned(), found(field).unwrap_or_else(unset))
                 };
-                is_set.then(|| Value::Object(table::DELAYS.iter().map(member).collect()))
+                is_set.then(|| Value::Object(table::DELAYED_DELIVERY_FIELDS.iter().map(member).collect()))
             }
         }
     }
@@ -181,8 +181,8 @@ impl PolicyLocation {
         };
         match self {
             PolicyLocation::Field(name) => put(name, value),
-            PolicyLocation::Delays => {
-                for (name, field, _) in table::DELAYS {
+            PolicyLocation::DelayedDelivery => {
+                for (name, field, _) in table::DELAYED_DELIVERY_FIELDS {
                     put(field, value.as_ref().and_then(|value| value.get(name)).cloned());
                 }
             }

@@ -14,14 +14,14 @@ use crate::reply::Refusal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PolicyLocation {
     Field(&'static str),
-    /// In the fields of [`DELAYS`].
-    Delays,
+    /// In the fields of [`DELAYED_DELIVERY_FIELDS`].
+    DelayedDelivery,
 }
 
 /// Maps the delayed delivery object of the REST API to three stored fields. Each row holds the REST name, the stored
 /// name, and the value shown while the field is unset.
 #[expect(clippy::type_complexity, reason = "a table of three columns")]
-pub(super) const DELAYS: [(&str, &str, fn() -> Value); 3] = [
+pub(super) const DELAYED_DELIVERY_FIELDS: [(&str, &str, fn() -> Value); 3] = [
     ("active", "delayedDeliveryEnabled", || json!(false)),
     ("tickTime", "delayedDeliveryTickTimeMillis", || json!(0)),
     ("maxDeliveryDelayInMillis", "delayedDeliveryMaxDelayInMillis", || json!(0)),
@@ -187,12 +187,12 @@ pub(super) const POLICIES: &[Policy] = &[
         })
     },
     Policy {
-        location: PolicyLocation::Delays,
+        location: PolicyLocation::DelayedDelivery,
         applied: Some(|all| {
             let delayed = all.delayed_delivery;
             let max_delay = delayed.max_delay.unwrap_or_default();
             json!({
-                "active": delayed.is_on,
+                "active": delayed.is_enabled,
                 "tickTime": delayed.tick.as_millis() as u64,
                 "maxDeliveryDelayInMillis": max_delay.as_millis() as u64,
             })

@@ -108,20 +108,20 @@ impl Connection {
             _ if !request.durable() => return InitialPosition::Latest,
             (Library::Java, Some(false), name) => {
                 self.consumers.record_pattern_consumer(name);
-                PatternHint::Sure
+                PatternHint::Certain
             }
             // The Java client disables auto-creation for every topic that it discovered in a list, but not for a
             // partition that was added later.
             (Library::Java, _, name)
                 if topic.partition_index().is_some() && self.consumers.is_pattern_consumer(name) =>
             {
-                PatternHint::Sure
+                PatternHint::Certain
             }
             (Library::Java, _, _) => return InitialPosition::Latest,
             // Other clients may disable auto-creation for any topic.
-            (Library::Cpp | Library::Other, Some(false), _) => PatternHint::Perhaps,
+            (Library::Cpp | Library::Other, Some(false), _) => PatternHint::Possible,
             // The C++ client names every consumer except those of multiple topics.
-            (Library::Cpp, _, "") => PatternHint::Perhaps,
+            (Library::Cpp, _, "") => PatternHint::Possible,
             (Library::Cpp | Library::Other, _, _) => PatternHint::AfterList,
         };
         let discovered_late = self.shared.topic_list_history.late_discovery_range(
@@ -130,9 +130,9 @@ impl Connection {
             hint,
             unix_ms(),
         );
-        discovered_late.map_or(InitialPosition::Latest, |time| InitialPosition::LatestUnlessCreated {
-            from_ms: *time.start(),
-            until_ms: *time.end(),
+        discovered_late.map_or(InitialPosition::Latest, |created_ms| InitialPosition::LatestUnlessCreated {
+            from_ms: *created_ms.start(),
+            until_ms: *created_ms.end(),
         })
     }
 

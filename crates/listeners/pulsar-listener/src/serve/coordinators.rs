@@ -132,7 +132,7 @@ impl Connection {
 
 /// Converts an ACK that names a transaction. The error says why the command is invalid.
 pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<TransactionalAck, &'static str> {
-    let named = |id: &proto::MessageIdData| {
+    let acked_entry = |id: &proto::MessageIdData| {
         let part = match u32::try_from(id.batch_size()) {
             Ok(batch @ 1..) => EntryPart::acknowledged(batch, &id.ack_set),
             Ok(0) | Err(_) => EntryPart::without_size(&id.ack_set),
@@ -141,8 +141,8 @@ pub(super) fn transactional_ack(ack: &proto::CommandAck) -> Result<Transactional
         part.map(|part| (entry, part)).ok_or("the acknowledgement does not cover any message of its batch")
     };
     let acks = match (AckType::try_from(ack.ack_type), &ack.message_id[..]) {
-        (Ok(AckType::Individual), ids) => Acks::Individual(ids.iter().map(named).collect::<Result<_, _>>()?),
-        (Ok(AckType::Cumulative), [id]) => named(id).map(|(entry, part)| Acks::Cumulative(entry, part))?,
+        (Ok(AckType::Individual), ids) => Acks::Individual(ids.iter().map(acked_entry).collect::<Result<_, _>>()?),
+        (Ok(AckType::Cumulative), [id]) => acked_entry(id).map(|(entry, part)| Acks::Cumulative(entry, part))?,
         (Ok(AckType::Cumulative), _) => return Err("a cumulative acknowledgement must name exactly one message"),
         (Err(_), _) => return Err("the acknowledgement is neither individual nor cumulative"),
     };
@@ -162,7 +162,7 @@ fn outcome_of(action: Option<i32>) -> Result<Outcome, BrokerError> {
 /// Converts a low watermark to the oldest transaction that may still be open. All transactions up to the watermark have
 /// ended, and it is -1 while the first one is still open.
 fn oldest_of(low_watermark: Option<u64>) -> Option<u64> {
-    low_watermark.map(|over| over.wrapping_add(1))
+    low_watermark.map(|watermark| watermark.wrapping_add(1))
 }
 
 async fn authorize_coordinator(broker: &Broker, caller: &Caller, coordinator: u64) -> Result<(), BrokerError> {

@@ -42,14 +42,14 @@ impl Connection {
             drop(permit);
             if let Some(listener) = request.advertised_listener_name.filter(|name| !name.trim().is_empty()) {
                 let missing = || format!("the broker do not have {listener} listener");
-                let through = |found: Lookup| {
+                let for_listener = |found: Lookup| {
                     // If the broker has no named listeners, only the HTTP lookup returns its single address for any
                     // listener name.
                     let found = Some(found).filter(|found| found.listeners.is_some());
                     let found = found.and_then(|found| found.for_listener(&listener));
                     found.ok_or_else(|| BrokerError::new(BrokerErrorKind::ServiceNotReady, missing()))
                 };
-                result = result.and_then(through);
+                result = result.and_then(for_listener);
             }
             RequestOutcome::Answer(replies::lookup(request_id, standalone, result))
         });
@@ -78,8 +78,8 @@ impl Connection {
         let (broker, auto_create) = (self.shared.broker.clone(), request.metadata_auto_creation_enabled());
         let caller = self.caller.clone();
         self.start(async move {
-            let asked = check(&broker, &caller, permission, Resource::Topic(&topic), PARTITION_METADATA);
-            let result = match asked.await {
+            let authorized = check(&broker, &caller, permission, Resource::Topic(&topic), PARTITION_METADATA);
+            let result = match authorized.await {
                 Ok(()) => broker.partitions(&topic, auto_create).await,
                 Err(refused) => Err(refused),
             };
@@ -127,8 +127,9 @@ impl Connection {
         let (shared, caller, is_filtered) = (self.shared.clone(), self.caller.clone(), pattern.is_some());
         self.start(async move {
             let broker = shared.broker.clone();
-            let asked = check(&broker, &caller, permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace");
-            let result = match asked.await {
+            let authorized =
+                check(&broker, &caller, permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace");
+            let result = match authorized.await {
                 Ok(()) => {
                     shared
                         .background_pool
@@ -187,12 +188,12 @@ impl Connection {
             request.topics_hash.is_none(),
             unix_ms(),
         );
-        let (wanted, given_up) = oneshot::channel();
+        let (cancel_on_drop, cancelled) = oneshot::channel();
         let access = AccessRequest::Watch { namespace: namespace.clone() };
         self.record_access(ResourceId::Watcher(watcher_id), request_id, &access);
-        self.watchers.insert(watcher_id, wanted);
+        self.watchers.insert(watcher_id, cancel_on_drop);
         let (shared, caller) = (self.shared.clone(), self.caller.clone());
-        self.start_watching(given_up, async move {
+        self.start_watching(cancelled, async move {
             let broker = shared.broker.clone();
             let result = match access.authorize(&broker, &caller).await {
                 Ok(()) => {
@@ -208,22 +209,22 @@ impl Connection {
     /// Runs one step of a topic list watcher, unless the watcher is closed first.
     fn start_watching(
         &mut self,
-        mut given_up: oneshot::Receiver<()>,
+        mut cancelled: oneshot::Receiver<()>,
         step: impl Future<Output = WatcherEvent> + Send + 'static,
     ) {
         self.start(async move {
             // Closing takes priority: a closed watcher sends nothing more, and dropping the step loses nothing else.
             tokio::select! {
                 biased;
-                _ = &mut given_up => RequestOutcome::Nothing,
-                watched = step => RequestOutcome::Watched(Box::new(watched), given_up),
+                _ = &mut cancelled => RequestOutcome::Nothing,
+                event = step => RequestOutcome::Watched(Box::new(event), cancelled),
             }
         });
     }
 
     /// Handles the event from a watcher's step and starts the next step.
-    pub(in super::super) fn on_watcher_event(&mut self, watched: WatcherEvent, given_up: oneshot::Receiver<()>) {
-        let (watcher_id, watcher) = match watched {
+    pub(in super::super) fn on_watcher_event(&mut self, event: WatcherEvent, cancelled: oneshot::Receiver<()>) {
+        let (watcher_id, watcher) = match event {
             WatcherEvent::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
                 let topics = watcher.topics().map(str::to_owned).collect();
                 self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
@@ -245,7 +246,7 @@ impl Connection {
             }
             WatcherEvent::Stopping => return,
         };
-        self.start_watching(given_up, async move {
+        self.start_watching(cancelled, async move {
             let mut watcher = watcher;
             match watcher.changed().await {
                 Some(change) => WatcherEvent::Changed { watcher_id, watcher, change },

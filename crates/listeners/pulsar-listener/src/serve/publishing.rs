@@ -58,7 +58,7 @@ impl Connection {
         match publish {
             Ok(publish) => {
                 let bytes = PUBLISH_OVERHEAD + publish.payload.len();
-                if let Some(publish) = self.publish_pause.offer(producer_id, publish) {
+                if let Some(publish) = self.publish_pause.admit_or_hold(producer_id, publish) {
                     open.send(publish);
                     self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                     self.published();
@@ -110,10 +110,10 @@ impl Connection {
                 return Ok(());
             }
         };
-        let (queued, turn) = match access_mode {
+        let (queued, queued_notice) = match access_mode {
             AccessMode::WaitForExclusive => {
-                let (queued, turn) = oneshot::channel();
-                (Some(queued), Some(turn))
+                let (queued, queued_notice) = oneshot::channel();
+                (Some(queued), Some(queued_notice))
             }
             AccessMode::Shared | AccessMode::Exclusive | AccessMode::ExclusiveWithFencing => (None, None),
         };
@@ -138,10 +138,10 @@ impl Connection {
         let access =
             AccessRequest::Produce { topic: new.topic.clone(), initial_subscription: new.initial_subscription.clone() };
         self.record_access(ResourceId::Producer(producer_id), request_id, &access);
-        let (attempt, given_up) = self.producers.begin(producer_id);
-        if let Some(turn) = turn {
+        let (attempt, cancelled) = self.producers.begin(producer_id);
+        if let Some(queued_notice) = queued_notice {
             self.start(async move {
-                match turn.await {
+                match queued_notice.await {
                     Ok(name) => RequestOutcome::ProducerQueued { producer_id, request_id, attempt, name },
                     // The producer did not have to wait.
                     Err(_) => RequestOutcome::Nothing,
@@ -163,7 +163,7 @@ impl Connection {
                 result = created => {
                     RequestOutcome::ProducerOpened { producer_id, request_id, attempt, result }
                 }
-                _ = given_up => RequestOutcome::Nothing,
+                _ = cancelled => RequestOutcome::Nothing,
             }
         });
         Ok(())
@@ -227,14 +227,14 @@ fn publish_of(
     }
     let (block, payload_crc) = match transaction_of(send) {
         Some(id) if role_of(block.bytes()) != Some(Role::Message(id)) => {
-            let named = in_transaction(&block, id).and_then(|named| named.verify().ok().map(|crc| (named, crc)));
-            let Some(named) = named else {
+            let with_txn_id = in_transaction(&block, id).and_then(|named| named.verify().ok().map(|crc| (named, crc)));
+            let Some(with_txn_id) = with_txn_id else {
                 return refuse(
                     ServerError::NotAllowedError,
                     "the message metadata is not valid for a message in a transaction",
                 );
             };
-            named
+            with_txn_id
         }
         // Topics trust the stored metadata. A forged marker would end another client's transaction, and a forged
         // message would reopen one.

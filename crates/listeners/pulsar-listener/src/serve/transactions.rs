@@ -63,7 +63,7 @@ impl Connection {
 
     /// Logs a warning about disabled transactions, once per connection.
     fn warn_transactions_disabled(&mut self) {
-        if !std::mem::replace(&mut self.asked_for_transactions, true) {
+        if !std::mem::replace(&mut self.warned_about_transactions, true) {
             let client = self.peer.client_version.as_deref().unwrap_or_default();
             warn!(
                 cnx = %self.address,

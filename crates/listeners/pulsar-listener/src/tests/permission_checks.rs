@@ -26,7 +26,7 @@ fn commands() -> impl Iterator<Item = (Type, Permission)> {
 }
 
 /// Runs `test` with authorization enabled. Tenant `t` is administered by `admin` and tenant `o` by `other-admin`. In
-/// `t/n`, the role `producer` is_allowed produce and the role `consumer` may consume. `consumer` may also use transactions.
+/// `t/n`, the role `producer` may produce and the role `consumer` may consume. `consumer` may also use transactions.
 fn with_authorization(test: impl AsyncFnOnce(Fixture)) {
     let authorization =
         Authorization { super_users: BTreeSet::from(["root".to_owned(), "proxy".to_owned()]), wildcards: false };

@@ -12,14 +12,14 @@ pub const DEFAULT_MAX_FRAME_BYTES: usize = 5_253_120;
 
 /// Splits frames off a read buffer and enforces the frame size limit.
 #[derive(Clone, Copy, Debug)]
-pub struct FrameCutter {
+pub struct FrameSplitter {
     limit_bytes: usize,
 }
 
-impl FrameCutter {
+impl FrameSplitter {
     /// `limit_bytes` is the size of the largest allowed frame, including its length prefix.
-    pub fn new(limit_bytes: usize) -> FrameCutter {
-        FrameCutter { limit_bytes }
+    pub fn new(limit_bytes: usize) -> FrameSplitter {
+        FrameSplitter { limit_bytes }
     }
 
     /// Returns the length of the frame at the front of `buffer`, including its length prefix, or `None` while the
@@ -42,7 +42,7 @@ impl FrameCutter {
     /// the buffer.
     /// # Errors
     /// [`WireError::TooLarge`]
-    pub fn cut(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, WireError> {
+    pub fn next_frame(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, WireError> {
         match self.front_len(buffer)? {
             Some(frame_bytes) if frame_bytes <= buffer.len() => {
                 let mut frame = buffer.split_to(frame_bytes);

@@ -53,7 +53,7 @@ impl RequestFrame {
     /// it.
     pub fn is_urgent(&self) -> bool {
         let fences = match &self.request {
-            Request::Read(read) => matches!(read.how, ReadAs::Fence(_)),
+            Request::Read(read) => matches!(read.mode, ReadMode::Fence(_)),
             Request::BatchRead(read) => read.fence.is_some(),
             _ => false,
         };
@@ -111,12 +111,12 @@ pub struct ReadRequest {
     pub ledger: LedgerId,
     /// The entry to read. [`EntryId::NONE`] (-1) means the highest entry that the bookie holds.
     pub entry: EntryId,
-    pub how: ReadAs,
+    pub mode: ReadMode,
 }
 
 /// What a read does in addition to returning the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReadAs {
+pub enum ReadMode {
     Plain,
     /// Fences the ledger: ordinary adds are refused from now on.
     Fence(Fence),

@@ -31,11 +31,11 @@ mod proto {
 use bytes::Bytes;
 
 pub use self::availability::{Availability, AvailabilityError, EntryRuns};
-pub use self::frame::{DEFAULT_MAX_FRAME_BYTES, FRAME_LENGTH_LEN, FrameCutter};
+pub use self::frame::{DEFAULT_MAX_FRAME_BYTES, FRAME_LENGTH_LEN, FrameSplitter};
 pub use self::lac::{LacBlob, LacBlobError};
 pub use self::message::{
     AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, BookieInfo, Envelope, Fence, HIGH_PRIORITY,
-    InfoRequest, LongPoll, Operation, ReadAs, ReadRequest, Request, RequestFrame, Response, ResponseFrame,
+    InfoRequest, LongPoll, Operation, ReadMode, ReadRequest, Request, RequestFrame, Response, ResponseFrame,
     WriteLacRequest,
 };
 pub use self::output::Output;

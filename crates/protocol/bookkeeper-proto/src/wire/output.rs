@@ -33,7 +33,7 @@ struct OutputPart {
     head: usize,
     payload: Bytes,
     /// Whether the payload has its own allocation, rather than being a slice of a larger buffer.
-    is_own: bool,
+    is_detached: bool,
 }
 
 impl Output {
@@ -62,7 +62,7 @@ impl Output {
         }
         self.len += payload.len();
         let head = std::mem::take(&mut self.tail);
-        self.parts.push_back(OutputPart { head, payload: payload.clone(), is_own: false });
+        self.parts.push_back(OutputPart { head, payload: payload.clone(), is_detached: false });
     }
 
     /// Fills `slices` with the next bytes to write and returns how many slices were used. That is at least one if there
@@ -119,10 +119,10 @@ impl Output {
 
     /// Copies each payload, once, out of the buffer that it is a slice of, so that a slow peer does not keep those
     /// buffers alive.
-    pub fn unpin(&mut self) {
-        for part in self.parts.iter_mut().filter(|part| !part.is_own) {
+    pub fn detach_payloads(&mut self) {
+        for part in self.parts.iter_mut().filter(|part| !part.is_detached) {
             part.payload = Bytes::copy_from_slice(&part.payload);
-            part.is_own = true;
+            part.is_detached = true;
         }
     }
 

@@ -17,7 +17,9 @@
 use bytes::{Buf, Bytes};
 use prost::Message as _;
 
-use super::message::{AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, HIGH_PRIORITY, ReadAs, ReadRequest};
+use super::message::{
+    AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, HIGH_PRIORITY, ReadMode, ReadRequest,
+};
 use super::{NotInVersion, Output, Request, RequestFrame, Response, ResponseFrame, Status, WireError, proto};
 use crate::{EntryId, LedgerId, MasterKey};
 
@@ -56,7 +58,7 @@ impl Header {
     }
 }
 
-fn word(version: u8, opcode: u32, flags: u16) -> u32 {
+fn header_word(version: u8, opcode: u32, flags: u16) -> u32 {
     match version {
         0 => opcode,
         _ => u32::from(version) << 24 | opcode << 16 | u32::from(flags),
@@ -77,8 +79,8 @@ pub(super) fn decode_request(frame: &Bytes) -> Result<RequestFrame, WireError> {
         }
         READ => {
             let (ledger, entry) = take_ids(&mut rest)?;
-            let how = take_fence(&header, &mut rest)?.map_or(ReadAs::Plain, ReadAs::Fence);
-            Request::Read(ReadRequest { ledger, entry, how })
+            let mode = take_fence(&header, &mut rest)?.map_or(ReadMode::Plain, ReadMode::Fence);
+            Request::Read(ReadRequest { ledger, entry, mode })
         }
         AUTH => Request::Auth(decode_auth(rest)?),
         BATCH_READ => {
@@ -128,10 +130,10 @@ pub(super) fn encode_request(version: u8, frame: &RequestFrame, out: &mut Output
         }
         Request::Add(add) => encode_add(version, frame.priority, add, &[], &add.body, out),
         Request::Read(read) => {
-            let fence = match &read.how {
-                ReadAs::Plain => None,
-                ReadAs::Fence(fence) => Some(*fence),
-                ReadAs::LongPoll(_) => return unsupported("waiting for the LAC"),
+            let fence = match &read.mode {
+                ReadMode::Plain => None,
+                ReadMode::Fence(fence) => Some(*fence),
+                ReadMode::LongPoll(_) => return unsupported("waiting for the LAC"),
             };
             let fields = [&read.ledger.0.to_be_bytes()[..], &read.entry.0.to_be_bytes()];
             encode_read(version, READ, urgent, fence, &fields, out)?;
@@ -164,7 +166,7 @@ pub(super) fn encode_add(version: u8, priority: u32, add: &AddRequest, head: &[u
     let urgent = if priority > 0 { URGENT } else { 0 };
     let mut fixed = [0; 8 + KEY_LEN];
     fixed[..4].copy_from_slice(&frame_len(4 + KEY_LEN + head.len() + payload.len()));
-    fixed[4..8].copy_from_slice(&word(version, ADD, recovery | urgent).to_be_bytes());
+    fixed[4..8].copy_from_slice(&header_word(version, ADD, recovery | urgent).to_be_bytes());
     fixed[8..].copy_from_slice(&add.key.0);
     out.put(&fixed);
     out.put(head);
@@ -189,7 +191,7 @@ fn encode_read(
     let flags = flags | if fence.is_some() { FENCE } else { 0 };
     let fields_len: usize = fields.iter().map(|field| field.len()).sum();
     out.put(&frame_len(4 + fields_len + key.len()));
-    out.put(&word(version, opcode, flags).to_be_bytes());
+    out.put(&header_word(version, opcode, flags).to_be_bytes());
     fields.iter().for_each(|field| out.put(field));
     out.put(key);
     Ok(())
@@ -198,7 +200,7 @@ fn encode_read(
 fn encode_auth(version: u8, flags: u16, message: &AuthMessage, out: &mut Output) {
     let body = proto::AuthMessage::from(message).encode_to_vec();
     out.put(&frame_len(4 + body.len()));
-    out.put(&word(version, AUTH, flags).to_be_bytes());
+    out.put(&header_word(version, AUTH, flags).to_be_bytes());
     out.put(&body);
 }
 
@@ -244,11 +246,11 @@ fn response_head(
     status: Status,
     ledger: LedgerId,
     entry: EntryId,
-    more: usize,
+    extra_len: usize,
 ) -> [u8; 4 + RESPONSE_LEN] {
     let mut head = [0; 4 + RESPONSE_LEN];
-    head[..4].copy_from_slice(&frame_len(RESPONSE_LEN + more));
-    head[4..8].copy_from_slice(&word(version, opcode, 0).to_be_bytes());
+    head[..4].copy_from_slice(&frame_len(RESPONSE_LEN + extra_len));
+    head[4..8].copy_from_slice(&header_word(version, opcode, 0).to_be_bytes());
     head[8..12].copy_from_slice(&status.v2().to_be_bytes());
     head[12..20].copy_from_slice(&ledger.0.to_be_bytes());
     head[20..28].copy_from_slice(&entry.0.to_be_bytes());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::message::{
-    AddRequest, AuthMessage, BookieInfo, Envelope, Fence, InfoRequest, LongPoll, Operation, ReadAs, ReadRequest,
+    AddRequest, AuthMessage, BookieInfo, Envelope, Fence, InfoRequest, LongPoll, Operation, ReadMode, ReadRequest,
     WriteLacRequest,
 };
 use super::protobuf::{Fields, Reader};
@@ -129,20 +129,20 @@ fn decode_read(bytes: &[u8]) -> Result<ReadRequest, WireError> {
             _ => {}
         }
     }
-    let how = match (flag, previous_lac) {
+    let mode = match (flag, previous_lac) {
         (FENCE_LEDGER, _) => {
             let master_key = master_key.filter(|bytes| !bytes.is_empty());
-            ReadAs::Fence(Fence { key: master_key.map(|bytes| key(bytes, message, 3)).transpose()? })
+            ReadMode::Fence(Fence { key: master_key.map(|bytes| key(bytes, message, 3)).transpose()? })
         }
-        (flag, Some(previous)) => ReadAs::LongPoll(LongPoll {
+        (flag, Some(previous)) => ReadMode::LongPoll(LongPoll {
             previous_lac: EntryId(previous),
             timeout_ms,
             piggyback: flag == ENTRY_PIGGYBACK,
         }),
-        (_, None) => ReadAs::Plain,
+        (_, None) => ReadMode::Plain,
     };
     let ledger = ledger(ledger_id, message, 1)?;
-    Ok(ReadRequest { ledger, entry: EntryId(required(entry, message, 2)?), how })
+    Ok(ReadRequest { ledger, entry: EntryId(required(entry, message, 2)?), mode })
 }
 
 fn decode_add(frame: &Bytes, bytes: &[u8]) -> Result<AddRequest, WireError> {
@@ -282,15 +282,15 @@ fn encode_read(txn: u64, priority: u32, read: &ReadRequest, out: &mut Output) {
     let mut fields = Fields::new();
     fields.int64(1, read.ledger.0);
     fields.int64(2, read.entry.0);
-    match &read.how {
-        ReadAs::Plain => {}
-        ReadAs::Fence(Fence { key }) => {
+    match &read.mode {
+        ReadMode::Plain => {}
+        ReadMode::Fence(Fence { key }) => {
             if let Some(key) = key {
                 fields.bytes(3, &key.0);
             }
             fields.int(100, FENCE_LEDGER as u64);
         }
-        ReadAs::LongPoll(LongPoll { previous_lac, timeout_ms, piggyback }) => {
+        ReadMode::LongPoll(LongPoll { previous_lac, timeout_ms, piggyback }) => {
             fields.int64(4, previous_lac.0);
             if let Some(timeout_ms) = timeout_ms {
                 fields.int64(5, *timeout_ms);
@@ -300,7 +300,7 @@ fn encode_read(txn: u64, priority: u32, read: &ReadRequest, out: &mut Output) {
             }
         }
     }
-    let envelope = Outermost::Request { priority };
+    let envelope = TopLevel::Request { priority };
     put_nested(txn, Operation::READ_ENTRY, &envelope, READ, &[Piece::Fields(fields.as_slice())], out);
 }
 
@@ -324,7 +324,7 @@ pub(super) fn encode_add(txn: u64, priority: u32, add: &AddRequest, head: &[u8],
         Piece::Payload(payload),
         Piece::Fields(after.as_slice()),
     ];
-    put_nested(txn, Operation::ADD_ENTRY, &Outermost::Request { priority }, ADD, &pieces, out);
+    put_nested(txn, Operation::ADD_ENTRY, &TopLevel::Request { priority }, ADD, &pieces, out);
 }
 
 // ---- responses
@@ -333,7 +333,7 @@ pub(super) fn encode_response(txn: u64, response: &Response, out: &mut Output) -
     let mut message = proto::Response::default();
     let number = response.status().v3();
     let status = Some(number as i32);
-    let outermost = Outermost::Response { status: number };
+    let outermost = TopLevel::Response { status: number };
     let operation = match response {
         Response::Add { ledger, entry, .. } => {
             let mut fields = Fields::new();
@@ -563,7 +563,7 @@ fn decode_rare_response(operation: Operation, outer: Status, frame: Bytes) -> Re
 // ---- frames
 
 /// The fields that accompany the nested message in a request or a response.
-enum Outermost {
+enum TopLevel {
     Request { priority: u32 },
     Response { status: u32 },
 }
@@ -579,7 +579,7 @@ enum Piece<'a> {
 fn put_nested(
     txn: u64,
     operation: Operation,
-    outermost: &Outermost,
+    outermost: &TopLevel,
     number: u32,
     pieces: &[Piece<'_>],
     out: &mut Output,
@@ -588,7 +588,7 @@ fn put_nested(
     header.int(1, VERSION as u64);
     header.int64(2, i64::from(operation.0));
     header.int(3, txn);
-    if let Outermost::Request { priority: priority @ 1.. } = outermost {
+    if let TopLevel::Request { priority: priority @ 1.. } = outermost {
         header.int(4, u64::from(*priority));
     }
     let nested: usize = pieces
@@ -600,7 +600,7 @@ fn put_nested(
         .sum();
     let mut outer = Fields::new();
     outer.bytes(1, header.as_slice());
-    if let Outermost::Response { status } = outermost {
+    if let TopLevel::Response { status } = outermost {
         outer.int(2, u64::from(*status));
     }
     outer.bytes_key(number, nested);

@@ -115,9 +115,9 @@ impl Connection {
         options: &ClientOptions,
     ) -> Result<Self, ConnectError> {
         let after = options.connect_timeout;
-        let late = |_| ConnectError::Timeout { address: target.physical.clone(), after };
-        let greeted = timeout(after, establish(target, tls, &options.credentials)).await;
-        let Established { socket, buffer, max_message_bytes, auth_data } = greeted.map_err(late)??;
+        let timed_out = |_| ConnectError::Timeout { address: target.physical.clone(), after };
+        let established = timeout(after, establish(target, tls, &options.credentials)).await;
+        let Established { socket, buffer, max_message_bytes, auth_data } = established.map_err(timed_out)??;
         let inner = Arc::new(Inner {
             address: target.physical.clone(),
             max_message_bytes,
@@ -261,7 +261,7 @@ async fn refresh_authentication(inner: &Inner, mut auth_data: Bytes) -> String {
     loop {
         inner.challenged.notified().await;
         auth_data = match inner.credentials.auth_data(Some(&auth_data)).await {
-            Ok(shown) => shown,
+            Ok(fresh) => fresh,
             Err(error) => return format!("cannot refresh the credentials: {error}"),
         };
         inner.outgoing.lock().command(handshake::auth_response(&inner.credentials, auth_data.clone()));
@@ -302,7 +302,7 @@ async fn read(inner: &Inner, mut socket: impl AsyncRead + Unpin, mut buffer: Byt
 /// Writes queued output and keep-alive pings until the connection fails or is closed, and returns the reason.
 async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
-    let mut asked = false;
+    let mut ping_sent = false;
     loop {
         let mut pieces = inner.outgoing.lock().take();
         if pieces.has_remaining() {
@@ -323,13 +323,13 @@ async fn write(inner: &Inner, mut socket: impl AsyncWrite + Unpin) -> String {
         // Both branches only wake this loop, so nothing is lost when one is dropped.
         tokio::select! {
             () = inner.outgoing_ready.notified() => {}
-            _ = keep_alive.tick() => match (inner.received_data.swap(false, Ordering::Relaxed), asked) {
+            _ = keep_alive.tick() => match (inner.received_data.swap(false, Ordering::Relaxed), ping_sent) {
                 (true, _) => {
-                    asked = false;
+                    ping_sent = false;
                 }
                 (false, false) => {
                     inner.outgoing.lock().command(CommandPing {}.into());
-                    asked = true;
+                    ping_sent = true;
                 }
                 (false, true) => return format!("keep-alive timeout: no data received for {:?}", KEEP_ALIVE * 2),
             },

@@ -260,7 +260,7 @@ mod tests {
     }
 
     /// Events: `b1=3` starts a batch of 3 messages in entry 1, `a1` acknowledges entry 1, `a1.2` acknowledges its
-    /// message 2, `c…` acknowledges cumulative_acknowledgements, and `!` takes the pending commands. Expected: `i` is an individual
+    /// message 2, `c…` acknowledges cumulatively, and `!` takes the pending commands. Expected: `i` is an individual
     /// and `c` a cumulative acknowledgement; `/` is followed by the batch's unacknowledged bits.
     fn check(batch_index: bool, events: &str, expected: &str) {
         let mut acks = Acks::new(Grouping { delay: Duration::from_millis(100), batch_index });

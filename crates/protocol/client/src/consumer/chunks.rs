@@ -42,10 +42,10 @@ const MAX_PARTIAL_MESSAGES: usize = 10;
 pub(super) struct Chunks {
     limit_bytes: usize,
     /// The incomplete messages, oldest first.
-    joining: VecDeque<PartialMessage>,
+    incomplete: VecDeque<PartialMessage>,
     /// The ids of the earlier chunks of each complete message, keyed by the entry of its last chunk. They are
     /// acknowledged together.
-    whole: FxHashMap<Entry, Vec<Id>>,
+    complete: FxHashMap<Entry, Vec<Id>>,
 }
 
 /// A message whose last chunk has not arrived yet, with the payload and ids of its chunks so far.
@@ -59,7 +59,7 @@ struct PartialMessage {
 impl Chunks {
     /// Creates an empty buffer. `limit_bytes` is the maximum size of a reassembled message.
     pub(super) fn new(limit_bytes: usize) -> Self {
-        Chunks { limit_bytes, joining: VecDeque::new(), whole: FxHashMap::default() }
+        Chunks { limit_bytes, incomplete: VecDeque::new(), complete: FxHashMap::default() }
     }
 
     /// Adds a chunk. The ids of entries that duplicate another entry, because the producer resent them, are appended to
@@ -68,19 +68,19 @@ impl Chunks {
         if chunk.index == 0 {
             // The message restarts from its first chunk, because it was redelivered or resent.
             if let Some(position) = self.index_of(chunk.uuid) {
-                let ids = self.joining.remove(position).map(|joining| joining.ids).unwrap_or_default();
+                let ids = self.incomplete.remove(position).map(|joining| joining.ids).unwrap_or_default();
                 if !ids.contains(&chunk.id) {
                     copies.extend(ids);
                 }
             }
-            if self.joining.len() == MAX_PARTIAL_MESSAGES {
-                self.joining.pop_front();
+            if self.incomplete.len() == MAX_PARTIAL_MESSAGES {
+                self.incomplete.pop_front();
             }
             let uuid = chunk.uuid.to_owned();
-            self.joining.push_back(PartialMessage { uuid, payload: BytesMut::new(), ids: Vec::new() });
+            self.incomplete.push_back(PartialMessage { uuid, payload: BytesMut::new(), ids: Vec::new() });
         }
         let Some(position) = self.index_of(chunk.uuid) else { return ChunkOutcome::OutOfOrder };
-        let joining = &mut self.joining[position];
+        let joining = &mut self.incomplete[position];
         if usize::try_from(chunk.index) != Ok(joining.ids.len()) {
             let is_known = usize::try_from(chunk.index).is_ok_and(|index| index < joining.ids.len());
             if is_known && !joining.ids.contains(&chunk.id) {
@@ -89,7 +89,7 @@ impl Chunks {
             return ChunkOutcome::OutOfOrder;
         }
         if joining.payload.len().saturating_add(payload.len()) > self.limit_bytes {
-            self.joining.remove(position);
+            self.incomplete.remove(position);
             return ChunkOutcome::TooLarge;
         }
         joining.payload.extend_from_slice(payload);
@@ -97,33 +97,33 @@ impl Chunks {
             joining.ids.push(chunk.id);
             return ChunkOutcome::More;
         }
-        match self.joining.remove(position) {
+        match self.incomplete.remove(position) {
             None => ChunkOutcome::OutOfOrder,
             Some(PartialMessage { payload, ids, .. }) => {
-                self.whole.insert((chunk.id.ledger_id, chunk.id.entry_id), ids);
+                self.complete.insert((chunk.id.ledger_id, chunk.id.entry_id), ids);
                 ChunkOutcome::Whole(payload.freeze())
             }
         }
     }
 
     fn index_of(&self, uuid: &str) -> Option<usize> {
-        self.joining.iter().position(|joining| joining.uuid == uuid)
+        self.incomplete.iter().position(|joining| joining.uuid == uuid)
     }
 
     /// Removes and returns the ids of the earlier chunks of the message whose last chunk is in entry `last`.
     pub(super) fn take(&mut self, last: Entry) -> Vec<Id> {
         // Fast path: there are almost never any chunked messages.
-        if self.whole.is_empty() { Vec::new() } else { self.whole.remove(&last).unwrap_or_default() }
+        if self.complete.is_empty() { Vec::new() } else { self.complete.remove(&last).unwrap_or_default() }
     }
 
     /// Forgets all complete messages up to and including entry `last`.
     pub(super) fn forget_through(&mut self, last: Entry) {
-        self.whole.retain(|entry, _| *entry > last);
+        self.complete.retain(|entry, _| *entry > last);
     }
 
     /// Discards all incomplete messages, which will be redelivered from their first chunk.
     pub(super) fn restart(&mut self) {
-        self.joining.clear();
+        self.incomplete.clear();
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use super::{Chunk, ChunkOutcome, Chunks};
 
     /// Input: `a0/3` is chunk 0 of 3 of message `a`, each in its own entry. Expected: `=` with the reassembled payload,
-    /// `.` for more to arrived, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
+    /// `.` for more to come, `?` for out of order, `!` for too large; `-N` lists the entries that are duplicates.
     fn check(chunks: &str, expected: &str) {
         let mut joiner = Chunks::new(8);
         let outcomes: Vec<String> = chunks

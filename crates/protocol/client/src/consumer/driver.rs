@@ -44,7 +44,7 @@ pub(super) struct SubscribeParams {
 pub(super) struct PartitionConsumer {
     topic: Arc<str>,
     consumer_id: u64,
-    subscribing: SubscribeParams,
+    subscribe_params: SubscribeParams,
     state: Mutex<State>,
     /// Notified when a message arrives. It is shared by all partitions of the consumer.
     arrived: Arc<Notify>,
@@ -68,16 +68,16 @@ struct State {
 
 /// Routes the events of one connection to the consumer, tagged with that connection's epoch.
 struct EpochRoute {
-    part: Arc<PartitionConsumer>,
+    consumer: Arc<PartitionConsumer>,
     epoch: u64,
 }
 
 impl Route<ToConsumer> for EpochRoute {
     fn on_event(&self, event: ToConsumer) {
         let epoch = self.epoch;
-        self.part.update(|state| match event {
+        self.consumer.update(|state| match event {
             ToConsumer::Message(message, block) => state.machine.message(epoch, message, block, &mut state.effects),
-            ToConsumer::EndOfTopic => self.part.ended.store(true, Ordering::Relaxed),
+            ToConsumer::EndOfTopic => self.consumer.ended.store(true, Ordering::Relaxed),
             ToConsumer::Gone => {
                 state.lost_epoch = Some(epoch);
                 state.machine.disconnected(epoch, &mut state.effects);
@@ -90,17 +90,17 @@ impl PartitionConsumer {
     /// Subscribes and starts the background task, which ends when the consumer is closed.
     pub(super) async fn open(
         client: &Client,
-        rules: PartitionConfig,
+        config: PartitionConfig,
         start: Option<Start>,
-        subscribing: SubscribeParams,
+        subscribe_params: SubscribeParams,
         arrived: Arc<Notify>,
     ) -> Result<Arc<Self>, OpenError> {
         let part = Arc::new(PartitionConsumer {
-            topic: rules.topic.clone(),
+            topic: config.topic.clone(),
             consumer_id: client.new_id(),
-            subscribing,
+            subscribe_params,
             state: Mutex::new(State {
-                machine: ConsumerStateMachine::new(rules, start),
+                machine: ConsumerStateMachine::new(config, start),
                 connection: None,
                 effects: Vec::new(),
                 wake_at: None,
@@ -302,30 +302,30 @@ impl PartitionConsumer {
 
     async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
         let connection = client.owner(&self.topic).await?;
-        let attachment = Arc::new(EpochRoute { part: self.clone(), epoch });
-        if !connection.add_consumer(self.consumer_id, attachment) {
+        let route = Arc::new(EpochRoute { consumer: self.clone(), epoch });
+        if !connection.add_consumer(self.consumer_id, route) {
             return Err(connection.lost());
         }
         let (start_message_id, consumer_epoch) = {
             let state = self.state.lock();
             (state.machine.start(), state.machine.consumer_epoch())
         };
-        let initial = match self.subscribing.initial_position {
+        let initial = match self.subscribe_params.initial_position {
             InitialPosition::Latest => command_subscribe::InitialPosition::Latest,
             InitialPosition::Earliest => command_subscribe::InitialPosition::Earliest,
         };
         let ask = |request_id| CommandSubscribe {
             topic: self.topic.to_string(),
-            subscription: self.subscribing.subscription.clone(),
-            sub_type: self.subscribing.subscription_type.on_wire() as i32,
+            subscription: self.subscribe_params.subscription.clone(),
+            sub_type: self.subscribe_params.subscription_type.on_wire() as i32,
             consumer_id: self.consumer_id,
             request_id,
-            consumer_name: Some(self.subscribing.consumer_name.clone()),
+            consumer_name: Some(self.subscribe_params.consumer_name.clone()),
             durable: Some(start_message_id.is_none()),
             start_message_id,
             initial_position: Some(initial as i32),
-            read_compacted: Some(self.subscribing.read_compacted),
-            priority_level: Some(self.subscribing.priority),
+            read_compacted: Some(self.subscribe_params.read_compacted),
+            priority_level: Some(self.subscribe_params.priority),
             consumer_epoch,
             ..Default::default()
         };
@@ -359,7 +359,7 @@ impl PartitionConsumer {
     async fn run(self: Arc<Self>, client: Client, mut epoch: u64) {
         let mut reopening = ReconnectSchedule::new(client.backoff(), now().instant);
         loop {
-            let now_is = now().instant;
+            let current_time = now().instant;
             let (closed, up, wake_at) = {
                 let state = self.state.lock();
                 (state.machine.is_closed(), state.machine.is_connected(), state.wake_at)
@@ -368,15 +368,15 @@ impl PartitionConsumer {
                 debug!(topic = %self.topic, "consumer closed");
                 return;
             }
-            if wake_at.is_some_and(|at| at <= now_is) {
+            if wake_at.is_some_and(|at| at <= current_time) {
                 self.update(|state| {
                     state.wake_at = None;
-                    state.machine.on_time(now_is, &mut state.effects);
+                    state.machine.on_time(current_time, &mut state.effects);
                 });
                 continue;
             }
-            let reopen_at = (!up).then(|| reopening.next_attempt_at(now_is, &mut random()));
-            if reopen_at.is_some_and(|at| at <= now_is) {
+            let reopen_at = (!up).then(|| reopening.next_attempt_at(current_time, &mut random()));
+            if reopen_at.is_some_and(|at| at <= current_time) {
                 self.reopen(&client, epoch, &mut reopening).await;
                 epoch += 1;
                 continue;

@@ -160,7 +160,7 @@ impl Consumer {
             (Durability::NonDurable, InitialPosition::Latest) => Some(Start { id: Id::LATEST, inclusive: false }),
             (Durability::NonDurable, InitialPosition::Earliest) => Some(Start { id: Id::EARLIEST, inclusive: false }),
         });
-        let subscribing = SubscribeParams {
+        let subscribe_params = SubscribeParams {
             subscription: subscription.to_owned(),
             subscription_type: options.subscription_type,
             initial_position: options.initial_position,
@@ -179,7 +179,7 @@ impl Consumer {
         };
         let share = (options.total_receiver_queue / count).max(1);
         for (topic, part) in names.into_iter().zip(0..) {
-            let rules = PartitionConfig {
+            let config = PartitionConfig {
                 topic: topic.as_str().into(),
                 part,
                 receiver_queue: options.receiver_queue.clamp(1, share),
@@ -190,7 +190,7 @@ impl Consumer {
             };
             consumer
                 .partitions
-                .push(PartitionConsumer::open(client, rules, start, subscribing.clone(), arrived.clone()).await?);
+                .push(PartitionConsumer::open(client, config, start, subscribe_params.clone(), arrived.clone()).await?);
         }
         Ok(consumer)
     }

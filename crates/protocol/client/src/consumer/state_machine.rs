@@ -107,13 +107,13 @@ enum ConnectionState {
 
 /// Decides what one partition's consumer delivers to the application and sends to the server.
 pub(super) struct ConsumerStateMachine {
-    rules: PartitionConfig,
-    link: ConnectionState,
+    config: PartitionConfig,
+    connection: ConnectionState,
     /// The received entries that have not been decoded yet, oldest first.
     queue: VecDeque<(CommandMessage, PayloadBlock)>,
     current: Option<CurrentBatch>,
     /// The number of consumed messages whose permits have not yet been returned to the server.
-    taken: u32,
+    unreturned_permits: u32,
     acks: Acks,
     chunks: Chunks,
     /// The negatively acknowledged entries, each with the time at which to request its redelivery. The delay is
@@ -147,15 +147,15 @@ struct CurrentBatch {
 }
 
 impl ConsumerStateMachine {
-    pub(super) fn new(rules: PartitionConfig, start: Option<Start>) -> Self {
-        let acks = Acks::new(rules.grouping);
-        let chunks = Chunks::new(rules.max_message_bytes);
+    pub(super) fn new(config: PartitionConfig, start: Option<Start>) -> Self {
+        let acks = Acks::new(config.grouping);
+        let chunks = Chunks::new(config.max_message_bytes);
         ConsumerStateMachine {
-            rules,
-            link: ConnectionState::Down,
+            config,
+            connection: ConnectionState::Down,
             queue: VecDeque::new(),
             current: None,
-            taken: 0,
+            unreturned_permits: 0,
             acks,
             chunks,
             nacks: VecDeque::new(),
@@ -172,9 +172,9 @@ impl ConsumerStateMachine {
         if self.is_closed() {
             return;
         }
-        self.link = ConnectionState::Up { epoch };
+        self.connection = ConnectionState::Up { epoch };
         self.drop_queue();
-        if self.rules.is_shared {
+        if self.config.is_shared {
             self.acks.forget_batches();
         }
         self.send_acks(out);
@@ -183,12 +183,12 @@ impl ConsumerStateMachine {
             // or all its messages would be dropped as stale.
             out.push(Effect::Redeliver(Vec::new()));
         }
-        out.push(Effect::Flow { permits: self.rules.receiver_queue });
+        out.push(Effect::Flow { permits: self.config.receiver_queue });
     }
 
     pub(super) fn disconnected(&mut self, epoch: u64, out: &mut Vec<Effect>) {
         if self.is_up(epoch) {
-            self.link = ConnectionState::Down;
+            self.connection = ConnectionState::Down;
             out.push(Effect::Reconnect);
         }
     }
@@ -199,20 +199,20 @@ impl ConsumerStateMachine {
         let waiting =
             self.queue.drain(..).map(|(message, block)| permits(&message, &block)).fold(0, u32::saturating_add);
         let unpacked = self.current.take().map_or(0, |current| current.permits_left);
-        self.taken = 0;
+        self.unreturned_permits = 0;
         waiting.saturating_add(unpacked)
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.link, ConnectionState::Up { .. })
+        matches!(self.connection, ConnectionState::Up { .. })
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(self.link, ConnectionState::Closed(_))
+        matches!(self.connection, ConnectionState::Closed(_))
     }
 
     fn is_up(&self, epoch: u64) -> bool {
-        matches!(self.link, ConnectionState::Up { epoch: up } if up == epoch)
+        matches!(self.connection, ConnectionState::Up { epoch: up } if up == epoch)
     }
 
     /// Returns the start position for SUBSCRIBE (non-durable consumers only). The server starts at that entry, and the
@@ -224,7 +224,7 @@ impl ConsumerStateMachine {
     /// Returns the consumer epoch to send with a subscription or redelivery request. Shared subscriptions have none:
     /// they do not guarantee order, so an in-flight message is as good as a redelivered one.
     pub(super) fn consumer_epoch(&self) -> Option<u64> {
-        (!self.rules.is_shared).then_some(self.consumer_epoch)
+        (!self.config.is_shared).then_some(self.consumer_epoch)
     }
 
     pub(super) fn message(&mut self, epoch: u64, message: CommandMessage, block: PayloadBlock, out: &mut Vec<Effect>) {
@@ -245,7 +245,7 @@ impl ConsumerStateMachine {
     pub(super) fn next(&mut self, out: &mut Vec<Effect>) -> Option<Result<Message, ReceiveError>> {
         loop {
             if let Some(current) = &mut self.current {
-                match unpack(current, &self.acks, self.start, &self.rules) {
+                match unpack(current, &self.acks, self.start, &self.config) {
                     Unpacked::Message(message) => {
                         self.record_delivery(message.id.id, out);
                         return Some(Ok(message));
@@ -261,7 +261,7 @@ impl ConsumerStateMachine {
                 continue;
             }
             let Some((message, block)) = self.queue.pop_front() else {
-                return match &self.link {
+                return match &self.connection {
                     ConnectionState::Closed(why) => Some(Err(why.clone())),
                     ConnectionState::Down | ConnectionState::Up { .. } => None,
                 };
@@ -283,7 +283,7 @@ impl ConsumerStateMachine {
                 }
                 Err(Unreadable::Unsupported(reason)) => {
                     self.return_permits(count, out);
-                    return Some(Err(ReceiveError::Unreadable { topic: self.rules.topic.clone(), id, reason }));
+                    return Some(Err(ReceiveError::Unreadable { topic: self.config.topic.clone(), id, reason }));
                 }
             }
         }
@@ -297,10 +297,10 @@ impl ConsumerStateMachine {
     }
 
     fn return_permits(&mut self, messages: u32, out: &mut Vec<Effect>) {
-        self.taken = self.taken.saturating_add(messages);
+        self.unreturned_permits = self.unreturned_permits.saturating_add(messages);
         // Permits are returned half a queue at a time, which keeps the queue filled while sending few FLOW commands.
-        if self.taken >= self.rules.receiver_queue.div_ceil(2) && self.is_connected() {
-            out.push(Effect::Flow { permits: std::mem::take(&mut self.taken) });
+        if self.unreturned_permits >= self.config.receiver_queue.div_ceil(2) && self.is_connected() {
+            out.push(Effect::Flow { permits: std::mem::take(&mut self.unreturned_permits) });
         }
     }
 
@@ -317,7 +317,7 @@ impl ConsumerStateMachine {
         self.acks.forget((id.ledger_id, id.entry_id));
         out.push(Effect::Discard { id: Id { batch_index: -1, ..id }.into(), why });
         self.return_permits(messages, out);
-        ReceiveError::Unreadable { topic: self.rules.topic.clone(), id, reason }
+        ReceiveError::Unreadable { topic: self.config.topic.clone(), id, reason }
     }
 
     fn decode_entry(
@@ -348,18 +348,18 @@ impl ConsumerStateMachine {
                 ChunkOutcome::Whole(payload) => payload,
                 ChunkOutcome::More | ChunkOutcome::OutOfOrder => return Ok(DecodedEntry::Chunk),
                 ChunkOutcome::TooLarge => {
-                    let limit = self.rules.max_message_bytes;
+                    let limit = self.config.max_message_bytes;
                     return Err(Unreadable::Unsupported(format!("its chunks together are larger than {limit} bytes")));
                 }
             };
         }
         let payload = match peek.compression {
             CompressionType::None => payload,
-            codec => decompress(codec, &payload, peek.uncompressed_size_bytes as usize, self.rules.max_message_bytes)
+            codec => decompress(codec, &payload, peek.uncompressed_size_bytes as usize, self.config.max_message_bytes)
                 .map_err(|error| Unreadable::Corrupt(ValidationError::DecompressionError, error.to_string()))?,
         };
         let entry = Arc::new(EntryInfo {
-            topic: self.rules.topic.clone(),
+            topic: self.config.topic.clone(),
             producer_name: peek.producer_name.to_owned(),
             publish_time_ms: peek.publish_time_ms,
             redelivery_count: message.redelivery_count(),
@@ -386,7 +386,7 @@ impl ConsumerStateMachine {
         let metadata = MessageMetadata::decode(bytes).map_err(|error| deserialize(error.to_string()))?;
         Ok(DecodedEntry::Single(Message {
             entry,
-            id: MessageId { id, batch_size: 0, part: self.rules.part },
+            id: MessageId { id, batch_size: 0, part: self.config.part },
             payload,
             key_is_base64: metadata.partition_key_b64_encoded(),
             event_time_ms: metadata.event_time(),
@@ -433,7 +433,7 @@ impl ConsumerStateMachine {
     ) -> Option<(Acknowledged, Vec<AckCommand>)> {
         self.chunks.forget_through((id.id.ledger_id, id.id.entry_id));
         self.acks.cumulative(id.id, id.batch_size, now);
-        let in_part = id.batch_size > 0 && !self.rules.grouping.batch_index;
+        let in_part = id.batch_size > 0 && !self.config.grouping.batch_index;
         let is_last = u32::try_from(id.id.batch_index).is_ok_and(|index| index + 1 == id.batch_size);
         self.take_acks(if in_part && !is_last { Acknowledged::WithItsBatch } else { Acknowledged::Stored })
     }
@@ -490,7 +490,7 @@ impl ConsumerStateMachine {
         {
             current.nacked = current.nacked.take().or(unacked);
         }
-        let at = now + self.rules.redelivery_delay;
+        let at = now + self.config.redelivery_delay;
         let chunks = self.chunks.take((entry.ledger_id, entry.entry_id));
         self.nacks.extend(chunks.into_iter().chain([entry]).map(|entry| (at, entry)));
         self.wake_by(at, out);
@@ -498,7 +498,7 @@ impl ConsumerStateMachine {
 
     /// Requests immediate redelivery of all unacknowledged messages.
     pub(super) fn redeliver_all(&mut self, out: &mut Vec<Effect>) {
-        let owed = self.taken;
+        let owed = self.unreturned_permits;
         let dropped = self.drop_queue();
         self.consumer_epoch += 1;
         self.acks.forget_batches();
@@ -551,7 +551,7 @@ impl ConsumerStateMachine {
         if !self.is_closed() {
             self.send_acks(out);
             self.drop_queue();
-            self.link = ConnectionState::Closed(why);
+            self.connection = ConnectionState::Closed(why);
             out.extend([Effect::Arrived, Effect::Reconnect]);
         }
     }
@@ -583,7 +583,7 @@ enum Unpacked {
     Corrupt(String),
 }
 
-fn unpack(current: &mut CurrentBatch, acks: &Acks, start: Option<Start>, rules: &PartitionConfig) -> Unpacked {
+fn unpack(current: &mut CurrentBatch, acks: &Acks, start: Option<Start>, config: &PartitionConfig) -> Unpacked {
     let batched = match current.messages.next() {
         None => return Unpacked::Done,
         Some(Err(error)) => return Unpacked::Corrupt(error.to_string()),
@@ -608,7 +608,7 @@ fn unpack(current: &mut CurrentBatch, acks: &Acks, start: Option<Start>, rules: 
     let metadata = batched.metadata;
     Unpacked::Message(Message {
         entry: current.entry.clone(),
-        id: MessageId { id, batch_size: current.size, part: rules.part },
+        id: MessageId { id, batch_size: current.size, part: config.part },
         payload: batched.body,
         key_is_base64: metadata.partition_key_b64_encoded(),
         event_time_ms: metadata.event_time(),

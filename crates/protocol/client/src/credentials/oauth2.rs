@@ -119,28 +119,30 @@ impl OAuth2 {
 
     /// Returns a token that is not about to expire. A cached token equal to `rejected` is replaced.
     pub(super) async fn token(&self, rejected: Option<&[u8]>) -> Result<String, CredentialsError> {
-        let mut kept = self.cached.lock().await;
-        let is_good = |kept: &&CachedToken| Instant::now() < kept.until && Some(kept.token.as_bytes()) != rejected;
-        if let Some(kept) = kept.as_ref().filter(is_good) {
-            return Ok(kept.token.clone());
+        let mut cached = self.cached.lock().await;
+        let is_good =
+            |cached: &&CachedToken| Instant::now() < cached.until && Some(cached.token.as_bytes()) != rejected;
+        if let Some(cached) = cached.as_ref().filter(is_good) {
+            return Ok(cached.token.clone());
         }
         let asked_at = Instant::now();
         let TokenResponse { access_token: token, expires_in } = self.fetch().await?;
         let lifetime =
             expires_in.map_or(DEFAULT_TOKEN_LIFETIME, |seconds| Duration::from_secs(seconds.min(u64::from(u32::MAX))));
         // Stop using a token in the last tenth of its lifetime, when it could expire in transit.
-        *kept = Some(CachedToken { token: token.clone(), until: asked_at + lifetime * 9 / 10 });
+        *cached = Some(CachedToken { token: token.clone(), until: asked_at + lifetime * 9 / 10 });
         Ok(token)
     }
 
     async fn fetch(&self) -> Result<TokenResponse, CredentialsError> {
         let key = self.key.read()?;
-        let (status, about) = self.send(Request::get(&self.discovery_url)).await?;
-        let about: Option<DiscoveryDocument> = serde_json::from_slice(&about).ok().filter(|_| status.is_success());
-        let about = about.ok_or_else(|| {
+        let (status, discovery) = self.send(Request::get(&self.discovery_url)).await?;
+        let discovery: Option<DiscoveryDocument> =
+            serde_json::from_slice(&discovery).ok().filter(|_| status.is_success());
+        let discovery = discovery.ok_or_else(|| {
             self.refused(format!("its discovery document is unavailable or has no token_endpoint ({status})"))
         })?;
-        let endpoint = about.token_endpoint;
+        let endpoint = discovery.token_endpoint;
         if self.tls.is_some() && !endpoint.starts_with("https://") {
             return Err(
                 self.refused("its token_endpoint does not use TLS, which would expose the client secret".to_owned())

@@ -44,7 +44,7 @@ impl Credentials {
     pub fn from_plugin(plugin: &str, params: &str) -> Result<Self, PluginError> {
         let params = params.trim();
         let class = plugin.trim().rsplit('.').next().unwrap_or_default();
-        let proof = match class.to_ascii_lowercase().as_str() {
+        let auth_method = match class.to_ascii_lowercase().as_str() {
             "" | "none" | "authenticationdisabled" => AuthMethod::Nothing,
             "token" | "authenticationtoken" => AuthMethod::Token(token(params)?),
             "basic" | "authenticationbasic" => {
@@ -70,7 +70,7 @@ impl Credentials {
             }
             _ => return Err(PluginError::Unknown { plugin: plugin.to_owned() }),
         };
-        Ok(proof.into())
+        Ok(auth_method.into())
     }
 }
 

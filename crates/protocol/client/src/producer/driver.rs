@@ -72,14 +72,14 @@ const YIELD_AFTER_BYTES: usize = 128 << 10;
 
 /// Routes the events of one connection to the producer, tagged with that connection's epoch.
 struct EpochRoute {
-    part: Arc<PartitionProducer>,
+    producer: Arc<PartitionProducer>,
     epoch: u64,
 }
 
 impl Route<ToProducer> for EpochRoute {
     fn on_event(&self, event: ToProducer) {
         let epoch = self.epoch;
-        self.part.update(|state| match event {
+        self.producer.update(|state| match event {
             ToProducer::Receipt(receipt) => state.machine.receipt(epoch, &receipt, &mut state.effects),
             ToProducer::Refused(error) => {
                 warn!(producer = error.producer_id, code = ?error.error(), error.message, "the broker rejected a message");
@@ -101,18 +101,18 @@ impl PartitionProducer {
         client: &Client,
         topic: TopicName,
         index: u32,
-        rules: PartitionConfig,
+        config: PartitionConfig,
         options: &ProducerOptions,
     ) -> Result<Arc<Self>, OpenError> {
         let part = Arc::new(PartitionProducer {
             topic,
             index,
-            producer_id: rules.producer_id,
+            producer_id: config.producer_id,
             given_name: options.name.clone(),
             schema: options.schema.clone(),
             on_receipt: options.on_receipt.clone(),
             state: Mutex::new(State {
-                machine: ProducerStateMachine::new(rules),
+                machine: ProducerStateMachine::new(config),
                 connection: None,
                 effects: Vec::new(),
                 wake_at: None,
@@ -252,8 +252,8 @@ impl PartitionProducer {
     async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
         let connection = client.owner(self.topic.as_str()).await?;
         let known = Some(self.name()).filter(|name| !name.is_empty());
-        let attachment = Arc::new(EpochRoute { part: self.clone(), epoch });
-        if !connection.add_producer(self.producer_id, attachment) {
+        let route = Arc::new(EpochRoute { producer: self.clone(), epoch });
+        if !connection.add_producer(self.producer_id, route) {
             return Err(connection.lost());
         }
         let ask = |request_id| CommandProducer {
@@ -298,7 +298,7 @@ impl PartitionProducer {
     async fn run(self: Arc<Self>, client: Client, mut epoch: u64) {
         let mut reopening = ReconnectSchedule::new(client.backoff(), now().instant);
         loop {
-            let now_is = now().instant;
+            let current_time = now().instant;
             let (closed, up, wake_at) = {
                 let mut state = self.state.lock();
                 if std::mem::take(&mut state.has_moved) {
@@ -310,15 +310,15 @@ impl PartitionProducer {
                 debug!(topic = %self.topic, "producer closed");
                 return;
             }
-            if wake_at.is_some_and(|at| at <= now_is) {
+            if wake_at.is_some_and(|at| at <= current_time) {
                 self.update(|state| {
                     state.wake_at = None;
-                    state.machine.on_time(now_is, &mut state.effects);
+                    state.machine.on_time(current_time, &mut state.effects);
                 });
                 continue;
             }
-            let reopen_at = (!up).then(|| reopening.next_attempt_at(now_is, &mut random()));
-            if reopen_at.is_some_and(|at| at <= now_is) {
+            let reopen_at = (!up).then(|| reopening.next_attempt_at(current_time, &mut random()));
+            if reopen_at.is_some_and(|at| at <= current_time) {
                 self.reopen(&client, epoch, &mut reopening).await;
                 epoch += 1;
                 continue;

@@ -87,7 +87,7 @@ pub struct Receipt {
 /// Sends messages to one topic. Dropping a producer abandons its pending messages; [`close`](Self::close) flushes them
 /// first.
 pub struct Producer {
-    parts: Vec<Arc<PartitionProducer>>,
+    partitions: Vec<Arc<PartitionProducer>>,
     router: Mutex<Router>,
 }
 
@@ -102,13 +102,13 @@ impl Producer {
             0 => vec![name],
             count => (0..count).map(|index| name.partition(index)).collect(),
         };
-        let turn_messages = options.batching.map_or(1, |batching| batching.max_messages);
-        let router = Router::new(options.routing, partitions, random().random(), turn_messages);
+        let messages_per_turn = options.batching.map_or(1, |batching| batching.max_messages);
+        let router = Router::new(options.routing, partitions, random().random(), messages_per_turn);
         // From here on, a failure drops `producer`, which closes the partitions that are already open.
-        let mut producer = Producer { parts: Vec::new(), router: Mutex::new(router) };
+        let mut producer = Producer { partitions: Vec::new(), router: Mutex::new(router) };
         let max_pending_bytes = options.max_pending_bytes / topics.len().max(1);
         for (index, topic) in topics.into_iter().enumerate() {
-            let rules = PartitionConfig {
+            let config = PartitionConfig {
                 producer_id: client.new_id(),
                 partition: topic.partition_index().map_or(-1, |index| i32::try_from(index).unwrap_or(-1)),
                 batching: options.batching,
@@ -117,20 +117,20 @@ impl Producer {
                 max_pending_bytes,
                 send_timeout: options.send_timeout,
             };
-            let part = PartitionProducer::open(client, topic, index as u32, rules, &options).await?;
-            producer.parts.push(part);
+            let part = PartitionProducer::open(client, topic, index as u32, config, &options).await?;
+            producer.partitions.push(part);
         }
         Ok(producer)
     }
 
     /// Returns the name under which the server knows the producer of the first partition.
     pub fn name(&self) -> String {
-        self.parts.first().map(|part| part.name()).unwrap_or_default()
+        self.partitions.first().map(|part| part.name()).unwrap_or_default()
     }
 
     /// Returns the number of partitions, or 1 for a non-partitioned topic.
     pub fn partitions(&self) -> usize {
-        self.parts.len()
+        self.partitions.len()
     }
 
     /// Queues a message and returns its sequence id. Waits while the pending queue is full.
@@ -157,7 +157,7 @@ impl Producer {
         mut message: OutgoingMessage,
         mut waiter: Option<oneshot::Sender<Result<Id, SendError>>>,
     ) -> Result<u64, SendError> {
-        let part = match &self.parts[..] {
+        let part = match &self.partitions[..] {
             [only] => only,
             all => &all[self.router.lock().partition(message.key.as_deref()) as usize],
         };
@@ -185,12 +185,12 @@ impl Producer {
 
     /// Sends all open batches without waiting for receipts.
     pub fn end_batches(&self) {
-        self.parts.iter().for_each(|part| part.end_batch());
+        self.partitions.iter().for_each(|part| part.end_batch());
     }
 
     /// Sends all open batches and waits until every message queued so far has an outcome.
     pub async fn flush(&self) {
-        for part in &self.parts {
+        for part in &self.partitions {
             part.flush().await;
         }
     }
@@ -198,7 +198,7 @@ impl Producer {
     /// Flushes the pending messages and closes the producer.
     pub async fn close(self) {
         self.flush().await;
-        for part in &self.parts {
+        for part in &self.partitions {
             part.close().await;
         }
     }
@@ -206,6 +206,6 @@ impl Producer {
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        self.parts.iter().for_each(|part| part.abandon());
+        self.partitions.iter().for_each(|part| part.abandon());
     }
 }

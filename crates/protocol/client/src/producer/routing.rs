@@ -21,15 +21,21 @@ pub(super) struct Router {
     next: u32,
     /// The number of messages routed to partition `next` since its turn began.
     in_turn: u32,
-    turn_messages: u32,
+    messages_per_turn: u32,
 }
 
 impl Router {
     /// Creates a router that starts at partition `first` (modulo the count) and sends `messages_per_turn` messages to
     /// each partition in rotation.
-    pub(super) fn new(routing: Routing, partitions: u32, first: u32, turn_messages: u32) -> Self {
+    pub(super) fn new(routing: Routing, partitions: u32, first: u32, messages_per_turn: u32) -> Self {
         let partitions = partitions.max(1);
-        Router { routing, partitions, next: first % partitions, in_turn: 0, turn_messages: turn_messages.max(1) }
+        Router {
+            routing,
+            partitions,
+            next: first % partitions,
+            in_turn: 0,
+            messages_per_turn: messages_per_turn.max(1),
+        }
     }
 
     pub(super) fn partition(&mut self, key: Option<&str>) -> u32 {
@@ -38,7 +44,7 @@ impl Router {
             return java_string_hash(key) % self.partitions;
         }
         if self.routing == Routing::RoundRobin {
-            if self.in_turn == self.turn_messages {
+            if self.in_turn == self.messages_per_turn {
                 self.in_turn = 0;
                 self.next = (self.next + 1) % self.partitions;
             }
@@ -49,7 +55,7 @@ impl Router {
 
     /// Moves on to the next partition, because the current one cannot accept more messages for now.
     pub(super) fn end_turn(&mut self) {
-        self.in_turn = self.turn_messages;
+        self.in_turn = self.messages_per_turn;
     }
 }
 

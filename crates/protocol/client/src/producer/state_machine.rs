@@ -63,10 +63,7 @@ pub(super) struct PartitionConfig {
 #[derive(Debug)]
 pub(super) enum Effect<W> {
     /// Write one SEND frame to the connection of the current epoch.
-    Send {
-        head: Bytes,
-        payload: Bytes,
-    },
+    Send { head: Bytes, payload: Bytes },
     /// Report this outcome to the application.
     Done(Completion<W>),
     /// Call [`ProducerStateMachine::on_time`] no later than this time.
@@ -129,13 +126,13 @@ enum ConnectionState {
 /// Decides when one partition's messages are sent and what their outcome is. `W` is a waiter: the driver's handle for
 /// returning an outcome to a caller.
 pub(super) struct ProducerStateMachine<W> {
-    rules: PartitionConfig,
-    link: ConnectionState,
+    config: PartitionConfig,
+    connection: ConnectionState,
     /// The producer name that the server confirmed. It is empty until the first connection.
     name: String,
     max_message_bytes: usize,
     next_sequence_id: u64,
-    open: Option<OpenBatch<W>>,
+    open_batch: Option<OpenBatch<W>>,
     pending: VecDeque<PendingEntry<W>>,
     /// The number of messages in the open batch and in `pending`.
     held_messages: usize,
@@ -168,7 +165,7 @@ struct PendingEntry<W> {
     head: Bytes,
     payload: Bytes,
     /// The start of the send timeout: the time at which the entry's first message was accepted.
-    sealed_at: Instant,
+    accepted_at: Instant,
     attachments: Attachments<W>,
 }
 
@@ -177,14 +174,14 @@ const METADATA_RESERVE_BYTES: usize = 4096;
 const SPARE_BUFFERS: usize = 16;
 
 impl<W> ProducerStateMachine<W> {
-    pub(super) fn new(rules: PartitionConfig) -> Self {
+    pub(super) fn new(config: PartitionConfig) -> Self {
         ProducerStateMachine {
-            rules,
-            link: ConnectionState::Down,
+            config,
+            connection: ConnectionState::Down,
             name: String::new(),
             max_message_bytes: pulsar_proto::frame::DEFAULT_MAX_MESSAGE_BYTES,
             next_sequence_id: 0,
-            open: None,
+            open_batch: None,
             pending: VecDeque::new(),
             held_messages: 0,
             held_bytes: 0,
@@ -206,16 +203,16 @@ impl<W> ProducerStateMachine<W> {
         clock: impl FnOnce() -> Now,
         out: &mut Vec<Effect<W>>,
     ) -> Result<u64, PushError<W>> {
-        if let ConnectionState::Closed(why) = &self.link {
+        if let ConnectionState::Closed(why) = &self.connection {
             return Err(PushError::Error(why.clone()));
         }
         let bytes = message.payload.len();
         let limit_bytes = self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES);
-        if bytes > limit_bytes && self.rules.compression == CompressionType::None {
+        if bytes > limit_bytes && self.config.compression == CompressionType::None {
             return Err(PushError::Error(SendError::TooLarge { bytes, limit_bytes }));
         }
-        let is_full = self.held_messages >= self.rules.max_pending_messages
-            || self.held_bytes.saturating_add(bytes) > self.rules.max_pending_bytes;
+        let is_full = self.held_messages >= self.config.max_pending_messages
+            || self.held_bytes.saturating_add(bytes) > self.config.max_pending_bytes;
         if is_full && self.held_messages > 0 {
             return Err(PushError::Full(Box::new((message, waiter))));
         }
@@ -223,7 +220,7 @@ impl<W> ProducerStateMachine<W> {
         self.held_bytes += bytes;
         let sequence_id = self.next_sequence_id;
         self.next_sequence_id += 1;
-        match self.rules.batching {
+        match self.config.batching {
             Some(batching) if !message.needs_own_entry() => {
                 self.push_to_batch(batching, limit_bytes, sequence_id, message, waiter, clock, out);
             }
@@ -249,10 +246,10 @@ impl<W> ProducerStateMachine<W> {
         let max_bytes = batching.max_bytes.min(limit_bytes);
         // Only the payload is counted here, because keys and properties are rare and small. Their size counts once the
         // message is in the batch.
-        if self.open.as_ref().is_some_and(|open| open.batch.len_bytes() + message.payload.len() > max_bytes) {
+        if self.open_batch.as_ref().is_some_and(|open| open.batch.len_bytes() + message.payload.len() > max_bytes) {
             self.seal(out);
         }
-        if self.open.is_none() {
+        if self.open_batch.is_none() {
             let now = clock();
             self.wake_by(now.instant + batching.max_delay, out);
             let batch = self.spare.pop().map_or_else(BatchBuilder::new, BatchBuilder::with_buffer);
@@ -261,7 +258,7 @@ impl<W> ProducerStateMachine<W> {
             // first message.
             metadata.partition_key.clone_from(&message.key);
             metadata.ordering_key = message.ordering_key.clone();
-            self.open = Some(OpenBatch {
+            self.open_batch = Some(OpenBatch {
                 batch,
                 first_sequence_id: sequence_id,
                 body_bytes: 0,
@@ -270,7 +267,7 @@ impl<W> ProducerStateMachine<W> {
                 attachments: Attachments::new(),
             });
         }
-        let Some(open) = &mut self.open else { return };
+        let Some(open) = &mut self.open_batch else { return };
         open.attachments.add(open.batch.count(), waiter, message.tag);
         open.body_bytes += message.payload.len();
         open.batch.push(
@@ -316,7 +313,7 @@ impl<W> ProducerStateMachine<W> {
 
     /// Closes the open batch, if there is one, and sends it.
     pub(super) fn seal(&mut self, out: &mut Vec<Effect<W>>) {
-        let Some(open) = self.open.take() else { return };
+        let Some(open) = self.open_batch.take() else { return };
         let messages = open.batch.count();
         let metadata = MessageMetadata {
             num_messages_in_batch: i32::try_from(messages).ok(),
@@ -333,19 +330,19 @@ impl<W> ProducerStateMachine<W> {
         &mut self,
         mut metadata: MessageMetadata,
         batch: Option<u32>,
-        plain: Bytes,
+        uncompressed: Bytes,
         body_bytes: usize,
         now: Now,
         attachments: Attachments<W>,
         out: &mut Vec<Effect<W>>,
     ) {
         let (messages, first_sequence_id) = (batch.unwrap_or(1), metadata.sequence_id);
-        metadata.uncompressed_size = u32::try_from(plain.len()).ok();
-        let payload = match self.rules.compression {
-            CompressionType::None => plain,
+        metadata.uncompressed_size = u32::try_from(uncompressed.len()).ok();
+        let payload = match self.config.compression {
+            CompressionType::None => uncompressed,
             codec => {
                 metadata.compression = Some(codec as i32);
-                compress(codec, &plain)
+                compress(codec, &uncompressed)
             }
         };
         if payload.len() > self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES) {
@@ -356,17 +353,17 @@ impl<W> ProducerStateMachine<W> {
             return;
         }
         let send = CommandSend {
-            producer_id: self.rules.producer_id,
+            producer_id: self.config.producer_id,
             sequence_id: first_sequence_id,
             num_messages: batch.and_then(|messages| i32::try_from(messages).ok()),
             highest_sequence_id: metadata.highest_sequence_id,
             ..Default::default()
         };
         let head = block::head(send, &metadata, &payload);
-        if matches!(self.link, ConnectionState::Up { .. }) {
+        if matches!(self.connection, ConnectionState::Up { .. }) {
             out.push(Effect::Send { head: head.clone(), payload: payload.clone() });
         }
-        if let Some(after) = self.rules.send_timeout {
+        if let Some(after) = self.config.send_timeout {
             self.wake_by(now.instant + after, out);
         }
         self.pending.push_back(PendingEntry {
@@ -375,7 +372,7 @@ impl<W> ProducerStateMachine<W> {
             body_bytes,
             head,
             payload,
-            sealed_at: now.instant,
+            accepted_at: now.instant,
             attachments,
         });
     }
@@ -401,10 +398,10 @@ impl<W> ProducerStateMachine<W> {
         max_message_bytes: usize,
         out: &mut Vec<Effect<W>>,
     ) {
-        if matches!(self.link, ConnectionState::Closed(_)) {
+        if matches!(self.connection, ConnectionState::Closed(_)) {
             return;
         }
-        self.link = ConnectionState::Up { epoch };
+        self.connection = ConnectionState::Up { epoch };
         self.max_message_bytes = max_message_bytes;
         if self.name.is_empty() {
             self.name = name;
@@ -418,21 +415,21 @@ impl<W> ProducerStateMachine<W> {
     /// Handles the loss of the connection of `epoch`. Pending entries are retained.
     pub(super) fn disconnected(&mut self, epoch: u64, out: &mut Vec<Effect<W>>) {
         if self.is_up(epoch) {
-            self.link = ConnectionState::Down;
+            self.connection = ConnectionState::Down;
             out.push(Effect::Reconnect);
         }
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.link, ConnectionState::Up { .. })
+        matches!(self.connection, ConnectionState::Up { .. })
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(self.link, ConnectionState::Closed(_))
+        matches!(self.connection, ConnectionState::Closed(_))
     }
 
     fn is_up(&self, epoch: u64) -> bool {
-        matches!(self.link, ConnectionState::Up { epoch: up } if up == epoch)
+        matches!(self.connection, ConnectionState::Up { epoch: up } if up == epoch)
     }
 
     pub(super) fn receipt(&mut self, epoch: u64, receipt: &CommandSendReceipt, out: &mut Vec<Effect<W>>) {
@@ -446,7 +443,7 @@ impl<W> ProducerStateMachine<W> {
             std::cmp::Ordering::Equal => {
                 let id = receipt.message_id.as_ref();
                 let id = id.map_or((-1, -1), |id| (id.ledger_id as i64, id.entry_id as i64));
-                self.finish(Ok(Id::new(id.0, id.1, self.rules.partition)), out);
+                self.finish(Ok(Id::new(id.0, id.1, self.config.partition)), out);
             }
             // An earlier receipt is missing. Reconnect, so that both sides restart from the pending entries.
             std::cmp::Ordering::Greater => self.disconnected(epoch, out),
@@ -483,7 +480,7 @@ impl<W> ProducerStateMachine<W> {
         let Some(entry) = self.pending.pop_front() else { return };
         self.release(entry.messages, entry.body_bytes);
         // Reuse the buffer, unless the connection is still writing it or the application still holds it.
-        if let (Ok(buffer), Some(batching)) = (entry.payload.try_into_mut(), self.rules.batching)
+        if let (Ok(buffer), Some(batching)) = (entry.payload.try_into_mut(), self.config.batching)
             && self.spare.len() < SPARE_BUFFERS
             && buffer.capacity() <= 2 * batching.max_bytes
         {
@@ -507,7 +504,7 @@ impl<W> ProducerStateMachine<W> {
     pub(super) fn on_time(&mut self, now: Instant, out: &mut Vec<Effect<W>>) {
         self.wake_at = None;
         let due = |open: &OpenBatch<W>, batching: Batching| open.opened_at.instant + batching.max_delay <= now;
-        if let (Some(open), Some(batching)) = (&self.open, self.rules.batching) {
+        if let (Some(open), Some(batching)) = (&self.open_batch, self.config.batching) {
             if due(open, batching) {
                 self.seal(out);
             } else {
@@ -515,10 +512,10 @@ impl<W> ProducerStateMachine<W> {
                 self.wake_by(at, out);
             }
         }
-        let Some(after) = self.rules.send_timeout else { return };
+        let Some(after) = self.config.send_timeout else { return };
         while let Some(front) = self.pending.front() {
-            if front.sealed_at + after > now {
-                let at = front.sealed_at + after;
+            if front.accepted_at + after > now {
+                let at = front.accepted_at + after;
                 self.wake_by(at, out);
                 return;
             }
@@ -541,7 +538,7 @@ impl<W> ProducerStateMachine<W> {
     /// Returns whether all messages before `sequence_id` have an outcome.
     pub(super) fn is_done(&self, sequence_id: u64) -> bool {
         let oldest = self.pending.front().map(|entry| entry.first_sequence_id);
-        let oldest = oldest.or(self.open.as_ref().map(|open| open.first_sequence_id));
+        let oldest = oldest.or(self.open_batch.as_ref().map(|open| open.first_sequence_id));
         oldest.is_none_or(|oldest| oldest >= sequence_id)
     }
 
@@ -550,12 +547,12 @@ impl<W> ProducerStateMachine<W> {
         if self.is_closed() {
             return;
         }
-        self.link = ConnectionState::Down;
+        self.connection = ConnectionState::Down;
         self.seal(out);
         while !self.pending.is_empty() {
             self.finish(Err(why.clone()), out);
         }
-        self.link = ConnectionState::Closed(why);
+        self.connection = ConnectionState::Closed(why);
         out.push(Effect::Reconnect);
     }
 }

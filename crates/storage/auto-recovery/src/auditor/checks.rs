@@ -22,8 +22,8 @@ use super::{AuditError, AuditorDriver, Check, JobResult, wall_clock_ms};
 use crate::catalog::{CatalogError, Registered};
 use crate::fragments::{Presence, bookie_at};
 use crate::inspect::inspect;
+use crate::replica_placement::ReplicaPlacement;
 use crate::replicas::{MissingReplicas, missing_replicas};
-use crate::sites::Sites;
 use crate::stats::count;
 
 /// Number of ledgers that are checked concurrently.
@@ -37,7 +37,7 @@ impl AuditorDriver {
         let began = Instant::now();
         let stats = &self.stats.auditor;
         let (result, timed) = match check {
-            Check::Fragments => (self.check_fragments().await, &stats.checks),
+            Check::Fragments => (self.check_fragments().await, &stats.fragment_checks),
             Check::Placement => (self.check_placement().await, &stats.placement_checks),
             Check::Replicas => (self.check_replicas().await, &stats.replicas_checks),
         };
@@ -85,7 +85,7 @@ impl AuditorDriver {
     /// possible. Open ledgers are skipped because their ensembles may still change.
     async fn check_placement(&self) -> Result<(), AuditError> {
         let racks = self.catalog.racks().await?;
-        let sites = Sites { policy: &self.policy, racks: &racks };
+        let sites = ReplicaPlacement { policy: &self.policy, racks: &racks };
         let writable = self.catalog.registered().await?.writable;
         let mut rng = StdRng::from_os_rng();
         let (mut misplaced, mut softly_placed) = (0, 0);
@@ -93,8 +93,8 @@ impl AuditorDriver {
         while let Some((ledger, metadata)) = ledgers.try_next().await? {
             let Some(quorums) = quorums_if_closed(&metadata) else { continue };
             match sites.adherence(quorums, &metadata) {
-                Adherence::Strictly => {}
-                Adherence::Softly => softly_placed += 1,
+                Adherence::MeetsDesired => {}
+                Adherence::MeetsMinimum => softly_placed += 1,
                 Adherence::Fails => {
                     misplaced += 1;
                     debug!(%ledger, "ledger does not adhere to the placement policy");
@@ -124,7 +124,7 @@ impl AuditorDriver {
             if self.nodes.is_marked(ledger).await? {
                 return Ok(None);
             }
-            let found = self.gap(ledger, quorums, &metadata, registered, silent).await;
+            let found = self.find_missing_replicas(ledger, quorums, &metadata, registered, silent).await;
             Ok::<_, AuditError>(found.map(|gap| (ledger, quorums, gap)))
         };
         let (mut without_replica, mut below_ack_quorum, mut below_write_quorum) = (0, 0, 0);
@@ -151,7 +151,7 @@ impl AuditorDriver {
 
     /// Compares the entry lists of a ledger's bookies with what they should hold. `silent` collects the bookies that
     /// returned no list, which are not asked again.
-    async fn gap(
+    async fn find_missing_replicas(
         &self,
         ledger: LedgerId,
         quorums: Quorums,

@@ -23,7 +23,7 @@ pub enum ElectionStatus {
     /// The candidate is waiting behind the candidate with this node name.
     Behind(String),
     /// The candidate's node is gone.
-    Out,
+    NodeGone,
 }
 
 /// Determines the status of candidate `own` from the children of the election node. The lowest sequence number is the
@@ -33,7 +33,7 @@ pub fn election_status(children: &[String], own: &str) -> ElectionStatus {
     let mut candidates: Vec<(u64, &String)> = children.iter().filter_map(|name| Some((number(name)?, name))).collect();
     candidates.sort_unstable();
     match candidates.iter().position(|(_, name)| *name == own) {
-        None => ElectionStatus::Out,
+        None => ElectionStatus::NodeGone,
         Some(0) => ElectionStatus::Auditor,
         Some(at) => ElectionStatus::Behind(candidates[at - 1].1.clone()),
     }
@@ -45,13 +45,13 @@ pub struct Candidate {
     /// The daemon's bookie id.
     id: String,
     /// The path of this candidate's election node, once it is created.
-    own: Option<String>,
+    node_path: Option<String>,
 }
 
 impl Candidate {
     /// Creates a candidate that runs `driver` while it is elected. `id` is the daemon's bookie id.
     pub fn new(driver: AuditorDriver, id: String) -> Candidate {
-        Candidate { driver, id, own: None }
+        Candidate { driver, id, node_path: None }
     }
 
     /// Takes part in the election and audits while elected, until `stop` is set. A lost session ends the audit
@@ -59,7 +59,7 @@ impl Candidate {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let store = self.driver.catalog.store.clone();
         let mut session = store.session();
-        let mut votes = store.watch(&self.driver.nodes.paths().election());
+        let mut election_events = store.watch(&self.driver.nodes.paths().election());
         loop {
             let status = self.check_election().await;
             let generation = session.current();
@@ -78,12 +78,12 @@ impl Candidate {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
-            let own = self.own.clone();
+            let own = self.node_path.clone();
             // The auditor reacts only to the deletion of its own node, other candidates to any deletion. New candidates
             // queue behind them and change nothing.
-            let deposed = async {
+            let election_changed = async {
                 loop {
-                    let Some(event) = votes.next().await else { return false };
+                    let Some(event) = election_events.next().await else { return false };
                     let is_relevant = match &event {
                         Event::Resync => true,
                         Event::Deleted { path } => !is_auditor || own.as_deref() == Some(&**path),
@@ -97,12 +97,12 @@ impl Candidate {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
                 _ = session.changed() => {}
-                is_open = deposed => if !is_open { return },
+                is_open = election_changed => if !is_open { return },
                 () = audit_or_wait => {}
             }
         }
         self.driver.stats.auditor.is_auditor.store(0, Ordering::Relaxed);
-        if let Some(own) = self.own.take()
+        if let Some(own) = self.node_path.take()
             && let Err(error) = store.delete(&own, Expected::Any).await
             && !error.is_not_found()
         {
@@ -114,14 +114,14 @@ impl Candidate {
         let nodes = &self.driver.nodes;
         let store = &self.driver.catalog.store;
         let election = nodes.paths().election();
-        let own = match self.own.take() {
+        let own = match self.node_path.take() {
             Some(own) => own,
             None => self.nominate().await?,
         };
         // A node from a lost session no longer belongs to this candidate and will disappear.
         let node = store.get(&own).await.map_err(failed("read", &own))?;
         if !node.is_some_and(|node| node.stat.mine) {
-            return Ok(ElectionStatus::Out);
+            return Ok(ElectionStatus::NodeGone);
         }
         let children = store.children(&election).await.map_err(failed("list", &election))?;
         let found = election_status(&children, own.rsplit('/').next().unwrap_or_default());
@@ -129,7 +129,7 @@ impl Candidate {
             let written = store.put(&election, encode_holder(&self.id), Expected::Any).await;
             written.map_err(failed("write", &election))?;
         }
-        self.own = Some(own);
+        self.node_path = Some(own);
         Ok(found)
     }
 
@@ -172,7 +172,7 @@ mod tests {
         check("V_0000000010 V_0000000009 x", "V_0000000010", ElectionStatus::Behind("V_0000000009".to_owned()));
         // Sequence numbers are compared numerically, not as text.
         check("V_10000000000 V_9999999999", "V_10000000000", ElectionStatus::Behind("V_9999999999".to_owned()));
-        check("V_0000000003", "V_0000000004", ElectionStatus::Out);
-        check("x", "V_0000000004", ElectionStatus::Out);
+        check("V_0000000003", "V_0000000004", ElectionStatus::NodeGone);
+        check("x", "V_0000000004", ElectionStatus::NodeGone);
     }
 }

@@ -13,9 +13,9 @@ use metadata::Event;
 /// all known candidates have been tried.
 pub struct Candidates {
     /// The path prefix of the under-replication markers.
-    marks: String,
+    markers_prefix: String,
     /// The path prefix of the ledger locks.
-    locks: String,
+    locks_prefix: String,
     /// The candidates, each with its sort key in this worker's own order, so that workers do not all compete for the
     /// same ledger.
     untried: BTreeSet<(u64, LedgerId)>,
@@ -28,9 +28,9 @@ pub struct Candidates {
 impl Candidates {
     /// `order` seeds the order of the ledgers, and should be random and different for each worker.
     pub fn new(paths: &UnderReplicationPaths, order: u64) -> Candidates {
-        let (marks, locks) = (format!("{}/", paths.ledgers()), format!("{}/", paths.locks()));
+        let (markers_prefix, locks_prefix) = (format!("{}/", paths.ledgers()), format!("{}/", paths.locks()));
         // An odd multiplier gives every ledger a distinct sort key.
-        Candidates { marks, locks, untried: BTreeSet::new(), order: order | 1, may_be_incomplete: true }
+        Candidates { markers_prefix, locks_prefix, untried: BTreeSet::new(), order: order | 1, may_be_incomplete: true }
     }
 
     /// Adds a ledger to try, unless it is already a candidate.
@@ -41,9 +41,9 @@ impl Candidates {
     /// Handles a watch event for the auto-recovery nodes.
     pub fn on_watch_event(&mut self, event: &Event) {
         let (path, among) = match event {
-            Event::Created { path } | Event::Modified { path } => (path, &self.marks),
+            Event::Created { path } | Event::Modified { path } => (path, &self.markers_prefix),
             // The lock's holder may have given up on the ledger.
-            Event::Deleted { path } => (path, &self.locks),
+            Event::Deleted { path } => (path, &self.locks_prefix),
             Event::ChildrenChanged { .. } => return,
             Event::Resync => return self.request_listing(),
         };

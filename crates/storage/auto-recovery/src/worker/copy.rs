@@ -54,7 +54,7 @@ pub(super) struct Copier<'a> {
     pub(super) metadata: &'a LedgerMetadata,
     pub(super) quorums: Quorums,
     /// Number of entries that are written in one batch.
-    pub(super) batch: usize,
+    pub(super) batch_size: usize,
     /// The time origin of the rate limit.
     pub(super) began: Instant,
 }
@@ -101,13 +101,13 @@ impl Copier<'_> {
     ) -> Result<Vec<EntryView>, CopyError> {
         let Some(first) = entries.clone().next() else { return Ok(Vec::new()) };
         if self.quorums.ensemble() > self.quorums.write() {
-            let some: Vec<EntryId> = entries.take(self.batch.min(STRIPED_READS)).collect();
+            let some: Vec<EntryId> = entries.take(self.batch_size.min(STRIPED_READS)).collect();
             let read = |entry| self.read(verifier, at, entry, entry);
             let views: Vec<Vec<EntryView>> = stream::iter(some).map(read).buffered(STRIPED_READS).try_collect().await?;
             return Ok(views.into_iter().flatten().collect());
         }
         // Without striping, every bookie holds all entries of its segment consecutively.
-        let last = entries.clone().take(self.batch).last().unwrap_or(first);
+        let last = entries.clone().take(self.batch_size).last().unwrap_or(first);
         let views = self.read(verifier, at, first, last).await?;
         entries.take(views.len()).for_each(drop);
         Ok(views)

@@ -13,9 +13,9 @@ pub struct DeferralConfig {
     /// `openLedgerRereplicationGracePeriod`: how long the writer of an open ledger has to replace lost bookies.
     pub open_ledger: Duration,
     /// `rwRereplicateBackoffMs`: the backoff after a ledger's first failure. It doubles with each further failure.
-    pub first_failure: Duration,
+    pub initial_backoff: Duration,
     /// `lockReleaseOfFailedLedgerGracePeriod`: the maximum backoff.
-    pub longest_failure: Duration,
+    pub max_backoff: Duration,
 }
 
 /// The result of an attempt to repair a ledger.
@@ -83,9 +83,9 @@ impl Deferrals {
             }
             Outcome::Incomplete => {
                 let failures = self.failures.entry(ledger).or_default();
-                let doubled = self.waits.first_failure.saturating_mul(1 << (*failures).min(20));
+                let doubled = self.waits.initial_backoff.saturating_mul(1 << (*failures).min(20));
                 *failures += 1;
-                let until = now + doubled.min(self.waits.longest_failure);
+                let until = now + doubled.min(self.waits.max_backoff);
                 self.waiting.insert(ledger, (until, Wait::AfterFailure));
                 LockAction::Hold
             }
@@ -116,8 +116,7 @@ mod tests {
     #[test]
     fn ledgers_wait_for_their_writer_or_after_a_failure() {
         let seconds = Duration::from_secs;
-        let waits =
-            DeferralConfig { open_ledger: seconds(30), first_failure: seconds(5), longest_failure: seconds(60) };
+        let waits = DeferralConfig { open_ledger: seconds(30), initial_backoff: seconds(5), max_backoff: seconds(60) };
         let mut deferrals = Deferrals::new(waits);
         let (a, b) = (LedgerId(1), LedgerId(2));
         assert_eq!(deferrals.decide(seconds(0), a, Outcome::OpenWithLostBookies), LockAction::Hold);

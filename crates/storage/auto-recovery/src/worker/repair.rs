@@ -23,7 +23,7 @@ use crate::catalog::{Catalog, CatalogError, Registered, VersionedMetadata};
 use crate::fragments::{Fragment, Repair, Takeover, bookie_at, with_takeovers};
 use crate::inspect::inspect;
 use crate::nodes::{NodeError, UnderReplication};
-use crate::sites::Sites;
+use crate::replica_placement::ReplicaPlacement;
 use crate::stats::{Stats, count};
 
 /// Maximum rounds of inspecting and repairing one ledger. Another round follows only if the previous one repaired
@@ -40,7 +40,7 @@ pub struct Repairer {
     stats: Arc<Stats>,
     policy: Policy,
     repairs_placement: bool,
-    batch: usize,
+    batch_size: usize,
     throttle: ReplicationThrottle,
     rng: StdRng,
     /// The time origin of the rate limit.
@@ -96,7 +96,7 @@ impl Repairer {
             stats,
             policy: config.policy.clone(),
             repairs_placement: config.repairs_placement,
-            batch: config.batch.max(1),
+            batch_size: config.batch_size.max(1),
             throttle: ReplicationThrottle::new(config.bytes_per_second),
             rng: StdRng::from_os_rng(),
             began: Instant::now(),
@@ -192,7 +192,7 @@ impl Repairer {
                 repairs.into_iter().partition(|(_, repair)| *repair == Repair::Refill);
             let positions: Vec<usize> = vacant.iter().map(|(fragment, _)| fragment.position).collect();
             let ensemble = &found.metadata.segments[segment].bookies;
-            let sites = Sites { policy: &self.policy, racks: &racks };
+            let sites = ReplicaPlacement { policy: &self.policy, racks: &racks };
             let admitted = sites.admitted(&found.metadata, &bookies.0.writable);
             let mut chosen = sites.replacements(quorums, ensemble, &positions, &admitted, &mut self.rng);
             if chosen.len() < positions.len() && admitted.len() < bookies.0.writable.len() {
@@ -229,12 +229,12 @@ impl Repairer {
         }
         let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
         let racks = self.catalog.racks().await?;
-        let sites = Sites { policy: &self.policy, racks: &racks };
+        let sites = ReplicaPlacement { policy: &self.policy, racks: &racks };
         let moves = sites.moves(quorums, &found.metadata, &registered.writable, &mut self.rng);
         let before = done.fragments;
         self.copy_fragments(ledger, found, quorums, sources, &moves, done).await?;
         if done.fragments > before {
-            count(&self.stats.worker.moved_apart, 1);
+            count(&self.stats.worker.placement_repairs, 1);
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Repairer {
             ledger,
             metadata,
             quorums,
-            batch: self.batch,
+            batch_size: self.batch_size,
             began: self.began,
         };
         let (mut takeovers, mut refilled, mut failed) = (Vec::new(), 0, None);

@@ -76,13 +76,13 @@ pub(crate) struct RunningDaemon {
 pub(crate) fn worker_config() -> WorkerConfig {
     let waits = DeferralConfig {
         open_ledger: Duration::from_millis(100),
-        first_failure: Duration::from_millis(100),
-        longest_failure: Duration::from_secs(1),
+        initial_backoff: Duration::from_millis(100),
+        max_backoff: Duration::from_secs(1),
     };
     WorkerConfig {
         holder: "host".to_owned(),
         waits,
-        batch: 10,
+        batch_size: 10,
         bytes_per_second: None,
         policy: Policy::default(),
         repairs_placement: false,

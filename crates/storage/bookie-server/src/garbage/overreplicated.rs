@@ -37,7 +37,7 @@ impl Collector {
     async fn delete_under_lock(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         let lock = UnderReplicationPaths::new(&self.cluster.root).lock(ledger);
         let holder = encode_holder(&self.bookie.0);
-        self.rate_limit.step().await;
+        self.rate_limit.acquire().await;
         let result = match self.store.create(&lock, holder.clone(), CreateMode::Ephemeral).await {
             Ok(_) => match self.is_elsewhere(ledger).await {
                 Ok(true) => self.delete(ledger).await.map(|()| true),
@@ -89,7 +89,7 @@ impl Collector {
     /// parsed is no proof.
     async fn is_elsewhere(&mut self, ledger: LedgerId) -> Result<bool, GarbageError> {
         for path in self.cluster.root.possible_paths(ledger) {
-            self.rate_limit.step().await;
+            self.rate_limit.acquire().await;
             let Some(node) = self.store.get(&path).await.map_err(cannot_read(&path))? else { continue };
             return Ok(LedgerMetadata::decode(&node.value).is_ok_and(|metadata| {
                 let mut members = metadata.segments.iter().flat_map(|segment| &segment.bookies);

@@ -11,24 +11,24 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(super) struct ReadRateLimit {
     /// The interval between two reads.
-    step: Duration,
+    interval: Duration,
     /// When the next read is due; `None` before the first read.
     next: Option<Instant>,
 }
 
 impl ReadRateLimit {
     pub(super) fn new(steps_per_second: u32) -> Self {
-        Self { step: Duration::from_secs(1) / steps_per_second.max(1), next: None }
+        Self { interval: Duration::from_secs(1) / steps_per_second.max(1), next: None }
     }
 
     /// Waits until the next read is allowed.
-    pub(super) async fn step(&mut self) {
+    pub(super) async fn acquire(&mut self) {
         let now = Instant::now();
         let next = self.next.unwrap_or(now).max(now);
-        if next - now >= SHORTEST_PAUSE.max(self.step) {
+        if next - now >= SHORTEST_PAUSE.max(self.interval) {
             tokio::time::sleep_until(next).await;
         }
-        self.next = Some(next + self.step);
+        self.next = Some(next + self.interval);
     }
 }
 
@@ -44,7 +44,7 @@ mod tests {
             let mut rate_limit = ReadRateLimit::new(rate);
             let began = Instant::now();
             for _ in 0..steps {
-                rate_limit.step().await;
+                rate_limit.acquire().await;
             }
             let took = began.elapsed().as_millis();
             assert!((at_least_ms..=at_most_ms).contains(&took), "{rate}: {took} ms");

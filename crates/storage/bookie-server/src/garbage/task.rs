@@ -34,7 +34,7 @@ pub struct GarbageTask {
 #[derive(Clone, Copy, Debug)]
 pub struct Intervals {
     /// `gcWaitTime`: the interval between passes for deleted ledgers.
-    pub dead: Option<Duration>,
+    pub deleted_ledgers: Option<Duration>,
     /// `gcOverreplicatedLedgerWaitTime`: the interval between passes for over-replicated ledgers.
     pub over_replicated: Option<Duration>,
 }
@@ -66,11 +66,11 @@ impl Drop for GarbageTask {
 }
 
 async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::Receiver<()>, stats: Arc<GarbageStats>) {
-    let Intervals { dead, over_replicated } = intervals;
+    let Intervals { deleted_ledgers, over_replicated } = intervals;
     let mut over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
     loop {
         let pause = async {
-            match dead {
+            match deleted_ledgers {
                 Some(interval) => tokio::time::sleep(interval).await,
                 None => std::future::pending().await,
             }
@@ -85,16 +85,16 @@ async fn run(mut collector: Collector, intervals: Intervals, mut forced: mpsc::R
         }
         let mut deleted = 0;
         if over_replicated_at.is_some_and(|at| Instant::now() >= at) {
-            count(collector.pass_over_replicated().await, &stats, &mut deleted);
+            record_pass(collector.pass_over_replicated().await, &stats, &mut deleted);
             over_replicated_at = over_replicated.map(|interval| Instant::now() + interval);
         }
-        count(collector.pass().await, &stats, &mut deleted);
+        record_pass(collector.pass().await, &stats, &mut deleted);
         stats.deleted.fetch_add(deleted, Ordering::Relaxed);
         stats.is_forced.store(false, Ordering::Relaxed);
     }
 }
 
-fn count(result: Result<u64, GarbageError>, stats: &GarbageStats, deleted: &mut u64) {
+fn record_pass(result: Result<u64, GarbageError>, stats: &GarbageStats, deleted: &mut u64) {
     stats.passes.fetch_add(1, Ordering::Relaxed);
     match result {
         Ok(some) => *deleted += some,

@@ -371,7 +371,7 @@ async fn passes_run_periodically_and_on_request() {
     fixture.remove(2).await;
     let (store, held) = (fixture.store.clone(), fixture.held.clone());
     let minutes = |minutes: u64| Some(std::time::Duration::from_secs(minutes * 60));
-    let intervals = task::Intervals { dead: minutes(10), over_replicated: minutes(60) };
+    let intervals = task::Intervals { deleted_ledgers: minutes(10), over_replicated: minutes(60) };
     let task = GarbageTask::start(fixture.collector, intervals);
     let passes = || task.stats().passes.load(std::sync::atomic::Ordering::Relaxed);
     let wait_for = async |count| {

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore};
 use serde_json::{Value, json as value};
 
-use super::AutoRecoveryPages;
-use super::answer::{Params, bad_request, failed, json, not_found, ok, require_method};
+use super::AutoRecoveryHttpContext;
 use super::bookie::settings;
+use super::responses::{Params, bad_request, failed, json, not_found, ok, require_method};
 
 /// The state that the auto-recovery endpoints need.
 #[derive(Clone)]
@@ -90,7 +90,7 @@ impl AutoRecoveryState {
         Ok(found)
     }
 
-    async fn switch(&self, enable: bool) -> Result<(), MetadataError> {
+    async fn set_enabled(&self, enable: bool) -> Result<(), MetadataError> {
         let path = self.paths().disable();
         let result = if enable {
             self.store.delete(&path, Expected::Any).await
@@ -105,12 +105,12 @@ impl AutoRecoveryState {
 }
 
 /// Shows the configuration of a process that runs only auto-recovery.
-pub(super) async fn config(State(pages): State<AutoRecoveryPages>, method: Method) -> Response {
-    settings(&pages.settings, &method)
+pub(super) async fn config(State(context): State<AutoRecoveryHttpContext>, method: Method) -> Response {
+    settings(&context.settings, &method)
 }
 
 pub(super) async fn status(
-    State(nodes): State<AutoRecoveryState>,
+    State(recovery): State<AutoRecoveryState>,
     Query(params): Query<Params>,
     method: Method,
 ) -> Response {
@@ -120,25 +120,25 @@ pub(super) async fn status(
             let Some(enabled) = params.get("enabled") else {
                 return bad_request("Param 'enabled' not found in the query");
             };
-            nodes.switch(enabled == "true").await
+            recovery.set_enabled(enabled == "true").await
         }
         _ => return not_found("Not found method. Should be GET or PUT method"),
     };
-    match (switched, nodes.is_enabled().await) {
+    match (switched, recovery.is_enabled().await) {
         (Ok(()), Ok(enabled)) => json(&value!({ "enabled": enabled })),
         (Err(error), _) | (_, Err(error)) => failed(error),
     }
 }
 
 pub(super) async fn list_under_replicated(
-    State(nodes): State<AutoRecoveryState>,
+    State(recovery): State<AutoRecoveryState>,
     Query(params): Query<Params>,
     method: Method,
 ) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
-    let mut found = match nodes.under_replicated().await {
+    let mut found = match recovery.under_replicated().await {
         Ok(found) => found,
         Err(error) => return not_found(format!("Exception when get.{error}")),
     };
@@ -153,11 +153,11 @@ pub(super) async fn list_under_replicated(
     if params.contains_key("printmissingreplica") { json(&found) } else { json(&found.keys().collect::<Vec<_>>()) }
 }
 
-pub(super) async fn who_is_auditor(State(nodes): State<AutoRecoveryState>, method: Method) -> Response {
+pub(super) async fn who_is_auditor(State(recovery): State<AutoRecoveryState>, method: Method) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
-    match nodes.auditor().await {
+    match recovery.auditor().await {
         Ok(Some(auditor)) => ok(format!("Auditor: {auditor}")),
         Ok(None) => not_found("No auditor elected"),
         Err(error) => not_found(format!("Exception when get.{error}")),
@@ -165,13 +165,13 @@ pub(super) async fn who_is_auditor(State(nodes): State<AutoRecoveryState>, metho
 }
 
 pub(super) async fn lost_bookie_recovery_delay(
-    State(nodes): State<AutoRecoveryState>,
+    State(recovery): State<AutoRecoveryState>,
     method: Method,
     body: String,
 ) -> Response {
-    let path = nodes.paths().lost_bookie_recovery_delay();
+    let path = recovery.paths().lost_bookie_recovery_delay();
     match method {
-        Method::GET => match nodes.read_text(&path).await {
+        Method::GET => match recovery.read_text(&path).await {
             Ok(Some(delay)) => ok(format!("lostBookieRecoveryDelay value: {delay}")),
             Ok(None) => not_found("Exception when get lostBookieRecoveryDelay.it was never set"),
             Err(error) => not_found(format!("Exception when get lostBookieRecoveryDelay.{error}")),
@@ -181,7 +181,7 @@ pub(super) async fn lost_bookie_recovery_delay(
             let Some(delay) = delay else {
                 return not_found("Request body not contains lostBookieRecoveryDelay.");
             };
-            match nodes.store.put(&path, Bytes::from(delay.to_string()), Expected::Any).await {
+            match recovery.store.put(&path, Bytes::from(delay.to_string()), Expected::Any).await {
                 Ok(_) => ok(format!("Success set lostBookieRecoveryDelay to {delay}")),
                 Err(error) => failed(error),
             }
@@ -192,14 +192,14 @@ pub(super) async fn lost_bookie_recovery_delay(
 
 /// Triggers an audit by rewriting the recovery delay: the auditor checks the bookies on every write, even if the value
 /// is unchanged.
-pub(super) async fn trigger_audit(State(nodes): State<AutoRecoveryState>, method: Method) -> Response {
+pub(super) async fn trigger_audit(State(recovery): State<AutoRecoveryState>, method: Method) -> Response {
     if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
-    let path = nodes.paths().lost_bookie_recovery_delay();
+    let path = recovery.paths().lost_bookie_recovery_delay();
     let written = async {
-        let delay = nodes.read_text(&path).await?.unwrap_or_else(|| "0".to_owned());
-        nodes.store.put(&path, Bytes::from(delay), Expected::Any).await
+        let delay = recovery.read_text(&path).await?.unwrap_or_else(|| "0".to_owned());
+        recovery.store.put(&path, Bytes::from(delay), Expected::Any).await
     };
     match written.await {
         Ok(_) => ok("Success trigger audit."),
@@ -208,7 +208,7 @@ pub(super) async fn trigger_audit(State(nodes): State<AutoRecoveryState>, method
 }
 
 /// Re-replicates a bookie's ledgers in the background.
-pub(super) async fn recover(State(nodes): State<AutoRecoveryState>, method: Method, body: String) -> Response {
+pub(super) async fn recover(State(recovery): State<AutoRecoveryState>, method: Method, body: String) -> Response {
     if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
@@ -220,7 +220,7 @@ pub(super) async fn recover(State(nodes): State<AutoRecoveryState>, method: Meth
     let delete_cookie = body.get("delete_cookie").and_then(Value::as_bool).unwrap_or_default();
     match BookieId::parse(id) {
         Ok(bookie) => {
-            nodes.removal.recover(bookie, delete_cookie);
+            recovery.removal.recover(bookie, delete_cookie);
             ok("Success send recovery request command.")
         }
         Err(error) => not_found(format!("ERROR parameters: {error}")),
@@ -228,7 +228,7 @@ pub(super) async fn recover(State(nodes): State<AutoRecoveryState>, method: Meth
 }
 
 /// Waits in the background until a stopped bookie is replaced everywhere.
-pub(super) async fn decommission(State(nodes): State<AutoRecoveryState>, method: Method, body: String) -> Response {
+pub(super) async fn decommission(State(recovery): State<AutoRecoveryState>, method: Method, body: String) -> Response {
     if let Err(wrong) = require_method(&Method::PUT, &method) {
         return wrong;
     }
@@ -237,7 +237,7 @@ pub(super) async fn decommission(State(nodes): State<AutoRecoveryState>, method:
         return not_found("Request body not contains bookie_src.");
     };
     let begun = match BookieId::parse(id) {
-        Ok(bookie) => nodes.removal.decommission(bookie).await,
+        Ok(bookie) => recovery.removal.decommission(bookie).await,
         Err(error) => Err(error.to_string()),
     };
     match begun {

@@ -9,11 +9,15 @@ use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
 use metadata::MetadataError;
 use serde_json::json as value;
 
-use super::answer::{Params, failed, json, not_found, require_method};
 use super::autorecovery::AutoRecoveryState;
-use super::{Pages, Space};
+use super::responses::{Params, failed, json, not_found, require_method};
+use super::{BookieHttpContext, Space};
 
-pub(super) async fn list_bookies(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn list_bookies(
+    State(context): State<BookieHttpContext>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
@@ -21,8 +25,8 @@ pub(super) async fn list_bookies(State(pages): State<Pages>, Query(params): Quer
     let with_names = params.get("print_hostnames").is_some_and(|yes| yes == "true");
     let listed = async {
         let mut hosts = BTreeMap::new();
-        for bookie in bookies(&pages, is_read_only).await? {
-            let host = if with_names { host(&pages, &bookie).await? } else { None };
+        for bookie in bookies(&context, is_read_only).await? {
+            let host = if with_names { host(&context, &bookie).await? } else { None };
             hosts.insert(bookie.0, host);
         }
         Ok::<_, MetadataError>(hosts)
@@ -30,28 +34,28 @@ pub(super) async fn list_bookies(State(pages): State<Pages>, Query(params): Quer
     listed.await.map_or_else(failed, |hosts| json(&hosts))
 }
 
-async fn bookies(pages: &Pages, is_read_only: bool) -> Result<Vec<BookieId>, MetadataError> {
-    let path = if is_read_only { pages.root.read_only() } else { pages.root.available() };
-    let names = pages.store.children(&path).await?;
+async fn bookies(context: &BookieHttpContext, is_read_only: bool) -> Result<Vec<BookieId>, MetadataError> {
+    let path = if is_read_only { context.root.read_only() } else { context.root.available() };
+    let names = context.store.children(&path).await?;
     Ok(names.into_iter().filter(|name| name != LedgersRoot::READ_ONLY).map(BookieId).collect())
 }
 
-async fn host(pages: &Pages, bookie: &BookieId) -> Result<Option<String>, MetadataError> {
-    for path in [pages.root.writable_bookie(bookie), pages.root.read_only_bookie(bookie)] {
-        if let Some(node) = pages.store.get(&path).await? {
+async fn host(context: &BookieHttpContext, bookie: &BookieId) -> Result<Option<String>, MetadataError> {
+    for path in [context.root.writable_bookie(bookie), context.root.read_only_bookie(bookie)] {
+        if let Some(node) = context.store.get(&path).await? {
             return Ok(ServiceInfo::address(bookie, &node.value).ok().flatten().map(|(host, _)| host));
         }
     }
     Ok(None)
 }
 
-pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method) -> Response {
+pub(super) async fn list_bookie_info(State(context): State<BookieHttpContext>, method: Method) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let all = async {
-        let mut all = bookies(&pages, false).await?;
-        all.extend(bookies(&pages, true).await?);
+        let mut all = bookies(&context, false).await?;
+        all.extend(bookies(&context, true).await?);
         Ok::<_, MetadataError>(all)
     };
     let all = match all.await {
@@ -61,7 +65,7 @@ pub(super) async fn list_bookie_info(State(pages): State<Pages>, method: Method)
     let (mut lines, mut sum) = (serde_json::Map::new(), Space::default());
     for bookie in all {
         // A bookie that does not answer is omitted.
-        if let Ok(space) = pages.peers.space(&bookie).await {
+        if let Ok(space) = context.peers.space(&bookie).await {
             lines.insert(bookie.0, format!(": {},", SpaceDisplay(space)).into());
             sum = Space { free: sum.free + space.free, total: sum.total + space.total };
         }
@@ -79,12 +83,12 @@ struct SpaceDisplay(Space);
 impl std::fmt::Display for SpaceDisplay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Space { free, total } = self.0;
-        write!(f, "{{Free: {free}{}, Total: {total}{}}}", readable(free), readable(total))
+        write!(f, "{{Free: {free}{}, Total: {total}{}}}", size_suffix(free), size_suffix(total))
     }
 }
 
 /// Formats the size that BookKeeper appends to a byte count: in powers of 1000, rounded down to at most three decimals.
-pub(super) fn readable(bytes: u64) -> String {
+pub(super) fn size_suffix(bytes: u64) -> String {
     let (mut unit, mut scale) = (0, 1_u64);
     while bytes / scale >= 1000 && unit < 4 {
         (unit, scale) = (unit + 1, scale * 1000);
@@ -98,24 +102,24 @@ pub(super) fn readable(bytes: u64) -> String {
 }
 
 pub(super) async fn cluster_info(
-    State(pages): State<Pages>,
-    State(nodes): State<AutoRecoveryState>,
+    State(context): State<BookieHttpContext>,
+    State(recovery): State<AutoRecoveryState>,
     method: Method,
 ) -> Response {
     if method != Method::GET {
         return not_found("Only GET is supported.");
     }
     let gathered = async {
-        let all = pages.store.children(&pages.root.cookies()).await?.len();
-        let writable = bookies(&pages, false).await?.len();
-        let read_only = bookies(&pages, true).await?.len();
-        let auditor = nodes.auditor().await?;
-        let missing = nodes.under_replicated().await?;
+        let all = context.store.children(&context.root.cookies()).await?.len();
+        let writable = bookies(&context, false).await?.len();
+        let read_only = bookies(&context, true).await?.len();
+        let auditor = recovery.auditor().await?;
+        let missing = recovery.under_replicated().await?;
         Ok::<_, MetadataError>(value!({
             "auditorElected": auditor.is_some(),
             "auditorId": auditor.unwrap_or_default(),
             "clusterUnderReplicated": !missing.is_empty(),
-            "ledgerReplicationEnabled": nodes.is_enabled().await?,
+            "ledgerReplicationEnabled": recovery.is_enabled().await?,
             "totalBookiesCount": all,
             "writableBookiesCount": writable,
             "readonlyBookiesCount": read_only,

@@ -8,8 +8,8 @@ use bookkeeper_proto::{AcceptedPaths, EntryId, LedgerId, LedgerMetadata, LedgerS
 use metadata::Expected;
 use serde_json::{Map, Value, json as value};
 
-use super::Pages;
-use super::answer::{Params, bad_request, failed, json, not_found, number, require_method, text};
+use super::BookieHttpContext;
+use super::responses::{Params, bad_request, failed, json, not_found, number, require_method, text};
 
 /// Ledgers per page of a listing that includes metadata.
 const LEDGERS_PER_PAGE: usize = 100;
@@ -26,16 +26,20 @@ fn ledger(params: &Params) -> Result<Option<LedgerId>, Response> {
 }
 
 /// Reads a ledger's metadata from whichever path holds it, and returns the path too.
-async fn read_metadata(pages: &Pages, ledger: LedgerId) -> Result<(String, LedgerMetadata), Response> {
-    for path in pages.root.possible_paths(ledger) {
-        if let Some(node) = pages.store.get(&path).await.map_err(failed)? {
+async fn read_metadata(context: &BookieHttpContext, ledger: LedgerId) -> Result<(String, LedgerMetadata), Response> {
+    for path in context.root.possible_paths(ledger) {
+        if let Some(node) = context.store.get(&path).await.map_err(failed)? {
             return LedgerMetadata::decode(&node.value).map(|metadata| (path, metadata)).map_err(failed);
         }
     }
     Err(failed(format!("no ledger {ledger}")))
 }
 
-pub(super) async fn delete(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn delete(
+    State(context): State<BookieHttpContext>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     if method != Method::DELETE {
         return not_found("Not found method. Should be DELETE method");
     }
@@ -43,21 +47,25 @@ pub(super) async fn delete(State(pages): State<Pages>, Query(params): Query<Para
         let Some(ledger) = ledger(&params)? else {
             return Err(not_found("Not ledger found. Should provide ledger_id=<id>"));
         };
-        let (path, _) = read_metadata(&pages, ledger).await?;
-        pages.store.delete(&path, Expected::Any).await.map_err(failed)?;
+        let (path, _) = read_metadata(&context, ledger).await?;
+        context.store.delete(&path, Expected::Any).await.map_err(failed)?;
         Ok(json(&format!("Deleted ledger: {ledger}")))
     };
     done.await.unwrap_or_else(|refused| refused)
 }
 
-pub(super) async fn list(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn list(
+    State(context): State<BookieHttpContext>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     if let Err(wrong) = require_method(&Method::GET, &method) {
         return wrong;
     }
     let listed = async {
-        let mut walk = LedgerTreeWalk::new(pages.root.as_str(), AcceptedPaths::PossiblePaths);
+        let mut walk = LedgerTreeWalk::new(context.root.as_str(), AcceptedPaths::PossiblePaths);
         while let Some(directory) = walk.next_directory() {
-            let children = pages.store.children(directory).await.map_err(failed)?;
+            let children = context.store.children(directory).await.map_err(failed)?;
             walk.listed(&children).map_err(failed)?;
         }
         let with_metadata = params.get("print_metadata").is_some_and(|yes| yes == "true");
@@ -67,15 +75,15 @@ pub(super) async fn list(State(pages): State<Pages>, Query(params): Query<Params
         }
         // Pages are counted from 1.
         let page = number(&params, "page")?.and_then(|page| usize::try_from(page).ok()).filter(|page| *page > 0);
-        let shown = match page {
+        let selected = match page {
             Some(page) => ledgers.chunks(LEDGERS_PER_PAGE).nth(page - 1).unwrap_or_default(),
             None => &ledgers[..],
         };
         let mut found = Map::new();
-        for &ledger in shown {
+        for &ledger in selected {
             // A ledger that cannot be read is assumed to have been deleted after it was listed.
-            if let Ok((_, metadata)) = read_metadata(&pages, ledger).await {
-                found.insert(ledger.to_string(), decoded(ledger, &metadata));
+            if let Ok((_, metadata)) = read_metadata(&context, ledger).await {
+                found.insert(ledger.to_string(), metadata_json(ledger, &metadata));
             }
         }
         Ok::<_, Response>(found)
@@ -83,20 +91,24 @@ pub(super) async fn list(State(pages): State<Pages>, Query(params): Query<Params
     listed.await.map_or_else(|refused| refused, |found| json(&found))
 }
 
-pub(super) async fn metadata(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn metadata(
+    State(context): State<BookieHttpContext>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     let asked = match ledger(&params) {
         Ok(Some(ledger)) if method == Method::GET => ledger,
         Ok(_) => return not_found("Not found method. Should be GET method"),
         Err(wrong) => return wrong,
     };
-    match read_metadata(&pages, asked).await {
-        Ok((_, metadata)) => json(&Map::from_iter([(asked.to_string(), decoded(asked, &metadata))])),
+    match read_metadata(&context, asked).await {
+        Ok((_, metadata)) => json(&Map::from_iter([(asked.to_string(), metadata_json(asked, &metadata))])),
         Err(refused) => refused,
     }
 }
 
 /// Renders the metadata with BookKeeper's field names. The password is omitted on purpose.
-fn decoded(ledger: LedgerId, metadata: &LedgerMetadata) -> Value {
+fn metadata_json(ledger: LedgerId, metadata: &LedgerMetadata) -> Value {
     let (state, last_entry, length) = match metadata.state {
         LedgerState::Open => ("OPEN", EntryId::NONE, 0),
         LedgerState::InRecovery => ("IN_RECOVERY", EntryId::NONE, 0),
@@ -125,7 +137,11 @@ fn decoded(ledger: LedgerId, metadata: &LedgerMetadata) -> Value {
     })
 }
 
-pub(super) async fn read(State(pages): State<Pages>, Query(params): Query<Params>, method: Method) -> Response {
+pub(super) async fn read(
+    State(context): State<BookieHttpContext>,
+    Query(params): Query<Params>,
+    method: Method,
+) -> Response {
     let asked = match ledger(&params) {
         Ok(Some(ledger)) if method == Method::GET => ledger,
         Ok(_) => return not_found("Not found method. Should be GET method, with ledger_id provided"),
@@ -150,11 +166,11 @@ pub(super) async fn read(State(pages): State<Pages>, Query(params): Query<Params
             return Err(text(StatusCode::INTERNAL_SERVER_ERROR, conflict));
         }
         let last = (last >= 0).then_some(EntryId(last));
-        for (entry, payload) in pages.peers.read(asked, EntryId(first), last).await.map_err(failed)? {
+        for (entry, payload) in context.peers.read(asked, EntryId(first), last).await.map_err(failed)? {
             // Like BookKeeper, show bytes that are not ASCII as replacement characters.
-            let shown =
+            let characters =
                 payload.iter().map(|byte| if byte.is_ascii() { *byte as char } else { char::REPLACEMENT_CHARACTER });
-            found.insert(entry.to_string(), shown.collect::<String>().into());
+            found.insert(entry.to_string(), characters.collect::<String>().into());
         }
         Ok(found)
     };

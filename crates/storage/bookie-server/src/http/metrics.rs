@@ -7,8 +7,8 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use super::answer::text;
-use super::{AutoRecoveryPages, Pages, RouterState};
+use super::responses::text;
+use super::{AutoRecoveryHttpContext, BookieHttpContext, RouterState};
 
 /// A metric family: all samples of one metric name.
 #[derive(Clone, Debug)]
@@ -88,18 +88,21 @@ fn quantile_label(share: f64) -> String {
     format!("{share:?}")
 }
 
-pub(super) async fn page(State(served): State<RouterState>, method: Method) -> Response {
-    let pages = &served.pages;
+pub(super) async fn get_metrics(State(state): State<RouterState>, method: Method) -> Response {
+    let context = &state.context;
     answer(&method, || {
-        let mut families = bookie_families(pages);
-        families.extend(served.window.families(&pages.wire, &pages.storage));
-        families.extend((pages.more_metrics)());
+        let mut families = bookie_families(context);
+        families.extend(state.window.families(&context.wire, &context.storage));
+        families.extend((context.more_metrics)());
         families
     })
 }
 
-pub(super) async fn auto_recovery_page(State(pages): State<AutoRecoveryPages>, method: Method) -> Response {
-    answer(&method, || (pages.metrics)())
+pub(super) async fn get_auto_recovery_metrics(
+    State(context): State<AutoRecoveryHttpContext>,
+    method: Method,
+) -> Response {
+    answer(&method, || (context.metrics)())
 }
 
 fn answer(method: &Method, families: impl FnOnce() -> Vec<Family>) -> Response {
@@ -135,16 +138,16 @@ fn write(families: &[Family]) -> String {
 }
 
 /// Collects the metrics of the storage, the registration and garbage collection.
-fn bookie_families(pages: &Pages) -> Vec<Family> {
-    let (stats, state) = (pages.storage.stats(), pages.storage.state());
-    let garbage = pages.garbage.stats();
-    let compaction = pages.storage.compaction_status();
-    let folders = pages.storage.folders();
+fn bookie_families(context: &BookieHttpContext) -> Vec<Family> {
+    let (stats, state) = (context.storage.stats(), context.storage.state());
+    let garbage = context.garbage.stats();
+    let compaction = context.storage.compaction_status();
+    let folders = context.storage.folders();
     let writable = state.folders.iter().filter(|folder| folder.admission == ::bookie::Admission::Everybody).count();
     let gauge = |name: &str, value: u64| Family::gauge(name, value as f64);
     let counter = |name: &str, value: u64| Family::counter(name, value as f64);
     let mut all = vec![
-        Family::gauge("bookie_SERVER_STATUS", f64::from(pages.status.borrow().number())),
+        Family::gauge("bookie_SERVER_STATUS", f64::from(context.status.borrow().number())),
         counter("bookie_WRITE_BYTES", stats.entry_bytes),
         gauge("bookie_ledger_writable_dirs", writable as u64),
         gauge("bookie_ledger_num_dirs", folders.len() as u64),

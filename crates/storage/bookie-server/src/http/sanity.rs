@@ -14,17 +14,17 @@ use metadata::{CreateMode, Expected};
 use serde_json::json as value;
 use tokio::sync::mpsc;
 
-use super::Pages;
-use super::answer::{json, not_found};
+use super::BookieHttpContext;
+use super::responses::{json, not_found};
 use crate::garbage::LocalLedgers;
 
-pub(super) async fn page(State(pages): State<Pages>, method: Method) -> Response {
+pub(super) async fn get_sanity(State(context): State<BookieHttpContext>, method: Method) -> Response {
     if method != Method::GET {
         return not_found("Only support GET method to retrieve bookie sanity state.");
     }
-    let is_read_only = pages.health.is_read_only();
+    let is_read_only = context.health.is_read_only();
     let passed = !is_read_only
-        && match run_check(&pages).await {
+        && match run_check(&context).await {
             Ok(()) => true,
             Err(reason) => {
                 tracing::warn!(reason, "bookie sanity check failed");
@@ -36,20 +36,20 @@ pub(super) async fn page(State(pages): State<Pages>, method: Method) -> Response
 
 /// Durably writes a ledger of one entry on this bookie, reads it back and deletes it. The ledger has no metadata, so no
 /// other process sees it.
-async fn run_check(pages: &Pages) -> Result<(), String> {
-    let ledger = allocate_id(pages).await?;
-    let tried = write_and_read(&pages.storage, ledger).await;
-    let deleted = LocalLedgers::delete(&*pages.storage, ledger).await.map_err(|error| error.to_string());
+async fn run_check(context: &BookieHttpContext) -> Result<(), String> {
+    let ledger = allocate_id(context).await?;
+    let tried = write_and_read(&context.storage, ledger).await;
+    let deleted = LocalLedgers::delete(&*context.storage, ledger).await.map_err(|error| error.to_string());
     tried.and(deleted)
 }
 
 /// Allocates a ledger id that no other ledger has or will have.
-async fn allocate_id(pages: &Pages) -> Result<LedgerId, String> {
-    let prefix = format!("{}/idgen/ID-", pages.root);
-    let created = pages.store.create(&prefix, Bytes::new(), CreateMode::EphemeralSequential).await;
+async fn allocate_id(context: &BookieHttpContext) -> Result<LedgerId, String> {
+    let prefix = format!("{}/idgen/ID-", context.root);
+    let created = context.store.create(&prefix, Bytes::new(), CreateMode::EphemeralSequential).await;
     let created = created.map_err(|error| error.to_string())?;
     // The id stays allocated. If the delete fails, the node disappears with the session.
-    let _ = pages.store.delete(&created.path, Expected::Any).await;
+    let _ = context.store.delete(&created.path, Expected::Any).await;
     let id = created.path.strip_prefix(&prefix).and_then(|digits| digits.parse().ok());
     id.map(LedgerId).ok_or_else(|| format!("`{}` holds no number", created.path))
 }

@@ -64,7 +64,7 @@ impl Window {
             commits: storage.folders().into_iter().map(|folder| folder.commits).collect(),
         };
         let mut snapshots = self.snapshots.lock();
-        let before = snapshots.first().map(|(_, mark)| mark);
+        let before = snapshots.first().map(|(_, snapshot)| snapshot);
         let mut all = counter_families(wire);
         all.extend(request_families(&current.requests, before.map(|before| &before.requests)));
         all.extend(commit_families(&current.commits, before.map(|before| &before.commits)));
@@ -109,9 +109,9 @@ fn commit_families(now: &[CommitStats], before: Option<&Vec<CommitStats>>) -> Ve
             .enumerate()
             .map(|(index, stats)| {
                 let all = of(stats);
-                let lately =
+                let recent =
                     before.and_then(|before| before.get(index)).map_or(all.clone(), |before| all.since(of(before)));
-                let quantile = |share| (share, lately.quantile(share) as f64 / unit);
+                let quantile = |share| (share, recent.quantile(share) as f64 / unit);
                 Summary {
                     count: all.count(),
                     sum: all.sum() as f64 / unit,
@@ -131,11 +131,11 @@ fn ms(duration: Duration) -> f64 {
 
 /// Builds a summary in milliseconds: count and sum since startup, quantiles since `before`.
 fn summary(all: &Latencies, before: Option<&Latencies>) -> Summary {
-    let lately = before.map_or_else(|| all.clone(), |before| all.since(before));
+    let recent = before.map_or_else(|| all.clone(), |before| all.since(before));
     Summary {
         count: all.count(),
         sum: ms(all.sum()),
-        quantiles: QUANTILES.iter().map(|share| (*share, ms(lately.quantile(*share)))).collect(),
+        quantiles: QUANTILES.iter().map(|share| (*share, ms(recent.quantile(*share)))).collect(),
     }
 }
 

@@ -10,7 +10,7 @@ use disk::{Disk, RealDisk};
 use metadata::{CreateMode, Expected, MemoryStore};
 use tower::ServiceExt;
 
-use super::cluster::readable;
+use super::cluster::size_suffix;
 use super::*;
 use crate::cluster::{Cluster, initialize};
 use crate::garbage::{Collector, GarbageConfig, Intervals};
@@ -19,7 +19,7 @@ use crate::registration::Mode;
 
 struct Fixture {
     _folder: tempfile::TempDir,
-    pages: Pages,
+    pages: BookieHttpContext,
     _status: watch::Sender<Status>,
 }
 
@@ -76,7 +76,7 @@ impl Fixture {
         let cluster = Cluster { root: root.clone(), instance_id: Some("instance".to_owned()) };
         let collector = Collector::new(store.clone(), cluster, "me:1".into(), storage.clone(), config);
         let (sender, status) = watch::channel(Status::Registered(Mode::Writable));
-        let pages = Pages {
+        let pages = BookieHttpContext {
             bookie: "me:1".into(),
             store,
             root,
@@ -84,7 +84,10 @@ impl Fixture {
                 storage.clone(),
                 HealthConfig { force_read_only, read_only_mode_enabled: true },
             )),
-            garbage: Arc::new(GarbageTask::start(collector, Intervals { dead: None, over_replicated: None })),
+            garbage: Arc::new(GarbageTask::start(
+                collector,
+                Intervals { deleted_ledgers: None, over_replicated: None },
+            )),
             storage,
             status,
             peers: Arc::new(Scripted),
@@ -100,7 +103,7 @@ impl Fixture {
 
     async fn ask(&self, method: &str, path: &str, body: &str) -> (StatusCode, String) {
         let request = Request::builder().method(method).uri(path).body(Body::from(body.to_owned())).unwrap();
-        let answer = bookie_pages(self.pages.clone()).oneshot(request).await.unwrap();
+        let answer = bookie_router(self.pages.clone()).oneshot(request).await.unwrap();
         let status = answer.status();
         let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
         // Remove the whitespace of pretty-printed JSON.
@@ -332,14 +335,14 @@ fn sizes_are_formatted_as_in_bookkeeper() {
         (999_999_999_999, "(999.999GB)"),
         (5_120_000_000_000_000, "(5120TB)"),
     ] {
-        assert_eq!(readable(bytes), shown, "{bytes}");
+        assert_eq!(size_suffix(bytes), shown, "{bytes}");
     }
 }
 
 #[tokio::test]
 async fn pages_of_a_process_without_a_bookie() {
     let fixture = Fixture::new(false).await;
-    let pages = AutoRecoveryPages {
+    let pages = AutoRecoveryHttpContext {
         store: fixture.pages.store.clone(),
         root: fixture.pages.root.clone(),
         removal: Arc::new(Scripted),
@@ -354,7 +357,7 @@ async fn pages_of_a_process_without_a_bookie() {
         ("/api/v1/bookie/state", 404, ""),
     ] {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
-        let answer = auto_recovery_pages(pages.clone()).oneshot(request).await.unwrap();
+        let answer = auto_recovery_router(pages.clone()).oneshot(request).await.unwrap();
         let found = answer.status();
         let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
         Fixture::expect((found, String::from_utf8(body.to_vec()).unwrap()), path, status, part);

@@ -145,7 +145,7 @@ enum Work {
     /// An operation is in progress.
     Running,
     /// Waiting until this time, in milliseconds, before the next attempt.
-    Until(u64),
+    WaitingUntil(u64),
 }
 
 /// Interval for rechecking another session's node, in case its deletion is not reported.
@@ -201,7 +201,7 @@ impl Registration {
                             self.set_status(Status::Refused, out);
                             return;
                         }
-                        self.work = Work::Until(now + RECHECK_MS);
+                        self.work = Work::WaitingUntil(now + RECHECK_MS);
                     }
                     Creation::Failed => self.back_off(now),
                 }
@@ -229,7 +229,7 @@ impl Registration {
                 self.retry_now();
             }
             RegistrationEvent::Tick => {
-                if matches!(self.work, Work::Until(time) if time <= now) {
+                if matches!(self.work, Work::WaitingUntil(time) if time <= now) {
                     self.work = Work::Idle;
                 }
             }
@@ -246,7 +246,7 @@ impl Registration {
         }
         match self.work {
             Work::Running => return,
-            Work::Until(time) => return out.push(Effect::WakeAt(time)),
+            Work::WaitingUntil(time) => return out.push(Effect::WakeAt(time)),
             Work::Idle => {}
         }
         let (wanted, other) = (self.wanted, self.wanted.other());
@@ -276,11 +276,11 @@ impl Registration {
     fn back_off(&mut self, now: u64) {
         let wait = (FIRST_RETRY_MS << self.failures.min(16)).min(LAST_RETRY_MS);
         self.failures += 1;
-        self.work = Work::Until(now + wait);
+        self.work = Work::WaitingUntil(now + wait);
     }
 
     fn retry_now(&mut self) {
-        if matches!(self.work, Work::Until(_)) {
+        if matches!(self.work, Work::WaitingUntil(_)) {
             self.work = Work::Idle;
         }
     }
@@ -299,7 +299,7 @@ mod tests {
 
     /// Runs a script of `event: expected effects` lines.
     ///
-    /// Events: `release` starts; `rw` and `ro` request a mode; `ok`, `occupied` and `fail` end the running operation, and
+    /// Events: `go` starts; `rw` and `ro` request a mode; `ok`, `occupied` and `fail` end the running operation, and
     /// `late` is its success after the session was replaced; `lost`, `back`, `pause` and `resume` change the session;
     /// `gone-rw`, `gone-ro` and `resync` are watch events; `+5` advances the time by 5 ms. Effects: `+rw` create, `-ro`
     /// delete, `@9` wake at, `=rw` status.

@@ -24,7 +24,7 @@ pub(super) struct Budget {
     hard_limit: usize,
     used: AtomicUsize,
     /// The connection whose large frame may go beyond the limit.
-    completing: AtomicU64,
+    overdraft_holder: AtomicU64,
     /// Whether there may be waiters. If not, releasing does not take the lock.
     is_contended: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
@@ -43,7 +43,7 @@ impl Budget {
             limit,
             hard_limit: limit.saturating_add(largest_frame),
             used: AtomicUsize::new(0),
-            completing: AtomicU64::new(NO_CONNECTION),
+            overdraft_holder: AtomicU64::new(NO_CONNECTION),
             is_contended: AtomicBool::new(false),
             waiters: Mutex::default(),
             freed: Condvar::new(),
@@ -114,7 +114,7 @@ impl Budget {
 
     /// Releases the charge of a frame that is complete or abandoned.
     pub(super) fn release_frame(&self, connection: u64, amount: usize) {
-        let had_overdraft = self.completing.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
+        let had_overdraft = self.overdraft_holder.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.release(amount);
         if had_overdraft {
             self.wake();
@@ -122,8 +122,8 @@ impl Budget {
     }
 
     /// Blocks this thread until there is capacity or `should_stop` returns true.
-    pub(super) fn wait_for_capacity(&self, urgency: Urgency, is_over: impl Fn() -> bool) {
-        while !self.has_capacity_for(urgency) && !is_over() {
+    pub(super) fn wait_for_capacity(&self, urgency: Urgency, should_stop: impl Fn() -> bool) {
+        while !self.has_capacity_for(urgency) && !should_stop() {
             let mut waiters = self.waiters.lock();
             self.is_contended.store(true, SeqCst);
             if !self.has_capacity_for(urgency) {
@@ -143,7 +143,7 @@ impl Budget {
             return true;
         }
         // The connection that may exceed the limit keeps that permission while it waits.
-        let overdraft = self.completing.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
+        let overdraft = self.overdraft_holder.compare_exchange(NO_CONNECTION, connection, SeqCst, SeqCst);
         (overdraft.is_ok() || overdraft == Err(connection)) && take(self.hard_limit)
     }
 

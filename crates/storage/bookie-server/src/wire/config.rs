@@ -48,11 +48,11 @@ pub struct WireConfig {
     pub connection_bytes: usize,
     /// A connection that holds memory which others wait for is closed after this long without progress, that is,
     /// without sending the rest of its frame or reading its responses.
-    pub stall: Duration,
+    pub stall_timeout: Duration,
     /// Timeout of a TLS handshake.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// How long shutdown waits for requests in progress.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// TLS settings. With `None`, START_TLS is refused.
     pub tls: Option<TlsConfig>,
 }
@@ -74,9 +74,9 @@ impl Default for WireConfig {
             request_bytes: 48 << 20,
             answer_bytes: 64 << 20,
             connection_bytes: 16 << 20,
-            stall: Duration::from_secs(10),
-            handshake: Duration::from_secs(30),
-            drain: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(10),
+            handshake_timeout: Duration::from_secs(30),
+            drain_timeout: Duration::from_secs(10),
             tls: None,
         }
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ::tls::LargeReads;
 use bookkeeper_proto::AddSink;
-use bookkeeper_proto::wire::{FrameCutter, Output, WireError};
+use bookkeeper_proto::wire::{FrameSplitter, Output, WireError};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -23,9 +23,9 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use super::input::Input;
 use super::outbox::{Outbox, OutboxEvent, Token};
 use super::serve::Pending;
-use super::server::{Shared, Thread};
+use super::server::{IoThread, Shared};
 use super::slots::Slots;
-use super::stats::{lower, raise};
+use super::stats::{decrement, increment};
 use super::stream::Stream;
 
 /// Maximum requests in progress per connection. At the limit, the socket is not read.
@@ -59,7 +59,7 @@ pub(super) enum CloseReason {
     #[error("the peer sent a malformed BookKeeper frame")]
     Broken(#[from] WireError),
     #[error("the peer sent plaintext after START_TLS")]
-    ClearAfterStartTls,
+    PlaintextAfterStartTls,
     #[error("the peer sent a request without TLS; set onlySecureClientsAllowed=false to allow plaintext clients")]
     TlsRequired,
     #[error("TLS handshake failed")]
@@ -73,7 +73,7 @@ pub(super) enum CloseReason {
 /// One client connection of the bookie: its socket, buffers, requests in progress and share of the server's memory
 /// budgets.
 pub(super) struct Connection {
-    pub(super) thread: Rc<Thread>,
+    pub(super) thread: Rc<IoThread>,
     pub(super) shared: Arc<Shared>,
     /// The connection's id, which is never 0.
     id: u64,
@@ -84,12 +84,12 @@ pub(super) struct Connection {
     pub(super) stream: Stream,
     input: Input,
     /// Splits the input into frames.
-    cutter: FrameCutter,
+    splitter: FrameSplitter,
     pub(super) output: Output,
     /// The requests in progress.
     pub(super) pending: Slots<Pending>,
     /// Requests for the storage, submitted together at the end of the loop iteration.
-    pub(super) posts: Vec<bookie::Request>,
+    pub(super) storage_requests: Vec<bookie::Request>,
     /// The deadlines of the waiting long polls.
     pub(super) deadlines: BTreeSet<(Instant, Token)>,
     /// Timer for the earliest of `deadlines`.
@@ -108,28 +108,28 @@ pub(super) struct Connection {
     /// Number of reads in the read pool.
     pub(super) jobs: usize,
     /// Estimated size of a response from the read pool in bytes: a decaying maximum of recent responses.
-    pub(super) typical_answer: usize,
+    pub(super) estimated_response_bytes: usize,
     /// The values of `held_bytes`, `answer_bytes`, `adds` and `reads` last reported to the shared budgets. They
     /// change with every request, so the difference is reported only once per loop iteration.
     charged: Charged,
     /// Bytes charged for the received part of a large frame.
-    reserved: usize,
+    reserved_frame_bytes: usize,
 
     pub(super) is_starting_tls: bool,
     is_stopping: bool,
     /// Whether a limit, the TLS upgrade or shutdown has paused serving, so that complete frames may remain in the
     /// input.
-    is_stalled: bool,
+    is_serving_paused: bool,
     /// Whether reading from the socket is paused by back-pressure or shutdown.
-    is_blocked: bool,
+    is_reading_paused: bool,
     /// Timer for the next stall check, set while the connection holds memory.
     stall_check: Option<Pin<Box<Sleep>>>,
     /// Total bytes read from and written to the socket.
-    moved_bytes: u64,
+    transferred_bytes: u64,
     /// The value of `transferred_bytes` at the previous stall check.
-    seen_moved_bytes: u64,
+    checked_transferred_bytes: u64,
     /// When a stall check last saw progress, or when the checks began.
-    moved_at: Instant,
+    last_progress_at: Instant,
 }
 
 /// The amounts that a connection has charged to the shared budgets.
@@ -142,7 +142,7 @@ struct Charged {
 }
 
 impl Connection {
-    pub(super) fn new(thread: Rc<Thread>, stream: TcpStream, id: u64, outbox: Arc<Outbox>) -> Connection {
+    pub(super) fn new(thread: Rc<IoThread>, stream: TcpStream, id: u64, outbox: Arc<Outbox>) -> Connection {
         let shared = thread.shared.clone();
         let now = Instant::now();
         Connection {
@@ -151,10 +151,10 @@ impl Connection {
             outbox,
             stream: Stream::Plain(stream),
             input: Input::new(),
-            cutter: FrameCutter::new(shared.config.max_frame_bytes),
+            splitter: FrameSplitter::new(shared.config.max_frame_bytes),
             output: Output::default(),
             pending: Slots::new(),
-            posts: Vec::new(),
+            storage_requests: Vec::new(),
             deadlines: BTreeSet::new(),
             timer: None,
             now,
@@ -163,17 +163,17 @@ impl Connection {
             adds: 0,
             reads: 0,
             jobs: 0,
-            typical_answer: INITIAL_ANSWER_BYTES,
+            estimated_response_bytes: INITIAL_ANSWER_BYTES,
             charged: Charged::default(),
-            reserved: 0,
+            reserved_frame_bytes: 0,
             is_starting_tls: false,
             is_stopping: false,
-            is_stalled: false,
-            is_blocked: false,
+            is_serving_paused: false,
+            is_reading_paused: false,
             stall_check: None,
-            moved_bytes: 0,
-            seen_moved_bytes: 0,
-            moved_at: now,
+            transferred_bytes: 0,
+            checked_transferred_bytes: 0,
+            last_progress_at: now,
             shared,
             thread,
         }
@@ -184,9 +184,9 @@ impl Connection {
         let end = self.serve().await;
         let counts = &self.thread.stats.counts;
         match &end {
-            CloseReason::Broken(_) | CloseReason::ClearAfterStartTls => raise(&counts.connections_broken, 1),
-            CloseReason::Stalled => raise(&counts.connections_stalled, 1),
-            CloseReason::Handshake(_) | CloseReason::TlsRequired => raise(&counts.tls_failures, 1),
+            CloseReason::Broken(_) | CloseReason::PlaintextAfterStartTls => increment(&counts.connections_broken, 1),
+            CloseReason::Stalled => increment(&counts.connections_stalled, 1),
+            CloseReason::Handshake(_) | CloseReason::TlsRequired => increment(&counts.tls_failures, 1),
             CloseReason::ByPeer | CloseReason::Lost(_) | CloseReason::Stopping => {}
         }
         // Responses that are already encoded are still sent if the socket accepts them immediately.
@@ -198,7 +198,7 @@ impl Connection {
         let cause = std::error::Error::source(&end).map(ToString::to_string);
         match end {
             CloseReason::Broken(_)
-            | CloseReason::ClearAfterStartTls
+            | CloseReason::PlaintextAfterStartTls
             | CloseReason::Stalled
             | CloseReason::Handshake(_)
             | CloseReason::TlsRequired => {
@@ -248,7 +248,7 @@ impl Connection {
         self.outbox.take(&mut batch);
         for event in batch.drain(..) {
             match event {
-                OutboxEvent::Ended { token, status } => self.on_ended(token, status),
+                OutboxEvent::WriteCompleted { token, status } => self.on_write_completed(token, status),
                 OutboxEvent::Answer { token, response, charged_bytes } => {
                     // The read pool has already charged these bytes to the budget.
                     self.answer_bytes += charged_bytes;
@@ -264,26 +264,26 @@ impl Connection {
 
     /// Serves complete frames until the input is empty or a limit is reached.
     fn serve_frames(&mut self) -> Result<(), CloseReason> {
-        self.posts = self.thread.posts.take();
+        self.storage_requests = self.thread.storage_requests.take();
         let served = self.serve_whole_frames();
-        if !self.posts.is_empty() {
-            self.shared.storage.post_all(self.posts.drain(..));
+        if !self.storage_requests.is_empty() {
+            self.shared.storage.post_all(self.storage_requests.drain(..));
         }
-        self.thread.posts.replace(std::mem::take(&mut self.posts));
+        self.thread.storage_requests.replace(std::mem::take(&mut self.storage_requests));
         self.sync_budgets();
         served
     }
 
     fn serve_whole_frames(&mut self) -> Result<(), CloseReason> {
         while self.may_serve() {
-            let Some(frame) = self.cutter.cut(&mut self.input.bytes)? else { break };
-            if self.reserved > 0 {
+            let Some(frame) = self.splitter.next_frame(&mut self.input.bytes)? else { break };
+            if self.reserved_frame_bytes > 0 {
                 // The reservation was for this frame. If the frame is an add, it is charged as an add from now on.
-                self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved));
+                self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved_frame_bytes));
             }
             self.serve_frame(frame)?;
         }
-        self.is_stalled = !self.may_serve();
+        self.is_serving_paused = !self.may_serve();
         Ok(())
     }
 
@@ -294,7 +294,7 @@ impl Connection {
             && !self.is_stopping
             && self.pending.len() < MAX_REQUESTS
             && self.jobs < MAX_JOBS
-            && self.jobs * self.typical_answer < MAX_JOB_BYTES
+            && self.jobs * self.estimated_response_bytes < MAX_JOB_BYTES
             && self.held_bytes < config.connection_bytes
             && self.output.len() < MAX_OUTPUT_BYTES
             && adds.has_capacity_after(self.adds.saturating_sub(self.charged.adds))
@@ -308,11 +308,11 @@ impl Connection {
         let Charged { held_bytes, answer_bytes, adds: charged_adds, reads: charged_reads } = &mut self.charged;
         if self.adds != *charged_adds {
             // Wrapping arithmetic: only the sum over all threads is meaningful.
-            raise(&counts.adds_in_progress, (self.adds as u64).wrapping_sub(*charged_adds as u64));
+            increment(&counts.adds_in_progress, (self.adds as u64).wrapping_sub(*charged_adds as u64));
             self.thread.adds.set(self.thread.adds.get() + self.adds - *charged_adds);
         }
         if self.reads != *charged_reads {
-            raise(&counts.reads_in_progress, (self.reads as u64).wrapping_sub(*charged_reads as u64));
+            increment(&counts.reads_in_progress, (self.reads as u64).wrapping_sub(*charged_reads as u64));
         }
         for (budget, charged, now) in [
             (requests, held_bytes, self.held_bytes),
@@ -333,7 +333,7 @@ impl Connection {
 
     /// Sends the pending responses in plaintext, then performs the TLS handshake.
     async fn start_tls(&mut self) -> Result<(), CloseReason> {
-        let handshake = self.shared.config.handshake;
+        let handshake = self.shared.config.handshake_timeout;
         let written = poll_fn(|cx| match self.poll_write(cx) {
             Ok(()) if self.output.is_empty() => Poll::Ready(Ok(())),
             Ok(()) => Poll::Pending,
@@ -342,11 +342,11 @@ impl Connection {
         timeout(handshake, written).await.map_err(|late| CloseReason::Handshake(late.into()))??;
         // Bytes injected into the plaintext phase must not be treated as coming from the authenticated peer.
         if !self.input.bytes.is_empty() {
-            return Err(CloseReason::ClearAfterStartTls);
+            return Err(CloseReason::PlaintextAfterStartTls);
         }
-        let Some(tls) = &self.shared.tls else { return Err(CloseReason::ClearAfterStartTls) };
+        let Some(tls) = &self.shared.tls else { return Err(CloseReason::PlaintextAfterStartTls) };
         let Stream::Plain(socket) = std::mem::replace(&mut self.stream, Stream::Gone) else {
-            return Err(CloseReason::ClearAfterStartTls);
+            return Err(CloseReason::PlaintextAfterStartTls);
         };
         let accepting = tls.acceptor().accept(LargeReads::new(socket));
         let accepted = timeout(handshake, accepting).await;
@@ -368,7 +368,7 @@ impl Connection {
             progress |= self.is_stopping && self.pending.is_empty() && self.output.is_empty();
             progress |= self.poll_timer(cx).is_ready();
             // Frames that are in memory already are served without waiting for a read that may never come.
-            progress |= self.is_stalled && self.poll_may_serve(cx);
+            progress |= self.is_serving_paused && self.poll_may_serve(cx);
             match self.poll_read(cx) {
                 Poll::Ready(Ok(())) => progress = true,
                 Poll::Ready(Err(end)) => return Poll::Ready(Err(end)),
@@ -389,19 +389,19 @@ impl Connection {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
-        let may_read = !self.is_stopping && !self.is_stalled && self.poll_memory(cx)?.is_ready();
-        self.note_blocked(!may_read);
+        let may_read = !self.is_stopping && !self.is_serving_paused && self.poll_memory(cx)?.is_ready();
+        self.set_reading_paused(!may_read);
         if !may_read {
             return Poll::Pending;
         }
-        let frame = self.cutter.front_len(&self.input.bytes)?.unwrap_or(0);
+        let frame = self.splitter.front_len(&self.input.bytes)?.unwrap_or(0);
         self.input.prepare(frame);
         let spare = self.input.bytes.capacity() - self.input.bytes.len();
         match pin!(self.stream.read_buf(&mut self.input.bytes)).poll(cx) {
             Poll::Ready(Ok(0)) => Poll::Ready(Err(CloseReason::ByPeer)),
             Poll::Ready(Ok(read)) => {
-                raise(&self.thread.stats.counts.received_bytes, read as u64);
-                self.moved_bytes += read as u64;
+                increment(&self.thread.stats.counts.received_bytes, read as u64);
+                self.transferred_bytes += read as u64;
                 self.input.on_read(read, spare);
                 Poll::Ready(Ok(()))
             }
@@ -415,13 +415,13 @@ impl Connection {
 
     /// Ready when memory is available for the next socket read.
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, CloseReason> {
-        let frame = self.cutter.front_len(&self.input.bytes)?.unwrap_or(0);
+        let frame = self.splitter.front_len(&self.input.bytes)?.unwrap_or(0);
         let requests = &self.shared.requests;
         Ok(match self.input.large_frame_bytes(frame) {
-            Some(wanted) if wanted > self.reserved => {
-                let polled = requests.poll_frame(self.id, wanted - self.reserved, cx);
+            Some(wanted) if wanted > self.reserved_frame_bytes => {
+                let polled = requests.poll_frame(self.id, wanted - self.reserved_frame_bytes, cx);
                 if polled.is_ready() {
-                    self.reserved = wanted;
+                    self.reserved_frame_bytes = wanted;
                 }
                 polled
             }
@@ -430,11 +430,11 @@ impl Connection {
         })
     }
 
-    fn note_blocked(&mut self, is_blocked: bool) {
-        if is_blocked != self.is_blocked {
-            self.is_blocked = is_blocked;
+    fn set_reading_paused(&mut self, is_paused: bool) {
+        if is_paused != self.is_reading_paused {
+            self.is_reading_paused = is_paused;
             let counter = &self.thread.stats.counts.connections_blocked;
-            if is_blocked { raise(counter, 1) } else { lower(counter, 1) }
+            if is_paused { increment(counter, 1) } else { decrement(counter, 1) }
         }
     }
 
@@ -456,31 +456,31 @@ impl Connection {
     /// Periodically checks that a connection which holds memory makes progress. Ready when the connection must be
     /// closed.
     fn poll_stall_check(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
-        if self.output.is_empty() && self.reserved == 0 {
+        if self.output.is_empty() && self.reserved_frame_bytes == 0 {
             self.stall_check = None;
             return Poll::Pending;
         }
         loop {
             let timer = self.stall_check.get_or_insert_with(|| {
-                self.moved_at = self.now;
+                self.last_progress_at = self.now;
                 Box::pin(sleep_until(self.now + STALL_CHECK_INTERVAL))
             });
             ready!(timer.as_mut().poll(cx));
             let now = timer.deadline();
             timer.as_mut().reset(now + STALL_CHECK_INTERVAL);
-            if self.moved_bytes != self.seen_moved_bytes {
-                self.seen_moved_bytes = self.moved_bytes;
-                self.moved_at = now;
+            if self.transferred_bytes != self.checked_transferred_bytes {
+                self.checked_transferred_bytes = self.transferred_bytes;
+                self.last_progress_at = now;
                 continue;
             }
-            self.output.unpin();
+            self.output.detach_payloads();
             let Shared { requests, answers, config, .. } = &*self.shared;
             // If the peer's next bytes have arrived, the peer is waiting for the server and is not stalled.
-            let waits_for_memory = self.is_blocked && self.stream.has_unread(cx);
-            let blocks_others = (self.reserved > 0 && requests.is_contended() && !waits_for_memory)
+            let waits_for_memory = self.is_reading_paused && self.stream.has_unread(cx);
+            let blocks_others = (self.reserved_frame_bytes > 0 && requests.is_contended() && !waits_for_memory)
                 || (self.answer_bytes > 0 && answers.is_contended())
                 || self.is_stopping;
-            if blocks_others && now.duration_since(self.moved_at) >= config.stall {
+            if blocks_others && now.duration_since(self.last_progress_at) >= config.stall_timeout {
                 return Poll::Ready(CloseReason::Stalled);
             }
         }
@@ -499,10 +499,10 @@ impl Connection {
                 Poll::Ready(Ok(0)) => return Err(CloseReason::Lost(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(written)) => {
                     self.output.advance(written);
-                    self.moved_bytes += written as u64;
+                    self.transferred_bytes += written as u64;
                     self.answer_bytes -= self.answer_bytes.min(written);
-                    raise(&counts.sent_bytes, written as u64);
-                    raise(&counts.writes, 1);
+                    increment(&counts.sent_bytes, written as u64);
+                    increment(&counts.writes, 1);
                 }
                 Poll::Ready(Err(error)) => return Err(CloseReason::Lost(error)),
                 Poll::Pending => break,
@@ -527,8 +527,8 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.outbox.close();
         self.forget_long_polls();
-        self.note_blocked(false);
-        self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved));
+        self.set_reading_paused(false);
+        self.shared.requests.release_frame(self.id, std::mem::take(&mut self.reserved_frame_bytes));
         (self.held_bytes, self.answer_bytes, self.adds, self.reads) = (0, 0, 0, 0);
         self.sync_budgets();
         self.thread.closed(self.id);

@@ -21,7 +21,7 @@ pub(super) struct Token(pub(super) u64);
 #[derive(Debug)]
 pub(super) enum OutboxEvent {
     /// An add, fence, explicit LAC write or force has finished.
-    Ended { token: Token, status: Status },
+    WriteCompleted { token: Token, status: Status },
     /// A read has a response, for which `charged_bytes` are charged to the response budget.
     Answer { token: Token, response: Box<Response>, charged_bytes: usize },
     /// A long poll need not wait any longer.
@@ -72,9 +72,9 @@ impl Outbox {
         Poll::Pending
     }
 
-    pub(super) fn ended(&self, token: Token, result: &Result<(), BookieError>) {
+    pub(super) fn write_completed(&self, token: Token, result: &Result<(), BookieError>) {
         let status = result.as_ref().map_or_else(status_of, |()| Status::Ok);
-        self.push([OutboxEvent::Ended { token, status }]);
+        self.push([OutboxEvent::WriteCompleted { token, status }]);
     }
 
     /// Delivers a read response. `charged_bytes` are already charged, and are released if the connection has closed.
@@ -97,7 +97,7 @@ impl Outbox {
             inner.is_closed = true;
             std::mem::take(&mut inner.events)
         };
-        events.into_iter().for_each(|news| self.discard(&news));
+        events.into_iter().for_each(|event| self.discard(&event));
     }
 
     fn push(&self, events: impl IntoIterator<Item = OutboxEvent>) {
@@ -105,7 +105,7 @@ impl Outbox {
             let mut inner = self.inner.lock();
             if inner.is_closed {
                 drop(inner);
-                events.into_iter().for_each(|news| self.discard(&news));
+                events.into_iter().for_each(|event| self.discard(&event));
                 return;
             }
             inner.events.extend(events);
@@ -130,13 +130,13 @@ impl AddSink for Outbox {
         if !self.watches.is_empty() {
             for AddDone { ledger, result, .. } in &done {
                 if let Ok(Ok(header)) = result.as_ref().map(|entry| EntryHeader::decode(entry)) {
-                    self.watches.moved(*ledger, header.last_add_confirmed);
+                    self.watches.lac_advanced(*ledger, header.last_add_confirmed);
                 }
             }
         }
         self.push(done.into_iter().map(|AddDone { owner, result, .. }| {
             let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
-            OutboxEvent::Ended { token: Token(owner), status }
+            OutboxEvent::WriteCompleted { token: Token(owner), status }
         }));
     }
 }

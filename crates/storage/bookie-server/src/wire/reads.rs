@@ -28,33 +28,15 @@ const LENGTH_LEN: usize = 4;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Read {
     /// One entry. Entry id -1 means the entry with the highest id.
-    Entry {
-        ledger: LedgerId,
-        entry: EntryId,
-        with: Piggyback,
-    },
+    Entry { ledger: LedgerId, entry: EntryId, with: Piggyback },
     /// The entry after `previous`, if it is confirmed and this bookie holds it.
-    AfterLac {
-        ledger: LedgerId,
-        previous: EntryId,
-        updated_ms: Option<i64>,
-    },
+    AfterLac { ledger: LedgerId, previous: EntryId, updated_ms: Option<i64> },
     /// Consecutive entries; `max_bytes` as in [`BatchReadRequest`].
-    Batch {
-        ledger: LedgerId,
-        first: EntryId,
-        request_id: i64,
-        max_count: i32,
-        max_bytes: usize,
-    },
+    Batch { ledger: LedgerId, first: EntryId, request_id: i64, max_count: i32, max_bytes: usize },
     /// Explicit LAC and last entry.
-    Lac {
-        ledger: LedgerId,
-    },
+    Lac { ledger: LedgerId },
     /// The ids of the ledger's entries that this bookie holds.
-    List {
-        ledger: LedgerId,
-    },
+    List { ledger: LedgerId },
     /// The total and free disk space.
     Info(InfoRequest),
 }
@@ -65,7 +47,9 @@ pub(super) enum Piggyback {
     Nothing,
     /// The ledger's LAC (last add confirmed). `updated_ms` is when a long poll saw it advance, in milliseconds
     /// since 1970.
-    Lac { updated_ms: Option<i64> },
+    Lac {
+        updated_ms: Option<i64>,
+    },
 }
 
 impl Read {
@@ -91,7 +75,7 @@ impl Read {
         match self {
             Read::Batch { ledger, first, request_id, max_count, max_bytes } => {
                 let found = read_batch(storage, *ledger, *first, *max_count, *max_bytes);
-                let (status, entries) = parts(found);
+                let (status, entries) = status_and_value(found);
                 let (ledger, first, request_id) = (*ledger, *first, *request_id);
                 Response::BatchRead { status, ledger, first, request_id, entries: entries.unwrap_or_default() }
             }
@@ -99,7 +83,7 @@ impl Read {
                 let runs = storage
                     .list_entries(*ledger)
                     .map(|runs| Availability::of_runs(runs.into_iter().map(|run| (run.first, run.last))).encode());
-                let (status, entries) = parts(runs);
+                let (status, entries) = status_and_value(runs);
                 Response::ListEntries { status, ledger: *ledger, entries }
             }
             Read::Info(request) => answer_info(*request, space),
@@ -138,7 +122,7 @@ impl Read {
                     max_lac = storage.read_lac(ledger).ok().map(|lac| lac.last_add_confirmed);
                     updated = updated_ms;
                 }
-                let (status, body) = parts(found);
+                let (status, body) = status_and_value(found);
                 Some(read_response(status, ledger, entry, body, max_lac, updated))
             }
             Read::AfterLac { ledger, previous, updated_ms } => {
@@ -174,7 +158,7 @@ impl Read {
                         return Some(Response::ReadLac { status, ledger, explicit: None, last_entry: None });
                     }
                 };
-                let (status, last_entry) = parts(read_last(storage, ledger, read)?);
+                let (status, last_entry) = status_and_value(read_last(storage, ledger, read)?);
                 let status = if status == Status::NoEntry && explicit.is_some() { Status::Ok } else { status };
                 Some(Response::ReadLac { status, ledger, explicit, last_entry })
             }
@@ -232,7 +216,7 @@ fn answer_info(request: InfoRequest, space: &dyn DiskSpace) -> Response {
     }
 }
 
-fn parts<T>(result: Result<T, BookieError>) -> (Status, Option<T>) {
+fn status_and_value<T>(result: Result<T, BookieError>) -> (Status, Option<T>) {
     match result {
         Ok(value) => (Status::Ok, Some(value)),
         Err(error) => (status_of(&error), None),

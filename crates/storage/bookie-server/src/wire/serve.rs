@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bookie::Priority;
 use bookkeeper_proto::wire::{
-    AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, LongPoll, ReadAs, ReadRequest,
+    AUTH_DISABLED_PLUGIN, AddRequest, AuthMessage, BatchReadRequest, Envelope, Fence, LongPoll, ReadMode, ReadRequest,
     Request, RequestFrame, Response, Status, WriteLacRequest, decode_request, encode_response,
 };
 use bookkeeper_proto::{AddOp, EnsembleSlotId, EntryBuf, EntryId, LedgerId, MasterKey};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::connection::{CloseReason, Connection};
 use super::outbox::Token;
 use super::reads::{Job, Piggyback, Read, Urgency, entry_bytes};
-use super::stats::{Op, lower, raise};
+use super::stats::{Op, decrement, increment};
 
 /// Maximum number of waiting long polls per connection.
 const MAX_LONG_POLLS: usize = 1024;
@@ -81,9 +81,9 @@ impl Connection {
         let frame = decode_request(frame)?;
         let urgency = if frame.is_urgent() { Urgency::Urgent } else { Urgency::Ordinary };
         let RequestFrame { envelope, request, .. } = frame;
-        let asked = RequestContext { envelope, op: op_of(&request), started: self.now, urgency };
+        let context = RequestContext { envelope, op: op_of(&request), started: self.now, urgency };
         if !envelope.is_supported() && !matches!(request, Request::Auth(_)) {
-            self.respond(asked, &request.refusal(Status::BadVersion));
+            self.respond(context, &request.refusal(Status::BadVersion));
             return Ok(());
         }
         let lacks_tls = self.shared.config.tls.as_ref().is_some_and(|tls| tls.is_required) && !self.stream.is_tls();
@@ -91,171 +91,171 @@ impl Connection {
             return Err(CloseReason::TlsRequired);
         }
         match request {
-            Request::Add(add) => self.serve_add(asked, add),
-            Request::Read(read) => self.serve_read(asked, read),
-            Request::BatchRead(read) => self.serve_batch_read(asked, read),
-            Request::WriteLac(write) => self.serve_write_lac(asked, write),
-            Request::ReadLac { ledger } => self.serve_read_of(asked, ledger, Read::Lac { ledger }),
-            Request::ListEntries { ledger } => self.serve_read_of(asked, ledger, Read::List { ledger }),
-            Request::BookieInfo(info) => self.start_read(asked, Read::Info(info)),
+            Request::Add(add) => self.serve_add(context, add),
+            Request::Read(read) => self.serve_read(context, read),
+            Request::BatchRead(read) => self.serve_batch_read(context, read),
+            Request::WriteLac(write) => self.serve_write_lac(context, write),
+            Request::ReadLac { ledger } => self.serve_read_of(context, ledger, Read::Lac { ledger }),
+            Request::ListEntries { ledger } => self.serve_read_of(context, ledger, Read::List { ledger }),
+            Request::BookieInfo(info) => self.start_read(context, Read::Info(info)),
             Request::ForceLedger { ledger } => {
-                let token = self.begin(asked, PendingKind::Force { ledger });
+                let token = self.begin(context, PendingKind::Force { ledger });
                 let outbox = self.outbox.clone();
-                let done = Box::new(move |result| outbox.ended(token, &result));
-                self.posts.push(bookie::Request::Force { ledger, done });
+                let done = Box::new(move |result| outbox.write_completed(token, &result));
+                self.storage_requests.push(bookie::Request::Force { ledger, done });
             }
             Request::Auth(_) => {
                 let message = AuthMessage { plugin: AUTH_DISABLED_PLUGIN.to_owned(), payload: Bytes::new() };
-                self.respond(asked, &Response::Auth { status: Status::Ok, message });
+                self.respond(context, &Response::Auth { status: Status::Ok, message });
             }
             Request::StartTls => {
                 let may_start = self.shared.tls.is_some() && !self.stream.is_tls();
                 if may_start {
-                    self.respond(asked, &Response::StartTls { status: Status::Ok });
+                    self.respond(context, &Response::StartTls { status: Status::Ok });
                     self.is_starting_tls = true;
                 } else {
-                    self.respond(asked, &request.refusal(Status::BadRequest));
+                    self.respond(context, &request.refusal(Status::BadRequest));
                 }
             }
-            Request::Unknown { .. } => self.respond(asked, &request.refusal(Status::BadRequest)),
+            Request::Unknown { .. } => self.respond(context, &request.refusal(Status::BadRequest)),
         }
         Ok(())
     }
 
-    fn serve_add(&mut self, asked: RequestContext, add: AddRequest) {
+    fn serve_add(&mut self, context: RequestContext, add: AddRequest) {
         let AddRequest { ledger, entry, key, recovery, body, .. } = add;
         let refused = |status| Response::Add { status, ledger, entry };
         let limit = self.shared.config.max_pending_adds_per_thread;
         if limit.is_some_and(|limit| self.adds_of_thread() >= limit) {
-            raise(&self.thread.stats.counts.adds_rejected, 1);
-            return self.respond(asked, &refused(Status::TooManyRequests));
+            increment(&self.thread.stats.counts.adds_rejected, 1);
+            return self.respond(context, &refused(Status::TooManyRequests));
         }
         let Ok(bytes) = EntryBuf::verbatim(body) else {
-            return self.respond(asked, &refused(Status::BadRequest));
+            return self.respond(context, &refused(Status::BadRequest));
         };
         let len = bytes.len();
-        let token = self.begin(asked, PendingKind::Add { ledger, entry, bytes: len, is_recovery: recovery });
+        let token = self.begin(context, PendingKind::Add { ledger, entry, bytes: len, is_recovery: recovery });
         self.held_bytes += len + ADD_OVERHEAD;
         self.adds += 1;
-        let is_urgent = recovery || asked.urgency == Urgency::Urgent;
+        let is_urgent = recovery || context.urgency == Urgency::Urgent;
         let priority = if is_urgent { Priority::High } else { Priority::Normal };
         let op = AddOp { ledger, entry, key, recovery, bytes, owner: token.0, slot: EnsembleSlotId(0) };
-        self.posts.push(bookie::Request::Add { op, priority, sink: self.sink.clone() });
+        self.storage_requests.push(bookie::Request::Add { op, priority, sink: self.sink.clone() });
     }
 
-    fn serve_read(&mut self, asked: RequestContext, request: ReadRequest) {
-        let ReadRequest { ledger, entry, how } = request;
-        let is_v3 = matches!(asked.envelope, Envelope::V3 { .. });
+    fn serve_read(&mut self, context: RequestContext, request: ReadRequest) {
+        let ReadRequest { ledger, entry, mode } = request;
+        let is_v3 = matches!(context.envelope, Envelope::V3 { .. });
         if ledger.0 < 0 || entry < EntryId::NONE {
-            return self.respond(asked, &Request::Read(request).refusal(Status::BadRequest));
+            return self.respond(context, &Request::Read(request).refusal(Status::BadRequest));
         }
-        match how {
-            ReadAs::Plain => {
+        match mode {
+            ReadMode::Plain => {
                 let with = if is_v3 { Piggyback::Lac { updated_ms: None } } else { Piggyback::Nothing };
-                self.start_read(asked, Read::Entry { ledger, entry, with });
+                self.start_read(context, Read::Entry { ledger, entry, with });
             }
-            ReadAs::Fence(fence) => {
+            ReadMode::Fence(fence) => {
                 let then = Read::Entry { ledger, entry, with: Piggyback::Nothing };
-                self.start_fence(asked, ledger, fence, then);
+                self.start_fence(context, ledger, fence, then);
             }
-            ReadAs::LongPoll(poll) => self.start_long_poll(asked, ledger, entry, poll),
+            ReadMode::LongPoll(poll) => self.start_long_poll(context, ledger, entry, poll),
         }
     }
 
-    fn serve_batch_read(&mut self, asked: RequestContext, request: BatchReadRequest) {
+    fn serve_batch_read(&mut self, context: RequestContext, request: BatchReadRequest) {
         let BatchReadRequest { ledger, first, fence, .. } = request;
         if ledger.0 < 0 || first.0 < 0 {
-            return self.respond(asked, &Request::BatchRead(request).refusal(Status::BadRequest));
+            return self.respond(context, &Request::BatchRead(request).refusal(Status::BadRequest));
         }
         let read = Read::batch(&request, self.shared.config.max_batch_read_bytes);
         match fence {
-            Some(fence) => self.start_fence(asked, ledger, fence, read),
-            None => self.start_read(asked, read),
+            Some(fence) => self.start_fence(context, ledger, fence, read),
+            None => self.start_read(context, read),
         }
     }
 
-    fn serve_read_of(&mut self, asked: RequestContext, ledger: LedgerId, read: Read) {
+    fn serve_read_of(&mut self, context: RequestContext, ledger: LedgerId, read: Read) {
         if ledger.0 < 0 {
-            return self.respond(asked, &read.refusal(Status::BadRequest));
+            return self.respond(context, &read.refusal(Status::BadRequest));
         }
-        self.start_read(asked, read);
+        self.start_read(context, read);
     }
 
-    fn serve_write_lac(&mut self, asked: RequestContext, request: WriteLacRequest) {
+    fn serve_write_lac(&mut self, context: RequestContext, request: WriteLacRequest) {
         let WriteLacRequest { ledger, lac, key, body } = request;
-        let token = self.begin(asked, PendingKind::WriteLac { ledger });
+        let token = self.begin(context, PendingKind::WriteLac { ledger });
         let (outbox, watches) = (self.outbox.clone(), self.shared.watches.clone());
         let done = Box::new(move |result: Result<(), _>| {
-            outbox.ended(token, &result);
+            outbox.write_completed(token, &result);
             if result.is_ok() {
-                watches.moved(ledger, lac);
+                watches.lac_advanced(ledger, lac);
             }
         });
-        self.posts.push(bookie::Request::WriteLac { ledger, key, blob: body, done });
+        self.storage_requests.push(bookie::Request::WriteLac { ledger, key, blob: body, done });
     }
 
     /// Fences the ledger and reads only once the fence is durable, even if there is nothing to read: a client that
     /// learns that an entry is absent closes the ledger before that entry.
-    fn start_fence(&mut self, asked: RequestContext, ledger: LedgerId, fence: Fence, then: Read) {
+    fn start_fence(&mut self, context: RequestContext, ledger: LedgerId, fence: Fence, then: Read) {
         let Some(key) = fence.key else {
-            return self.respond(asked, &then.refusal(Status::Unauthorized));
+            return self.respond(context, &then.refusal(Status::Unauthorized));
         };
         self.reads += 1;
-        let token = self.begin(asked, PendingKind::Fence { then, op: asked.op });
-        self.post_fence(ledger, key, token);
+        let token = self.begin(context, PendingKind::Fence { then, op: context.op });
+        self.submit_fence(ledger, key, token);
     }
 
-    fn post_fence(&mut self, ledger: LedgerId, key: MasterKey, token: Token) {
+    fn submit_fence(&mut self, ledger: LedgerId, key: MasterKey, token: Token) {
         let (outbox, watches) = (self.outbox.clone(), self.shared.watches.clone());
         let done = Box::new(move |result: Result<(), _>| {
-            outbox.ended(token, &result);
+            outbox.write_completed(token, &result);
             if result.is_ok() {
                 watches.wake_all_of(ledger);
             }
         });
-        self.posts.push(bookie::Request::Fence { ledger, key, done });
+        self.storage_requests.push(bookie::Request::Fence { ledger, key, done });
     }
 
     /// Answers from memory if possible, and otherwise submits the read to the read pool.
-    fn start_read(&mut self, asked: RequestContext, read: Read) {
+    fn start_read(&mut self, context: RequestContext, read: Read) {
         // If the response budget is exhausted, the read goes to the pool, which waits for capacity.
-        if self.shared.answers.has_capacity_for(asked.urgency)
+        if self.shared.answers.has_capacity_for(context.urgency)
             && let Some(response) = read.answer_from_memory(&self.shared.storage)
         {
             self.answer_bytes += entry_bytes(&response);
-            return self.respond(asked, &response);
+            return self.respond(context, &response);
         }
-        let token = self.begin(asked, PendingKind::Read { op: asked.op });
-        match self.shared.pool.submit(Job { read, token, outbox: self.outbox.clone() }, asked.urgency) {
+        let token = self.begin(context, PendingKind::Read { op: context.op });
+        match self.shared.pool.submit(Job { read, token, outbox: self.outbox.clone() }, context.urgency) {
             Ok(()) => {
                 self.jobs += 1;
                 self.reads += 1;
-                raise(&self.thread.stats.counts.reads_from_disk, 1);
+                increment(&self.thread.stats.counts.reads_from_disk, 1);
             }
             Err(job) => {
                 self.pending.remove(token);
-                raise(&self.thread.stats.counts.reads_rejected, 1);
-                self.respond(asked, &job.read.refusal(Status::TooManyRequests));
+                increment(&self.thread.stats.counts.reads_rejected, 1);
+                self.respond(context, &job.read.refusal(Status::TooManyRequests));
             }
         }
     }
 
-    fn start_long_poll(&mut self, asked: RequestContext, ledger: LedgerId, entry: EntryId, poll: LongPoll) {
+    fn start_long_poll(&mut self, context: RequestContext, ledger: LedgerId, entry: EntryId, poll: LongPoll) {
         let refusal = Read::Entry { ledger, entry, with: Piggyback::Nothing };
         // The piggybacked entry is always the one after the previous LAC, so the request cannot name another.
         if poll.piggyback && entry != EntryId::NONE {
-            return self.respond(asked, &refusal.refusal(Status::BadRequest));
+            return self.respond(context, &refusal.refusal(Status::BadRequest));
         }
         let Some(timeout_ms) = poll.timeout_ms else {
-            return self.start_read(asked, read_after(ledger, entry, &poll, None));
+            return self.start_read(context, read_after(ledger, entry, &poll, None));
         };
         if self.deadlines.len() >= MAX_LONG_POLLS {
-            raise(&self.thread.stats.counts.reads_rejected, 1);
-            return self.respond(asked, &refusal.refusal(Status::TooManyRequests));
+            increment(&self.thread.stats.counts.reads_rejected, 1);
+            return self.respond(context, &refusal.refusal(Status::TooManyRequests));
         }
         let timeout = Duration::from_millis(timeout_ms.clamp(0, LONGEST_POLL_MS) as u64);
         let deadline = self.now + timeout;
-        let token = self.begin(asked, PendingKind::LongPoll { ledger, entry, poll, deadline });
+        let token = self.begin(context, PendingKind::LongPoll { ledger, entry, poll, deadline });
         self.shared.watches.watch(ledger, poll.previous_lac, &self.outbox, token);
         // The LAC is checked only after the watch is set, so that no change is missed.
         let has_moved = match self.shared.storage.read_lac(ledger) {
@@ -265,17 +265,17 @@ impl Connection {
         if has_moved {
             self.shared.watches.forget(ledger, &self.outbox, token);
             self.pending.remove(token);
-            return self.start_read(asked, read_after(ledger, entry, &poll, None));
+            return self.start_read(context, read_after(ledger, entry, &poll, None));
         }
         self.deadlines.insert((deadline, token));
-        raise(&self.thread.stats.counts.long_polls_waiting, 1);
+        increment(&self.thread.stats.counts.long_polls_waiting, 1);
     }
 
     // ---- completions
 
-    pub(super) fn on_ended(&mut self, token: Token, status: Status) {
+    pub(super) fn on_write_completed(&mut self, token: Token, status: Status) {
         let Some(Pending { envelope, started, kind }) = self.pending.remove(token) else { return };
-        let asked = |op| RequestContext { envelope, op, started, urgency: Urgency::Urgent };
+        let context = |op| RequestContext { envelope, op, started, urgency: Urgency::Urgent };
         match kind {
             PendingKind::Add { ledger, entry, bytes, is_recovery } => {
                 let (adds, held) = (self.adds, self.held_bytes);
@@ -287,30 +287,30 @@ impl Connection {
                 self.adds -= 1;
                 let counts = &self.thread.stats.counts;
                 match status {
-                    Status::Ok => raise(&counts.added_bytes, bytes as u64),
-                    Status::TooManyRequests => raise(&counts.adds_rejected, 1),
+                    Status::Ok => increment(&counts.added_bytes, bytes as u64),
+                    Status::TooManyRequests => increment(&counts.adds_rejected, 1),
                     _ => {}
                 }
                 if is_recovery {
                     self.thread.stats.record(Op::RecoveryAdd, status.is_ok(), self.now - started);
                 }
-                self.respond(asked(Op::Add), &Response::Add { status, ledger, entry });
+                self.respond(context(Op::Add), &Response::Add { status, ledger, entry });
             }
             PendingKind::Fence { then, op } => {
                 self.reads -= 1;
                 if status.is_ok() {
-                    self.start_read(asked(op), then);
+                    self.start_read(context(op), then);
                 } else {
                     // A fence that may not be durable counts as failed.
                     let status = if status == Status::ReadOnly { Status::Io } else { status };
-                    self.respond(asked(op), &then.refusal(status));
+                    self.respond(context(op), &then.refusal(status));
                 }
             }
             PendingKind::WriteLac { ledger } => {
-                self.respond(asked(Op::WriteLac), &Response::WriteLac { status, ledger })
+                self.respond(context(Op::WriteLac), &Response::WriteLac { status, ledger })
             }
             PendingKind::Force { ledger } => {
-                self.respond(asked(Op::ForceLedger), &Response::ForceLedger { status, ledger })
+                self.respond(context(Op::ForceLedger), &Response::ForceLedger { status, ledger })
             }
             PendingKind::Read { .. } | PendingKind::LongPoll { .. } => {
                 tracing::error!("internal error: a read received the completion of a write and gets no response");
@@ -324,7 +324,7 @@ impl Connection {
         };
         self.jobs -= 1;
         self.reads -= 1;
-        self.typical_answer = entry_bytes(response).max(self.typical_answer / 8 * 7);
+        self.estimated_response_bytes = entry_bytes(response).max(self.estimated_response_bytes / 8 * 7);
         self.respond(RequestContext { envelope, op, started, urgency: Urgency::Ordinary }, response);
     }
 
@@ -353,9 +353,9 @@ impl Connection {
             self.pending.remove(token)
         {
             self.deadlines.remove(&(deadline, token));
-            lower(&self.thread.stats.counts.long_polls_waiting, 1);
-            let asked = RequestContext { envelope, op: Op::LongPollRead, started, urgency: Urgency::Ordinary };
-            self.start_read(asked, read_after(ledger, entry, &poll, updated_ms));
+            decrement(&self.thread.stats.counts.long_polls_waiting, 1);
+            let context = RequestContext { envelope, op: Op::LongPollRead, started, urgency: Urgency::Ordinary };
+            self.start_read(context, read_after(ledger, entry, &poll, updated_ms));
         }
     }
 
@@ -364,21 +364,21 @@ impl Connection {
         for (token, pending) in self.pending.drain() {
             if let PendingKind::LongPoll { ledger, .. } = pending.kind {
                 self.shared.watches.forget(ledger, &self.outbox, token);
-                lower(&self.thread.stats.counts.long_polls_waiting, 1);
+                decrement(&self.thread.stats.counts.long_polls_waiting, 1);
             }
         }
     }
 
     /// Records a request as in progress and returns its token.
-    fn begin(&mut self, asked: RequestContext, kind: PendingKind) -> Token {
-        self.pending.insert(Pending { envelope: asked.envelope, started: asked.started, kind })
+    fn begin(&mut self, context: RequestContext, kind: PendingKind) -> Token {
+        self.pending.insert(Pending { envelope: context.envelope, started: context.started, kind })
     }
 
-    fn respond(&mut self, asked: RequestContext, response: &Response) {
+    fn respond(&mut self, context: RequestContext, response: &Response) {
         let stats = &self.thread.stats;
-        stats.record(asked.op, response.status().is_ok(), self.now - asked.started);
-        raise(&stats.counts.read_bytes, entry_bytes(response) as u64);
-        if let Err(error) = encode_response(asked.envelope, response, &mut self.output) {
+        stats.record(context.op, response.status().is_ok(), self.now - context.started);
+        increment(&stats.counts.read_bytes, entry_bytes(response) as u64);
+        if let Err(error) = encode_response(context.envelope, response, &mut self.output) {
             tracing::error!(%error, "cannot encode a response, so the request stays unanswered");
         }
     }
@@ -396,9 +396,9 @@ fn read_after(ledger: LedgerId, entry: EntryId, poll: &LongPoll, updated_ms: Opt
 fn op_of(request: &Request) -> Op {
     match request {
         Request::Add(_) => Op::Add,
-        Request::Read(ReadRequest { how: ReadAs::Plain, .. }) => Op::Read,
-        Request::Read(ReadRequest { how: ReadAs::Fence(_), .. }) => Op::FenceRead,
-        Request::Read(ReadRequest { how: ReadAs::LongPoll(_), .. }) => Op::LongPollRead,
+        Request::Read(ReadRequest { mode: ReadMode::Plain, .. }) => Op::Read,
+        Request::Read(ReadRequest { mode: ReadMode::Fence(_), .. }) => Op::FenceRead,
+        Request::Read(ReadRequest { mode: ReadMode::LongPoll(_), .. }) => Op::LongPollRead,
         Request::BatchRead(_) => Op::BatchRead,
         Request::Auth(_) => Op::Auth,
         Request::StartTls => Op::StartTls,

@@ -22,7 +22,7 @@ use super::connection::Connection;
 use super::outbox::{Outbox, OutboxEvent};
 use super::reads::{ReadPool, Source};
 use super::space::DiskSpace;
-use super::stats::{ThreadStats, WireStats, lower, raise};
+use super::stats::{ThreadStats, WireStats, decrement, increment};
 use super::watch::LacWatches;
 use super::{TlsConfig, TlsError, WireConfig};
 
@@ -74,14 +74,14 @@ pub(super) struct Shared {
 }
 
 /// The state that the connections of one I/O thread share.
-pub(super) struct Thread {
+pub(super) struct IoThread {
     pub(super) shared: Arc<Shared>,
     pub(super) stats: Arc<ThreadStats>,
     /// Adds in progress.
     pub(super) adds: Cell<usize>,
     /// Scratch buffers that the connections of this thread reuse.
     pub(super) events: RefCell<Vec<OutboxEvent>>,
-    pub(super) posts: RefCell<Vec<bookie::Request>>,
+    pub(super) storage_requests: RefCell<Vec<bookie::Request>>,
     /// The mailbox of each open connection, by connection id.
     outboxes: RefCell<FxHashMap<u64, Arc<Outbox>>>,
 }
@@ -225,12 +225,12 @@ fn run_thread(
             return;
         }
     };
-    let thread = Rc::new(Thread {
+    let thread = Rc::new(IoThread {
         shared: shared.clone(),
         stats: stats.clone(),
         adds: Cell::new(0),
         events: RefCell::default(),
-        posts: RefCell::default(),
+        storage_requests: RefCell::default(),
         outboxes: RefCell::default(),
     });
     LocalSet::new().block_on(&runtime, async {
@@ -267,7 +267,7 @@ fn run_thread(
         outboxes.iter().for_each(|outbox| outbox.stop());
         // This also wakes the long polls of other threads. Every thread does it once, which is harmless.
         shared.watches.wake_all();
-        let drained = timeout(shared.config.drain, async { while tasks.join_next().await.is_some() {} }).await;
+        let drained = timeout(shared.config.drain_timeout, async { while tasks.join_next().await.is_some() {} }).await;
         if drained.is_err() {
             tracing::warn!(
                 connections = tasks.len(),
@@ -299,10 +299,10 @@ async fn accept(
             }
         };
         if shared.connections.load(SeqCst) >= shared.config.max_connections {
-            raise(&stats.counts.connections_refused, 1);
+            increment(&stats.counts.connections_refused, 1);
             continue;
         }
-        let Ok(socket) = prepared(socket) else { continue };
+        let Ok(socket) = configure_socket(socket) else { continue };
         shared.connections.fetch_add(1, SeqCst);
         if sender.send(socket).is_err() {
             shared.connections.fetch_sub(1, SeqCst);
@@ -311,13 +311,13 @@ async fn accept(
 }
 
 /// Sets TCP_NODELAY so that responses are sent immediately, and keepalive so that a dead peer is eventually detected.
-fn prepared(socket: TcpStream) -> io::Result<std::net::TcpStream> {
+fn configure_socket(socket: TcpStream) -> io::Result<std::net::TcpStream> {
     socket.set_nodelay(true)?;
     socket2::SockRef::from(&socket).set_keepalive(true)?;
     socket.into_std()
 }
 
-impl Thread {
+impl IoThread {
     fn open(self: &Rc<Self>, socket: std::net::TcpStream, tasks: &mut JoinSet<()>) {
         let socket = match TcpStream::from_std(socket) {
             Ok(socket) => socket,
@@ -328,8 +328,8 @@ impl Thread {
             }
         };
         let id = self.shared.next_id.fetch_add(1, SeqCst);
-        raise(&self.stats.counts.connections_opened, 1);
-        raise(&self.stats.counts.connections, 1);
+        increment(&self.stats.counts.connections_opened, 1);
+        increment(&self.stats.counts.connections, 1);
         let outbox = Arc::new(Outbox::new(self.shared.watches.clone(), self.shared.answers.clone()));
         self.outboxes.borrow_mut().insert(id, outbox.clone());
         tasks.spawn_local(Connection::new(self.clone(), socket, id, outbox).run());
@@ -338,7 +338,7 @@ impl Thread {
     /// Records that a connection has closed.
     pub(super) fn closed(&self, id: u64) {
         self.outboxes.borrow_mut().remove(&id);
-        lower(&self.stats.counts.connections, 1);
+        decrement(&self.stats.counts.connections, 1);
         self.shared.connections.fetch_sub(1, SeqCst);
     }
 }

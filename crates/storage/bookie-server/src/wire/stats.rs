@@ -242,11 +242,11 @@ impl ThreadStats {
     }
 }
 
-pub(super) fn raise(counter: &AtomicU64, by: u64) {
+pub(super) fn increment(counter: &AtomicU64, by: u64) {
     counter.fetch_add(by, Relaxed);
 }
 
-pub(super) fn lower(counter: &AtomicU64, by: u64) {
+pub(super) fn decrement(counter: &AtomicU64, by: u64) {
     counter.fetch_sub(by, Relaxed);
 }
 

@@ -45,7 +45,7 @@ impl LacWatches {
     }
 
     /// Wakes the watches below `lac`. The new LAC must already be visible to readers.
-    pub(super) fn moved(&self, ledger: LedgerId, lac: EntryId) {
+    pub(super) fn lac_advanced(&self, ledger: LedgerId, lac: EntryId) {
         if !self.is_empty() {
             wake(self.take(ledger, |watch| watch.previous < lac));
         }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use bookie::{BookieConfig, LogFolder, Storage, StorageConfig};
 use bookie_server::wire::{DiskSpace, Server, Space, WireConfig, WireStats};
 use bookkeeper_proto::wire::{
-    AddRequest, Envelope, Fence, FrameCutter, LongPoll, Output, ReadAs, ReadRequest, Request, RequestFrame, Response,
-    ResponseFrame, Status, decode_response, encode_request,
+    AddRequest, Envelope, Fence, FrameSplitter, LongPoll, Output, ReadMode, ReadRequest, Request, RequestFrame,
+    Response, ResponseFrame, Status, decode_response, encode_request,
 };
 use bookkeeper_proto::{EntryHeader, EntryId, LedgerId, MasterKey};
 use bytes::{Bytes, BytesMut};
@@ -171,7 +171,7 @@ impl<S: Read + Write> Client<S> {
 
     pub(crate) fn try_receive_body(&mut self) -> Option<Bytes> {
         loop {
-            if let Some(frame) = FrameCutter::new(64 << 20).cut(&mut self.read).unwrap() {
+            if let Some(frame) = FrameSplitter::new(64 << 20).next_frame(&mut self.read).unwrap() {
                 return Some(frame);
             }
             let mut buf = [0; 64 << 10];
@@ -207,17 +207,17 @@ pub(crate) fn add(ledger: i64, id: i64, lac: i64, payload: &[u8]) -> Request {
 }
 
 pub(crate) fn read(ledger: i64, id: i64) -> Request {
-    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId(id), how: ReadAs::Plain })
+    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId(id), mode: ReadMode::Plain })
 }
 
 pub(crate) fn fence(ledger: i64, id: i64, key: Option<MasterKey>) -> Request {
-    let how = ReadAs::Fence(Fence { key });
-    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId(id), how })
+    let mode = ReadMode::Fence(Fence { key });
+    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId(id), mode })
 }
 
 pub(crate) fn long_poll(ledger: i64, previous: i64, timeout_ms: Option<i64>, piggyback: bool) -> Request {
-    let how = ReadAs::LongPoll(LongPoll { previous_lac: EntryId(previous), timeout_ms, piggyback });
-    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId::NONE, how })
+    let mode = ReadMode::LongPoll(LongPoll { previous_lac: EntryId(previous), timeout_ms, piggyback });
+    Request::Read(ReadRequest { ledger: LedgerId(ledger), entry: EntryId::NONE, mode })
 }
 
 pub(crate) fn added(status: Status, ledger: i64, entry: i64) -> Response {

@@ -113,7 +113,8 @@ fn a_client_that_does_not_read_responses_is_not_read() {
 #[test]
 fn a_stalled_client_that_blocks_others_is_disconnected() {
     let log = bookie::BookieConfig { recent_bytes: 0, ..bookie::BookieConfig::default() };
-    let config = WireConfig { answer_bytes: 1 << 20, stall: Duration::from_millis(500), ..WireConfig::default() };
+    let config =
+        WireConfig { answer_bytes: 1 << 20, stall_timeout: Duration::from_millis(500), ..WireConfig::default() };
     let fixture = Fixture::with(config, log);
     let mut client = fixture.connect();
     assert_eq!(client.ask_v2(add(1, 0, -1, &[1; 1 << 20])), added(Status::Ok, 1, 0));
@@ -133,7 +134,7 @@ fn a_stalled_client_that_blocks_others_is_disconnected() {
 fn half_frames_that_never_end_do_not_keep_others_from_sending() {
     let fixture = Fixture::with_wire(|config| {
         config.request_bytes = 1 << 20;
-        config.stall = Duration::from_millis(500);
+        config.stall_timeout = Duration::from_millis(500);
     });
     let mut hostile: Vec<Client> = (0..20).map(|_| fixture.connect()).collect();
     for client in &mut hostile {

@@ -1,6 +1,6 @@
 //! Tests of long polls for the LAC.
 
-use bookkeeper_proto::wire::{LongPoll, ReadAs, ReadRequest, Request, Response, Status, WriteLacRequest};
+use bookkeeper_proto::wire::{LongPoll, ReadMode, ReadRequest, Request, Response, Status, WriteLacRequest};
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::Bytes;
 
@@ -78,8 +78,8 @@ fn time_and_errors() {
     for timeout in [None, LONG] {
         assert_eq!(reader.ask(long_poll(9, 5, timeout, true)).status(), Status::NoLedger);
     }
-    let how = ReadAs::LongPoll(LongPoll { previous_lac: EntryId(5), timeout_ms: LONG, piggyback: true });
-    let of_an_entry = ReadRequest { ledger: LedgerId(1), entry: EntryId(0), how };
+    let mode = ReadMode::LongPoll(LongPoll { previous_lac: EntryId(5), timeout_ms: LONG, piggyback: true });
+    let of_an_entry = ReadRequest { ledger: LedgerId(1), entry: EntryId(0), mode };
     assert_eq!(reader.ask(Request::Read(of_an_entry)).status(), Status::BadRequest);
 }
 

@@ -68,10 +68,10 @@ impl Candidate {
 
 /// Returns the segments to merge, lowest usage first. The result is empty if there is nothing to do or not enough disk
 /// space.
-pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limits) -> Vec<SegmentId> {
+pub(super) fn choose(mut all: Vec<Candidate>, selection: Selection<'_>, limits: Limits) -> Vec<SegmentId> {
     // Dead segments are freed without being read.
     all.retain(|candidate| candidate.live_bytes > 0);
-    let is_wanted = |candidate: &Candidate| match want {
+    let is_wanted = |candidate: &Candidate| match selection {
         Selection::Below(threshold) => candidate.usage() < threshold,
         Selection::NearlyEmpty(threshold) => {
             candidate.tier == Tier::Log && candidate.was_filled && candidate.gain(threshold) >= MIN_SWEEP_GAIN_BYTES
@@ -80,7 +80,7 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limit
         Selection::These(ids) => ids.contains(&candidate.id),
     };
     let (mut wanted, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
-    match want {
+    match selection {
         Selection::Below(_) | Selection::NearlyEmpty(_) => {
             wanted.sort_by(|a, b| a.usage().total_cmp(&b.usage()).then(a.id.cmp(&b.id)))
         }
@@ -106,12 +106,12 @@ pub(super) fn choose(mut all: Vec<Candidate>, want: Selection<'_>, limits: Limit
     }
     // Add small sorted segments, because the outputs of many small merges would otherwise pile up. The extra data
     // rewritten is kept in proportion to the data that is rewritten anyway.
-    if !chosen.is_empty() && matches!(want, Selection::Below(_) | Selection::NearlyEmpty(_)) {
+    if !chosen.is_empty() && matches!(selection, Selection::Below(_) | Selection::NearlyEmpty(_)) {
         others.retain(|candidate| candidate.tier == Tier::Sorted && candidate.used_bytes < limits.small_bytes);
         others.sort_by_key(|candidate| (candidate.used_bytes, candidate.id));
         let mut small_bytes = 0;
         for candidate in &others {
-            let is_included = match want {
+            let is_included = match selection {
                 // These merges are frequent. Combining their outputs like the digits of a counter makes them grow in
                 // size rather than in number.
                 Selection::NearlyEmpty(_) => candidate.live_bytes <= 2 * (taken_bytes + small_bytes),

@@ -125,7 +125,7 @@ struct WindowEntry {
 /// The entries that are in memory, sorted.
 #[derive(Default)]
 struct Window {
-    picks: Vec<WindowEntry>,
+    entries: Vec<WindowEntry>,
     /// The bodies of the entries, one after another.
     arena: Vec<u8>,
     /// Indexes into `entries`, ordered by source and offset.
@@ -150,7 +150,7 @@ struct Output {
     runs: FxHashMap<LedgerId, OpenRun>,
     entries: u64,
     /// Offset, length and checksum of everything that was written.
-    pieces: Vec<(u64, usize, u32)>,
+    chunks: Vec<(u64, usize, u32)>,
     /// The header and the index, once they have been written.
     finished: Option<(SortedHeader, SealedRuns)>,
 }
@@ -203,7 +203,7 @@ impl Merge {
                 trail: Trail::starting_at(1),
                 runs: FxHashMap::default(),
                 entries: 0,
-                pieces: Vec::new(),
+                chunks: Vec::new(),
                 finished: None,
             },
             stage: Stage::Opening,
@@ -292,7 +292,7 @@ impl Merge {
     fn plan(&mut self) -> Result<Stage, MergeError> {
         let limit = self.shared.config.compaction.memory_bytes / 4 * 3;
         let used = |pick: &WindowEntry| pick.planned.location.len as usize + WINDOW_ENTRY_BYTES;
-        let mut bytes: usize = self.window.picks.iter().map(used).sum();
+        let mut bytes: usize = self.window.entries.iter().map(used).sum();
         let mut looked_up = 0;
         while bytes < limit {
             let Some(planned) = self.planned.pop_front() else {
@@ -307,21 +307,21 @@ impl Merge {
             };
             let pick = WindowEntry { planned, at: 0, body_crc: 0, recovery: false };
             bytes += used(&pick);
-            self.window.picks.push(pick);
+            self.window.entries.push(pick);
         }
-        if self.window.picks.is_empty() {
+        if self.window.entries.is_empty() {
             return Ok(Stage::Finishing);
         }
-        let Window { picks, arena, reads, next_read, next_write } = &mut self.window;
+        let Window { entries, arena, reads, next_read, next_write } = &mut self.window;
         let mut at = 0;
-        for pick in picks.iter_mut() {
+        for pick in entries.iter_mut() {
             pick.at = at;
             at += pick.planned.location.len as usize;
         }
         arena.resize(at, 0);
-        *reads = (0..picks.len() as u32).collect();
+        *reads = (0..entries.len() as u32).collect();
         reads.sort_unstable_by_key(|i| {
-            let planned = &picks[*i as usize].planned;
+            let planned = &entries[*i as usize].planned;
             (planned.source, planned.location.offset)
         });
         (*next_read, *next_write) = (0, 0);
@@ -405,13 +405,13 @@ impl Merge {
 
     /// Reads the next records of the window that are close together in one source.
     fn read(&mut self, throttle: &mut CompactionThrottle) -> Result<Stage, MergeError> {
-        let Window { picks, arena, reads, next_read, .. } = &mut self.window;
+        let Window { entries, arena, reads, next_read, .. } = &mut self.window;
         let Some(first) = reads.get(*next_read) else { return Ok(Stage::Writing) };
-        let first = picks[*first as usize].planned;
+        let first = entries[*first as usize].planned;
         let start = u64::from(first.location.offset);
         let mut end = first.location.end();
         let mut until = *next_read + 1;
-        while let Some(next) = reads.get(until).map(|i| picks[*i as usize].planned) {
+        while let Some(next) = reads.get(until).map(|i| entries[*i as usize].planned) {
             let is_near = next.source == first.source && u64::from(next.location.offset) <= end + MAX_GAP_BYTES;
             if !is_near || next.location.end() > start + CHUNK_BYTES {
                 break;
@@ -427,7 +427,7 @@ impl Merge {
         block.resize(read);
         let mut bytes = 0;
         for i in &reads[*next_read..until] {
-            let pick = &mut picks[*i as usize];
+            let pick = &mut entries[*i as usize];
             let PlannedEntry { ledger, entry, location, .. } = pick.planned;
             let record = block.as_ref().get((u64::from(location.offset) - from) as usize..).unwrap_or_default();
             let head = RecordHead::decode(record, &source.stamp)
@@ -448,7 +448,7 @@ impl Merge {
 
     /// Writes the next commit of the window.
     fn write(&mut self, throttle: &mut CompactionThrottle) -> Result<Stage, MergeError> {
-        let Window { picks, arena, next_write, .. } = &mut self.window;
+        let Window { entries: picks, arena, next_write, .. } = &mut self.window;
         let limit = self.shared.config.commit_bytes.min(CHUNK_BYTES as usize);
         let record_len = |pick: &WindowEntry| RECORD_HEAD_LEN + pick.planned.location.len as usize;
         let mut bytes = 0;
@@ -465,9 +465,9 @@ impl Merge {
         let output = &mut self.output;
         let sequence = output.sequence + 1;
         let trail = output.trail.encode(sequence, bytes);
-        let mark = taken.iter().fold(0_u8, |mark, pick| mark.rotate_left(3) ^ pick.body_crc as u8);
+        let tag = taken.iter().fold(0_u8, |mark, pick| mark.rotate_left(3) ^ pick.body_crc as u8);
         let capacity = RECORD_HEAD_LEN + trail.len() + bytes;
-        let mut commit = CommitBuffer::new(self.stamp, mark, capacity, &self.pool);
+        let mut commit = CommitBuffer::new(self.stamp, tag, capacity, &self.pool);
         commit.push(RecordKind::Trail, None, &trail);
         for pick in taken {
             let PlannedEntry { ledger, entry, location: Location { len, .. }, .. } = pick.planned;
@@ -529,7 +529,7 @@ impl Merge {
     /// Reads one chunk back and verifies it, because the output replaces acknowledged entries.
     fn check(&mut self, piece: usize) -> io::Result<Stage> {
         let output = &self.output;
-        let Some((offset, len, crc)) = output.pieces.get(piece).copied() else {
+        let Some((offset, len, crc)) = output.chunks.get(piece).copied() else {
             let Some((header, runs)) = &output.finished else { return Ok(Stage::Renaming) };
             let found = read_index(output.file()?, &self.stamp, header.file_bytes)?;
             let is_same = found.is_some_and(|(_, summary)| summary.runs == *runs);
@@ -599,7 +599,7 @@ impl Output {
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file()?.write_all_at(bytes, offset)?;
-        self.pieces.push((offset, bytes.len(), crc32c::crc32c(bytes)));
+        self.chunks.push((offset, bytes.len(), crc32c::crc32c(bytes)));
         Ok(())
     }
 }

@@ -102,7 +102,7 @@ pub(crate) struct CompactionControl {
     /// Whether a compactor exists. Without one, the log removes the files of freed segments itself.
     is_attached: AtomicBool,
     /// Whether the log has been asked to free the segments that are no longer needed.
-    collect: AtomicBool,
+    is_collection_requested: AtomicBool,
     is_early_minor_requested: AtomicBool,
     /// Whether the sorted tier's directory is known to be durable.
     has_folder: AtomicBool,
@@ -133,14 +133,15 @@ impl CompactionControl {
 
     /// Asks the log to free all segments that can be freed.
     pub(crate) fn request_collection(&self) {
-        self.collect.store(true, Ordering::Release);
+        self.is_collection_requested.store(true, Ordering::Release);
         if let Some(wake) = self.wake_log.get() {
             wake();
         }
     }
 
     pub(crate) fn take_collection_request(&self) -> bool {
-        self.collect.load(Ordering::Acquire) && self.collect.swap(false, Ordering::AcqRel)
+        self.is_collection_requested.load(Ordering::Acquire)
+            && self.is_collection_requested.swap(false, Ordering::AcqRel)
     }
 
     /// Sets the callback that wakes the log thread when compaction has a request for it. Only the first call has an
@@ -158,11 +159,11 @@ impl CompactionControl {
 
     /// Blocks until the compactor is woken or the timeout passes.
     pub(crate) fn wait(&self, timeout: Duration) {
-        let mut raised = self.is_wake_pending.lock();
-        if !*raised {
-            self.wake_signal.wait_for(&mut raised, timeout);
+        let mut is_pending = self.is_wake_pending.lock();
+        if !*is_pending {
+            self.wake_signal.wait_for(&mut is_pending, timeout);
         }
-        *raised = false;
+        *is_pending = false;
     }
 
     pub(crate) fn status(&self) -> CompactionStatus {

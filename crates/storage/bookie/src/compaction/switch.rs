@@ -53,7 +53,7 @@ impl Switch {
                 }
                 if held.is_empty() {
                     if let Some(segment) = self.merged.segment.take() {
-                        state.unannounced.insert(self.id);
+                        state.unrecorded_sorted.insert(self.id);
                         state.segments.insert(self.id, segment);
                     }
                     self.stage = Stage::Moving(0);

@@ -24,7 +24,7 @@ use crate::{BookieReader, BookieStateMachine, NextTick, Request};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the log must be idle before the end marker is written. Under steady load no marker is needed, and commits
 /// would have to wait for it.
-const MARK_AFTER: Duration = Duration::from_millis(25);
+const END_MARKER_DELAY: Duration = Duration::from_millis(25);
 /// The limits of an inline commit. Beyond them, the caller is better off preparing the next commit while the log thread
 /// writes this one.
 const MAX_INLINE_REQUESTS: usize = 32;
@@ -51,9 +51,9 @@ pub(super) struct Log {
     /// When the state machine's deferred work (`tick`) should run next.
     next_tick: NextTick,
     /// When the last retry of a read-only log ran.
-    ticked: Instant,
+    retried_at: Instant,
     /// When the last commit ended.
-    committed: Instant,
+    committed_at: Instant,
     write_rate: WriteRate,
     idle_detector: IdleDetector,
     fast_commits: FastCommitStreak,
@@ -89,7 +89,7 @@ pub(super) fn run(state_machine: BookieStateMachine, queue: &Queue) {
                 waiting.wants_tick = true;
             }
             waiting.is_idle = false;
-        } else if now() < log.committed + MARK_AFTER {
+        } else if now() < log.committed_at + END_MARKER_DELAY {
             let Some(back) = lend(queue, &mut waiting, log) else { return };
             log = back;
         } else {
@@ -102,14 +102,14 @@ pub(super) fn run(state_machine: BookieStateMachine, queue: &Queue) {
 /// Offers the log to callers and sleeps until there is work or the end marker may be due. Returns `None` if a borrower
 /// panicked.
 fn lend(queue: &Queue, waiting: &mut MutexGuard<'_, QueueState>, log: Box<Log>) -> Option<Box<Log>> {
-    let until = log.committed + MARK_AFTER;
-    (waiting.loan, waiting.is_idle) = (LogOwnership::Offered(log), true);
+    let until = log.committed_at + END_MARKER_DELAY;
+    (waiting.log_ownership, waiting.is_idle) = (LogOwnership::Offered(log), true);
     queue.arrived.wait_until(waiting, until);
     waiting.is_idle = false;
     loop {
-        match std::mem::replace(&mut waiting.loan, LogOwnership::None) {
+        match std::mem::replace(&mut waiting.log_ownership, LogOwnership::None) {
             LogOwnership::Offered(log) => return Some(log),
-            LogOwnership::Taken | LogOwnership::Recalled => waiting.loan = LogOwnership::Recalled,
+            LogOwnership::Taken | LogOwnership::Recalled => waiting.log_ownership = LogOwnership::Recalled,
             LogOwnership::Lost | LogOwnership::None => return None,
         }
         queue.arrived.wait(waiting);
@@ -122,7 +122,7 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
     // If this is false, the log thread has been woken for other requests, which may be of any kind.
     let is_alone = waiting.is_idle && !waiting.has_work();
     let refused = waiting.push(adds);
-    match std::mem::replace(&mut waiting.loan, LogOwnership::Taken) {
+    match std::mem::replace(&mut waiting.log_ownership, LogOwnership::Taken) {
         LogOwnership::Offered(mut log) if is_alone && log.can_commit_inline(&waiting) => {
             // Requests posted meanwhile must not wake the log thread, which could only wait for the log.
             waiting.is_idle = false;
@@ -131,15 +131,17 @@ pub(super) fn post_or_commit(queue: &Queue, adds: impl Iterator<Item = Request>)
                 let _guard = PanicGuard { queue, reader: &reader };
                 log.commit(batch, BookieStateMachine::commit_only);
             });
-            let is_recalled =
-                matches!(std::mem::replace(&mut waiting.loan, LogOwnership::Offered(log)), LogOwnership::Recalled);
+            let is_recalled = matches!(
+                std::mem::replace(&mut waiting.log_ownership, LogOwnership::Offered(log)),
+                LogOwnership::Recalled
+            );
             waiting.is_idle = true;
             if is_recalled || waiting.has_work() {
                 queue.wake(&mut waiting);
             }
         }
         loan => {
-            waiting.loan = loan;
+            waiting.log_ownership = loan;
             queue.wake(&mut waiting);
         }
     }
@@ -155,8 +157,8 @@ impl Log {
             reader: state_machine.reader(),
             state_machine,
             next_tick: NextTick::Later,
-            ticked: started,
-            committed: started,
+            retried_at: started,
+            committed_at: started,
             write_rate: WriteRate::new(started),
             idle_detector: IdleDetector::new(started),
             fast_commits: FastCommitStreak::default(),
@@ -177,9 +179,9 @@ impl Log {
             self.next_tick = NextTick::Later;
         }
         // Clients that keep retrying must not prevent a full disk from being checked again.
-        if self.state_machine.is_read_only() && now.duration_since(self.ticked) >= RETRY_INTERVAL {
+        if self.state_machine.is_read_only() && now.duration_since(self.retried_at) >= RETRY_INTERVAL {
             self.next_tick = self.state_machine.tick();
-            self.ticked = now;
+            self.retried_at = now;
         }
     }
 
@@ -204,9 +206,9 @@ impl Log {
         self.write_rate.note(batch.bytes as u64);
         self.idle_detector.note(batch.bytes as u64, began);
         commit(&mut self.state_machine, batch.requests);
-        self.committed = now();
-        record(&batch.arrivals, self.committed, &times.answer_us);
-        self.fast_commits.note(self.committed - began);
+        self.committed_at = now();
+        record(&batch.arrivals, self.committed_at, &times.answer_us);
+        self.fast_commits.note(self.committed_at - began);
         self.next_tick = if self.state_machine.wants_tick_soon() { NextTick::Soon } else { NextTick::Later };
     }
 }

@@ -12,7 +12,7 @@ use crate::{BookieConfig, Request};
 
 /// The queue, shared by the log thread and the threads that post requests.
 pub(super) struct Queue {
-    waiting: Mutex<QueueState>,
+    state: Mutex<QueueState>,
     /// Signalled when there is work. Only the log thread waits on it.
     pub(super) arrived: Condvar,
 }
@@ -32,7 +32,7 @@ pub(super) struct QueueState {
     /// Whether the log should do its deferred work (`tick`) although no request was posted.
     pub(super) wants_tick: bool,
     /// Which thread owns the log. A caller may borrow it to commit on its own thread.
-    pub(super) loan: LogOwnership,
+    pub(super) log_ownership: LogOwnership,
 }
 
 /// Requests that have left the queue together.
@@ -55,13 +55,13 @@ impl Queue {
             is_closed: false,
             is_idle: false,
             wants_tick: false,
-            loan: LogOwnership::None,
+            log_ownership: LogOwnership::None,
         };
-        Queue { waiting: Mutex::new(waiting), arrived: Condvar::new() }
+        Queue { state: Mutex::new(waiting), arrived: Condvar::new() }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.waiting.lock()
+        self.state.lock()
     }
 
     /// Posts requests with one wake-up. Refused requests are failed immediately.
@@ -90,7 +90,7 @@ impl Queue {
     pub(super) fn abandon(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
-        waiting.loan = LogOwnership::Lost;
+        waiting.log_ownership = LogOwnership::Lost;
         let left = waiting.take(usize::MAX);
         self.arrived.notify_one();
         drop(waiting);

@@ -24,7 +24,7 @@ pub(super) struct FoundSorted {
     file: Arc<dyn DiskFile>,
     pub(super) header: Result<SortedHeader, HeaderError>,
     /// Whether the header was taken from its backup copy, because the first block is corrupt.
-    is_copy: bool,
+    is_backup_header: bool,
 }
 
 /// A sorted segment that has been read but not yet applied to the state.
@@ -66,8 +66,8 @@ pub(super) fn find_sorted(
             (Ok(id), "sorted") => {
                 max_id = max_id.max(id);
                 let file = disk.open(&path, OpenMode::Direct).map_err(failed("open", &path))?;
-                let (header, is_copy) = read_header(&file).map_err(failed("read", &path))?;
-                found.push(FoundSorted { id: SegmentId(id), path, file, header, is_copy });
+                let (header, is_backup_header) = read_header(&file).map_err(failed("read", &path))?;
+                found.push(FoundSorted { id: SegmentId(id), path, file, header, is_backup_header });
             }
             (Ok(id), "unfinished") => {
                 max_id = max_id.max(id);
@@ -115,7 +115,7 @@ fn load(
     found: FoundSorted,
     recovered: &mut Recovered,
 ) -> Result<LoadedSorted, OpenError> {
-    let FoundSorted { id, path, file, header, is_copy } = found;
+    let FoundSorted { id, path, file, header, is_backup_header } = found;
     let header = match header {
         Ok(header) if (header.log, header.generation) == (state_machine.log, id) => header,
         Err(HeaderError::OtherVersion { version }) => {
@@ -124,7 +124,7 @@ fn load(
         _ => return Err(OpenError::Foreign { path }),
     };
     let failed = |source: io::Error| OpenError::Io { tried: "read", path: path.clone(), source };
-    if is_copy {
+    if is_backup_header {
         recovered.corruption.push(Corruption { path: path.clone(), offset: 0, len: BLOCK as u64 });
     }
     let stamp = SegmentStamp::new(state_machine.log, id);

@@ -19,9 +19,9 @@ pub(super) enum Step {
     /// An add that fails whatever the commit's outcome.
     Refused { done: AddDone, sink: Arc<dyn AddSink> },
     /// Another kind of request that was accepted. Its callback gets the commit's outcome.
-    Call { ledger: LedgerId, done: RequestCallback },
+    Complete { ledger: LedgerId, done: RequestCallback },
     /// Another kind of request that was refused. Its callback gets `result`.
-    CallWith { result: Result<(), BookieError>, done: RequestCallback },
+    Fail { result: Result<(), BookieError>, done: RequestCallback },
 }
 
 /// A record that the commit will contain.
@@ -41,11 +41,11 @@ const EXPECTED_STEPS: usize = 1024;
 
 /// A commit takes no further request once its deletions have visited this many segments, because all other requests
 /// wait for that work.
-const DELETED_ROWS: usize = 20_000;
+const MAX_DELETION_VISITS: usize = 20_000;
 
 /// A commit that is being planned.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct CommitPlan {
     pub(super) records: Vec<Record>,
     /// The size of the records, heads included.
     pub(super) bytes: usize,
@@ -57,13 +57,13 @@ pub(super) struct Plan {
     pub(super) saving: FxHashSet<LedgerId>,
     pub(super) steps: Vec<Step>,
     /// The number of segments with entries, summed over the ledgers that this commit deletes.
-    deleted_rows: usize,
+    deletion_visits: usize,
 }
 
-impl Plan {
+impl CommitPlan {
     /// Returns the commit's tag, a one-byte hash that usually differs between commits with different content.
-    pub(super) fn mark(&self) -> u8 {
-        let mark = self.records.iter().fold(0u32, |mark, record| {
+    pub(super) fn tag(&self) -> u8 {
+        let hash = self.records.iter().fold(0u32, |mark, record| {
             let body = match record {
                 Record::Entry(step) => match self.steps.get(*step) {
                     Some(Step::Added { op, .. }) => op.bytes.crc32c(),
@@ -75,7 +75,7 @@ impl Plan {
             };
             mark.rotate_left(5) ^ body
         });
-        mark.to_le_bytes().into_iter().fold(0, |folded, byte| folded ^ byte)
+        hash.to_le_bytes().into_iter().fold(0, |folded, byte| folded ^ byte)
     }
 
     pub(super) fn push_state(&mut self, state: StateRecord) {
@@ -105,8 +105,8 @@ impl Plan {
 
 impl BookieStateMachine {
     /// Takes as many requests from the front of the queue as fit into one commit, and decides each.
-    pub(super) fn plan(&mut self, requests: &mut VecDeque<Request>) -> Plan {
-        let mut plan = Plan::default();
+    pub(super) fn plan(&mut self, requests: &mut VecDeque<Request>) -> CommitPlan {
+        let mut plan = CommitPlan::default();
         let Some(first) = requests.front() else { return plan };
         let for_entries = requests.iter().any(|request| matches!(request, Request::Add { .. }));
         // An entry that is too large for any segment is refused and needs no space.
@@ -123,7 +123,7 @@ impl BookieStateMachine {
             let bytes = request.record_bytes();
             let is_first = plan.steps.is_empty();
             let fits = plan.bytes + bytes <= self.shared.config.commit_bytes && self.fits(&state, &plan, bytes);
-            if !is_first && (!fits || plan.deleted_rows > DELETED_ROWS) {
+            if !is_first && (!fits || plan.deletion_visits > MAX_DELETION_VISITS) {
                 break;
             }
             let Some(request) = requests.pop_front() else { break };
@@ -140,7 +140,7 @@ impl BookieStateMachine {
                 Request::Fence { ledger, key, done } => {
                     let change = |ledger: &mut Ledger| !std::mem::replace(&mut ledger.fenced, true);
                     let result = self.decide_change(&mut state, ledger, key, change, &mut plan);
-                    plan.steps.push(call(ledger, result, done));
+                    plan.steps.push(completion_step(ledger, result, done));
                 }
                 Request::WriteLac { ledger, key, blob, done } => {
                     let is_valid = (16..=MAX_LAC_BLOB_LEN).contains(&blob.len());
@@ -154,14 +154,14 @@ impl BookieStateMachine {
                     } else {
                         Err(bad_request(ledger, "explicit LAC: expected 16 to 1024 bytes"))
                     };
-                    plan.steps.push(call(ledger, result, done));
+                    plan.steps.push(completion_step(ledger, result, done));
                 }
                 Request::Delete { ledger, done } => {
                     let result = self.decide_delete(&mut state, ledger, &mut plan);
-                    plan.steps.push(call(ledger, result, done));
+                    plan.steps.push(completion_step(ledger, result, done));
                 }
                 // Every commit is fsynced, so a force only has to wait for the commit that it is part of.
-                Request::Force { ledger, done } => plan.steps.push(call(ledger, Ok(()), done)),
+                Request::Force { ledger, done } => plan.steps.push(completion_step(ledger, Ok(()), done)),
             }
         }
         plan
@@ -172,7 +172,7 @@ impl BookieStateMachine {
         state: &mut LogState,
         op: &AddOp,
         priority: Priority,
-        plan: &mut Plan,
+        plan: &mut CommitPlan,
     ) -> Result<(), BookieError> {
         let id = op.ledger;
         let header = op.bytes.header();
@@ -220,7 +220,7 @@ impl BookieStateMachine {
         id: LedgerId,
         key: MasterKey,
         change: impl FnOnce(&mut Ledger) -> bool,
-        plan: &mut Plan,
+        plan: &mut CommitPlan,
     ) -> Result<(), BookieError> {
         if id.0 < 0 {
             return Err(bad_request(id, "negative ledger id"));
@@ -243,7 +243,7 @@ impl BookieStateMachine {
         Ok(())
     }
 
-    fn decide_delete(&mut self, state: &mut LogState, id: LedgerId, plan: &mut Plan) -> Result<(), BookieError> {
+    fn decide_delete(&mut self, state: &mut LogState, id: LedgerId, plan: &mut CommitPlan) -> Result<(), BookieError> {
         if let Mode::Failed(reason) = &self.mode {
             return Err(BookieError::ReadOnly { ledger: id, reason: reason.clone() });
         }
@@ -252,7 +252,7 @@ impl BookieStateMachine {
         if ledger.deleted && ledger.saved_in.is_some() {
             return Ok(());
         }
-        plan.deleted_rows += ledger.segments.len();
+        plan.deletion_visits += ledger.segments.len();
         state.mark_deleted(id);
         state.pending_tombstones.insert(id);
         self.may_collect = true;
@@ -266,7 +266,7 @@ impl BookieStateMachine {
     /// Returns the error with which entries are currently refused, if they are.
     fn refuses(&self, ledger: LedgerId, priority: Priority) -> Option<BookieError> {
         let reason = match &self.mode {
-            Mode::Writable => self.shared.gate.refuses(priority)?,
+            Mode::Writable => self.shared.gate.refusal_for(priority)?,
             Mode::Full => "the disk is full".into(),
             Mode::Failed(reason) => reason.clone(),
         };
@@ -282,10 +282,10 @@ fn add_done(op: &AddOp, result: Result<Bytes, BookieError>) -> AddDone {
     AddDone { ledger: op.ledger, entry: op.entry, owner: op.owner, slot: op.slot, result }
 }
 
-fn call(ledger: LedgerId, result: Result<(), BookieError>, done: RequestCallback) -> Step {
+fn completion_step(ledger: LedgerId, result: Result<(), BookieError>, done: RequestCallback) -> Step {
     match result {
-        Ok(()) => Step::Call { ledger, done },
-        Err(_) => Step::CallWith { result, done },
+        Ok(()) => Step::Complete { ledger, done },
+        Err(_) => Step::Fail { result, done },
     }
 }
 
@@ -300,17 +300,17 @@ pub(super) fn answer(steps: Vec<Step>, commit: Option<&Bytes>, error: Option<&Wr
                 let start = at + RECORD_HEAD_LEN;
                 let result = match (error, commit) {
                     (None, Some(commit)) => Ok(commit.slice(start..start + op.bytes.len())),
-                    (Some(error), _) => Err(error.about(op.ledger)),
+                    (Some(error), _) => Err(error.for_ledger(op.ledger)),
                     (None, None) => unreachable!("an accepted add is a record, and records make a commit"),
                 };
                 (add_done(&op, result), sink)
             }
             Step::Refused { done, sink } => (done, sink),
-            Step::Call { ledger, done } => {
-                calls.push((error.map_or(Ok(()), |error| Err(error.about(ledger))), done));
+            Step::Complete { ledger, done } => {
+                calls.push((error.map_or(Ok(()), |error| Err(error.for_ledger(ledger))), done));
                 continue;
             }
-            Step::CallWith { result, done } => {
+            Step::Fail { result, done } => {
                 calls.push((result, done));
                 continue;
             }

@@ -13,7 +13,8 @@ use bookkeeper_proto::LedgerId;
 use disk::{AlignedBuf, BLOCK, DiskFile, OpenMode, SyncPoint};
 
 use super::{
-    BookieStateMachine, FreeFile, Mode, Plan, SYNC_FREED_NAME, SYNC_SEGMENT_HEADER, SYNC_SEGMENT_NAME, Writer, is_full,
+    BookieStateMachine, CommitPlan, FreeFile, Mode, SYNC_FREED_NAME, SYNC_SEGMENT_HEADER, SYNC_SEGMENT_NAME, Writer,
+    is_full,
 };
 use crate::BookieConfig;
 use crate::commit_stats::micros;
@@ -41,7 +42,7 @@ const ROWS_PER_FILE: usize = 500;
 
 impl BookieStateMachine {
     /// Whether `bytes` more of records fit into the active segment after the planned ones.
-    pub(super) fn fits(&self, state: &LogState, plan: &Plan, bytes: usize) -> bool {
+    pub(super) fn fits(&self, state: &LogState, plan: &CommitPlan, bytes: usize) -> bool {
         let Some(writer) = &self.writer else { return false };
         let ledgers = match state.segments.get(&writer.stamp.generation).map(|segment| &segment.index) {
             Some(Index::Open(runs)) => runs.len() as u64,
@@ -61,7 +62,7 @@ impl BookieStateMachine {
             return;
         }
         if self.writer.is_some() {
-            let fits = self.fits(&self.shared.state.read(), &Plan::default(), bytes);
+            let fits = self.fits(&self.shared.state.read(), &CommitPlan::default(), bytes);
             if !fits {
                 self.seal();
             }
@@ -252,7 +253,7 @@ impl BookieStateMachine {
         let alive = self.shared.state.read().segment_set();
         if !Header::can_list(&alive) {
             // The header cannot list all sorted segments, so the first commit does.
-            self.shared.state.write().unannounced.extend(&alive.sorted);
+            self.shared.state.write().unrecorded_sorted.extend(&alive.sorted);
             self.may_collect = true;
         }
         let header = Header {
@@ -281,7 +282,7 @@ impl BookieStateMachine {
         self.previous = Some(id);
         // A segment that is not opened for entries may be needed only for the idle cleanup itself, and does not turn
         // pooling back on.
-        self.pools_segments |= for_entries;
+        self.is_pooling |= for_entries;
         self.writer = Some(Writer {
             stamp,
             file,
@@ -290,7 +291,7 @@ impl BookieStateMachine {
             entries: 0,
             state_bytes: 0,
             is_allocated,
-            written_to: if is_allocated { segment_bytes } else { end },
+            prefilled_to: if is_allocated { segment_bytes } else { end },
             is_prefilling: true,
             unchecked_bytes: u64::MAX / 2,
             is_end_marked: true,
@@ -329,15 +330,15 @@ impl BookieStateMachine {
         (self.may_collect, self.has_more_to_free) = (false, false);
         let (mut rows, mut is_cut_short) = (0, false);
         let current = self.writer.as_ref().map(|writer| writer.stamp.generation);
-        let mut plan = Plan::default();
+        let mut plan = CommitPlan::default();
         let mut dead = Vec::new();
         let announced: Vec<SegmentId>;
-        let kept = self.shared.pinned_segments.lock().clone();
+        let pinned = self.shared.pinned_segments.lock().clone();
         {
             let state = self.shared.state.read();
             // Record new sorted segments no later than the freeing of their sources. From then on, losing a sorted
             // segment loses data.
-            announced = state.unannounced.iter().copied().collect();
+            announced = state.unrecorded_sorted.iter().copied().collect();
             if !announced.is_empty() {
                 plan.push_sorted(announced.clone());
             }
@@ -351,7 +352,7 @@ impl BookieStateMachine {
                     && segment.role != CompactionRole::Source
                     && !state.has_unresolved_corruption(segment)
                     && Some(segment.stamp.generation) != current
-                    && !kept.contains_key(&segment.stamp.generation)
+                    && !pinned.contains_key(&segment.stamp.generation)
             };
             for segment in state.segments.values().filter(is_dead) {
                 let id = segment.stamp.generation;
@@ -365,7 +366,7 @@ impl BookieStateMachine {
                 }
                 plan.push_freed(id);
                 dead.push(id);
-                rows += ROWS_PER_FILE + segment.rows();
+                rows += ROWS_PER_FILE + segment.ledger_count();
                 // The next collection frees the rest.
                 if rows > FREED_ROWS || plan.bytes > self.shared.config.segment_bytes as usize / 8 {
                     (self.may_collect, is_cut_short) = (true, true);
@@ -381,15 +382,15 @@ impl BookieStateMachine {
             // Nothing is lost: the next deletion, seal or tick tries again.
             return;
         }
-        self.shared.state.write().unannounced.retain(|id| announced.binary_search(id).is_err());
+        self.shared.state.write().unrecorded_sorted.retain(|id| announced.binary_search(id).is_err());
         dead.iter().for_each(|id| self.free_segment(*id));
         // If a segment could not be freed, do not retry at once.
         let is_freed = |id| !self.shared.state.read().segments.contains_key(id);
         self.has_more_to_free = is_cut_short && dead.iter().all(is_freed);
-        self.have_garbage_removed();
+        self.request_file_removal();
     }
 
-    fn have_garbage_removed(&self) {
+    fn request_file_removal(&self) {
         if self.shared.compaction.is_attached() {
             self.shared.compaction.wake_compactor();
         } else {
@@ -399,14 +400,14 @@ impl BookieStateMachine {
 
     fn free_segment(&mut self, id: SegmentId) {
         let shared = self.shared.clone();
-        let kept = shared.pinned_segments.lock();
+        let pinned = shared.pinned_segments.lock();
         // A copy has pinned the segment since it was found dead. It is collected again when that copy is done.
-        if kept.contains_key(&id) {
+        if pinned.contains_key(&id) {
             return;
         }
         let name = format!("{id}.free");
         let is_of_log = self.shared.state.read().segments.get(&id).is_some_and(|segment| segment.tier == Tier::Log);
-        let to_pool = is_of_log && self.pools_segments && self.free.len() < self.pool_segments;
+        let to_pool = is_of_log && self.is_pooling && self.free.len() < self.max_pooled_segments;
         if to_pool && let Err(error) = self.shared.disk.rename(&self.path(&file_name(id)), &self.path(&name)) {
             tracing::warn!(segment = %id, %error, "cannot rename a dead segment for reuse");
             return;
@@ -440,9 +441,9 @@ impl BookieStateMachine {
     /// Limits the pool of dead segments to `bytes`, or to the configured number of segments if that is more.
     fn limit_pool(&mut self, bytes: u64) {
         let BookieConfig { segment_bytes, pool_segments, .. } = self.shared.config;
-        self.pool_segments = pool_segments.max((bytes / segment_bytes) as usize);
-        if self.free.len() > self.pool_segments {
-            self.shrink_pool_to(self.pool_segments);
+        self.max_pooled_segments = pool_segments.max((bytes / segment_bytes) as usize);
+        if self.free.len() > self.max_pooled_segments {
+            self.shrink_pool_to(self.max_pooled_segments);
         }
     }
 
@@ -451,7 +452,7 @@ impl BookieStateMachine {
             self.shared.garbage.push(Tier::Log, free.name, free.former_ledgers.unwrap_or_default());
         }
         Counters::set(&self.shared.counters.free_segments, self.free.len() as u64);
-        self.have_garbage_removed();
+        self.request_file_removal();
     }
 
     /// Releases dead disk space, and resources that are kept only for speed under load. Call this when the log has been
@@ -469,8 +470,8 @@ impl BookieStateMachine {
                 self.ensure_space(0, None);
             }
         }
-        (self.pools_segments, self.zeros) = (false, None);
-        self.pool_segments = self.shared.config.pool_segments;
+        (self.is_pooling, self.zeros) = (false, None);
+        self.max_pooled_segments = self.shared.config.pool_segments;
         self.shrink_pool_to(0);
         {
             let ledgers = &mut self.shared.state.write().ledgers;
@@ -511,30 +512,30 @@ impl BookieStateMachine {
         let needed = self.shared.config.reserve_bytes + PREFILL_BYTES;
         let has_space = self.shared.disk.available_bytes().is_ok_and(|available| available >= needed);
         let Some(writer) = &mut self.writer else { return };
-        let from = writer.written_to.max(writer.end);
+        let from = writer.prefilled_to.max(writer.end);
         let step = PREFILL_STEP_BYTES.min(writer.file_bytes - from);
         let zeros = self.zeros.get_or_insert_with(|| AlignedBuf::zeroed(PREFILL_STEP_BYTES as usize));
         let written = has_space.then(|| writer.file.write_all_at(&zeros[..step as usize], from));
         match written {
             Some(Ok(())) => {
-                writer.written_to = from + step;
-                writer.is_prefilling = writer.written_to - writer.end < PREFILL_BYTES;
+                writer.prefilled_to = from + step;
+                writer.is_prefilling = writer.prefilled_to - writer.end < PREFILL_BYTES;
                 Counters::add(&self.shared.counters.written_bytes, step);
             }
             // Prefilling is only an optimization, so this segment continues without it.
             Some(Err(error)) => {
                 tracing::warn!(%error, "cannot prefill the active log segment with zeros; continuing without prefilling");
-                writer.written_to = writer.file_bytes;
+                writer.prefilled_to = writer.file_bytes;
             }
-            None => writer.written_to = writer.file_bytes,
+            None => writer.prefilled_to = writer.file_bytes,
         }
     }
 
     /// Whether [`BookieStateMachine::tick`] would prefill blocks. The extra writes pay off only while the load is low.
     pub fn wants_prefill(&self) -> bool {
         let wanted = |writer: &Writer| {
-            let ahead = writer.written_to.saturating_sub(writer.end);
-            let left = writer.file_bytes - writer.written_to.max(writer.end);
+            let ahead = writer.prefilled_to.saturating_sub(writer.end);
+            let left = writer.file_bytes - writer.prefilled_to.max(writer.end);
             left > 0 && ahead < if writer.is_prefilling { PREFILL_BYTES } else { PREFILL_BYTES / 2 }
         };
         !self.is_read_only() && self.writer.as_ref().is_some_and(wanted)

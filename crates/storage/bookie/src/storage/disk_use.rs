@@ -124,11 +124,11 @@ pub struct StorageState {
 impl StorageState {
     /// Whether the two states have the same disk levels and accept the same adds. Free space and reasons are ignored.
     pub(super) fn is_equivalent_to(&self, other: &StorageState) -> bool {
-        let essence = |state: &StorageState| {
+        let summary = |state: &StorageState| {
             let folders = state.folders.iter().map(|folder| (folder.level, folder.admission));
             (state.read_only.is_some(), state.takes_high_priority, folders.collect::<Vec<_>>())
         };
-        essence(self) == essence(other)
+        summary(self) == summary(other)
     }
 }
 
@@ -139,9 +139,9 @@ struct Folder {
     space: Option<DiskSpace>,
     level: DiskLevel,
     /// Why the last disk usage check failed.
-    unmeasured: Option<Arc<str>>,
+    check_error: Option<Arc<str>>,
     /// Why the log itself refuses entries.
-    log_refuses: Option<Arc<str>>,
+    log_refusal: Option<Arc<str>>,
     /// Whether the directory's list of log directories (`storage.members`) cannot be written.
     refuses_new_ledgers: bool,
 }
@@ -183,17 +183,17 @@ impl DiskUse {
             Event::Measured { folder, space: Ok(space) } => {
                 let folder = &mut self.folders[folder];
                 folder.space = Some(space);
-                folder.unmeasured = None;
+                folder.check_error = None;
                 folder.level = level_for(&self.config, folder.level, space.used_share());
             }
             Event::Measured { folder, space: Err(detail) } => {
                 let folder = &mut self.folders[folder];
                 folder.space = None;
-                folder.unmeasured = Some(detail);
+                folder.check_error = Some(detail);
             }
             Event::Log { folder, refuses, refuses_new_ledgers } => {
                 let folder = &mut self.folders[folder];
-                folder.log_refuses = refuses;
+                folder.log_refusal = refuses;
                 folder.refuses_new_ledgers = refuses_new_ledgers;
             }
             Event::SetReadOnly { read_only } => self.is_read_only_by_operator = read_only,
@@ -234,13 +234,13 @@ impl DiskUse {
 impl Folder {
     /// Returns the directory's admission level and its reason, ignoring the other directories.
     fn admission(&self, config: &DiskUseConfig) -> (Admission, Arc<str>) {
-        if let Some(detail) = &self.log_refuses {
+        if let Some(detail) = &self.log_refusal {
             return (Admission::Nobody, detail.clone());
         }
         if self.refuses_new_ledgers {
             return (Admission::Nobody, "its list of log directories (storage.members) cannot be written".into());
         }
-        if let Some(detail) = &self.unmeasured {
+        if let Some(detail) = &self.check_error {
             return (Admission::Nobody, format!("its disk usage cannot be checked: {detail}").into());
         }
         match (self.level, self.space) {

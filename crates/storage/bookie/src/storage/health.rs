@@ -70,7 +70,7 @@ impl Shared {
             decisions.disk_use.on_event(event);
         }
         for (i, folder) in self.folders.iter().enumerate() {
-            let refuses = folder.reader.shared.gate.log_refuses();
+            let refuses = folder.reader.shared.gate.log_refusal();
             let refuses_new_ledgers = folder.refuses_new_ledgers.load(Ordering::Relaxed);
             decisions.disk_use.on_event(Event::Log { folder: i, refuses, refuses_new_ledgers });
         }

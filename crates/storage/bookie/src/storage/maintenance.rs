@@ -28,7 +28,7 @@ pub(super) struct NewLedgers {
     queue: Mutex<Queue>,
     arrived: Condvar,
     /// The maximum total size of the waiting requests.
-    queue_bytes: usize,
+    max_queue_bytes: usize,
 }
 
 /// The requests that wait for an announcement, and the other work for the maintenance thread.
@@ -53,13 +53,13 @@ pub(super) enum WaitResult {
 }
 
 impl NewLedgers {
-    pub(super) fn new(below: i64, queue_bytes: usize) -> NewLedgers {
+    pub(super) fn new(below: i64, max_queue_bytes: usize) -> NewLedgers {
         NewLedgers {
             below: AtomicI64::new(below),
             announce_threshold: AtomicI64::new(announce_threshold(below)),
             queue: Mutex::default(),
             arrived: Condvar::new(),
-            queue_bytes,
+            max_queue_bytes,
         }
     }
 
@@ -85,7 +85,7 @@ impl NewLedgers {
             return WaitResult::Refused(BookieError::Gone { ledger }, request);
         }
         let bytes = request.queue_bytes();
-        if queue.bytes + bytes > self.queue_bytes && !queue.requests.is_empty() {
+        if queue.bytes + bytes > self.max_queue_bytes && !queue.requests.is_empty() {
             return WaitResult::Refused(BookieError::TooManyRequests { ledger }, request);
         }
         if ledger.0 == i64::MAX {
@@ -204,13 +204,13 @@ fn retry_members_files(shared: &Shared, members: &Members) {
 }
 
 fn write_members_file(folder: &Folder, members: &Members) -> bool {
-    let mark = MembersFile { own: folder.number, all: members.clone() };
+    let content = MembersFile { own: folder.number, all: members.clone() };
     // After a failed fsync the bytes are written again, because a second fsync alone could succeed without persisting
     // them.
-    let mut outcome = members::write(&*folder.disk, &mark);
+    let mut outcome = members::write(&*folder.disk, &content);
     for _ in 1..TRIES {
         if outcome.is_err() {
-            outcome = members::write(&*folder.disk, &mark);
+            outcome = members::write(&*folder.disk, &content);
         }
     }
     match outcome {

@@ -46,7 +46,7 @@ pub(crate) struct Member {
     /// Identifies the directory and is never reused. It is also the number of the directory's log.
     pub(crate) number: u64,
     /// Whether the directory's log has had a segment, and must therefore still have one.
-    pub(crate) has_begun: bool,
+    pub(crate) has_had_segment: bool,
     /// Set if the directory is lost: it held no ledger with this id or a higher one.
     pub(crate) lost_below: Option<i64>,
     /// The path at which the directory was last seen.
@@ -96,7 +96,7 @@ impl Members {
             end -= 1;
         }
         let path = path[..end].to_owned();
-        self.members.push(Member { number, has_begun: false, lost_below: None, path });
+        self.members.push(Member { number, has_had_segment: false, lost_below: None, path });
     }
 }
 
@@ -112,7 +112,7 @@ impl MembersFile {
         bytes[48..50].copy_from_slice(&(self.all.members.len() as u16).to_le_bytes());
         for member in &self.all.members {
             bytes.extend_from_slice(&member.number.to_le_bytes());
-            bytes.push(u8::from(member.has_begun) | u8::from(member.lost_below.is_some()) << 1);
+            bytes.push(u8::from(member.has_had_segment) | u8::from(member.lost_below.is_some()) << 1);
             bytes.extend_from_slice(&member.lost_below.unwrap_or(0).to_le_bytes());
             bytes.extend_from_slice(&(member.path.len() as u16).to_le_bytes());
             bytes.extend_from_slice(member.path.as_bytes());
@@ -127,7 +127,7 @@ impl MembersFile {
     pub(crate) fn decode(slot: &[u8]) -> MembersFileFinding {
         match Self::parse_slot(slot) {
             _ if slot.iter().all(|byte| *byte == 0) => MembersFileFinding::Absent,
-            Some(Ok(mark)) => MembersFileFinding::Valid(mark),
+            Some(Ok(file)) => MembersFileFinding::Valid(file),
             Some(Err(version)) => MembersFileFinding::OtherVersion(version),
             None => MembersFileFinding::Corrupt,
         }
@@ -163,7 +163,7 @@ impl MembersFile {
             let path_len = short(take(2)?)?;
             let path = String::from_utf8(take(path_len)?.to_vec()).ok()?;
             let lost_below = (flags & 2 != 0).then_some(lost_below);
-            members.push(Member { number, has_begun: flags & 1 != 0, lost_below, path });
+            members.push(Member { number, has_had_segment: flags & 1 != 0, lost_below, path });
         }
         let len = slot.len() - rest.len();
         let is_whole = crc32c::crc32c(&slot[16..len]) == checksum;
@@ -223,7 +223,7 @@ mod tests {
             all.join(number as u64 + 1, path);
         }
         if let Some(first) = all.members.first_mut() {
-            *first = Member { has_begun: true, lost_below: Some(55), ..first.clone() };
+            *first = Member { has_had_segment: true, lost_below: Some(55), ..first.clone() };
         }
         MembersFile { own: 1, all }
     }

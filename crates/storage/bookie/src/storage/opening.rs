@@ -72,15 +72,15 @@ pub(super) fn open(
             return number;
         }
     };
-    let settled =
+    let reconciled =
         reconcile(&findings, config.accept_lost_folders, &mut new_number).map_err(|_| OpenStorageError::Mixed)?;
-    let mut members = settled.members;
-    let mut lost = settled.lost;
+    let mut members = reconciled.members;
+    let mut lost = reconciled.lost;
     let before = members.clone();
 
     // A joining directory gets its members file before its log is created, because a log without that file would look
     // like another storage's.
-    let mut decisions = settled.decisions;
+    let mut decisions = reconciled.decisions;
     for (decision, folder) in decisions.iter_mut().zip(&folders) {
         let (FolderDecision::Join(number), Ok(disk)) = (&*decision, &folder.disk) else { continue };
         let number = *number;
@@ -89,7 +89,7 @@ pub(super) fn open(
         let all = Members { members: members.members[..=at].to_vec(), ..members.clone() };
         if let Err(error) = members::write(&**disk, &MembersFile { own: number, all }) {
             members.members.remove(at);
-            *decision = FolderDecision::Lost(LostFolder::Unusable(chain(&error)));
+            *decision = FolderDecision::Lost(LostFolder::Unusable(error_chain(&error)));
         }
     }
 
@@ -132,7 +132,7 @@ pub(super) fn open(
                 return Err(OpenStorageError::Log(error));
             }
             (FolderDecision::Use(number) | FolderDecision::Join(number), Some(Err(error)), _) => {
-                let why = LostFolder::Unusable(chain(&error));
+                let why = LostFolder::Unusable(error_chain(&error));
                 mark_lost(&mut members, &mut lost, number, &why, config.accept_lost_folders);
                 Err(why)
             }
@@ -158,7 +158,7 @@ pub(super) fn open(
 
     for folder in &used {
         if let Some(member) = members.get_mut(folder.number) {
-            member.has_begun |= folder.bookie.end().is_some();
+            member.has_had_segment |= folder.bookie.end().is_some();
         }
     }
     let highest = used.iter().filter_map(|folder| folder.bookie.ledgers().last().copied()).max();
@@ -173,7 +173,8 @@ pub(super) fn open(
         let failures = used.iter().enumerate().filter_map(|(i, folder)| Some((i, write(folder)?)));
         let failed: Vec<(usize, io::Error)> = failures.collect();
         if failed.len() == used.len() {
-            let why = |(i, error): (usize, io::Error)| (used[i].path.clone(), LostFolder::Unusable(chain(&error)));
+            let why =
+                |(i, error): (usize, io::Error)| (used[i].path.clone(), LostFolder::Unusable(error_chain(&error)));
             return Err(OpenStorageError::NoneUsable { folders: failed.into_iter().map(why).collect() });
         }
         for (i, error) in failed {
@@ -198,7 +199,7 @@ fn mark_lost(
 ) {
     let ids_below = members.ids_below;
     match members.get_mut(number) {
-        Some(member) if member.has_begun && !is_accepted => {
+        Some(member) if member.has_had_segment && !is_accepted => {
             member.lost_below = Some(ids_below);
             lost.push((number, why.clone()));
         }
@@ -223,8 +224,8 @@ fn inspect(folder: &LogFolder, log: &BookieConfig) -> FolderFinding {
     let content = match &folder.disk {
         Err(detail) => FolderContent::Unusable(detail.clone()),
         Ok(disk) => match (members::read(&**disk), identify_log(&**disk, &log.folder)) {
-            (Ok(mark), Ok(log)) => FolderContent::Found(mark, log),
-            (Err(error), _) | (_, Err(error)) => FolderContent::Unusable(chain(&error)),
+            (Ok(members_file), Ok(log)) => FolderContent::Found(members_file, log),
+            (Err(error), _) | (_, Err(error)) => FolderContent::Unusable(error_chain(&error)),
         },
     };
     FolderFinding { path: folder.path.clone(), content }
@@ -244,7 +245,7 @@ fn map_in_parallel<T: Sync, R: Send>(all: &[T], task: impl Fn(&T) -> R + Sync) -
     })
 }
 
-fn chain(error: &dyn std::error::Error) -> Arc<str> {
+fn error_chain(error: &dyn std::error::Error) -> Arc<str> {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(error) = next {

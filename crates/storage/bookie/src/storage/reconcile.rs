@@ -72,8 +72,8 @@ impl FolderFinding {
     /// Returns the numbers of storages, directories and logs that this directory shows to be in use.
     pub(super) fn numbers(&self) -> Vec<u64> {
         let mut numbers = Vec::new();
-        if let FolderContent::Found(mark, log) = &self.content {
-            if let MembersFileFinding::Valid(MembersFile { own, all }) = mark {
+        if let FolderContent::Found(members_file, log) = &self.content {
+            if let MembersFileFinding::Valid(MembersFile { own, all }) = members_file {
                 numbers.extend([*own, all.storage]);
                 numbers.extend(all.members.iter().map(|member| member.number));
             }
@@ -87,8 +87,8 @@ impl FolderFinding {
     /// Whether the directory's members file must be updated to this list.
     pub(super) fn needs_members_update(&self, members: &Members) -> bool {
         match &self.content {
-            FolderContent::Found(MembersFileFinding::Valid(mark), _) => {
-                mark.all.storage == members.storage && mark.all != *members
+            FolderContent::Found(MembersFileFinding::Valid(file), _) => {
+                file.all.storage == members.storage && file.all != *members
             }
             FolderContent::Found(MembersFileFinding::Absent | MembersFileFinding::Corrupt, _) => true,
             FolderContent::Found(MembersFileFinding::OtherVersion(_), _) | FolderContent::Unusable(_) => false,
@@ -163,7 +163,7 @@ pub(super) fn reconcile(
         lost.push((member.number, why));
     }
     // A member whose log never had a segment has lost nothing.
-    lost.retain(|(number, _)| members.get(*number).is_some_and(|member| member.has_begun));
+    lost.retain(|(number, _)| members.get(*number).is_some_and(|member| member.has_had_segment));
     if accept_lost {
         lost.clear();
     }
@@ -209,20 +209,20 @@ enum FolderIdentity {
 }
 
 fn identify(finding: &FolderFinding, members: &Members, is_new_storage: bool) -> FolderIdentity {
-    let (mark, log) = match &finding.content {
+    let (members_file, log) = match &finding.content {
         FolderContent::Unusable(detail) => return FolderIdentity::Rejected(LostFolder::Unusable(detail.clone())),
-        FolderContent::Found(mark, log) => (mark, log),
+        FolderContent::Found(members_file, log) => (members_file, log),
     };
-    match (mark, log) {
+    match (members_file, log) {
         (MembersFileFinding::OtherVersion(version), _) => FolderIdentity::Rejected(LostFolder::OtherVersion(*version)),
-        (MembersFileFinding::Valid(mark), _) if mark.all.storage != members.storage => {
+        (MembersFileFinding::Valid(file), _) if file.all.storage != members.storage => {
             FolderIdentity::Rejected(LostFolder::OtherStorage)
         }
         (MembersFileFinding::Valid(MembersFile { own, .. }), log) => match (members.get(*own), log) {
             (None, LogFinding::Empty) => FolderIdentity::Unassigned,
             (None, _) => FolderIdentity::Rejected(LostFolder::GivenUp),
             (Some(_), LogFinding::Number(number)) if number != own => FolderIdentity::Rejected(LostFolder::OtherLog),
-            (Some(member), LogFinding::Empty) if member.has_begun => FolderIdentity::Rejected(LostFolder::NoLog),
+            (Some(member), LogFinding::Empty) if member.has_had_segment => FolderIdentity::Rejected(LostFolder::NoLog),
             (Some(_), _) => FolderIdentity::Member(*own),
         },
         // The members file is lost, but the log's number identifies the member.
@@ -244,25 +244,25 @@ fn identify(finding: &FolderFinding, members: &Members, is_new_storage: bool) ->
 /// Returns the newest member list of the storage that most directories belong to. Ties go to the storage that lists
 /// most of the configured paths.
 fn newest_list(findings: &[FolderFinding]) -> Result<Option<Members>, MixedStorages> {
-    let marks: Vec<&MembersFile> = findings
+    let files: Vec<&MembersFile> = findings
         .iter()
         .filter_map(|finding| match &finding.content {
-            FolderContent::Found(MembersFileFinding::Valid(mark), _) => Some(mark),
+            FolderContent::Found(MembersFileFinding::Valid(file), _) => Some(file),
             _ => None,
         })
         .collect();
     let newest_of = |storage: u64| {
-        let of_it = marks.iter().filter(|mark| mark.all.storage == storage);
+        let of_it = files.iter().filter(|file| file.all.storage == storage);
         of_it.max_by_key(|mark| mark.all.revision).map(|mark| &mark.all)
     };
     let claim = |storage: u64| {
-        let folders = marks.iter().filter(|mark| mark.all.storage == storage).count();
+        let folders = files.iter().filter(|file| file.all.storage == storage).count();
         let is_named = |finding: &&FolderFinding| {
             newest_of(storage).is_some_and(|all| all.members.iter().any(|member| member.path == finding.path))
         };
         (folders, findings.iter().filter(is_named).count())
     };
-    let mut storages: Vec<u64> = marks.iter().map(|mark| mark.all.storage).collect();
+    let mut storages: Vec<u64> = files.iter().map(|file| file.all.storage).collect();
     storages.sort_unstable();
     storages.dedup();
     storages.sort_by_key(|storage| std::cmp::Reverse(claim(*storage)));
@@ -271,7 +271,7 @@ fn newest_list(findings: &[FolderFinding]) -> Result<Option<Members>, MixedStora
         [first, ..] => {
             let mut newest = newest_of(*first).cloned();
             // One directory may have recorded a higher bound before the others.
-            let ids_below = marks.iter().filter(|mark| mark.all.storage == *first).map(|mark| mark.all.ids_below).max();
+            let ids_below = files.iter().filter(|mark| mark.all.storage == *first).map(|mark| mark.all.ids_below).max();
             if let (Some(newest), Some(ids_below)) = (&mut newest, ids_below) {
                 newest.ids_below = ids_below;
             }
@@ -289,7 +289,7 @@ mod tests {
     fn list(storage: u64, members: &[(u64, &str)]) -> Members {
         let member = |(number, path): &(u64, &str)| Member {
             number: *number,
-            has_begun: true,
+            has_had_segment: true,
             lost_below: None,
             path: (*path).to_owned(),
         };

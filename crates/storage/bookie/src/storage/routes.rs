@@ -26,14 +26,14 @@ pub(crate) struct Routes {
 struct Route {
     folder: FolderIndex,
     /// The number of requests that have used this route. It may wrap around.
-    posted: AtomicU32,
+    request_count: AtomicU32,
 }
 
 /// A ledger's route, which cannot change until the guard is dropped.
 pub(crate) struct RouteGuard<'a> {
     pub(crate) folder: FolderIndex,
     /// The number of this request among those that have used the route.
-    pub(crate) posted: u32,
+    pub(crate) request_number: u32,
     _shard: RwLockReadGuard<'a, FxHashMap<LedgerId, Route>>,
 }
 
@@ -62,7 +62,7 @@ impl Routes {
             }
             // The entry is occupied if another thread was faster.
             if let Entry::Vacant(vacant) = shard.write().entry(ledger) {
-                vacant.insert(Route { folder: choose()?, posted: AtomicU32::new(0) });
+                vacant.insert(Route { folder: choose()?, request_count: AtomicU32::new(0) });
             }
             // Loop, because the deletion of the ledger may remove the route again between the two locks.
         }
@@ -71,8 +71,8 @@ impl Routes {
     fn follow(ledger: LedgerId, shard: RwLockReadGuard<'_, FxHashMap<LedgerId, Route>>) -> Option<RouteGuard<'_>> {
         let route = shard.get(&ledger)?;
         let folder = route.folder;
-        let posted = route.posted.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        Some(RouteGuard { folder, posted, _shard: shard })
+        let request_number = route.request_count.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        Some(RouteGuard { folder, request_number, _shard: shard })
     }
 
     /// The ledger's directory, if it has a route.
@@ -82,9 +82,9 @@ impl Routes {
 
     /// Removes the route of a ledger that is deleted or was never created, unless another request has used the route
     /// after the one with `request_number`.
-    pub(crate) fn forget(&self, ledger: LedgerId, posted: u32) {
+    pub(crate) fn forget(&self, ledger: LedgerId, request_number: u32) {
         let mut shard = self.shard(ledger).write();
-        if shard.get(&ledger).is_some_and(|route| route.posted.load(Ordering::Relaxed) == posted) {
+        if shard.get(&ledger).is_some_and(|route| route.request_count.load(Ordering::Relaxed) == request_number) {
             shard.remove(&ledger);
         }
     }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     fn route(routes: &Routes, ledger: i64, choice: Result<FolderIndex, ()>) -> Result<(FolderIndex, u32), ()> {
-        routes.lock_route(LedgerId(ledger), || choice).map(|guard| (guard.folder, guard.posted))
+        routes.lock_route(LedgerId(ledger), || choice).map(|guard| (guard.folder, guard.request_number))
     }
 
     #[test]

@@ -54,10 +54,10 @@ impl FileContent {
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> usize {
         let readable = self.len.saturating_sub(offset).min(buf.len() as u64) as usize;
         for index in blocks_of(offset, readable) {
-            let (inside, of_buf) = overlap(index, offset, readable);
+            let (block_range, buf_range) = overlap(index, offset, readable);
             match self.blocks.get(&index) {
-                Some(versions) => buf[of_buf].copy_from_slice(&versions.current[inside]),
-                None => buf[of_buf].fill(0),
+                Some(versions) => buf[buf_range].copy_from_slice(&versions.current[block_range]),
+                None => buf[buf_range].fill(0),
             }
         }
         readable
@@ -65,8 +65,8 @@ impl FileContent {
 
     pub(super) fn write(&mut self, buf: &[u8], offset: u64) {
         for index in blocks_of(offset, buf.len()) {
-            let (inside, of_buf) = overlap(index, offset, buf.len());
-            self.change(index, |block| block[inside].copy_from_slice(&buf[of_buf]));
+            let (block_range, buf_range) = overlap(index, offset, buf.len());
+            self.change(index, |block| block[block_range].copy_from_slice(&buf[buf_range]));
         }
         let end = offset + buf.len() as u64;
         if end > self.len {

@@ -48,8 +48,8 @@ impl RemoteBookies {
         config: RemoteConfig,
         runtime: Handle,
     ) -> RemoteBookies {
-        let found = AddressCache { changes: store.watch(&root.available()), change_count: 0, bookies: HashMap::new() };
-        RemoteBookies { store, root, config, runtime, cache: Mutex::new(found) }
+        let cache = AddressCache { changes: store.watch(&root.available()), change_count: 0, bookies: HashMap::new() };
+        RemoteBookies { store, root, config, runtime, cache: Mutex::new(cache) }
     }
 
     /// Like [`Bookies::reach`](crate::Bookies::reach). The metadata store is read only after registrations have changed

@@ -128,23 +128,23 @@ impl KnownBookies {
     pub(super) fn choose(
         &self,
         now: Duration,
-        wanted: PlacementRequest<'_>,
+        request: PlacementRequest<'_>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
-        self.place(now, wanted, &BTreeSet::new(), |placement| placement.new_ensemble(rng))
+        self.place(now, request, &BTreeSet::new(), |placement| placement.new_ensemble(rng))
     }
 
     pub(super) fn replace(
         &self,
         now: Duration,
-        wanted: PlacementRequest<'_>,
+        request: PlacementRequest<'_>,
         ensemble: &[BookieId],
         position: usize,
         avoided: &BTreeSet<BookieId>,
         rng: &mut impl Rng,
     ) -> Result<Placed, NotEnoughBookies> {
         let ensemble: Vec<_> = ensemble.iter().map(|bookie| (bookie, self.location(bookie))).collect();
-        self.place(now, wanted, avoided, |placement| placement.replacement(&ensemble, position, rng))
+        self.place(now, request, avoided, |placement| placement.replacement(&ensemble, position, rng))
     }
 
     /// Chooses bookies within the primary isolation groups and, if that fails, within the primary and secondary groups
@@ -159,10 +159,10 @@ impl KnownBookies {
         let DirectoryConfig { policy, own_host, groups, secondary_groups, .. } = &self.config;
         let (groups, secondary_groups) =
             of_ledger.map_or((groups, secondary_groups), |own| (&own.primary, &own.secondary));
-        let own = own_host.as_ref().and_then(|host| self.racks.current().of_host(host));
+        let writer_location = own_host.as_ref().and_then(|host| self.racks.current().of_host(host));
         let mut place_in = |groups: &BTreeSet<String>| {
             let candidates = self.candidates(now, groups);
-            place(&Placement { policy, quorums, candidates: &candidates, excluded, own })
+            place(&Placement { policy, quorums, candidates: &candidates, excluded, writer_location })
         };
         place_in(groups).or_else(|error| {
             if groups.is_empty() || secondary_groups.is_empty() {
@@ -177,7 +177,7 @@ impl KnownBookies {
         let allowed = writable.filter(|bookie| self.racks.current().admits(bookie, groups));
         let candidate = |bookie| Candidate {
             bookie,
-            at: self.location(bookie),
+            location: self.location(bookie),
             is_quarantined: self.quarantine.contains(now, bookie),
         };
         allowed.map(candidate).collect()

@@ -43,7 +43,7 @@ enum Record {
     /// The bookie has had `failures` failures in the counting interval that began at `since`.
     Failing { since: Duration, failures: u32 },
     /// The bookie is quarantined until this time.
-    Avoided { until: Duration },
+    Quarantined { until: Duration },
 }
 
 impl Quarantine {
@@ -58,12 +58,12 @@ impl Quarantine {
         let record = self.bookies.remove(bookie);
         let (since, failures) = match record {
             // Failures during a quarantine are ignored: the request was sent earlier, or there was no other bookie.
-            Some(Record::Avoided { until }) if now < until => {
-                self.bookies.insert(bookie.clone(), Record::Avoided { until });
+            Some(Record::Quarantined { until }) if now < until => {
+                self.bookies.insert(bookie.clone(), Record::Quarantined { until });
                 return false;
             }
             Some(Record::Failing { since, failures }) if now < since + config.interval => (since, failures + 1),
-            Some(Record::Avoided { .. } | Record::Failing { .. }) | None => (now, 1),
+            Some(Record::Quarantined { .. } | Record::Failing { .. }) | None => (now, 1),
         };
         if failures < config.failures {
             self.bookies.insert(bookie.clone(), Record::Failing { since, failures });
@@ -71,13 +71,13 @@ impl Quarantine {
         }
         let is_quarantined = rng.random_bool(config.ratio.clamp(0.0, 1.0));
         if is_quarantined {
-            self.bookies.insert(bookie.clone(), Record::Avoided { until: now + config.duration });
+            self.bookies.insert(bookie.clone(), Record::Quarantined { until: now + config.duration });
         }
         is_quarantined
     }
 
     pub(super) fn contains(&self, now: Duration, bookie: &BookieId) -> bool {
-        matches!(self.bookies.get(bookie), Some(Record::Avoided { until }) if now < *until)
+        matches!(self.bookies.get(bookie), Some(Record::Quarantined { until }) if now < *until)
     }
 
     pub(super) fn clear_history(&mut self, bookie: &BookieId) {

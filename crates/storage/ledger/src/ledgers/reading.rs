@@ -108,7 +108,7 @@ impl Ledgers {
                 None => {}
                 Some((position, Ok(entries))) => {
                     replicas.slower_than(position).for_each(|slow| self.bookies.note_slow(&segment.bookies[slow]));
-                    layout.reads_begin_at.store(position as i64, Ordering::Relaxed);
+                    layout.sticky_read_position.store(position as i64, Ordering::Relaxed);
                     return Ok(entries);
                 }
                 Some((position, Err(error))) => {
@@ -122,7 +122,7 @@ impl Ledgers {
     /// Returns the ensemble positions in the order in which to read from them, healthy bookies first.
     fn order(&self, layout: &Layout, segment: &Segment, first: EntryId) -> Vec<usize> {
         let is_sticky = self.config.sticky_reads && !layout.is_striped();
-        let begin = if is_sticky { layout.reads_begin_at.load(Ordering::Relaxed) } else { first.0 };
+        let begin = if is_sticky { layout.sticky_read_position.load(Ordering::Relaxed) } else { first.0 };
         let mut order: Vec<usize> = layout.quorums.write_set(EntryId(begin)).collect();
         order.sort_by_key(|position| !self.bookies.is_healthy(&segment.bookies[*position]));
         order
@@ -207,12 +207,12 @@ async fn within<T>(limit: Option<Duration>, answer: impl Future<Output = T>) -> 
 /// because it may still have the entry. A loss ranks above an absence because it shows that the entry existed.
 fn more_significant(before: Option<LedgerError>, error: LedgerError) -> LedgerError {
     match before {
-        Some(before) if weight(&before) >= weight(&error) => before,
+        Some(before) if significance(&before) >= significance(&error) => before,
         _ => error,
     }
 }
 
-fn weight(error: &LedgerError) -> u8 {
+fn significance(error: &LedgerError) -> u8 {
     match error {
         error if error.proves_absence() => 0,
         error if error.is_loss() => 1,

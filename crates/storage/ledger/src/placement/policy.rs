@@ -80,9 +80,9 @@ impl Policy {
         if !ring.covers(goals.minimum) || !ensemble.iter().all(|at| self.admits(at)) {
             Adherence::Fails
         } else if ring.covers(goals.desired) {
-            Adherence::Strictly
+            Adherence::MeetsDesired
         } else {
-            Adherence::Softly
+            Adherence::MeetsMinimum
         }
     }
 

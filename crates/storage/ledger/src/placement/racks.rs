@@ -24,7 +24,7 @@ pub struct RackMap {
 /// The configured location and isolation groups of one bookie.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Entry {
-    at: Option<Location>,
+    location: Option<Location>,
     groups: BTreeSet<String>,
 }
 
@@ -73,12 +73,12 @@ impl RackMap {
         }
         let entry = self.bookies.entry(bookie).or_default();
         entry.groups.insert(group.to_owned());
-        entry.at = entry.at.take().or(at);
+        entry.location = entry.location.take().or(at);
     }
 
     /// Returns the location of a bookie. A bookie without a rack gets the location of other bookies on its host.
     pub fn of(&self, bookie: &BookieId) -> Option<&Location> {
-        let own = self.bookies.get(bookie).and_then(|entry| entry.at.as_ref());
+        let own = self.bookies.get(bookie).and_then(|entry| entry.location.as_ref());
         own.or_else(|| self.of_host(bookie.host_and_port()?.0))
     }
 
@@ -107,7 +107,7 @@ impl Racks {
     /// Installs a new rack configuration and remembers the locations from the old one.
     pub fn replace(&mut self, map: RackMap) {
         let old = std::mem::replace(&mut self.current, map);
-        self.previous.extend(old.bookies.into_iter().filter_map(|(bookie, entry)| Some((bookie, entry.at?))));
+        self.previous.extend(old.bookies.into_iter().filter_map(|(bookie, entry)| Some((bookie, entry.location?))));
     }
 
     /// The current rack configuration, without the remembered locations.

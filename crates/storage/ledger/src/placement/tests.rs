@@ -29,7 +29,7 @@ fn parse_bookies(locations: &str, policy: &Policy) -> Vec<TestBookie> {
 
 fn candidates(standing: &[TestBookie]) -> Vec<Candidate<'_>> {
     let known = standing.iter().map(|TestBookie { bookie, at, is_quarantined }| (bookie, at, *is_quarantined));
-    known.map(|(bookie, at, is_quarantined)| Candidate { bookie, at, is_quarantined }).collect()
+    known.map(|(bookie, location, is_quarantined)| Candidate { bookie, location, is_quarantined }).collect()
 }
 
 fn at_least(count: usize) -> Minimum {
@@ -66,7 +66,7 @@ fn check_new(policy: &Policy, size: (usize, usize), own: Option<&str>, from: &st
         quorums: quorums(size.0, size.1),
         candidates: &candidates(&standing),
         excluded: &BTreeSet::new(),
-        own: own.as_ref(),
+        writer_location: own.as_ref(),
     };
     let found = outcomes(|rng| placement.new_ensemble(rng));
     assert_eq!(found, expected, "{policy:?} {size:?} {own:?} from {from}");
@@ -82,7 +82,7 @@ fn check_replacement(policy: &Policy, write: usize, ensemble: &str, position: us
         quorums: quorums(members.len(), write),
         candidates: &candidates(&standing),
         excluded: &standing.iter().filter(|other| other.at.rack() == "/x").map(|other| other.bookie.clone()).collect(),
-        own: None,
+        writer_location: None,
     };
     let found = outcomes(|rng| placement.replacement(&members, position, rng));
     assert_eq!(found, expected, "{policy:?} {write} {ensemble} {position} from {from}");
@@ -193,7 +193,7 @@ fn several_replacements_at_once() {
             quorums: quorums(members.len(), 2),
             candidates: &candidates(&free),
             excluded: &members.iter().map(|(bookie, _)| (*bookie).clone()).collect(),
-            own: None,
+            writer_location: None,
         };
         let found = outcomes(|rng| placement.replacements(&members, positions, rng));
         assert_eq!(found, expected, "{ensemble} {positions:?} from {from}");
@@ -214,7 +214,7 @@ fn an_ensemble_is_improved_by_few_moves() {
             quorums: quorums(members.len(), write),
             candidates: &candidates(&free),
             excluded: &BTreeSet::new(),
-            own: None,
+            writer_location: None,
         };
         let found = outcomes(|rng| {
             let mut bookies: Vec<BookieId> = members.iter().map(|(bookie, _)| (*bookie).clone()).collect();
@@ -248,17 +248,17 @@ fn how_well_an_ensemble_is_spread() {
         assert_eq!(policy.adherence(write, &at), expected, "{policy:?} {write} {ensemble}");
     };
     let (racks, regions) = (&Policy::default(), &Policy::RegionAware { regions: at_least(2), racks: at_least(2) });
-    check(racks, 2, "a b", Adherence::Strictly);
+    check(racks, 2, "a b", Adherence::MeetsDesired);
     check(racks, 2, "a b a", Adherence::Fails);
-    check(racks, 3, "a b a", Adherence::Strictly);
-    check(racks, 1, "a a", Adherence::Strictly);
+    check(racks, 3, "a b a", Adherence::MeetsDesired);
+    check(racks, 1, "a a", Adherence::MeetsDesired);
     check(racks, 2, "- -", Adherence::Fails);
-    check(&Policy::Random, 2, "- -", Adherence::Strictly);
+    check(&Policy::Random, 2, "- -", Adherence::MeetsDesired);
     check(regions, 2, "w1 w2", Adherence::Fails);
-    check(regions, 2, "w1 e1", Adherence::Strictly);
+    check(regions, 2, "w1 e1", Adherence::MeetsDesired);
     let zones = &Policy::ZoneAware { zones: enforced(2), desired_zones: 3 };
-    check(zones, 3, "a1 b1 c1", Adherence::Strictly);
-    check(zones, 3, "a1 b1 a2", Adherence::Softly);
+    check(zones, 3, "a1 b1 c1", Adherence::MeetsDesired);
+    check(zones, 3, "a1 b1 a2", Adherence::MeetsMinimum);
     check(zones, 3, "a1 a1 a2", Adherence::Fails);
     check(zones, 2, "a1 -", Adherence::Fails);
 }
@@ -335,14 +335,15 @@ impl Case {
         let members: Vec<_> = members.iter().map(|(bookie, at)| (bookie, at)).collect();
         let known = free.iter().map(|(bookie, at)| (bookie, at)).chain(members.iter().copied());
         let failed = open.iter().filter_map(|position| members.get(*position)).map(|(bookie, _)| (*bookie).clone());
-        let candidates: Vec<_> = known.map(|(bookie, at)| Candidate { bookie, at, is_quarantined: false }).collect();
+        let candidates: Vec<_> =
+            known.map(|(bookie, location)| Candidate { bookie, location, is_quarantined: false }).collect();
         let policy = self.policy();
         let placement = Placement {
             policy: &policy,
             quorums: quorums(self.size, self.write),
             candidates: &candidates,
             excluded: &failed.collect(),
-            own: None,
+            writer_location: None,
         };
         let rng = &mut StdRng::seed_from_u64(self.seed);
         let result = if members.is_empty() {

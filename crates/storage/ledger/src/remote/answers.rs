@@ -14,11 +14,11 @@ pub(super) fn check_write_status(
     ledger: LedgerId,
     entry: EntryId,
     status: Status,
-    at: &Arc<str>,
+    bookie_name: &Arc<str>,
 ) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
-        Err(detail) => Err(BookieError::WriteFailed { ledger, file: at.clone(), detail }),
+        Err(detail) => Err(BookieError::WriteFailed { ledger, file: bookie_name.clone(), detail }),
     }
 }
 
@@ -27,11 +27,11 @@ pub(super) fn check_read_status(
     ledger: LedgerId,
     entry: EntryId,
     status: Status,
-    at: &Arc<str>,
+    bookie_name: &Arc<str>,
 ) -> Result<(), BookieError> {
     match common(ledger, entry, status) {
         Ok(known) => known,
-        Err(detail) => Err(BookieError::ReadFailed { ledger, file: at.clone(), detail }),
+        Err(detail) => Err(BookieError::ReadFailed { ledger, file: bookie_name.clone(), detail }),
     }
 }
 

@@ -77,7 +77,7 @@ enum ConnectionStatus {
     /// A connection attempt failed, and no other is made before this time.
     BackingOff(Instant),
     /// A task is connecting or serving the connection. Requests wait for it in `output`.
-    Served,
+    Running,
 }
 
 impl Channel {
@@ -100,12 +100,12 @@ impl Channel {
         timeout: Duration,
     ) -> impl Future<Output = Result<Response, RequestError>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
-        self.shared.post(priority, request, Waiter::Reply(sender), timeout);
+        self.shared.submit(priority, request, Waiter::Reply(sender), timeout);
         async move { receiver.await.unwrap_or(Err(RequestError::Gone)) }
     }
 
     pub(super) fn add(&self, priority: u32, request: Request, add: AddInFlight, timeout: Duration) {
-        self.shared.post(priority, request, Waiter::Add(add), timeout);
+        self.shared.submit(priority, request, Waiter::Add(add), timeout);
     }
 }
 
@@ -117,7 +117,7 @@ impl Drop for Channel {
 }
 
 impl Shared {
-    fn post(self: &Arc<Self>, priority: u32, request: Request, waiter: Waiter, timeout: Duration) {
+    fn submit(self: &Arc<Self>, priority: u32, request: Request, waiter: Waiter, timeout: Duration) {
         match self.enqueue(priority, request, waiter, timeout) {
             Ok(()) => self.wake.notify_one(),
             // The lock is released here, because a sink runs the caller's code.
@@ -136,10 +136,10 @@ impl Shared {
         let now = Instant::now();
         let mut state = self.state.lock();
         match state.status {
-            ConnectionStatus::Served => {}
+            ConnectionStatus::Running => {}
             ConnectionStatus::BackingOff(until) if now < until => return Err((waiter, RequestError::Gone)),
             ConnectionStatus::BackingOff(_) | ConnectionStatus::Closed => {
-                state.status = ConnectionStatus::Served;
+                state.status = ConnectionStatus::Running;
                 self.runtime.spawn(connection::serve(self.clone()));
             }
         }
@@ -205,7 +205,7 @@ impl Shared {
             state.status = ConnectionStatus::Closed;
             if !was_connected {
                 state.failures += 1;
-                state.status = ConnectionStatus::BackingOff(now + self.config.pause_after(state.failures));
+                state.status = ConnectionStatus::BackingOff(now + self.config.backoff_after(state.failures));
             }
             state.pending.drain()
         };

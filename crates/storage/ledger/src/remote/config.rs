@@ -26,9 +26,9 @@ pub struct RemoteConfig {
     pub read_timeout: Duration,
     pub connect_timeout: Duration,
     /// The backoff after the first failed connection attempt. It doubles with each further failure.
-    pub first_pause: Duration,
+    pub initial_backoff: Duration,
     /// The upper limit of the backoff between connection attempts.
-    pub longest_pause: Duration,
+    pub max_backoff: Duration,
     /// Maximum entry bytes of the adds in flight on each connection. Further adds are refused.
     pub max_add_bytes: usize,
     /// Maximum response bytes of the reads in flight. Further reads wait.
@@ -47,8 +47,8 @@ impl Default for RemoteConfig {
             add_timeout: Duration::from_secs(30),
             read_timeout: Duration::from_secs(30),
             connect_timeout: Duration::from_secs(10),
-            first_pause: Duration::from_millis(50),
-            longest_pause: Duration::from_secs(5),
+            initial_backoff: Duration::from_millis(50),
+            max_backoff: Duration::from_secs(5),
             max_add_bytes: 64 << 20,
             max_read_bytes: 64 << 20,
             tls: None,
@@ -61,15 +61,15 @@ impl RemoteConfig {
     /// Raises values that must not be zero to their minimum.
     pub(super) fn checked(mut self) -> RemoteConfig {
         self.channels = self.channels.max(1);
-        self.first_pause = self.first_pause.max(Duration::from_millis(1));
-        self.longest_pause = self.longest_pause.max(self.first_pause);
+        self.initial_backoff = self.initial_backoff.max(Duration::from_millis(1));
+        self.max_backoff = self.max_backoff.max(self.initial_backoff);
         self
     }
 
     /// The backoff before the next connection attempt, after `failures` consecutive failures.
-    pub(super) fn pause_after(&self, failures: u32) -> Duration {
-        let doubled = self.first_pause.saturating_mul(1 << failures.saturating_sub(1).min(20));
-        doubled.min(self.longest_pause)
+    pub(super) fn backoff_after(&self, failures: u32) -> Duration {
+        let doubled = self.initial_backoff.saturating_mul(1 << failures.saturating_sub(1).min(20));
+        doubled.min(self.max_backoff)
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn pauses_grow_up_to_a_limit() {
         let config = RemoteConfig::default();
-        let pauses = [1, 2, 3, 7, 8, 1000].map(|failures| config.pause_after(failures).as_millis());
+        let pauses = [1, 2, 3, 7, 8, 1000].map(|failures| config.backoff_after(failures).as_millis());
         assert_eq!(pauses, [50, 100, 200, 3200, 5000, 5000]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ::tls::LargeReads;
 use ::tls::tokio_rustls::client::TlsStream;
-use bookkeeper_proto::wire::{FrameCutter, Output, Response, ResponseFrame, WireError, decode_response};
+use bookkeeper_proto::wire::{FrameSplitter, Output, Response, ResponseFrame, WireError, decode_response};
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -29,7 +29,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
         Ok(Ok(stream)) => {
             shared.connected();
             let error = match stream {
-                Stream::Clear(stream) => {
+                Stream::Plaintext(stream) => {
                     let (read, write) = stream.into_split();
                     serve_halves(&shared, read, write).await
                 }
@@ -55,7 +55,7 @@ pub(super) async fn serve(shared: Arc<Shared>) {
 
 /// A connected socket, with or without TLS.
 enum Stream {
-    Clear(TcpStream),
+    Plaintext(TcpStream),
     Tls(Box<TlsStream<LargeReads<TcpStream>>>),
 }
 
@@ -64,7 +64,7 @@ async fn connect(shared: &Shared) -> io::Result<Stream> {
     let stream = TcpStream::connect(&*address).await?;
     stream.set_nodelay(true)?;
     match &shared.config.tls {
-        None => Ok(Stream::Clear(stream)),
+        None => Ok(Stream::Plaintext(stream)),
         Some(tls) => Ok(Stream::Tls(Box::new(super::tls::start(tls, stream, &address).await?))),
     }
 }
@@ -80,7 +80,7 @@ async fn serve_halves(shared: &Shared, read: impl AsyncRead + Unpin, write: impl
 }
 
 async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error {
-    let cutter = FrameCutter::new(shared.config.max_frame_bytes);
+    let splitter = FrameSplitter::new(shared.config.max_frame_bytes);
     let mut buffer = BytesMut::new();
     let mut answers = Vec::new();
     loop {
@@ -92,23 +92,23 @@ async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error
             Ok(_) => {}
             Err(error) => return error,
         }
-        let broken = take_frames(&cutter, &mut buffer, &mut answers).err();
+        let broken = take_frames(&splitter, &mut buffer, &mut answers).err();
         // The responses before a malformed frame are valid.
         shared.answered(answers.drain(..));
         if let Some(error) = broken {
             return io::Error::new(ErrorKind::InvalidData, error);
         }
-        reserve_for_frame(&cutter, &mut buffer);
+        reserve_for_frame(&splitter, &mut buffer);
     }
 }
 
 /// Decodes and removes all complete frames from the buffer.
 fn take_frames(
-    cutter: &FrameCutter,
+    splitter: &FrameSplitter,
     buffer: &mut BytesMut,
     answers: &mut Vec<(Key, Response)>,
 ) -> Result<(), WireError> {
-    while let Some(frame) = cutter.cut(buffer)? {
+    while let Some(frame) = splitter.next_frame(buffer)? {
         let ResponseFrame { envelope, response } = decode_response(frame)?;
         // A response of a kind that this client never requests is ignored.
         answers.extend(Key::of_response(envelope, &response).map(|key| (key, response)));
@@ -118,8 +118,8 @@ fn take_frames(
 
 /// Reserves the rest of a partly received frame, so that the buffer grows to the frame's size rather than to twice
 /// that.
-fn reserve_for_frame(cutter: &FrameCutter, buffer: &mut BytesMut) {
-    if let Ok(Some(frame_bytes)) = cutter.front_len(buffer) {
+fn reserve_for_frame(splitter: &FrameSplitter, buffer: &mut BytesMut) {
+    if let Ok(Some(frame_bytes)) = splitter.front_len(buffer) {
         buffer.reserve(frame_bytes.saturating_sub(buffer.len()));
     }
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bookkeeper_proto::wire::{
-    AddRequest, Availability, BatchReadRequest, BookieInfo, Fence, HIGH_PRIORITY, InfoRequest, LongPoll, ReadAs,
+    AddRequest, Availability, BatchReadRequest, BookieInfo, Fence, HIGH_PRIORITY, InfoRequest, LongPoll, ReadMode,
     ReadRequest, Request, Response, WriteLacRequest,
 };
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryHeader, EntryId, Fenced, LedgerId, MasterKey};
@@ -59,9 +59,9 @@ pub struct RemoteBookie {
     /// The connection for requests that need version 3; `None` if the ordinary connections use version 3.
     v3: Option<Channel>,
     /// Limits the total response size of the reads in flight. One permit is one KiB.
-    reads: Semaphore,
+    read_budget: Semaphore,
     /// Whether to use BATCH_READ. Cleared when the bookie turns out not to support it.
-    reads_batches: AtomicBool,
+    supports_batch_reads: AtomicBool,
     /// The request id of the next BATCH_READ.
     next_batch: AtomicI64,
 }
@@ -81,8 +81,8 @@ impl RemoteBookie {
         RemoteBookie {
             channels: (0..config.channels).map(|_| open(config.protocol)).collect(),
             v3: (config.protocol == Protocol::V2).then(|| open(Protocol::V3)),
-            reads: Semaphore::new(kib(config.max_read_bytes) as usize),
-            reads_batches: AtomicBool::new(config.protocol == Protocol::V2),
+            read_budget: Semaphore::new(kib(config.max_read_bytes) as usize),
+            supports_batch_reads: AtomicBool::new(config.protocol == Protocol::V2),
             next_batch: AtomicI64::new(0),
             name,
             config,
@@ -158,7 +158,7 @@ impl RemoteBookie {
     }
 
     async fn read_one(&self, ledger: LedgerId, entry: EntryId) -> Result<Bytes, BookieError> {
-        let request = Request::Read(ReadRequest { ledger, entry, how: ReadAs::Plain });
+        let request = Request::Read(ReadRequest { ledger, entry, mode: ReadMode::Plain });
         let response = self.ask(self.channel(ledger), ledger, 0, request, self.config.read_timeout).await?;
         self.entry_of(ledger, entry, response)
     }
@@ -178,7 +178,7 @@ impl RemoteBookie {
             let end = last.0.min(next + READ_AHEAD - 1);
             let mut answers = Vec::new();
             for entry in next..=end {
-                let request = Request::Read(ReadRequest { ledger, entry: EntryId(entry), how: ReadAs::Plain });
+                let request = Request::Read(ReadRequest { ledger, entry: EntryId(entry), mode: ReadMode::Plain });
                 answers.push(self.channel(ledger).ask(0, request, self.config.read_timeout));
             }
             for (entry, answer) in (next..).zip(answers) {
@@ -230,7 +230,7 @@ impl RemoteBookie {
     /// Waits until the budget for read responses has capacity for `bytes`.
     async fn reserve_read_bytes(&self, bytes: usize) -> SemaphorePermit<'_> {
         let share = kib(bytes.min(self.config.max_frame_bytes)).min(kib(self.config.max_read_bytes));
-        self.reads.acquire_many(share).await.expect("the semaphore is never closed")
+        self.read_budget.acquire_many(share).await.expect("the semaphore is never closed")
     }
 
     /// Builds the error for a response that violates the protocol.
@@ -267,12 +267,12 @@ impl BookieAccess for RemoteBookie {
     ) -> Result<Vec<Bytes>, BookieError> {
         let _permit = self.reserve_read_bytes(max_bytes).await;
         let count = i32::try_from(last.0 - first.0 + 1).unwrap_or(i32::MAX);
-        if count > 1 && self.reads_batches.load(Ordering::Relaxed) {
+        if count > 1 && self.supports_batch_reads.load(Ordering::Relaxed) {
             match self.read_batch(ledger, first, count, max_bytes).await {
                 // A bookie without BATCH_READ closes the connection, so fall back to single reads.
                 Err(BookieError::Gone { .. }) => {
                     let found = self.read_singly(ledger, first, last, max_bytes).await?;
-                    self.reads_batches.store(false, Ordering::Relaxed);
+                    self.supports_batch_reads.store(false, Ordering::Relaxed);
                     return Ok(found);
                 }
                 other => return other,
@@ -282,8 +282,8 @@ impl BookieAccess for RemoteBookie {
     }
 
     async fn fence(&self, ledger: LedgerId, key: MasterKey) -> Result<Fenced, BookieError> {
-        let how = ReadAs::Fence(Fence { key: Some(key) });
-        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how });
+        let mode = ReadMode::Fence(Fence { key: Some(key) });
+        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, mode });
         let response = self.ask(self.v3(ledger), ledger, HIGH_PRIORITY, request, self.config.read_timeout).await?;
         let body = match check_read_status(ledger, EntryId::NONE, response.status(), &self.name) {
             Ok(()) => match response {
@@ -302,7 +302,7 @@ impl BookieAccess for RemoteBookie {
     }
 
     async fn read_lac(&self, ledger: LedgerId) -> Result<EntryId, BookieError> {
-        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how: ReadAs::Plain });
+        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, mode: ReadMode::Plain });
         let response = self.ask(self.v3(ledger), ledger, 0, request, self.config.read_timeout).await?;
         check_read_status(ledger, EntryId::NONE, response.status(), &self.name)?;
         let Response::Read { max_lac, body: Some(body), .. } = response else {
@@ -319,8 +319,8 @@ impl BookieAccess for RemoteBookie {
         timeout: Duration,
     ) -> Result<(EntryId, Option<Bytes>), BookieError> {
         let timeout_ms = Some(i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX));
-        let how = ReadAs::LongPoll(LongPoll { previous_lac: previous, timeout_ms, piggyback: true });
-        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, how });
+        let mode = ReadMode::LongPoll(LongPoll { previous_lac: previous, timeout_ms, piggyback: true });
+        let request = Request::Read(ReadRequest { ledger, entry: EntryId::NONE, mode });
         let request_timeout = self.config.read_timeout.saturating_add(timeout);
         let response = self.ask(self.v3(ledger), ledger, 0, request, request_timeout).await?;
         check_read_status(ledger, previous.next(), response.status(), &self.name)?;

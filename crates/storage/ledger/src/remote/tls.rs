@@ -8,7 +8,7 @@ use ::tls::rustls::pki_types::ServerName;
 use ::tls::tokio_rustls::client::TlsStream;
 use ::tls::{ClientSettings, Identity, LargeReads};
 pub use ::tls::{ClientTls, TlsError};
-use bookkeeper_proto::wire::{Envelope, FrameCutter, Output, Request, RequestFrame, decode_response, encode_request};
+use bookkeeper_proto::wire::{Envelope, FrameSplitter, Output, Request, RequestFrame, decode_response, encode_request};
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -47,11 +47,11 @@ pub(super) async fn start(
     let mut out = Output::default();
     encode_request(&frame, &mut out).map_err(io::Error::other)?;
     stream.write_all(&out.to_bytes()).await?;
-    let cutter = FrameCutter::new(ANSWER_BYTES);
+    let splitter = FrameSplitter::new(ANSWER_BYTES);
     let mut buffer = BytesMut::new();
     let answer = loop {
         // Nothing beyond the response can be read here, because the client sends the first message of the handshake.
-        if let Some(frame) = cutter.cut(&mut buffer).map_err(io::Error::other)? {
+        if let Some(frame) = splitter.next_frame(&mut buffer).map_err(io::Error::other)? {
             break decode_response(frame).map_err(io::Error::other)?;
         }
         if stream.read_buf(&mut buffer).await? == 0 {

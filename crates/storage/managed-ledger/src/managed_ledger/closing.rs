@@ -124,7 +124,7 @@ impl ManagedLedger {
 
     /// Returns whether a write to the metadata node of the managed ledger or of a cursor is in flight.
     fn is_changing_nodes(&self) -> bool {
-        let is_busy = |slot: &cursors::Slot| slot.phase != cursors::Phase::Live || slot.cursor.is_writing_node();
+        let is_busy = |slot: &cursors::CursorSlot| slot.phase != cursors::Phase::Live || slot.cursor.is_writing_node();
         self.info_put.as_deref().is_some_and(InfoPut::is_running) || self.cursors.values().any(|slot| is_busy(slot))
     }
 

@@ -19,7 +19,7 @@ use crate::task::PutError;
 const FEW_CURSORS: usize = 4;
 
 /// A cursor together with its life-cycle state.
-pub(super) struct Slot {
+pub(super) struct CursorSlot {
     pub cursor: Cursor,
     pub phase: Phase,
     failed_puts: LogThrottle,
@@ -39,9 +39,9 @@ pub(super) enum Phase {
     },
 }
 
-impl Slot {
-    pub(super) fn new(cursor: Cursor, phase: Phase) -> Box<Slot> {
-        Box::new(Slot { cursor, phase, failed_puts: LogThrottle::default() })
+impl CursorSlot {
+    pub(super) fn new(cursor: Cursor, phase: Phase) -> Box<CursorSlot> {
+        Box::new(CursorSlot { cursor, phase, failed_puts: LogThrottle::default() })
     }
 }
 
@@ -92,7 +92,7 @@ impl ManagedLedger {
         let acks = Acks::new(mark_delete);
         if !new.durable {
             let cursor = Cursor::new(new.name, acks, None);
-            self.cursors.insert(id, Slot::new(cursor, Phase::Live));
+            self.cursors.insert(id, CursorSlot::new(cursor, Phase::Live));
             out.push(Effect::CursorCreated { token, result: Ok(id) });
             return;
         }
@@ -105,7 +105,7 @@ impl ManagedLedger {
         };
         // Register the cursor now, so that trimming respects it while its node is being written.
         let cursor = Cursor::new(new.name, acks, Some(Persistence::new(&info, Vec::new(), 0)));
-        self.cursors.insert(id, Slot::new(cursor, Phase::Creating { token }));
+        self.cursors.insert(id, CursorSlot::new(cursor, Phase::Creating { token }));
         run(out, Purpose::CreateCursor(id), work);
     }
 
@@ -116,7 +116,7 @@ impl ManagedLedger {
         let result = match result {
             Ok(stat) => {
                 slot.phase = Phase::Live;
-                if let Some(store) = &mut slot.cursor.store {
+                if let Some(store) = &mut slot.cursor.persistence {
                     store.info_version = stat.version;
                 }
                 Ok(id)
@@ -148,7 +148,7 @@ impl ManagedLedger {
             }
         };
         fail_tokens(slot.cursor.take_tokens(), &CursorError::NotFound, out);
-        if slot.cursor.store.is_none() {
+        if slot.cursor.persistence.is_none() {
             self.cursors.remove(&id);
             return out.push(Effect::CursorDeleted { token, result: Ok(()) });
         }
@@ -374,7 +374,7 @@ impl ManagedLedger {
 
     /// The mark-delete position of the slowest durable cursor.
     pub(super) fn slowest_durable(&self) -> Option<Position> {
-        let durable = self.cursors.values().filter(|slot| slot.cursor.store.is_some());
+        let durable = self.cursors.values().filter(|slot| slot.cursor.persistence.is_some());
         durable.map(|slot| slot.cursor.acks.mark_delete()).min()
     }
 
@@ -397,16 +397,16 @@ impl ManagedLedger {
         }
     }
 
-    pub(super) fn cursor_answered(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
+    pub(super) fn on_cursor_response(&mut self, now: Now, answer: WriterResponse, out: &mut Effects) {
         // A response that belongs to no cursor is stale: its ledger is no longer being written.
         let Some(id) = self.writer_of(answer.ledger()) else { return };
         if self.is_fenced_or_closed() || self.cursors.get(&id).is_none_or(|slot| slot.phase != Phase::Live) {
             return;
         }
-        let idle = self.closing.is_none();
+        let is_not_closing = self.closing.is_none();
         self.with_cursor(id, out, |cursor, ml, out, work| {
-            cursor.answered(now, answer, out, work);
-            if idle {
+            cursor.on_response(now, answer, out, work);
+            if is_not_closing {
                 cursor.drive(now, ml.owner, ml.config, out, work);
             }
         });
@@ -493,14 +493,14 @@ impl ManagedLedger {
     ) -> Option<R> {
         let context = CursorContext { owner: self.owner, config: &self.config };
         let slot = self.cursors.get_mut(&id)?;
-        let mut asked = Vec::new();
-        let answer = decide(&mut slot.cursor, context, out, &mut asked);
-        if asked.is_empty() {
+        let mut requested = Vec::new();
+        let answer = decide(&mut slot.cursor, context, out, &mut requested);
+        if requested.is_empty() {
             return Some(answer);
         }
         let name = slot.cursor.name.clone();
-        let version = slot.cursor.store.as_ref().map_or(0, |store| store.info_version);
-        for work in asked {
+        let version = slot.cursor.persistence.as_ref().map_or(0, |store| store.info_version);
+        for work in requested {
             match work {
                 CursorWork::CreateLedger => {
                     let (quorums, custom) =

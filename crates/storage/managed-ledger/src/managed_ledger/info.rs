@@ -24,7 +24,7 @@ pub(super) struct InfoPut {
     /// A ledger to seal before the node is written, with its last entry and length.
     close: Option<(LedgerId, EntryId, u64)>,
     value: Bytes,
-    then: InfoChange,
+    change: InfoChange,
     /// When to retry after a failed attempt, in monotonic milliseconds.
     retry_at: Option<u64>,
 }
@@ -50,7 +50,7 @@ enum InfoChange {
     /// Ledger `sealed` is closed, or dropped if it was empty, and adds go to `next`.
     Switched {
         sealed: LedgerId,
-        part: LedgerSummary,
+        summary: LedgerSummary,
         next: Box<Appender>,
         /// Whether the switch ends a recovery rather than an ordinary rollover.
         recovered: bool,
@@ -111,7 +111,7 @@ impl ManagedLedger {
     fn put_switched(
         &mut self,
         sealed: LedgerId,
-        part: LedgerSummary,
+        summary: LedgerSummary,
         next: Box<Appender>,
         close: Option<(LedgerId, EntryId, u64)>,
         out: &mut Effects,
@@ -119,15 +119,15 @@ impl ManagedLedger {
         let recovered = close.is_none();
         let confirmed = self.ledger_list.get(sealed).map_or(0, |listed| listed.entries);
         assert!(
-            part.entries >= confirmed,
+            summary.entries >= confirmed,
             "ledger {sealed} is sealed with {} of {confirmed} confirmed entries",
-            part.entries
+            summary.entries
         );
         let mut ledger_list = self.ledger_list.clone();
-        replace(&mut ledger_list, sealed, &part);
+        replace(&mut ledger_list, sealed, &summary);
         ledger_list.insert(next.ledger(), LedgerSummary::default());
         let info = self.info_of(&ledger_list, self.terminated);
-        self.start_put(info, close, InfoChange::Switched { sealed, part, next, recovered }, out);
+        self.start_put(info, close, InfoChange::Switched { sealed, summary, next, recovered }, out);
     }
 
     /// Deletes the ledgers that all durable cursors have consumed, without waiting for the next
@@ -181,7 +181,7 @@ impl ManagedLedger {
     /// Abandons all node writes, and fails the requests that are waiting for them.
     pub(super) fn abandon_info_writes(&mut self, error: &CursorError, out: &mut Effects) {
         let mut tokens: Vec<u64> = self.trim_requests.take_all().into_iter().map(|(_, token)| token).collect();
-        match self.info_put.take().map(|put| put.then) {
+        match self.info_put.take().map(|put| put.change) {
             Some(InfoChange::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
             Some(InfoChange::Properties { token, .. }) => tokens.push(token),
             Some(InfoChange::Switched { .. } | InfoChange::Terminated { .. }) | None => {}
@@ -193,7 +193,7 @@ impl ManagedLedger {
     /// an earlier position.
     pub(super) fn first_retained_position(&self) -> Position {
         let trimming = match self.info_put.as_deref() {
-            Some(InfoPut { then: InfoChange::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
+            Some(InfoPut { change: InfoChange::Trimmed { ledgers, .. }, .. }) => ledgers.as_slice(),
             _ => &[],
         };
         let first = self.ledger_list.iter().map(|(ledger, _)| ledger).find(|ledger| !trimming.contains(ledger));
@@ -221,7 +221,7 @@ impl ManagedLedger {
     }
 
     pub(super) fn is_putting_termination(&self) -> bool {
-        matches!(self.info_put.as_deref(), Some(InfoPut { then: InfoChange::Terminated { .. }, .. }))
+        matches!(self.info_put.as_deref(), Some(InfoPut { change: InfoChange::Terminated { .. }, .. }))
     }
 
     /// Closes the drained open ledger and records the termination in the node.
@@ -266,11 +266,11 @@ impl ManagedLedger {
         &mut self,
         info: ManagedLedgerInfo,
         close: Option<(LedgerId, EntryId, u64)>,
-        then: InfoChange,
+        change: InfoChange,
         out: &mut Effects,
     ) {
         assert!(self.info_put.is_none(), "only one write to the metadata node may be in flight");
-        let put = Box::new(InfoPut { close, value: self.value_of(&info), then, retry_at: None });
+        let put = Box::new(InfoPut { close, value: self.value_of(&info), change, retry_at: None });
         self.run_put(&put, out);
         self.info_put = Some(put);
     }
@@ -301,7 +301,7 @@ impl ManagedLedger {
             Ok(stat) => {
                 self.info_version = stat.version;
                 self.failed_puts.succeeded();
-                self.apply_info_change(now, put.then, out);
+                self.apply_info_change(now, put.change, out);
             }
             Err(PutError::Put(error)) if error.is_bad_version() || error.is_not_found() => {
                 self.fence(format!("metadata node {} was changed by another client", self.path()), out);
@@ -322,14 +322,14 @@ impl ManagedLedger {
 
     fn apply_info_change(&mut self, now: Now, then: InfoChange, out: &mut Effects) {
         match then {
-            InfoChange::Switched { sealed, part, next, recovered } => {
+            InfoChange::Switched { sealed, summary, next, recovered } => {
                 let before = self.last_confirmed();
-                let empty = part.entries == 0;
-                replace(&mut self.ledger_list, sealed, &part);
+                let empty = summary.entries == 0;
+                replace(&mut self.ledger_list, sealed, &summary);
                 if empty {
                     out.push(delete_ledger(sealed));
                 }
-                tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries = part.entries, next = %next.ledger(), "ledger sealed");
+                tracing::info!(managed_ledger = %self.name, ledger = %sealed, entries = summary.entries, next = %next.ledger(), "ledger sealed");
                 if recovered {
                     self.open_when_writable(next, out);
                     if self.last_confirmed() != before {
@@ -367,11 +367,11 @@ impl ManagedLedger {
 }
 
 /// Updates a ledger in the list, or removes it if it has no entries.
-fn replace(ledger_list: &mut LedgerList, ledger: LedgerId, part: &LedgerSummary) {
-    if part.entries == 0 {
+fn replace(ledger_list: &mut LedgerList, ledger: LedgerId, summary: &LedgerSummary) {
+    if summary.entries == 0 {
         ledger_list.remove(ledger);
     } else {
-        ledger_list.insert(ledger, part.clone());
+        ledger_list.insert(ledger, summary.clone());
     }
 }
 

@@ -158,7 +158,7 @@ impl ManagedLedger {
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
-        let mut measured = None;
+        let mut recovered_ledger = None;
         let count = info.ledger_info.len();
         for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
             let ledger = LedgerId(ledger_info.ledger_id);
@@ -174,7 +174,7 @@ impl ManagedLedger {
                 // The node lists this ledger as open, so recovery determines its last entry.
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
                 next_index = next_index.max(found.next_index.unwrap_or(0));
-                measured = Some(ledger);
+                recovered_ledger = Some(ledger);
                 LedgerSummary {
                     entries: (found.last.0 + 1) as u64,
                     bytes: found.length,
@@ -190,7 +190,7 @@ impl ManagedLedger {
         }
         // The index continues after the last entry, even if the previous owner did not store it in the node.
         let last = ledger_list.last();
-        if !last.entry.is_none() && measured != Some(last.ledger) {
+        if !last.entry.is_none() && recovered_ledger != Some(last.ledger) {
             let found = task::next_index_at(context, last.ledger, last.entry).await.map_err(ledger_error)?;
             next_index = next_index.max(found.unwrap_or(0));
         }
@@ -274,7 +274,7 @@ impl ManagedLedger {
             for loaded in join_all(children.iter().map(|child| self.load_cursor(context, child))).await {
                 let Some(cursor) = loaded? else { continue };
                 self.last_cursor += 1;
-                self.cursors.insert(CursorId(self.last_cursor), cursors::Slot::new(cursor, cursors::Phase::Live));
+                self.cursors.insert(CursorId(self.last_cursor), cursors::CursorSlot::new(cursor, cursors::Phase::Live));
             }
         }
         Ok(())
@@ -302,7 +302,7 @@ impl ManagedLedger {
             Err(source) => return Err(metadata_error(&path, source)),
         };
         let mut store = Persistence::new(&info, unknown, version);
-        let acks = match store.in_info {
+        let acks = match store.ledger_in_node {
             None => acks_of_info(&info, &self.ledger_list),
             Some(ledger) => match replay(context, ledger, &self.ledger_list).await {
                 Ok(Some((replay, corruption))) => {
@@ -311,7 +311,7 @@ impl ManagedLedger {
                                 "part of a cursor ledger is lost: the most recently acknowledged messages are redelivered, and a recent seek or reset of the cursor has to be repeated");
                     }
                     let (acks, attached) = replay.finish();
-                    store.set_attached(attached);
+                    store.set_extras(attached);
                     acks
                 }
                 // The ledger was never written to, so the node has the position.

@@ -78,12 +78,12 @@ impl ManagedLedger {
         let at = self.ledger_list.at_or_after(from);
         let last = last.min(self.last_confirmed());
         if at > last {
-            self.moved(reader, at);
+            self.record_reader_position(reader, at);
             return Read::AtEnd;
         }
         let entries = self.cached(at, last, limit);
         if !entries.is_empty() {
-            self.moved(reader, at);
+            self.record_reader_position(reader, at);
             return Read::Ready(entries);
         }
         self.readers.insert(reader, at);
@@ -132,7 +132,7 @@ impl ManagedLedger {
 
     /// Records that the reader now reads from `position`, and drops cached entries that all readers have passed. A
     /// reader may receive more than it can dispatch at once, so only its next request shows its progress.
-    fn moved(&mut self, reader: u64, position: Position) {
+    fn record_reader_position(&mut self, reader: u64, position: Position) {
         let was = self.readers.insert(reader, position);
         // If another reader is still at the old position, the minimum is unchanged. With many readers, the search
         // usually finds one at once.

@@ -57,7 +57,7 @@ impl ManagedLedger {
         found: Result<Option<Position>, (Position, ledger::LedgerError)>,
         out: &mut Effects,
     ) {
-        if let Some(result) = self.settled(token, found, out) {
+        if let Some(result) = self.finish_search(token, found, out) {
             out.push(Effect::Found { token, result });
         }
     }
@@ -68,14 +68,14 @@ impl ManagedLedger {
         scanned: Result<Scanned, (Position, ledger::LedgerError)>,
         out: &mut Effects,
     ) {
-        if let Some(result) = self.settled(token, scanned, out) {
+        if let Some(result) = self.finish_search(token, scanned, out) {
             out.push(Effect::Scanned { token, result });
         }
     }
 
     /// Completes a search. If it failed and one of its ledgers was trimmed in the meantime, it restarts without that
     /// ledger.
-    fn settled<T>(
+    fn finish_search<T>(
         &mut self,
         token: u64,
         result: Result<T, (Position, ledger::LedgerError)>,

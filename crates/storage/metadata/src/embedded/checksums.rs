@@ -46,7 +46,7 @@ impl Checksums {
     }
 
     /// Updates the checksums for a write. Must be called before `bytes` are written.
-    pub(super) fn expect(&mut self, offset: u64, bytes: &[u8]) {
+    pub(super) fn record_write(&mut self, offset: u64, bytes: &[u8]) {
         let end = offset as usize + bytes.len();
         if end <= BLOCK {
             self.first[offset as usize..end].copy_from_slice(bytes);
@@ -72,7 +72,7 @@ impl Checksums {
     }
 
     /// Returns a checksum of the whole file. It changes with any single-byte change and is never all zeros.
-    pub(super) fn sum(&self) -> [u8; 8] {
+    pub(super) fn file_checksum(&self) -> [u8; 8] {
         let all = self.blocks.iter().fold(0, |sum, block| crc32c::crc32c_append(sum, &block.to_be_bytes()));
         (1 << 32 | u64::from(all)).to_be_bytes()
     }
@@ -91,17 +91,17 @@ mod tests {
     fn what_is_written_and_what_is_found_have_the_same_checksums() {
         let file = SimDisk::new(0).create(Path::new("file"), OpenMode::Write).unwrap();
         let mut expected = Checksums::of(&*file, 0).unwrap();
-        let empty = expected.sum();
+        let empty = expected.file_checksum();
         file.set_len(5 * BLOCK as u64).unwrap();
         expected.resize(5 * BLOCK as u64);
         let writes = [(0, vec![1; 320]), (9, vec![7]), (BLOCK, vec![2; 2 * BLOCK]), (4 * BLOCK, vec![3; BLOCK])];
         for (offset, bytes) in &writes {
-            expected.expect(*offset as u64, bytes);
+            expected.record_write(*offset as u64, bytes);
             file.write_all_at(bytes, *offset as u64).unwrap();
         }
         let found = Checksums::of(&*file, 0).unwrap();
-        assert_eq!((found.sum(), &found.blocks), (expected.sum(), &expected.blocks));
-        assert_ne!(found.sum(), empty);
+        assert_eq!((found.file_checksum(), &found.blocks), (expected.file_checksum(), &expected.blocks));
+        assert_ne!(found.file_checksum(), empty);
 
         let mut bytes = vec![0; 5 * BLOCK];
         file.read_at(&mut bytes, 0).unwrap();
@@ -110,6 +110,6 @@ mod tests {
         assert_eq!(expected.find_corruption(0, &bytes), Some(3 * BLOCK as u64));
         assert_eq!(expected.find_corruption(2 * BLOCK as u64, &bytes[2 * BLOCK..]), Some(3 * BLOCK as u64));
         expected.resize(2 * BLOCK as u64);
-        assert_ne!(found.sum(), expected.sum());
+        assert_ne!(found.file_checksum(), expected.file_checksum());
     }
 }

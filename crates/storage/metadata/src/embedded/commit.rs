@@ -27,7 +27,7 @@ const DELETIONS_BELOW_BYTES: u64 = 1 << 20;
 const PAGES_PER_WRITE_BYTES: u64 = 64 << 10;
 
 /// The result of one write operation.
-type Answer = Result<Reply, MetadataError>;
+type OpResult = Result<Reply, MetadataError>;
 
 /// The database and commit state shared by writers, readers and the commit thread.
 pub(super) struct Committer {
@@ -100,7 +100,7 @@ impl Committer {
         let mut tables = WriteTables::open(&transaction)?;
         let owners = tables::owners(&tables)?;
         for session in &owners {
-            let now = ApplyContext { ms: (self.clock)(), session: *session };
+            let now = ApplyContext { unix_ms: (self.clock)(), session: *session };
             match tree::apply(&mut tables, &Op::EndSession { session: *session }, now, &mut Vec::new()) {
                 Ok(_) | Err(ApplyError::Refused(_)) => {}
                 Err(ApplyError::Storage(error)) => return Err(error),
@@ -112,7 +112,7 @@ impl Committer {
 
     /// Applies the operations in order in one transaction, and publishes their watch events. If the disk fails, the
     /// transaction applies entirely or not at all. Returns one result per operation.
-    pub(super) fn commit(&self, ops: &[Op]) -> Vec<Answer> {
+    pub(super) fn commit(&self, ops: &[Op]) -> Vec<OpResult> {
         let _committing = self.committing.lock();
         if let Err(error) = self.check_running() {
             return refuse(ops, &error);
@@ -125,7 +125,7 @@ impl Committer {
         })
     }
 
-    fn try_commit(&self, ops: &[Op]) -> Vec<Answer> {
+    fn try_commit(&self, ops: &[Op]) -> Vec<OpResult> {
         let guard = self.database.read();
         let Some(database) = &*guard else { return refuse(ops, &MetadataError::Closed) };
         let available = match self.disk.available_bytes() {
@@ -186,7 +186,7 @@ impl Committer {
 
 /// The accumulated results and events of one transaction.
 struct Batch {
-    answers: Vec<Answer>,
+    answers: Vec<OpResult>,
     events: Vec<Event>,
     /// Generation of the current session. It increases when an operation of the batch ends the session.
     session: u64,
@@ -212,12 +212,12 @@ impl Batch {
             self.answers.push(Err(MetadataError::Full { available_bytes: available }));
             return Ok(());
         }
-        let answer = match tree::apply(tables, op, ApplyContext { ms: now_ms, session: self.session }, &mut self.events)
-        {
-            Ok(reply) => Ok(reply),
-            Err(ApplyError::Refused(error)) => Err(error),
-            Err(ApplyError::Storage(error)) => return Err(error),
-        };
+        let answer =
+            match tree::apply(tables, op, ApplyContext { unix_ms: now_ms, session: self.session }, &mut self.events) {
+                Ok(reply) => Ok(reply),
+                Err(ApplyError::Refused(error)) => Err(error),
+                Err(ApplyError::Storage(error)) => return Err(error),
+            };
         if answer.is_ok() {
             self.bytes = needed;
             // A repeated `EndSession` for the same session ends it only once.
@@ -230,13 +230,13 @@ impl Batch {
     }
 }
 
-fn refuse(ops: &[Op], error: &MetadataError) -> Vec<Answer> {
+fn refuse(ops: &[Op], error: &MetadataError) -> Vec<OpResult> {
     ops.iter().map(|_| Err(error.clone())).collect()
 }
 
 /// Returns the error for an operation whose commit failed. A rejection may have depended on an earlier write of the
 /// same transaction, so it is no longer valid, but the rejected operation certainly wrote nothing.
-fn after_failed_commit(answer: &Answer, reason: &Arc<str>) -> MetadataError {
+fn after_failed_commit(answer: &OpResult, reason: &Arc<str>) -> MetadataError {
     match answer {
         Ok(_) => MetadataError::OutcomeUnknown { reason: reason.clone() },
         Err(_) => MetadataError::Stopped { reason: reason.clone() },
@@ -261,7 +261,7 @@ struct QueueState {
 /// A write that waits for the commit thread, with the channel for its result.
 struct QueuedWrite {
     op: Op,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<OpResult>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -271,7 +271,7 @@ impl Queue {
     }
 
     /// Waits for queue capacity, then for the commit of the operation.
-    pub(super) async fn submit(&self, op: Op) -> Answer {
+    pub(super) async fn submit(&self, op: Op) -> OpResult {
         let bytes = op.bytes().min(QUEUE_BYTES) as u32;
         let permit = self.capacity.clone().acquire_many_owned(bytes).await.map_err(|_| MetadataError::Closed)?;
         let (answer, answered) = oneshot::channel();

@@ -25,7 +25,7 @@ const MAGIC: &[u8; 8] = b"HULSEMD\n";
 const FORMAT: u32 = 2;
 /// Offset of the format version in the header block.
 const FORMAT_AT: u64 = 8;
-/// Offset of the close marker in the header block. Its 8 bytes hold [`Checksums::sum`] after a clean shutdown, and 0
+/// Offset of the close marker in the header block. Its 8 bytes hold [`Checksums::file_checksum`] after a clean shutdown, and 0
 /// while the store is open.
 const CLOSE_MARKER_AT: u64 = 16;
 /// The value of the close marker while the store is open.
@@ -47,7 +47,7 @@ impl CloseMarker {
     /// start checks the store page by page.
     pub(super) fn write(&self) {
         if !self.failed.load(Ordering::Relaxed)
-            && let Err(error) = self.file.write_all_at(&self.checksums.read().sum(), CLOSE_MARKER_AT)
+            && let Err(error) = self.file.write_all_at(&self.checksums.read().file_checksum(), CLOSE_MARKER_AT)
         {
             tracing::warn!(%error, "cannot mark the metadata store as closed; the next start takes longer");
         }
@@ -57,9 +57,9 @@ impl CloseMarker {
 /// Opens the store's database in directory `dir`, or creates it there.
 pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker), OpenError> {
     let path = dir.join(FILE);
-    let shown = disk.full_path(&path);
+    let full_path = disk.full_path(&path);
     let io = |doing: &'static str| {
-        let path = shown.clone();
+        let path = full_path.clone();
         move |source| OpenError::Io { doing, path, source }
     };
     create_dir(disk, dir).map_err(io("create the directory of"))?;
@@ -69,24 +69,24 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker
         disk.remove(&dir.join(TEMP_FILE)).map_err(io("remove the unfinished temporary file of"))?;
     }
     if !names.iter().any(|name| name == FILE) {
-        return create(disk, dir, &path, &shown);
+        return create(disk, dir, &path, &full_path);
     }
     let file = disk.open(&path, OpenMode::Write).map_err(io("open"))?;
-    let header = check_header(&*file, &shown)?;
+    let header = check_header(&*file, &full_path)?;
     let checksums = Checksums::of(&*file, HEADER_BYTES).map_err(io("read"))?;
-    let matches_close_marker = header.close_marker == checksums.sum();
+    let matches_close_marker = header.close_marker == checksums.file_checksum();
     let backend = Backend::new(file, checksums);
     if !matches_close_marker {
         match header.close_marker {
             OPEN => tracing::info!("metadata store was not closed cleanly: checking it"),
             _ => {
-                tracing::warn!(file = %shown.display(), "metadata store changed since it was closed (checksum mismatch): checking it")
+                tracing::warn!(file = %full_path.display(), "metadata store changed since it was closed (checksum mismatch): checking it")
             }
         }
         rewrite(&*backend.file).map_err(io("rewrite"))?;
         let head = backend.read(0, DATABASE_HEAD_BYTES).map_err(io("read"))?;
         let Some(flags) = flags_for_a_check(&head) else {
-            return Err(OpenError::Corrupt { path: shown, reason: "its database header is invalid".into() });
+            return Err(OpenError::Corrupt { path: full_path, reason: "its database header is invalid".into() });
         };
         backend.write(FLAGS_AT as u64, &[flags]).map_err(io("rewrite"))?;
     }
@@ -97,8 +97,8 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker
     }
     // The process that created the file may have crashed before the directory entry was durable.
     disk.sync_dir(dir, sync_points::APPEAR).map_err(io("fsync the directory of"))?;
-    match database(backend.clone(), &shown) {
-        Err(corrupt @ OpenError::Corrupt { .. }) => database_before_it_was_trimmed(backend, &shown).ok_or(corrupt),
+    match open_database(backend.clone(), &full_path) {
+        Err(corrupt @ OpenError::Corrupt { .. }) => open_before_truncation(backend, &full_path).ok_or(corrupt),
         result => result,
     }
 }
@@ -108,13 +108,13 @@ pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<(Database, CloseMarker
 /// A commit that frees many pages truncates the file. If that commit is corrupt, the previous one is still intact, but
 /// the database needs the file to have its earlier length. A file shorter than its header states has lost data, and is
 /// still rejected.
-fn database_before_it_was_trimmed(backend: Backend, path: &Path) -> Option<(Database, CloseMarker)> {
+fn open_before_truncation(backend: Backend, path: &Path) -> Option<(Database, CloseMarker)> {
     let len = backend.len().ok()?;
     if stated_len(&backend.read(0, REGIONS_AT + 8).ok()?) > len {
         return None;
     }
     backend.set_len(2 * len).ok()?;
-    let opened = database(backend.clone(), path).ok();
+    let opened = open_database(backend.clone(), path).ok();
     if opened.is_none() {
         // The store is rejected, so restore the length that the file had.
         backend.set_len(len).ok()?;
@@ -140,8 +140,8 @@ fn rewrite(file: &dyn DiskFile) -> io::Result<()> {
     }
 }
 
-fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Database, CloseMarker), OpenError> {
-    let io = |source| OpenError::Io { doing: "create", path: shown.to_owned(), source };
+fn create(disk: &dyn Disk, dir: &Path, path: &Path, full_path: &Path) -> Result<(Database, CloseMarker), OpenError> {
+    let io = |source| OpenError::Io { doing: "create", path: full_path.to_owned(), source };
     let temp_path = dir.join(TEMP_FILE);
     let file = disk.create(&temp_path, OpenMode::Write).map_err(io)?;
     let mut header = [0; BLOCK];
@@ -153,7 +153,7 @@ fn create(disk: &dyn Disk, dir: &Path, path: &Path, shown: &Path) -> Result<(Dat
     let backend = Backend::new(file, checksums);
     let creating = backend.creating.clone();
     creating.store(true, Ordering::Relaxed);
-    let (database, close_marker) = database(backend, shown)?;
+    let (database, close_marker) = open_database(backend, full_path)?;
     tables::create_tables(&database).map_err(|error| io(tables::into_io(error)))?;
     creating.store(false, Ordering::Relaxed);
 
@@ -213,8 +213,8 @@ const REGIONS_AT: usize = 24;
 fn stated_len(head: &[u8]) -> u64 {
     let number = |at: usize| u64::from(u32::from_le_bytes(std::array::from_fn(|i| head[at + i])));
     let [page_bytes, header_pages, region_pages] = SIZES.map(u64::from);
-    let (regions, pages_behind) = (number(REGIONS_AT), number(REGIONS_AT + 4));
-    let last = if pages_behind > 0 { header_pages + pages_behind } else { 0 };
+    let (regions, trailing_pages) = (number(REGIONS_AT), number(REGIONS_AT + 4));
+    let last = if trailing_pages > 0 { header_pages + trailing_pages } else { 0 };
     page_bytes * (1 + regions * (header_pages + region_pages) + last)
 }
 
@@ -230,7 +230,7 @@ fn flags_for_a_check(head: &[u8]) -> Option<u8> {
 }
 
 /// Opens the redb database on `backend`, and reports invalid content as [`OpenError::Corrupt`].
-fn database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), OpenError> {
+fn open_database(backend: Backend, path: &Path) -> Result<(Database, CloseMarker), OpenError> {
     let close_marker = CloseMarker {
         file: backend.file.clone(),
         checksums: backend.checksums.clone(),
@@ -328,7 +328,7 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.checksums.write().expect(offset, data);
+        self.checksums.write().record_write(offset, data);
         self.track_failure(self.file.write_all_at(data, HEADER_BYTES + offset))
     }
 }

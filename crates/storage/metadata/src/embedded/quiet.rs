@@ -15,10 +15,10 @@ static HOOK: Once = Once::new();
 /// Works like [`catch_unwind`], but does not call the process's panic hook for a panic inside `work`.
 pub(super) fn catch<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
     HOOK.call_once(|| {
-        let others = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             if !IS_QUIET.get() {
-                others(panic);
+                previous_hook(panic);
             }
         }));
     });

@@ -62,9 +62,9 @@ pub(super) fn copy(
 }
 
 /// Returns the sessions that own ephemeral nodes.
-pub(super) fn owners(space: &WriteTables<'_>) -> Result<Vec<u64>, StorageError> {
+pub(super) fn owners(tables: &WriteTables<'_>) -> Result<Vec<u64>, StorageError> {
     let owners: Result<std::collections::BTreeSet<u64>, StorageError> =
-        space.ephemerals.iter()?.map(|entry| entry.map(|(_, owner)| owner.value())).collect();
+        tables.ephemerals.iter()?.map(|entry| entry.map(|(_, owner)| owner.value())).collect();
     Ok(owners?.into_iter().collect())
 }
 

@@ -31,7 +31,7 @@ pub(super) async fn follow(session: Arc<EtcdSession>, mut next: i64) {
 /// Publishes events until the stream ends, and advances `next` past the last published revision.
 async fn publish_changes(session: &EtcdSession, mut changes: Streaming<WatchResponse>, next: &mut i64) {
     while let Ok(Some(response)) = changes.message().await {
-        let now = response.header.map_or(0, |header| header.revision);
+        let store_revision = response.header.map_or(0, |header| header.revision);
         if response.canceled {
             if response.compact_revision > 0 {
                 // etcd has compacted the earlier revisions, including changes that this watch missed.
@@ -51,7 +51,7 @@ async fn publish_changes(session: &EtcdSession, mut changes: Streaming<WatchResp
         }
         // A response without events is a progress notification: all changes up to its revision have been delivered.
         if response.events.is_empty() && !response.created {
-            *next = (*next).max(now + 1);
+            *next = (*next).max(store_revision + 1);
         }
     }
 }

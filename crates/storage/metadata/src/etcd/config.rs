@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tls::{ClientSettings, Identity};
 
-use crate::secured::Login;
+use crate::security::Login;
 
 /// The content of the file that `metadataStoreConfigPath` names.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl Config {
 }
 
 /// Returns the error message if `bytes` are not a valid configuration file. For fuzzing.
-pub(crate) fn refusal(bytes: &[u8]) -> Option<String> {
+pub(crate) fn parse_error(bytes: &[u8]) -> Option<String> {
     Config::parse(bytes).err()
 }
 

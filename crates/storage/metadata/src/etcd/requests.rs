@@ -416,11 +416,11 @@ fn took_effect(answer: &TxnResponse) -> bool {
 }
 
 /// Interprets the response to [`Request::add_txn`].
-fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session: i64) -> Result<Stat, MetadataError> {
+fn added(path: &str, answer: Option<&TxnResponse>, lease: i64, session_lease: i64) -> Result<Stat, MetadataError> {
     let answer = answer.ok_or_else(|| unexpected_response(path))?;
     if answer.succeeded {
         let fresh = KeyValue { version: 1, lease, ..KeyValue::default() };
-        return Ok(stat(&fresh, session));
+        return Ok(stat(&fresh, session_lease));
     }
     if let Some(found) = answer.responses.first().and_then(found_key) {
         let found = Some(found.version - 1);
@@ -448,13 +448,13 @@ fn after(last: &Bytes, skip: usize) -> Bytes {
     }
 }
 
-fn stat(kv: &KeyValue, session: i64) -> Stat {
+fn stat(kv: &KeyValue, session_lease: i64) -> Stat {
     Stat {
         version: kv.version - 1,
         created_ms: 0,
         modified_ms: 0,
         ephemeral: kv.lease != 0,
-        mine: kv.lease != 0 && kv.lease == session,
+        mine: kv.lease != 0 && kv.lease == session_lease,
     }
 }
 

@@ -15,7 +15,7 @@ use super::wire::{Etcd, below, describe};
 use crate::remote::{Attempts, Backoff, InFlightLimit, NoSession, first_session, log_interruption};
 use crate::session::SessionCell;
 use crate::watch::Watchers;
-use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, secured};
+use crate::{ConnectError, ConnectOptions, Event, MetadataError, Session, SessionState, Watch, security};
 
 /// Timeout for revoking the lease on close. After that, the lease is left to expire.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -60,13 +60,13 @@ impl EtcdSession {
         endpoints: &[String],
         options: &ConnectOptions,
     ) -> Result<(EtcdSession, i64), ConnectError> {
-        let config = options.config_path.as_deref().map(|path| secured::read(path, Config::parse));
+        let config = options.config_path.as_deref().map(|path| security::read(path, Config::parse));
         let config = config.transpose()?.unwrap_or_default();
         let etcd = match endpoints.iter().map(|endpoint| endpoint.strip_prefix("https://")).collect::<Option<Vec<_>>>()
         {
             Some(servers) => {
                 let connector = TlsConnector::new(servers.into_iter().map(str::to_owned).collect(), &config)?;
-                Etcd::secured(connector)
+                Etcd::with_tls(connector)
             }
             None if config.wants_tls => {
                 return Err(ConnectError::Unprotected("`useTls: true` needs addresses with https://"));
@@ -114,11 +114,11 @@ impl EtcdSession {
     }
 
     async fn grant(&self) -> Result<Lease, Status> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let granted = timeout(GRANT_WITHIN, self.etcd.grant(self.ttl_seconds)).await;
         let granted = granted.map_err(|_| Status::deadline_exceeded("no answer"))??;
         self.observe_revision(granted.header.map_or(0, |header| header.revision));
-        Ok(Lease { id: granted.id, ttl: seconds(granted.ttl), renewed: asked })
+        Ok(Lease { id: granted.id, ttl: seconds(granted.ttl), renewed: sent_at })
     }
 
     /// Background task that runs for the lifetime of the store. Each loop iteration covers one session.
@@ -154,14 +154,14 @@ impl EtcdSession {
             // clients may have taken over this session's ephemeral nodes.
             let expires_at = lease.renewed + lease.ttl;
             loop {
-                let asked = Instant::now();
-                if asked >= expires_at {
+                let sent_at = Instant::now();
+                if sent_at >= expires_at {
                     return;
                 }
-                match timeout((lease.ttl / 3).min(expires_at - asked), self.etcd.keep_alive(lease.id)).await {
+                match timeout((lease.ttl / 3).min(expires_at - sent_at), self.etcd.keep_alive(lease.id)).await {
                     Ok(Ok(0)) => return,
                     Ok(Ok(ttl)) => {
-                        lease = Lease { ttl: seconds(ttl), renewed: asked, ..lease };
+                        lease = Lease { ttl: seconds(ttl), renewed: sent_at, ..lease };
                         self.set(SessionState::Alive);
                         break;
                     }

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tonic::codegen::http::Uri;
 
 use super::config::Config;
-use crate::secured::connect_tls;
+use crate::security::connect_tls;
 
 /// Opens TLS connections to any of several equivalent etcd servers, each given as `host:port`.
 pub(super) struct TlsConnector {

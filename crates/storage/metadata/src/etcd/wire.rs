@@ -17,7 +17,7 @@ use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::tls_connector::TlsConnector;
-use crate::secured::Login;
+use crate::security::Login;
 
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
 pub(super) mod proto {
@@ -58,7 +58,8 @@ type Token = AsciiMetadataValue;
 impl Etcd {
     /// Creates a plaintext client. Each endpoint is `http://host:port`.
     pub(super) fn new(endpoints: &[String]) -> Result<Etcd, tonic::transport::Error> {
-        let prepared = endpoints.iter().map(|endpoint| Ok(prepared(Endpoint::from_shared(endpoint.clone())?)));
+        let prepared =
+            endpoints.iter().map(|endpoint| Ok(with_connection_settings(Endpoint::from_shared(endpoint.clone())?)));
         let prepared = prepared.collect::<Result<Vec<_>, tonic::transport::Error>>()?;
         let channel = match prepared.as_slice() {
             [one] => one.connect_lazy(),
@@ -68,9 +69,9 @@ impl Etcd {
     }
 
     /// Creates a client that connects over TLS.
-    pub(super) fn secured(tls_connector: Arc<TlsConnector>) -> Etcd {
+    pub(super) fn with_tls(tls_connector: Arc<TlsConnector>) -> Etcd {
         // The URI is a placeholder, because the connector chooses the server.
-        let endpoint = prepared(Endpoint::from_static("http://etcd"));
+        let endpoint = with_connection_settings(Endpoint::from_static("http://etcd"));
         let connector = tower::service_fn(move |uri| Arc::clone(&tls_connector).connect(uri));
         Etcd { channel: endpoint.connect_with_connector_lazy(connector), user: None }
     }
@@ -203,7 +204,7 @@ fn wants_token(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || words.iter().any(|words| status.message().contains(words))
 }
 
-fn prepared(endpoint: Endpoint) -> Endpoint {
+fn with_connection_settings(endpoint: Endpoint) -> Endpoint {
     endpoint
         .connect_timeout(CONNECT_WITHIN)
         .http2_keep_alive_interval(PING_EVERY)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tls::{ClientSettings, Identity, ProtocolSettings};
 
-use crate::secured::{self, BadConfig, Login};
+use crate::security::{self, BadConfig, Login};
 
 /// The parsed settings of the ZooKeeper client.
 #[derive(Debug, Default)]
@@ -34,9 +34,9 @@ const MAKE_PEM: &str = "key stores are not supported, only PEM files that are no
 
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Config, BadConfig> {
-        let (config, jaas) = secured::read(path, parse)?;
+        let (config, jaas) = security::read(path, parse)?;
         let sasl =
-            jaas.map(|jaas| secured::read(&jaas.path, |bytes| login(&java_properties::text(bytes), &jaas.section)));
+            jaas.map(|jaas| security::read(&jaas.path, |bytes| login(&java_properties::text(bytes), &jaas.section)));
         Ok(Config { sasl: sasl.transpose()?, ..config })
     }
 
@@ -47,7 +47,7 @@ impl Config {
 }
 
 /// Parses `bytes` as client properties and as a JAAS file, and returns the two errors, if any.
-pub(crate) fn refusals(bytes: &[u8]) -> [Option<String>; 2] {
+pub(crate) fn parse_errors(bytes: &[u8]) -> [Option<String>; 2] {
     [parse(bytes).err(), login(&java_properties::text(bytes), "Client").err()]
 }
 
@@ -55,7 +55,7 @@ fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
     let pairs = java_properties::parse(bytes).map_err(|line| format!("line {line} is not `key=value`"))?;
     let mut keys = Keys(pairs.into_iter().collect());
     keys.0.retain(|_, value| !value.trim().is_empty());
-    let tls = match keys.switch("zookeeper.client.secure")? {
+    let tls = match keys.take_bool("zookeeper.client.secure")? {
         Some(true) => Some(keys.tls()?),
         Some(false) => {
             keys.0.retain(|key, _| !key.starts_with("zookeeper.ssl."));
@@ -71,18 +71,19 @@ fn parse(bytes: &[u8]) -> Result<(Config, Option<Jaas>), String> {
         None => Err("zookeeper.digest is not `USER:PASSWORD`"),
     });
     let section = keys.take("zookeeper.sasl.clientconfig").unwrap_or_else(|| "Client".to_owned());
-    let jaas = match (keys.switch("zookeeper.sasl.client")?, keys.take("java.security.auth.login.config")) {
+    let jaas = match (keys.take_bool("zookeeper.sasl.client")?, keys.take("java.security.auth.login.config")) {
         (Some(true), None) => return Err("zookeeper.sasl.client needs java.security.auth.login.config=FILE".into()),
         (Some(false), _) | (None, None) => None,
         (_, Some(path)) => Some(Jaas { path: path.into(), section }),
     };
-    let private_nodes = keys.switch("zkEnableSecurity")? == Some(true);
+    let private_nodes = keys.take_bool("zkEnableSecurity")? == Some(true);
     // Selects Java's socket implementation for TLS, which is irrelevant here.
     keys.take("zookeeper.clientCnxnSocket");
     for (key, value) in &keys.0 {
         let name = key.to_lowercase();
-        let protects = ["ssl", "sasl", "secur", "digest", "principal"].iter().any(|part| name.contains(part));
-        if protects && !value.trim().eq_ignore_ascii_case("false") {
+        let is_security_setting =
+            ["ssl", "sasl", "secur", "digest", "principal"].iter().any(|part| name.contains(part));
+        if is_security_setting && !value.trim().eq_ignore_ascii_case("false") {
             return Err(format!("security setting {key} is not supported: remove it to run without it"));
         }
         tracing::warn!(key, "this ZooKeeper client setting has no effect in Hulse");
@@ -95,7 +96,7 @@ impl Keys {
         self.0.remove(key).map(|value| value.trim().to_owned())
     }
 
-    fn switch(&mut self, key: &str) -> Result<Option<bool>, String> {
+    fn take_bool(&mut self, key: &str) -> Result<Option<bool>, String> {
         let value = self.take(key).map(|value| value.to_lowercase().parse());
         value.transpose().map_err(|_| format!("{key} is neither true nor false"))
     }
@@ -103,12 +104,12 @@ impl Keys {
     fn tls(&mut self) -> Result<ClientSettings, String> {
         let versions = self.take("zookeeper.ssl.enabledProtocols").or(self.take("zookeeper.ssl.protocol"));
         let ciphers = self.take("zookeeper.ssl.ciphersuites");
-        let speaking = ProtocolSettings::parse(&versions.unwrap_or_default(), &ciphers.unwrap_or_default());
+        let protocol_settings = ProtocolSettings::parse(&versions.unwrap_or_default(), &ciphers.unwrap_or_default());
         Ok(ClientSettings {
             trusted: self.store("trustStore")?,
             identity: self.store("keyStore")?.map(|both| Identity { certificates: both.clone(), key: both }),
-            checks_host: self.switch("zookeeper.ssl.hostnameVerification")?.unwrap_or(true),
-            protocol_settings: speaking.map_err(|error| error.to_string())?,
+            checks_host: self.take_bool("zookeeper.ssl.hostnameVerification")?.unwrap_or(true),
+            protocol_settings: protocol_settings.map_err(|error| error.to_string())?,
             ..ClientSettings::default()
         })
     }
@@ -134,13 +135,14 @@ impl Keys {
 /// password="…"; };`.
 fn login(text: &str, section: &str) -> Result<Login, String> {
     let tokens = tokens(text).ok_or("it has an unterminated quote or comment")?;
-    let start =
-        tokens.windows(2).position(|two| matches!(two, [Token::Word(name), Token::Sign('{')] if name == section));
+    let start = tokens
+        .windows(2)
+        .position(|two| matches!(two, [Token::Word(name), Token::Punctuation('{')] if name == section));
     let inside = &tokens[start.ok_or_else(|| format!("it has no section `{section}`"))? + 2..];
-    let module = inside.split(|token| matches!(token, Token::Sign(';' | '}'))).next().unwrap_or_default();
+    let module = inside.split(|token| matches!(token, Token::Punctuation(';' | '}'))).next().unwrap_or_default();
     let option = |wanted: &str| {
         module.windows(3).find_map(|three| match three {
-            [Token::Word(name), Token::Sign('='), Token::Word(value)] if name == wanted => Some(value.clone()),
+            [Token::Word(name), Token::Punctuation('='), Token::Word(value)] if name == wanted => Some(value.clone()),
             _ => None,
         })
     };
@@ -153,20 +155,20 @@ fn login(text: &str, section: &str) -> Result<Login, String> {
 /// A token of a JAAS file: a name or quoted string, or one of `{`, `}`, `=` and `;`.
 enum Token {
     Word(String),
-    Sign(char),
+    Punctuation(char),
 }
 
 /// Splits a JAAS file into tokens. Returns `None` if a quote or comment is unterminated.
 fn tokens(text: &str) -> Option<Vec<Token>> {
-    const SIGNS: [char; 4] = ['{', '}', '=', ';'];
+    const PUNCTUATION: [char; 4] = ['{', '}', '=', ';'];
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
-        let behind = if rest.starts_with("//") {
+        let remaining = if rest.starts_with("//") {
             rest.split_once('\n').map_or("", |(_, behind)| behind)
         } else if let Some(comment) = rest.strip_prefix("/*") {
             comment.split_once("*/")?.1
-        } else if SIGNS.contains(&first) {
-            tokens.push(Token::Sign(first));
+        } else if PUNCTUATION.contains(&first) {
+            tokens.push(Token::Punctuation(first));
             &rest[1..]
         } else if first == '"' {
             let (mut word, mut chars) = (String::new(), rest[1..].chars());
@@ -180,11 +182,11 @@ fn tokens(text: &str) -> Option<Vec<Token>> {
             tokens.push(Token::Word(word));
             chars.as_str()
         } else {
-            let end = rest.find(|char: char| char.is_whitespace() || SIGNS.contains(&char)).unwrap_or(rest.len());
+            let end = rest.find(|char: char| char.is_whitespace() || PUNCTUATION.contains(&char)).unwrap_or(rest.len());
             tokens.push(Token::Word(rest[..end].to_owned()));
             &rest[end..]
         };
-        rest = behind.trim_start();
+        rest = remaining.trim_start();
     }
     Some(tokens)
 }

@@ -7,7 +7,7 @@ use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error as ZkError
 
 use super::config::Config;
 use super::tunnel::Tunnel;
-use crate::secured::Login;
+use crate::security::Login;
 use crate::{ConnectError, ConnectOptions};
 
 /// The addresses and credentials with which sessions are opened.
@@ -35,8 +35,8 @@ impl Connector {
         for server in servers {
             tunnels.push(Tunnel::to(server, tls.clone()).await.map_err(ConnectError::Loopback)?);
         }
-        let entrances: Vec<String> = tunnels.iter().map(|tunnel| tunnel.local_address.to_string()).collect();
-        Ok(Connector { connect_string: entrances.join(","), tunnels, config })
+        let local_addresses: Vec<String> = tunnels.iter().map(|tunnel| tunnel.local_address.to_string()).collect();
+        Ok(Connector { connect_string: local_addresses.join(","), tunnels, config })
     }
 
     /// Opens a session, trying each server once.

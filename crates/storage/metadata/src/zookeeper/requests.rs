@@ -163,13 +163,13 @@ impl<'a> Request<'a> {
                 let below = stream::iter(lists).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await;
                 levels.push(below.map_err(failed)?.concat());
             }
-            let mut whole = true;
+            let mut all_deleted = true;
             for level in levels.iter().rev() {
                 let deletions: Vec<_> = level.iter().map(|node| self.delete_leaf(node)).collect();
                 let gone = stream::iter(deletions).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await;
-                whole &= gone.map_err(failed)?.iter().all(|gone| *gone);
+                all_deleted &= gone.map_err(failed)?.iter().all(|gone| *gone);
             }
-            if whole {
+            if all_deleted {
                 return Ok(());
             }
         }

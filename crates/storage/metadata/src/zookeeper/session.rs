@@ -54,7 +54,7 @@ struct LiveSession {
     /// Set when the connection is back after a loss but the watch has not been restored yet.
     reconnected: bool,
     /// Waker of the background task that waits for events.
-    follower: Option<Waker>,
+    task_waker: Option<Waker>,
 }
 
 /// What the background task has to do next.
@@ -114,7 +114,7 @@ impl ZooKeeperSession {
             client = client.chroot(chroot.clone()).expect("the path of the chroot was checked");
         }
         let events = client.watch("/", AddWatchMode::PersistentRecursive).await?;
-        Ok(LiveSession { client, events, reconnected: false, follower: None })
+        Ok(LiveSession { client, events, reconnected: false, task_waker: None })
     }
 
     /// Background task that runs for the lifetime of the store.
@@ -183,7 +183,7 @@ impl ZooKeeperSession {
     fn follow(&self, cx: &mut Context<'_>) -> Poll<NextAction> {
         let mut current = self.live.lock();
         if let Some(live) = &mut *current {
-            live.follower = Some(cx.waker().clone());
+            live.task_waker = Some(cx.waker().clone());
         }
         self.drain(&mut current);
         match &*current {
@@ -197,7 +197,7 @@ impl ZooKeeperSession {
     fn drain(&self, current: &mut Option<LiveSession>) {
         while let Some(live) = current {
             // The channel stores only one waker, so every caller must register the background task's waker.
-            let waker = live.follower.clone().unwrap_or_else(|| Waker::noop().clone());
+            let waker = live.task_waker.clone().unwrap_or_else(|| Waker::noop().clone());
             let Poll::Ready(event) = pin!(live.events.changed()).poll(&mut Context::from_waker(&waker)) else {
                 return;
             };

@@ -39,7 +39,7 @@ pub(super) struct SizeLimits {
     /// This client's packet size limit (`jute.maxbuffer`).
     client_limit: usize,
     /// Timeout of a probe.
-    within: Duration,
+    probe_timeout: Duration,
     /// The largest packet that the current server is known to accept.
     largest_accepted: AtomicUsize,
     /// The smallest packet that was rejected, and when. The lock is held during a probe.
@@ -51,7 +51,7 @@ impl SizeLimits {
         SizeLimits {
             connector,
             client_limit: options.max_packet_bytes,
-            within: options.operation_timeout,
+            probe_timeout: options.operation_timeout,
             largest_accepted: AtomicUsize::new(DEFAULT_SERVER_LIMIT),
             refused: Mutex::new(None),
         }
@@ -82,9 +82,9 @@ impl SizeLimits {
         let packet = (size + PACKET_OVERHEAD).next_multiple_of(STEP).min(self.client_limit);
         let mut refused = self.refused.lock().await;
         // Another call may have probed while this one waited for the lock.
-        let is_taken = packet <= self.largest_accepted.load(Ordering::Acquire);
+        let is_accepted = packet <= self.largest_accepted.load(Ordering::Acquire);
         let is_refused = refused.is_some_and(|(least, at)| packet >= least && at.elapsed() < TRY_AGAIN_AFTER);
-        if is_taken || (!is_refused && self.probe(packet).await?) {
+        if is_accepted || (!is_refused && self.probe(packet).await?) {
             self.largest_accepted.fetch_max(packet, Ordering::AcqRel);
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl SizeLimits {
     /// Returns whether the servers accept a packet of `packet` bytes.
     async fn probe(&self, packet: usize) -> Result<bool, MetadataError> {
         let trial = async {
-            let client = self.connector.session(self.within).await?;
+            let client = self.connector.session(self.probe_timeout).await?;
             let value = vec![0; packet - PROBE_OVERHEAD];
             // Try twice, in case the connection was lost for another reason.
             for _ in 0..2 {
@@ -111,9 +111,9 @@ impl SizeLimits {
             Ok::<_, ZkError>(false)
         };
         let unreachable = |reason: String| MetadataError::Unreachable { reason: reason.into() };
-        match timeout(self.within, trial).await {
+        match timeout(self.probe_timeout, trial).await {
             Ok(result) => result.map_err(|error| unreachable(error.to_string())),
-            Err(_) => Err(unreachable(format!("ZooKeeper did not answer within {:?}", self.within))),
+            Err(_) => Err(unreachable(format!("ZooKeeper did not answer within {:?}", self.probe_timeout))),
         }
     }
 }

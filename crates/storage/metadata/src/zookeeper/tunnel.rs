@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::secured::connect_tls;
+use crate::security::connect_tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed `accept`, as when the process is out of file descriptors.
@@ -26,12 +26,12 @@ const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// session can still be closed cleanly.
 pub(super) struct Tunnel {
     pub(super) local_address: SocketAddr,
-    far_end: Arc<FarEnd>,
+    target: Arc<TunnelTarget>,
     accepting: JoinHandle<()>,
 }
 
 /// The ZooKeeper server (`host:port`) to which a tunnel forwards connections.
-struct FarEnd {
+struct TunnelTarget {
     server: String,
     tls: ClientTls,
     /// Why the last connection failed, or `None` if it did not.
@@ -41,14 +41,14 @@ struct FarEnd {
 impl Tunnel {
     pub(super) async fn to(server: &str, tls: ClientTls) -> io::Result<Tunnel> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let far_end = Arc::new(FarEnd { server: server.to_owned(), tls, failure: Mutex::new(None) });
+        let target = Arc::new(TunnelTarget { server: server.to_owned(), tls, failure: Mutex::new(None) });
         let local_address = listener.local_addr()?;
-        Ok(Tunnel { local_address, accepting: tokio::spawn(accept(listener, far_end.clone())), far_end })
+        Ok(Tunnel { local_address, accepting: tokio::spawn(accept(listener, target.clone())), target })
     }
 
     /// Returns why the last connection failed. The client library sees only that the connection was closed.
     pub(super) fn failure(&self) -> Option<String> {
-        self.far_end.failure.lock().clone()
+        self.target.failure.lock().clone()
     }
 }
 
@@ -58,21 +58,21 @@ impl Drop for Tunnel {
     }
 }
 
-async fn accept(listener: TcpListener, far_end: Arc<FarEnd>) {
+async fn accept(listener: TcpListener, target: Arc<TunnelTarget>) {
     loop {
         let Ok((near, _)) = listener.accept().await else {
             sleep(ACCEPT_AGAIN_AFTER).await;
             continue;
         };
         // Connections are checked one at a time, so untrusted clients occupy only the kernel's accept queue.
-        match check_is_ours(&near).await {
-            Ok(()) => drop(tokio::spawn(far_end.clone().forward(near))),
-            Err(error) => far_end.record_failure(&error),
+        match check_same_user(&near).await {
+            Ok(()) => drop(tokio::spawn(target.clone().forward(near))),
+            Err(error) => target.record_failure(&error),
         }
     }
 }
 
-impl FarEnd {
+impl TunnelTarget {
     async fn forward(self: Arc<Self>, mut near: TcpStream) {
         let carried = async {
             near.set_nodelay(true)?;
@@ -99,7 +99,7 @@ impl FarEnd {
 }
 
 /// Checks that the other end of a loopback connection belongs to the same operating system user as this process.
-async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
+async fn check_same_user(near: &TcpStream) -> io::Result<()> {
     let (here, there) = (near.local_addr()?, near.peer_addr()?);
     let sockets = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/net/tcp")).await??;
     match (owner(&sockets, here, there), owner(&sockets, there, here)) {
@@ -114,11 +114,11 @@ async fn check_is_ours(near: &TcpStream) -> io::Result<()> {
 /// are listed as root's whoever owned them.
 fn owner(sockets: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     const ESTABLISHED: &str = "01";
-    let spelled = |address| match address {
+    let format_address = |address| match address {
         SocketAddr::V4(v4) => Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())),
         SocketAddr::V6(_) => None,
     };
-    let row = format!(": {} {} {ESTABLISHED} ", spelled(from)?, spelled(to)?);
+    let row = format!(": {} {} {ESTABLISHED} ", format_address(from)?, format_address(to)?);
     // The uid follows the columns for the queues, the timer and the retransmissions.
     sockets.split_once(&row)?.1.split_whitespace().nth(3)
 }

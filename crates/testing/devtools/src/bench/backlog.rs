@@ -19,7 +19,7 @@ pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let meter = Meter::start(&plan.target.pids)?;
     block_on(with_timeout("draining", plan.drain(messages)))?;
     let (took, usage) = meter.read()?;
-    let delivered = (messages * plan.shape.subscriptions) as f64;
+    let delivered = (messages * plan.topology.subscriptions) as f64;
     let mut figures = Figures::default();
     figures.compare("MB/s out", delivered * plan.size as f64 / 1e6 / took.as_secs_f64());
     figures.compare("CPU µs/msg", usage.cpu.as_secs_f64() * 1e6 / delivered);
@@ -30,11 +30,11 @@ pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
 pub(crate) fn hulse_tools(plan: &Plan, megabytes: u64, binary: &str) -> Result<Figures, Failed> {
     let (Plan { name, size, target, .. }, messages) = (plan, plan.messages_of(megabytes));
     block_on(async {
-        target.send(Method::PUT, &format!("{TOPICS_PATH}/{name}/partitions"), plan.shape.topics.to_string()).await?;
+        target.send(Method::PUT, &format!("{TOPICS_PATH}/{name}/partitions"), plan.topology.topics.to_string()).await?;
         target.request(Method::PUT, &format!("{TOPICS_PATH}/{name}/subscription/bench")).await
     })?;
     let mut figures = Figures::default();
-    let produce = format!("produce -s {size} -r 100000000 -o {} --warmup-time 0", plan.window);
+    let produce = format!("produce -s {size} -r 100000000 -o {} --warmup-time 0", plan.max_in_flight);
     let consume = format!("consume -ss bench -q {}", plan.receiver_queue);
     for (title, what) in [("msg/s in", produce), ("msg/s out", consume)] {
         let (line, started) = (format!("perf {what} -u {} -m {messages} {name}", target.address), now());

@@ -47,9 +47,9 @@ pub(crate) fn run(args: &Args) -> io::Result<()> {
     for (id, socket) in TcpListener::bind((Ipv4Addr::LOCALHOST, args.port))?.incoming().enumerate() {
         let socket = socket?;
         socket.set_nodelay(true)?;
-        let outlet = Arc::new(ClientSocket { id, socket: Mutex::new(socket.try_clone()?) });
+        let client_socket = Arc::new(ClientSocket { id, socket: Mutex::new(socket.try_clone()?) });
         let connection = Connection {
-            outlet,
+            client_socket,
             topics: topics.clone(),
             producers: BTreeMap::new(),
             answers: BytesMut::new(),
@@ -110,7 +110,7 @@ struct Delivery {
 
 /// The state of the thread that serves one client connection.
 struct Connection {
-    outlet: Arc<ClientSocket>,
+    client_socket: Arc<ClientSocket>,
     topics: Arc<Mutex<HashMap<String, Arc<Mutex<Topic>>>>>,
     producers: BTreeMap<u64, Arc<Mutex<Topic>>>,
     /// The encoded receipts and responses that are still to be sent to this client.
@@ -222,7 +222,7 @@ impl Connection {
                 .into()
             }
             Command::Subscribe(ask) => {
-                let consumer = (self.outlet.clone(), ask.consumer_id);
+                let consumer = (self.client_socket.clone(), ask.consumer_id);
                 locked(&topic(&ask.topic)).subscriptions.entry(ask.subscription).or_default().push(consumer);
                 CommandSuccess { request_id: ask.request_id, schema: None }.into()
             }
@@ -233,7 +233,7 @@ impl Connection {
 
     fn send(&mut self, buffer: &[u8]) -> io::Result<()> {
         if !self.answers.is_empty() {
-            locked(&self.outlet.socket).write_all(&self.answers)?;
+            locked(&self.client_socket.socket).write_all(&self.answers)?;
         }
         self.deliveries.sort_by_key(|delivery| delivery.to.id);
         for deliveries in self.deliveries.chunk_by(|one, next| one.to.id == next.to.id) {

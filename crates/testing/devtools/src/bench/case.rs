@@ -8,10 +8,10 @@ use std::str::FromStr;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Case {
     name: String,
-    pub(crate) work: Workload,
+    pub(crate) workload: Workload,
     /// The message size in bytes, or `None` to use the `--size` option.
     pub(crate) size: Option<u64>,
-    pub(crate) shape: Topology,
+    pub(crate) topology: Topology,
     pub(crate) disturbance: Option<Disturbance>,
 }
 
@@ -21,17 +21,11 @@ pub(crate) enum Workload {
     /// Messages are produced and consumed at the same time.
     Flow(PublishMode),
     /// A backlog is read as fast as possible.
-    Drain {
-        megabytes: u64,
-    },
+    Drain { megabytes: u64 },
     /// The server's own tools write a backlog, then read it.
-    Tools {
-        megabytes: u64,
-    },
+    Tools { megabytes: u64 },
     /// Topics are created and listed, and are used again after a restart.
-    Create {
-        topics: u64,
-    },
+    Create { topics: u64 },
     /// No client is connected; only the server's startup and idle resource use are measured.
     Idle,
 }
@@ -93,25 +87,25 @@ impl Topology {
 impl Case {
     /// Returns whether the case takes much longer than a measured window. Such a case runs only in the first round.
     pub(crate) fn is_long(&self) -> bool {
-        matches!(self.work, Workload::Create { .. } | Workload::Tools { .. })
+        matches!(self.workload, Workload::Create { .. } | Workload::Tools { .. })
             || matches!(self.disturbance, Some(Disturbance::CatchUp { .. }))
-            || self.shape.topics > 10_000
+            || self.topology.topics > 10_000
     }
 
     /// Applies one modifier. Returns `None` if it is unknown or incompatible with the rest of the case.
-    fn add(&mut self, detail: &str) -> Option<()> {
-        match (self.work, word(detail)) {
+    fn add(&mut self, modifier: &str) -> Option<()> {
+        match (self.workload, word(modifier)) {
             (Workload::Create { .. } | Workload::Idle, _) => return None,
             (_, ("size", Some(bytes @ 1..=1_048_576))) => self.size = Some(bytes),
-            (_, ("partitions" | "topics", Some(count @ 1..))) => self.shape.topics = count,
+            (_, ("partitions" | "topics", Some(count @ 1..))) => self.topology.topics = count,
             (Workload::Tools { .. }, _) => return None,
-            (Workload::Flow(_), ("subscriptions", Some(0))) => self.shape.subscriptions = 0,
-            (_, ("subscriptions", Some(count @ 1..))) => self.shape.subscriptions = count,
-            (_, ("shared", Some(count @ 1..))) => self.shape.shared = Some(count),
+            (Workload::Flow(_), ("subscriptions", Some(0))) => self.topology.subscriptions = 0,
+            (_, ("subscriptions", Some(count @ 1..))) => self.topology.subscriptions = count,
+            (_, ("shared", Some(count @ 1..))) => self.topology.shared = Some(count),
             // Keys disable batching, because a whole batch would go to the consumer of its first key.
-            (_, ("keys", Some(count @ 1..))) => (self.shape.keys, self.shape.is_batched) = (Some(count), false),
-            (_, ("unbatched", None)) => self.shape.is_batched = false,
-            (Workload::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(detail)?),
+            (_, ("keys", Some(count @ 1..))) => (self.topology.keys, self.topology.is_batched) = (Some(count), false),
+            (_, ("unbatched", None)) => self.topology.is_batched = false,
+            (Workload::Flow(_), _) if self.disturbance.is_none() => self.disturbance = Some(disturbance(modifier)?),
             (Workload::Flow(_) | Workload::Drain { .. }, _) => return None,
         }
         Some(())
@@ -129,9 +123,10 @@ impl FromStr for Case {
         };
         let mut parts = text.split('+');
         let first = parts.next().unwrap_or_default();
-        let work = work(first).ok_or_else(|| wrong(first))?;
-        let mut case = Case { name: text.to_owned(), work, size: None, shape: Topology::PLAIN, disturbance: None };
-        case.shape.is_batched = work != Workload::Flow(PublishMode::Single);
+        let workload = work(first).ok_or_else(|| wrong(first))?;
+        let mut case =
+            Case { name: text.to_owned(), workload, size: None, topology: Topology::PLAIN, disturbance: None };
+        case.topology.is_batched = workload != Workload::Flow(PublishMode::Single);
         parts.try_for_each(|part| case.add(part).ok_or_else(|| wrong(part)))?;
         Ok(case)
     }
@@ -208,7 +203,7 @@ mod tests {
     fn details_add_up() {
         let case: Case = "full+size-100+partitions-16+shared-5+keys-7+catch-up-40".parse().unwrap();
         assert_eq!(
-            case.shape,
+            case.topology,
             Topology { topics: 16, subscriptions: 1, shared: Some(5), keys: Some(7), is_batched: false }
         );
         assert_eq!((case.size, case.disturbance), (Some(100), Some(Disturbance::CatchUp { megabytes: 40 })));

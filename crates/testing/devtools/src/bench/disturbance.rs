@@ -20,7 +20,7 @@ pub(crate) struct PreparedDisturbance<'a> {
     disturbance: Disturbance,
     plan: &'a Plan,
     /// The plan for the separate topics that the disturbance uses.
-    neighbour: Plan,
+    side_plan: Plan,
     /// Producers that keep their topics loaded.
     producers: Vec<Producer>,
     clients: Vec<RawConnection>,
@@ -34,36 +34,36 @@ const BETWEEN_SCRAPES: Duration = Duration::from_millis(500);
 
 impl<'a> PreparedDisturbance<'a> {
     pub(crate) async fn new(disturbance: Disturbance, plan: &'a Plan) -> Result<Self, Failed> {
-        let mut neighbour = Plan { name: format!("{}-beside", plan.name), shape: Topology::PLAIN, ..plan.clone() };
+        let mut side_plan = Plan { name: format!("{}-beside", plan.name), topology: Topology::PLAIN, ..plan.clone() };
         let (mut producers, mut connected) = (Vec::new(), Vec::new());
         match disturbance {
             Disturbance::Unload | Disturbance::UnloadBundles | Disturbance::Rollover { .. } => {}
             Disturbance::Compaction { megabytes } => {
                 // A tenth of the messages survive compaction.
-                neighbour.shape.keys = Some(plan.messages_of(megabytes).div_ceil(10));
-                neighbour.fill(plan.messages_of(megabytes)).await?;
+                side_plan.topology.keys = Some(plan.messages_of(megabytes).div_ceil(10));
+                side_plan.fill(plan.messages_of(megabytes)).await?;
             }
-            Disturbance::Trimming { megabytes } => neighbour.fill(plan.messages_of(megabytes)).await?,
+            Disturbance::Trimming { megabytes } => side_plan.fill(plan.messages_of(megabytes)).await?,
             Disturbance::CatchUp { megabytes } => {
-                neighbour.read_bytes_per_second = Some(CATCH_UP_BYTES_PER_SECOND);
-                neighbour.fill(plan.messages_of(megabytes)).await?;
+                side_plan.read_bytes_per_second = Some(CATCH_UP_BYTES_PER_SECOND);
+                side_plan.fill(plan.messages_of(megabytes)).await?;
                 if let Some(folder) = &plan.target.folder {
                     drop_from_page_cache(&folder.to_string_lossy())?;
                 }
             }
             Disturbance::Scrapes { topics } => {
-                neighbour.shape.topics = topics;
-                producers = pulsar::populate(&neighbour).await?;
+                side_plan.topology.topics = topics;
+                producers = pulsar::populate(&side_plan).await?;
             }
-            Disturbance::NewTopics { topics } => neighbour.shape.topics = topics,
+            Disturbance::NewTopics { topics } => side_plan.topology.topics = topics,
             Disturbance::Reconnects { clients } => {
-                neighbour.shape.topics = 100;
+                side_plan.topology.topics = 100;
                 // Raw connections do no lookup, so the topics must already have an owner.
-                producers = pulsar::populate(&neighbour).await?;
-                connected = connect(&neighbour, clients).await?;
+                producers = pulsar::populate(&side_plan).await?;
+                connected = connect(&side_plan, clients).await?;
             }
         }
-        Ok(PreparedDisturbance { disturbance, plan, neighbour, producers, clients: connected })
+        Ok(PreparedDisturbance { disturbance, plan, side_plan, producers, clients: connected })
     }
 
     /// Returns how long the flow is measured before the disturbance. Returns `None` if the disturbance is a server
@@ -82,25 +82,25 @@ impl<'a> PreparedDisturbance<'a> {
     }
 
     pub(crate) async fn run(&mut self) -> Result<(), Failed> {
-        let (plan, neighbour) = (self.plan, &self.neighbour);
+        let (plan, side_plan) = (self.plan, &self.side_plan);
         match self.disturbance {
             Disturbance::Unload => repeat(plan, Method::PUT, &pulsar::path(plan, "unload"), BETWEEN_UNLOADS).await?,
             Disturbance::UnloadBundles => {
                 repeat(plan, Method::PUT, "/admin/v2/namespaces/public/default/unload", BETWEEN_UNLOADS).await?
             }
             Disturbance::Rollover { .. } => await_rollover(plan).await?,
-            Disturbance::Compaction { .. } => with_timeout("compaction", compact(neighbour)).await?,
+            Disturbance::Compaction { .. } => with_timeout("compaction", compact(side_plan)).await?,
             Disturbance::Trimming { .. } => {
-                drop(plan.target.request(Method::DELETE, &pulsar::path(neighbour, "truncate")).await?)
+                drop(plan.target.request(Method::DELETE, &pulsar::path(side_plan, "truncate")).await?)
             }
             Disturbance::CatchUp { megabytes } => {
-                with_timeout("catching up", neighbour.drain(plan.messages_of(megabytes))).await?
+                with_timeout("catching up", side_plan.drain(plan.messages_of(megabytes))).await?
             }
             Disturbance::Scrapes { .. } => repeat(plan, Method::GET, "/metrics/", BETWEEN_SCRAPES).await?,
-            Disturbance::NewTopics { .. } => self.producers = pulsar::populate(neighbour).await?,
+            Disturbance::NewTopics { .. } => self.producers = pulsar::populate(side_plan).await?,
             Disturbance::Reconnects { clients } => {
                 self.clients.clear();
-                self.clients = with_timeout("reconnecting", connect(neighbour, clients)).await?;
+                self.clients = with_timeout("reconnecting", connect(side_plan, clients)).await?;
             }
         }
         Ok(())
@@ -108,7 +108,7 @@ impl<'a> PreparedDisturbance<'a> {
 
     /// Removes the additional topics if the flow's own cleanup cannot find them by name.
     pub(crate) async fn remove(self) -> Result<(), Failed> {
-        if self.plan.target.web.is_none() { self.neighbour.remove().await } else { Ok(()) }
+        if self.plan.target.admin_url.is_none() { self.side_plan.remove().await } else { Ok(()) }
     }
 }
 
@@ -154,7 +154,9 @@ async fn connect(plan: &Plan, clients: u64) -> Result<Vec<RawConnection>, Failed
     let one = async |index| {
         let mut backoff = Duration::from_millis(100);
         loop {
-            match RawConnection::producing(&plan.target.address, pulsar::topic(plan, index % plan.shape.topics)).await {
+            match RawConnection::producing(&plan.target.address, pulsar::topic(plan, index % plan.topology.topics))
+                .await
+            {
                 Err(_) if backoff < Duration::from_secs(5) => sleep(backoff).await,
                 done => return done,
             }

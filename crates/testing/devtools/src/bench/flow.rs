@@ -28,30 +28,30 @@ pub(crate) fn run(plan: &Plan, mode: PublishMode, disturbance: Option<Disturbanc
         block_on(with_timeout("creating the topic", kafka::create(plan)))?;
     }
     let load = Load::new(plan.clone());
-    let ending = Shutdown::default();
+    let shutdown = Shutdown::default();
     let figures = thread::scope(|threads| {
-        threads.spawn(|| ending.run(async { with_background(load.consume(), std::future::pending::<()>()).await }));
+        threads.spawn(|| shutdown.run(async { with_background(load.consume(), std::future::pending::<()>()).await }));
         threads.spawn(|| {
-            ending.run(async {
+            shutdown.run(async {
                 until(|| load.is_subscribed.load(Relaxed)).await;
                 load.produce(mode).await
             })
         });
         threads.spawn(|| {
-            while matches!(mode, PublishMode::Rate { .. }) && !*ending.is_over.borrow() {
+            while matches!(mode, PublishMode::Rate { .. }) && !*shutdown.is_over.borrow() {
                 load.sleep_until_tick();
             }
         });
-        ending.run(async {
-            with_timeout("the first message of every topic", wait_until_delivered(&load, plan.shape.topics)).await?;
-            sleep(CURSOR_LEDGER_WAIT.mul_f64(plan.shape.topics as f64)).await;
+        shutdown.run(async {
+            with_timeout("the first message of every topic", wait_until_delivered(&load, plan.topology.topics)).await?;
+            sleep(CURSOR_LEDGER_WAIT.mul_f64(plan.topology.topics as f64)).await;
             match disturbance {
                 None => steady(&load, mode).await,
                 Some(disturbance) => disturbed(&load, disturbance).await,
             }
         })
     });
-    figures.ok_or_else(|| ending.failure.into_inner().unwrap_or(Failed("the load stopped early".to_owned())))
+    figures.ok_or_else(|| shutdown.failure.into_inner().unwrap_or(Failed("the load stopped early".to_owned())))
 }
 
 /// Stops all threads as soon as one of them finishes, and records the first failure.
@@ -145,11 +145,11 @@ async fn disturbed(load: &Load, disturbance: Disturbance) -> Result<Figures, Fai
 /// Stops the load and waits for the messages in flight, whose latency is still recorded.
 async fn finish(load: &Load) -> Result<(), Failed> {
     load.limit.store(0, Relaxed);
-    with_timeout("the last messages", wait_until_delivered(load, load.offered.load(Relaxed))).await
+    with_timeout("the last messages", wait_until_delivered(load, load.sent.load(Relaxed))).await
 }
 
 async fn wait_until_delivered(load: &Load, messages: u64) -> Result<(), Failed> {
-    until(|| load.has_passed(messages)).await;
+    until(|| load.is_confirmed_and_delivered(messages)).await;
     Ok(())
 }
 
@@ -160,7 +160,7 @@ fn show_last_window(load: &Load, figures: &mut Figures) {
             figures.show(title, ms(took.quantile(share)));
         }
     }
-    if let Some((_, took)) = locked(&load.end_to_end).all.last().filter(|_| load.plan.shape.subscriptions > 0) {
+    if let Some((_, took)) = locked(&load.end_to_end).all.last().filter(|_| load.plan.topology.subscriptions > 0) {
         figures.show("end to end p50 ms", ms(took.quantile(0.5)));
     }
     figures.timeline = Some(publish.timeline.clone());

@@ -24,7 +24,7 @@ pub(crate) fn idle(plan: &Plan, healthy_after: Duration) -> Result<Figures, Fail
 /// Measures creating `topics` topics and restarting with them. Each topic gets one message and keeps its producer, so
 /// that it stays loaded.
 pub(crate) fn create(plan: &Plan, topics: u64, server: &mut Server) -> Result<Figures, Failed> {
-    let plan = Plan { shape: Topology { topics, ..plan.shape }, ..plan.clone() };
+    let plan = Plan { topology: Topology { topics, ..plan.topology }, ..plan.clone() };
     let mut figures = Figures::default();
     block_on(async {
         let (empty_bytes, started) = (rss_bytes(&plan.target.pids)?, now());

@@ -28,7 +28,7 @@ pub(crate) struct Plan {
     pub(crate) target: Target,
     /// The prefix of the run's topic names.
     pub(crate) name: String,
-    pub(crate) shape: Topology,
+    pub(crate) topology: Topology,
     pub(crate) warmup: Duration,
     /// The length of the measurement that follows the warm-up.
     pub(crate) measured: Duration,
@@ -37,7 +37,7 @@ pub(crate) struct Plan {
     /// The number of messages per batch at full load.
     pub(crate) batch_messages: u64,
     /// The maximum number of messages that await a receipt.
-    pub(crate) window: u64,
+    pub(crate) max_in_flight: u64,
     pub(crate) receiver_queue: u32,
     pub(crate) acks: Acks,
     /// The consumers' rate limit, or `None` for unlimited.
@@ -53,7 +53,7 @@ pub(crate) struct Load {
     /// The maximum number of messages to send.
     pub(crate) limit: AtomicU64,
     /// The number of messages handed to the producers.
-    pub(crate) offered: AtomicU64,
+    pub(crate) sent: AtomicU64,
     /// The number of messages whose receipt has arrived.
     pub(crate) published: AtomicU64,
     /// The number of messages received, summed over all subscriptions.
@@ -115,7 +115,7 @@ impl Plan {
         } else {
             pulsar::create(self).await?
         }
-        let load = Load::new(Plan { shape: Topology { subscriptions: 0, ..self.shape }, ..self.clone() });
+        let load = Load::new(Plan { topology: Topology { subscriptions: 0, ..self.topology }, ..self.clone() });
         load.limit.store(messages, Relaxed);
         with_background(load.produce(PublishMode::Full), until(|| load.published.load(Relaxed) >= messages)).await
     }
@@ -123,7 +123,7 @@ impl Plan {
     /// Consumes the backlog that [`fill`](Self::fill) created.
     pub(crate) async fn drain(&self, messages: u64) -> Result<(), Failed> {
         let load = Load::new(self.clone());
-        with_background(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.shape.subscriptions))
+        with_background(load.consume(), until(|| load.consumed.load(Relaxed) >= messages * self.topology.subscriptions))
             .await
     }
 
@@ -139,7 +139,7 @@ impl Load {
             plan,
             is_subscribed: AtomicBool::new(false),
             limit: AtomicU64::new(u64::MAX),
-            offered: AtomicU64::new(0),
+            sent: AtomicU64::new(0),
             published: AtomicU64::new(0),
             consumed: AtomicU64::new(0),
             publish: Mutex::default(),
@@ -200,12 +200,12 @@ impl Load {
     }
 
     /// Returns whether `messages` messages have been confirmed and delivered to every subscription.
-    pub(crate) fn has_passed(&self, messages: u64) -> bool {
+    pub(crate) fn is_confirmed_and_delivered(&self, messages: u64) -> bool {
         self.published.load(Relaxed) >= messages && self.has_delivered(messages)
     }
 
     fn has_delivered(&self, messages: u64) -> bool {
-        self.consumed.load(Relaxed) >= messages * self.plan.shape.subscriptions
+        self.consumed.load(Relaxed) >= messages * self.plan.topology.subscriptions
     }
 
     async fn wait(&self, is_met: impl Fn() -> bool) {
@@ -229,16 +229,16 @@ impl Schedule<'_> {
     /// reached.
     pub(crate) async fn next(&mut self) -> Batch {
         let (load, plan) = (self.load, &self.load.plan);
-        let offered = load.offered.load(Relaxed);
-        if self.batches == plan.shape.topics {
-            load.wait(|| load.has_passed(offered)).await;
+        let sent = load.sent.load(Relaxed);
+        if self.batches == plan.topology.topics {
+            load.wait(|| load.is_confirmed_and_delivered(sent)).await;
         }
         let most = MAX_IN_FLIGHT_BYTES / plan.size;
         let (messages, due_us) = match self.mode {
-            _ if self.batches < plan.shape.topics => (1, None),
+            _ if self.batches < plan.topology.topics => (1, None),
             PublishMode::Single => (1, None),
             PublishMode::Full => {
-                load.wait(|| load.has_delivered(offered.saturating_sub(AHEAD_MESSAGES.min(most)))).await;
+                load.wait(|| load.has_delivered(sent.saturating_sub(AHEAD_MESSAGES.min(most)))).await;
                 (plan.batch_messages, None)
             }
             PublishMode::Rate { messages_per_second } => {
@@ -248,12 +248,13 @@ impl Schedule<'_> {
                 (messages, Some(tick * TICK_US))
             }
         };
-        let window = if self.mode == PublishMode::Single { 1 } else { plan.window.min(most).max(messages) };
-        load.wait(|| offered + messages <= load.published.load(Relaxed) + window).await;
-        let messages = messages.min(load.limit.load(Relaxed).saturating_sub(offered));
+        let max_in_flight =
+            if self.mode == PublishMode::Single { 1 } else { plan.max_in_flight.min(most).max(messages) };
+        load.wait(|| sent + messages <= load.published.load(Relaxed) + max_in_flight).await;
+        let messages = messages.min(load.limit.load(Relaxed).saturating_sub(sent));
         load.wait(|| messages > 0).await;
-        load.offered.fetch_add(messages, Relaxed);
-        let topic = (self.batches % plan.shape.topics) as usize;
+        load.sent.fetch_add(messages, Relaxed);
+        let topic = (self.batches % plan.topology.topics) as usize;
         self.batches += 1;
         Batch { topic, messages, due_us: due_us.unwrap_or_else(|| load.now_us()) }
     }

@@ -127,10 +127,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     // Raise the file descriptor limit, because thousands of clients each need a socket.
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_err(failed)?;
-    let contestants = args.contestants()?;
+    let servers_under_test = args.servers_under_test()?;
     println!("Machine: {}.", process::machine());
     println!("Command: `cargo xtask {}`", std::env::args().skip(1).collect::<Vec<_>>().join(" "));
-    runner::run(args, &subjects, &contestants)
+    runner::run(args, &subjects, &servers_under_test)
 }
 
 impl Args {
@@ -147,31 +147,31 @@ impl Args {
         }
     }
 
-    fn contestants(&self) -> Result<Vec<ServerUnderTest>, Failed> {
+    fn servers_under_test(&self) -> Result<Vec<ServerUnderTest>, Failed> {
         let kinds = match (&self.servers[..], &self.targets[..]) {
             ([], []) if self.suites.is_empty() => &[Kind::Hulse],
             ([], []) => suites::ALL,
             (named, _) => named,
         };
         let mut all = Vec::new();
-        let mut enter = |label: &str, entry| all.push(ServerUnderTest { label: label.to_owned(), entry });
+        let mut add = |label: &str, source| all.push(ServerUnderTest { label: label.to_owned(), source });
         for named in &self.hulse {
             let (label, binary) = named.split_once('=').unwrap_or((named, named));
-            enter(label, ServerSource::Hulse { binary: binary.to_owned() });
+            add(label, ServerSource::Hulse { binary: binary.to_owned() });
         }
         for kind in kinds {
             match kind {
                 Kind::Hulse if self.hulse.is_empty() => {
-                    enter("Hulse", ServerSource::Hulse { binary: run::release_binary()? })
+                    add("Hulse", ServerSource::Hulse { binary: run::release_binary()? })
                 }
                 Kind::Hulse | Kind::Running => {}
-                Kind::Floor => enter("floor", ServerSource::Floor),
-                Kind::Pulsar => enter("Pulsar", ServerSource::Java(*kind)),
-                Kind::Kafka => enter("Kafka", ServerSource::Java(*kind)),
-                Kind::KafkaNoSync => enter("Kafka, no sync", ServerSource::Java(*kind)),
+                Kind::Floor => add("floor", ServerSource::Floor),
+                Kind::Pulsar => add("Pulsar", ServerSource::Java(*kind)),
+                Kind::Kafka => add("Kafka", ServerSource::Java(*kind)),
+                Kind::KafkaNoSync => add("Kafka, no sync", ServerSource::Java(*kind)),
             }
         }
-        self.targets.iter().for_each(|target| enter(&target.label, ServerSource::Running(target.clone())));
+        self.targets.iter().for_each(|target| add(&target.label, ServerSource::Running(target.clone())));
         Ok(all)
     }
 
@@ -188,12 +188,12 @@ impl Args {
         Plan {
             target,
             name: format!("bench-{}", wall_clock_ms()),
-            shape: case.shape,
+            topology: case.topology,
             warmup: Duration::from_secs(self.warmup),
             measured: Duration::from_secs(self.seconds.max(1)),
             size,
             batch_messages,
-            window: self.window.into(),
+            max_in_flight: self.window.into(),
             receiver_queue: self.receiver_queue.max(1),
             acks: self.acks,
             read_bytes_per_second: None,

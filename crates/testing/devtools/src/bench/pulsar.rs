@@ -52,10 +52,12 @@ pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
 /// Deletes the topics whose names start with the plan's prefix. On an externally started server, it deletes only their
 /// subscriptions.
 pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
-    if plan.target.web.is_none() {
+    if plan.target.admin_url.is_none() {
         // The server rejects new consumers until it notices that the load's consumers have disconnected.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        for consumer in consumers(&Plan { shape: Topology { shared: None, ..plan.shape }, ..plan.clone() }).await? {
+        for consumer in
+            consumers(&Plan { topology: Topology { shared: None, ..plan.topology }, ..plan.clone() }).await?
+        {
             consumer.unsubscribe().await.map_err(failed)?;
         }
         return Ok(());
@@ -71,7 +73,7 @@ pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
 /// Opens one producer per topic, all on one connection.
 pub(crate) async fn producers(plan: &Plan, options: ProducerOptions) -> Result<Vec<Producer>, Failed> {
     let client = client(&plan.target.address, 1)?;
-    map_concurrently(0..plan.shape.topics, async |index| {
+    map_concurrently(0..plan.topology.topics, async |index| {
         client.producer(&topic(plan, index), options.clone()).await.map_err(failed)
     })
     .await
@@ -99,7 +101,7 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
     // The limits are high because the schedule ends the batches and limits the messages in flight.
     let batching = Batching { max_messages: 1000, max_bytes: 4 << 20, max_delay: Duration::from_secs(1) };
     let options = ProducerOptions {
-        batching: plan.shape.is_batched.then_some(batching),
+        batching: plan.topology.is_batched.then_some(batching),
         max_pending_messages: usize::MAX,
         max_pending_bytes: usize::MAX,
         on_receipt: Some(Arc::new(on_receipt)),
@@ -107,7 +109,7 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
     };
     let producers = producers(plan, options).await?;
     let payload = incompressible(plan.size as usize);
-    let mut keys = (0..plan.shape.keys.unwrap_or(0)).cycle();
+    let mut keys = (0..plan.topology.keys.unwrap_or(0)).cycle();
     let send = async {
         loop {
             let Batch { topic, messages, due_us } = schedule.next().await;
@@ -130,15 +132,15 @@ pub(crate) async fn produce(load: &Arc<Load>, mut schedule: Schedule<'_>) -> Res
 
 pub(crate) async fn consume(load: &Arc<Load>) -> Result<(), Failed> {
     let mut tasks: JoinSet<_> =
-        consumers(&load.plan).await?.into_iter().map(|consumer| take(load.clone(), consumer)).collect();
+        consumers(&load.plan).await?.into_iter().map(|consumer| run_consumer(load.clone(), consumer)).collect();
     load.is_subscribed.store(true, Relaxed);
     tasks.join_next().await.map_or(Ok(()), |ended| ended.map_err(failed)?)
 }
 
 async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
-    let Topology { topics, subscriptions, shared, keys, .. } = plan.shape;
-    let of_a_topic = subscriptions * shared.unwrap_or(1);
-    let client = client(&plan.target.address, of_a_topic.clamp(1, CONNECTIONS))?;
+    let Topology { topics, subscriptions, shared, keys, .. } = plan.topology;
+    let per_topic = subscriptions * shared.unwrap_or(1);
+    let client = client(&plan.target.address, per_topic.clamp(1, CONNECTIONS))?;
     let options = ConsumerOptions {
         subscription_type: match (shared, keys) {
             (None, _) => SubscriptionType::Exclusive,
@@ -151,22 +153,22 @@ async fn consumers(plan: &Plan) -> Result<Vec<Consumer>, Failed> {
     };
     let subscribe = async |index| {
         let name = format!("bench-{}", index % subscriptions);
-        client.subscribe(&[topic(plan, index / of_a_topic)], &name, options.clone()).await.map_err(failed)
+        client.subscribe(&[topic(plan, index / per_topic)], &name, options.clone()).await.map_err(failed)
     };
-    map_concurrently(0..topics * of_a_topic, subscribe).await
+    map_concurrently(0..topics * per_topic, subscribe).await
 }
 
-async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
+async fn run_consumer(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
     let mut expected = 0;
     // Buffered messages with the same due time share one clock reading.
     let mut batch = Batch { topic: 0, messages: 0, due_us: 0 };
     loop {
-        let here = consumer.try_receive().transpose().map_err(failed)?;
-        if batch.messages > 0 && here.as_ref().is_none_or(|message| message.event_time_ms != batch.due_us) {
+        let buffered = consumer.try_receive().transpose().map_err(failed)?;
+        if batch.messages > 0 && buffered.as_ref().is_none_or(|message| message.event_time_ms != batch.due_us) {
             load.on_consumed(batch).await;
             batch.messages = 0;
         }
-        let message = match here {
+        let message = match buffered {
             Some(message) => message,
             None => consumer.receive().await.map_err(failed)?,
         };
@@ -175,7 +177,7 @@ async fn take(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed> {
             Acks::Cumulative => consumer.acknowledge_cumulative(message.id()),
         }
         .map_err(failed)?;
-        if load.plan.shape.shared.is_none() {
+        if load.plan.topology.shared.is_none() {
             match message.sequence_id.cmp(&expected) {
                 // After an unload, unacknowledged messages are redelivered.
                 std::cmp::Ordering::Less => continue,

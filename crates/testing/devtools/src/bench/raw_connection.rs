@@ -22,16 +22,16 @@ impl RawConnection {
     /// Connects and creates producer 0 on `topic`.
     pub(crate) async fn producing(address: &str, topic: String) -> Result<Self, Failed> {
         let socket = connect(address.trim_start_matches("pulsar://")).await?;
-        let mut bare = RawConnection { unsent: BytesMut::new(), received: BytesMut::new(), socket };
-        bare.queue(CommandConnect {
+        let mut connection = RawConnection { unsent: BytesMut::new(), received: BytesMut::new(), socket };
+        connection.queue(CommandConnect {
             client_version: "bench".to_owned(),
             protocol_version: Some(PROTOCOL_VERSION),
             ..Default::default()
         });
-        bare.receive().await?;
-        bare.queue(CommandProducer { topic, ..Default::default() });
-        bare.receive().await?;
-        Ok(bare)
+        connection.receive().await?;
+        connection.queue(CommandProducer { topic, ..Default::default() });
+        connection.receive().await?;
+        Ok(connection)
     }
 
     pub(crate) fn queue(&mut self, command: impl Into<Command>) {

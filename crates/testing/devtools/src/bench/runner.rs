@@ -18,12 +18,14 @@ use crate::run::{self, Failed, block_on, failed};
 /// A server to benchmark, with its label in the result tables.
 pub(crate) struct ServerUnderTest {
     pub(crate) label: String,
-    pub(crate) entry: ServerSource,
+    pub(crate) source: ServerSource,
 }
 
 /// How a server is started, or where it is already running.
 pub(crate) enum ServerSource {
-    Hulse { binary: String },
+    Hulse {
+        binary: String,
+    },
     /// The baseline server, which only receives, fsyncs and sends.
     Floor,
     Java(Kind),
@@ -35,7 +37,7 @@ struct CaseRun<'a> {
     /// The index of the [`Subject`], the result table to which the runs belong.
     subject: usize,
     case: &'a Case,
-    entry: &'a ServerSource,
+    source: &'a ServerSource,
     row: Row,
     failure: Option<String>,
 }
@@ -45,23 +47,23 @@ struct CaseRun<'a> {
 const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single", "rate-20000"];
 
 /// Runs all cases and prints the tables. A failed run affects only its own row.
-pub(crate) fn run(args: &Args, subjects: &[Subject], contestants: &[ServerUnderTest]) -> Result<(), Failed> {
-    let mut case_runs = plan_case_runs(subjects, contestants);
+pub(crate) fn run(args: &Args, subjects: &[Subject], servers_under_test: &[ServerUnderTest]) -> Result<(), Failed> {
+    let mut case_runs = plan_case_runs(subjects, servers_under_test);
     if case_runs.is_empty() {
         return Err(Failed("none of these servers can run any of these cases".to_owned()));
     }
     run_interleaved(
         args,
-        case_runs.iter_mut().filter(|heat| !matches!(heat.entry, ServerSource::Java(_))).collect(),
+        case_runs.iter_mut().filter(|case_run| !matches!(case_run.source, ServerSource::Java(_))).collect(),
         None,
     );
     for kinds in [&[Kind::Pulsar][..], &[Kind::Kafka, Kind::KafkaNoSync]] {
-        let own: Vec<_> = case_runs.iter_mut().filter(|heat| kinds.contains(&heat.entry.kind())).collect();
+        let own: Vec<_> = case_runs.iter_mut().filter(|case_run| kinds.contains(&case_run.source.kind())).collect();
         if !own.is_empty() {
             let started = if kinds[0].is_kafka() { java_servers::kafka() } else { java_servers::pulsar() };
             match started.and_then(|server| warm_up(args, server)) {
                 Ok(server) => run_interleaved(args, own, Some(&server)),
-                Err(Failed(why)) => own.into_iter().for_each(|heat| heat.failure = Some(why.clone())),
+                Err(Failed(why)) => own.into_iter().for_each(|case_run| case_run.failure = Some(why.clone())),
             }
         }
     }
@@ -79,33 +81,35 @@ impl ServerSource {
     }
 }
 
-fn plan_case_runs<'a>(subjects: &'a [Subject], contestants: &'a [ServerUnderTest]) -> Vec<CaseRun<'a>> {
-    let mut heats = Vec::new();
+fn plan_case_runs<'a>(subjects: &'a [Subject], servers_under_test: &'a [ServerUnderTest]) -> Vec<CaseRun<'a>> {
+    let mut case_runs = Vec::new();
     for (subject, Subject { servers, cases, .. }) in subjects.iter().enumerate() {
-        let is_invited =
-            |one: &&ServerUnderTest| one.entry.kind() == Kind::Running || servers.contains(&one.entry.kind());
+        let is_included =
+            |one: &&ServerUnderTest| one.source.kind() == Kind::Running || servers.contains(&one.source.kind());
         for case in cases {
-            for ServerUnderTest { label, entry } in contestants.iter().filter(is_invited) {
+            for ServerUnderTest { label, source } in servers_under_test.iter().filter(is_included) {
                 let row = Row { case: case.to_string(), server: label.clone(), runs: Vec::new() };
-                match can_run(entry.kind(), case) {
-                    true => heats.push(CaseRun { subject, case, entry, row, failure: None }),
+                match can_run(source.kind(), case) {
+                    true => case_runs.push(CaseRun { subject, case, source, row, failure: None }),
                     false => eprintln!("skipping {case}: {label} cannot run it"),
                 }
             }
         }
     }
-    heats
+    case_runs
 }
 
 fn can_run(kind: Kind, case: &Case) -> bool {
-    match (kind, case.work, case.disturbance) {
+    match (kind, case.workload, case.disturbance) {
         (Kind::Hulse, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
         (Kind::Floor, _, _)
         | (_, Workload::Idle | Workload::Create { .. }, _)
         | (_, _, Some(Disturbance::Rollover { .. })) => false,
         (_, Workload::Tools { .. }, _) => kind.is_kafka(),
         (Kind::Pulsar, _, _) | (Kind::Running, _, None | Some(Disturbance::CatchUp { .. })) => true,
-        (Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => case.shape.shared.is_none(),
+        (Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => {
+            case.topology.shared.is_none()
+        }
         (_, _, Some(_)) => false,
     }
 }
@@ -121,26 +125,26 @@ fn warm_up(args: &Args, mut server: Server) -> Result<Server, Failed> {
     Ok(server)
 }
 
-fn run_interleaved(args: &Args, mut heats: Vec<&mut CaseRun>, java: Option<&Server>) {
-    for heats in heats.chunk_by_mut(|one, next| one.case == next.case) {
-        for round in 1..=if heats[0].case.is_long() { 1 } else { args.rounds } {
-            for heat in heats.iter_mut().filter(|heat| heat.failure.is_none()) {
-                let (started, outcome) = (now(), run_once(args, heat, java));
+fn run_interleaved(args: &Args, mut case_runs: Vec<&mut CaseRun>, java: Option<&Server>) {
+    for same_case in case_runs.chunk_by_mut(|one, next| one.case == next.case) {
+        for round in 1..=if same_case[0].case.is_long() { 1 } else { args.rounds } {
+            for case_run in same_case.iter_mut().filter(|heat| heat.failure.is_none()) {
+                let (started, outcome) = (now(), run_once(args, case_run, java));
                 let line = outcome.as_ref().map_or_else(|Failed(why)| format!("FAILED: {why}"), Figures::line);
-                eprintln!("{} round {round} {} ({:.0?}): {line}", heat.case, heat.row.server, now() - started);
+                eprintln!("{} round {round} {} ({:.0?}): {line}", case_run.case, case_run.row.server, now() - started);
                 match outcome {
-                    Ok(figures) => heat.row.runs.push(figures),
-                    Err(Failed(why)) => heat.failure = Some(why),
+                    Ok(figures) => case_run.row.runs.push(figures),
+                    Err(Failed(why)) => case_run.failure = Some(why),
                 }
             }
         }
     }
 }
 
-fn run_once(args: &Args, &CaseRun { case, entry, .. }: &CaseRun, java: Option<&Server>) -> Result<Figures, Failed> {
+fn run_once(args: &Args, &CaseRun { case, source, .. }: &CaseRun, java: Option<&Server>) -> Result<Figures, Failed> {
     // Flush the previous run's writes, so that they do not slow down this run.
     run::command("sync", &[], &[])?;
-    match entry {
+    match source {
         ServerSource::Hulse { binary } => {
             let mut settings = args.settings.clone();
             if let Some(Disturbance::Rollover { entries }) = case.disturbance {
@@ -149,7 +153,7 @@ fn run_once(args: &Args, &CaseRun { case, entry, .. }: &CaseRun, java: Option<&S
             }
             let mut server = Server::hulse(std::process::Command::new(binary), &settings)?;
             let (healthy_after, plan) = (server.wait_until_healthy()?, args.plan(case, server.target()));
-            match case.work {
+            match case.workload {
                 Workload::Idle => footprint::idle(&plan, healthy_after),
                 Workload::Create { topics } => footprint::create(&plan, topics, &mut server),
                 Workload::Tools { megabytes } => backlog::hulse_tools(&plan, megabytes, binary),
@@ -178,7 +182,7 @@ fn measure_and_remove(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
 }
 
 fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
-    match case.work {
+    match case.workload {
         Workload::Flow(mode) => flow::run(plan, mode, case.disturbance),
         Workload::Drain { megabytes } => backlog::drain(plan, megabytes),
         Workload::Tools { megabytes } => backlog::kafka_tools(plan, megabytes),
@@ -186,24 +190,27 @@ fn measure(case: &Case, plan: &Plan) -> Result<Figures, Failed> {
     }
 }
 
-fn report(args: &Args, subjects: &[Subject], heats: &[CaseRun]) -> Result<(), Failed> {
-    for heats in heats.chunk_by(|one, next| one.subject == next.subject) {
-        let (subject, rows) = (&subjects[heats[0].subject], heats.iter().map(|heat| &heat.row).collect::<Vec<_>>());
+fn report(args: &Args, subjects: &[Subject], case_runs: &[CaseRun]) -> Result<(), Failed> {
+    for same_subject in case_runs.chunk_by(|one, next| one.subject == next.subject) {
+        let (subject, rows) =
+            (&subjects[same_subject[0].subject], same_subject.iter().map(|case_run| &case_run.row).collect::<Vec<_>>());
         println!("\n## {}\n\n{}", subject.title, figures::table(&rows, subject.versus));
     }
-    for heats in heats.chunk_by(|one, next| one.case == next.case) {
-        let lines =
-            heats.iter().filter_map(|CaseRun { row, .. }| Some((&*row.server, row.runs.last()?.timeline.as_ref()?)));
-        let (case, lines) = (&heats[0].row.case, lines.collect::<Vec<_>>());
+    for same_case in case_runs.chunk_by(|one, next| one.case == next.case) {
+        let lines = same_case
+            .iter()
+            .filter_map(|CaseRun { row, .. }| Some((&*row.server, row.runs.last()?.timeline.as_ref()?)));
+        let (case, lines) = (&same_case[0].row.case, lines.collect::<Vec<_>>());
         if let Some(folder) = args.plots.as_ref().filter(|_| !lines.is_empty()) {
             std::fs::create_dir_all(folder).map_err(failed)?;
             std::fs::write(folder.join(format!("{}.svg", case.replace('+', "_"))), plot::svg(case, &lines))
                 .map_err(failed)?;
         }
     }
-    let failure =
-        |heat: &CaseRun| Some(format!("{} against {}: {}", heat.case, heat.row.server, heat.failure.as_ref()?));
-    let failures: Vec<String> = heats.iter().filter_map(failure).collect();
+    let failure = |case_run: &CaseRun| {
+        Some(format!("{} against {}: {}", case_run.case, case_run.row.server, case_run.failure.as_ref()?))
+    };
+    let failures: Vec<String> = case_runs.iter().filter_map(failure).collect();
     if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
 }
 

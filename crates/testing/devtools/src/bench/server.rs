@@ -142,7 +142,7 @@ impl Server {
             label: String::new(),
             address: self.address(),
             pids: vec![self.child.id()],
-            web: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
+            admin_url: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
                 .then(|| format!("http://127.0.0.1:{}", self.resources.ports[1])),
             folder: Some(self.resources.folder.path().to_owned()),
         }

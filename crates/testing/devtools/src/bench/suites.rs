@@ -31,7 +31,7 @@ pub(crate) const ALL: &[Kind] = &[Hulse, Floor, Pulsar, Kafka, KafkaNoSync];
 /// The servers that fsync before they confirm a message.
 const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
 
-const SHAPES: &str = "size-1024 size-100 partitions-16 partitions-16+size-100 partitions-100 subscriptions-2 subscriptions-5 \
+const WORKLOAD_MODIFIERS: &str = "size-1024 size-100 partitions-16 partitions-16+size-100 partitions-100 subscriptions-2 subscriptions-5 \
     shared-50 shared-50+keys-10000";
 const DISTURBANCES: &str = "unload unload-bundles rollover-500 compaction-1000 trimming-2000 catch-up-1000 scrapes-10000 \
     new-topics-10000 reconnects-10000";
@@ -61,8 +61,12 @@ impl Suite {
                 growth("Growth with consumers", "shared-1 shared-100 shared-1000"),
             ],
             Suite::Workloads => vec![
-                subject("Workloads at a fixed rate", SYNCING, &(each("rate-10000", SHAPES) + "rate-1000+size-65536")),
-                subject("Workloads at full load", SYNCING, &(each("full", SHAPES) + "full+size-65536")),
+                subject(
+                    "Workloads at a fixed rate",
+                    SYNCING,
+                    &(each("rate-10000", WORKLOAD_MODIFIERS) + "rate-1000+size-65536"),
+                ),
+                subject("Workloads at full load", SYNCING, &(each("full", WORKLOAD_MODIFIERS) + "full+size-65536")),
                 catch_up(SYNCING),
             ],
             Suite::Calm => vec![subject("Calm", &[Hulse], &each("rate-10000", DISTURBANCES))],

@@ -34,7 +34,7 @@ pub(crate) struct Target {
     pub(crate) address: String,
     pub(crate) pids: Vec<u32>,
     /// The admin URL (`http://host:port`), if it is known.
-    pub(crate) web: Option<String>,
+    pub(crate) admin_url: Option<String>,
     /// The server's data directory, if the benchmark started the server.
     pub(crate) folder: Option<PathBuf>,
 }
@@ -52,7 +52,8 @@ impl Target {
     }
 
     pub(crate) async fn send(&self, method: Method, path: &str, json: String) -> Result<Bytes, Failed> {
-        let url = self.web.clone().ok_or_else(|| Failed("the server's HTTP port is not known".to_owned()))? + path;
+        let url =
+            self.admin_url.clone().ok_or_else(|| Failed("the server's HTTP port is not known".to_owned()))? + path;
         let mut request = Request { method, body: json.into(), ..Request::get(&url) };
         request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let answer = http_client::send(request, Limits { time: super::STEP_TIMEOUT, response_bytes: 2 << 30 }, None)

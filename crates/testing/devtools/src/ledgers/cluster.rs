@@ -88,23 +88,23 @@ impl Cluster {
 
     async fn control_bookie(&self, what: &str, command: Option<&str>, bookie: &BookieId) -> Outcome {
         let port = bookie.0.rsplit(':').next().unwrap_or_default();
-        let (order, command) = (format!("{what} {port}"), command.map(|command| format!("{command} {port}")));
+        let (request_line, command) = (format!("{what} {port}"), command.map(|command| format!("{command} {port}")));
         // Block on another thread, because this one serves the sessions and connections.
         let done = spawn_blocking(move || match command {
             Some(command) => {
                 run::command("sh", &["-c", &command], &[]).map_err(|run::Failed(why)| NotPassed::Failed(why))
             }
-            None => prompt(&order),
+            None => prompt(&request_line),
         });
         done.await?
     }
 }
 
 /// Prints a line and waits for a line on standard input.
-pub(super) fn prompt(order: &str) -> Outcome {
-    println!("{order}");
+pub(super) fn prompt(line: &str) -> Outcome {
+    println!("{line}");
     match std::io::stdin().read_line(&mut String::new())? {
-        0 => Err(NotPassed::Skipped(format!("no response to `{order}` on standard input"))),
+        0 => Err(NotPassed::Skipped(format!("no response to `{line}` on standard input"))),
         _ => Ok(()),
     }
 }

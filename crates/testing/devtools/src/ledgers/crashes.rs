@@ -7,7 +7,7 @@ use bookkeeper_proto::{EntryId, LedgersRoot};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::entries::{append, entry, expect, expect_fenced, members, segments};
+use super::entries::{append, ensemble, entry, expect_entries, expect_fenced, segments};
 use super::outcome::{Outcome, equal, holds, skipped};
 
 pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
@@ -15,7 +15,7 @@ pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
     let mut writer = writing.write(Vec::new()).await?;
     let ledger = writer.ledger();
     append(&mut writer, 0..200).await?;
-    let lost = members(&writing, ledger).await?.remove(1);
+    let lost = ensemble(&writing, ledger).await?.remove(1);
     // This second ledger spans all bookies and is no longer written to.
     let everywhere = cluster.client().await?.ledgers((4, 3, 2));
     let mut abandoned = everywhere.write(Vec::new()).await?;
@@ -26,7 +26,7 @@ pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
             EntryId(49),
             "the end of another ledger",
         )?;
-        expect(&reading, abandoned.ledger(), 0..50).await?;
+        expect_entries(&reading, abandoned.ledger(), 0..50).await?;
         // Delete it, because no bookie is left that could replace the lost one in its ensemble.
         reading.delete(abandoned.ledger()).await?;
         append(&mut writer, 200..500).await?;
@@ -35,11 +35,11 @@ pub(super) async fn lost_bookie(cluster: &Cluster) -> Outcome {
         holds(!last.bookies.contains(&lost), "another bookie has replaced the lost one")?;
         holds((200..500).contains(&last.first_entry.0), "the new fragment starts after the confirmed entries")?;
         equal(reading.open_recover(ledger).await?.last_confirmed, EntryId(499), "the end after recovery")?;
-        expect(&reading, ledger, 0..500).await
+        expect_entries(&reading, ledger, 0..500).await
     };
     cluster.without(std::slice::from_ref(&lost), without_it).await?;
     expect_fenced(writer).await?;
-    expect(&reading, ledger, 0..500).await?;
+    expect_entries(&reading, ledger, 0..500).await?;
     Ok(reading.delete(ledger).await?)
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn all_crash(cluster: &Cluster) -> Outcome {
         writer.progress().await;
     }
     // The remaining entries are still in flight.
-    cluster.without(&members(&writing, ledger).await?, async { Ok(()) }).await?;
+    cluster.without(&ensemble(&writing, ledger).await?, async { Ok(()) }).await?;
     let reading = cluster.client().await?.ledgers((3, 3, 2));
     let EntryId(last) = reading.open_recover(ledger).await?.last_confirmed;
     let EntryId(confirmed) = writer.last_confirmed();
@@ -63,7 +63,7 @@ pub(super) async fn all_crash(cluster: &Cluster) -> Outcome {
         (confirmed..200).contains(&last),
         &format!("{last} is the end of a ledger of which {confirmed} was confirmed"),
     )?;
-    expect(&reading, ledger, 0..last + 1).await?;
+    expect_entries(&reading, ledger, 0..last + 1).await?;
     Ok(reading.delete(ledger).await?)
 }
 
@@ -81,13 +81,13 @@ pub(super) async fn re_replication(cluster: &Cluster) -> Outcome {
         written.push(writer.ledger());
         writer.close().await?;
     }
-    let lost = members(&ledgers, written[0]).await?.remove(0);
+    let lost = ensemble(&ledgers, written[0]).await?.remove(0);
     let without_it = async {
         for ledger in &written {
             while segments(&ledgers, *ledger).await?.iter().any(|segment| segment.bookies.contains(&lost)) {
                 sleep(Duration::from_millis(100)).await;
             }
-            expect(&ledgers, *ledger, 0..60).await?;
+            expect_entries(&ledgers, *ledger, 0..60).await?;
         }
         Ok(())
     };

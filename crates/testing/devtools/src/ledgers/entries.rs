@@ -25,7 +25,7 @@ pub(super) async fn append(writer: &mut OpenLedger<'_>, entries: Range<i64>) -> 
 }
 
 /// Reads the entries and checks their ids and payloads.
-pub(super) async fn expect(ledgers: &Ledgers, ledger: LedgerId, entries: Range<i64>) -> Outcome {
+pub(super) async fn expect_entries(ledgers: &Ledgers, ledger: LedgerId, entries: Range<i64>) -> Outcome {
     let mut next = entries.start;
     while next < entries.end {
         for found in ledgers.read(ledger, EntryId(next), EntryId(entries.end - 1), 1 << 20).await? {
@@ -52,6 +52,6 @@ pub(super) async fn segments(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec
 }
 
 /// Returns the bookies of a ledger whose ensemble has not changed.
-pub(super) async fn members(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<BookieId>> {
+pub(super) async fn ensemble(ledgers: &Ledgers, ledger: LedgerId) -> Outcome<Vec<BookieId>> {
     Ok(segments(ledgers, ledger).await?.remove(0).bookies)
 }

@@ -4,7 +4,7 @@ use bookkeeper_proto::{EntryId, LedgerId};
 use tokio::task::spawn_blocking;
 
 use super::cluster::{Cluster, prompt};
-use super::entries::{append, expect, expect_fenced};
+use super::entries::{append, expect_entries, expect_fenced};
 use super::outcome::{Outcome, equal};
 
 /// The number of entries per ledger, which must match the other client's.
@@ -26,7 +26,7 @@ pub(super) async fn read(cluster: &Cluster, ids: &[i64]) -> Outcome {
     let ledgers = cluster.client().await?.ledgers((1, 1, 1));
     for ledger in ids.iter().copied().map(LedgerId) {
         equal(ledgers.open_recover(ledger).await?.last_confirmed, EntryId(ENTRIES - 1), "the end")?;
-        expect(&ledgers, ledger, 0..ENTRIES).await?;
+        expect_entries(&ledgers, ledger, 0..ENTRIES).await?;
     }
     Ok(())
 }

@@ -151,9 +151,9 @@ impl AddStats {
 impl std::fmt::Display for AddStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| ms(self.latencies.quantile(share)));
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|share| ms(self.latencies.quantile(share)));
         let (longest, pause) = (ms(self.latencies.max()), ms(self.longest_pause));
-        write!(f, "p50 {half:.1} ms, p99 {most:.1} ms, p99.9 {nearly_all:.1} ms, longest {longest:.0} ms, ")?;
+        write!(f, "p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, longest {longest:.0} ms, ")?;
         write!(f, "longest pause between two confirmations {pause:.0} ms")
     }
 }

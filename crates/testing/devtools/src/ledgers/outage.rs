@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::entries::members;
+use super::entries::ensemble;
 use super::load::Load;
 use super::outcome::Outcome;
 
@@ -21,7 +21,7 @@ pub(super) async fn measure(cluster: &Cluster) -> Outcome {
     load.run_during(sleep(WARMUP)).await?;
     let (stats, ()) = load.run_during(sleep(MEASURED)).await?;
     println!("with all bookies: {stats}");
-    let lost = members(&ledgers, load.ledger()).await?.remove(1);
+    let lost = ensemble(&ledgers, load.ledger()).await?.remove(1);
     let (stats, (killed, ())) = load.run_during(async { tokio::join!(cluster.kill(&lost), sleep(MEASURED)) }).await?;
     killed?;
     println!("while one is killed: {stats}");

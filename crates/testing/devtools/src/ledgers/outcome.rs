@@ -30,8 +30,8 @@ pub(super) fn equal<T: PartialEq + Debug>(found: T, expected: T, what: &str) -> 
     if found == expected { Ok(()) } else { Err(differs()) }
 }
 
-pub(super) fn holds(is_so: bool, what: &str) -> Outcome {
-    if is_so { Ok(()) } else { Err(NotPassed::Failed(format!("check failed: {what}"))) }
+pub(super) fn holds(condition: bool, what: &str) -> Outcome {
+    if condition { Ok(()) } else { Err(NotPassed::Failed(format!("check failed: {what}"))) }
 }
 
 /// Checks that `result` is an error for which `is_expected` returns true.

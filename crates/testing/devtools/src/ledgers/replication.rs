@@ -8,7 +8,7 @@ use ledger::Ledgers;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
-use super::entries::{members, segments};
+use super::entries::{ensemble, segments};
 use super::load::{BYTES, Load};
 use super::outage::{MEASURED, WARMUP};
 use super::outcome::{NotPassed, Outcome, holds};
@@ -18,7 +18,7 @@ use crate::bench::incompressible;
 const ENTRIES: u64 = 10_000;
 const LEDGER_BYTES: u64 = ENTRIES * BYTES as u64;
 /// The number of adds in flight while those ledgers are written.
-const WINDOW: usize = 1000;
+const MAX_ADDS_IN_FLIGHT: usize = 1000;
 /// The interval between checks of the ledgers' ensembles.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -33,8 +33,8 @@ pub(super) async fn measure(cluster: &Cluster, megabytes: u64) -> Outcome {
     let (stats, ()) = load.run_during(sleep(MEASURED)).await?;
     println!("with all bookies: {stats}");
 
-    let lost = members(&ledgers, load.ledger()).await?.remove(1);
-    let held = still_with(&ledgers, &lost, written).await?;
+    let lost = ensemble(&ledgers, load.ledger()).await?.remove(1);
+    let held = ledgers_using(&ledgers, &lost, written).await?;
     let begins = async {
         cluster.kill(&lost).await?;
         let killed = Instant::now();
@@ -65,7 +65,7 @@ async fn fill(ledgers: &Ledgers) -> Outcome<LedgerId> {
     let (ledger, payload) = (writer.ledger(), incompressible(BYTES));
     for _ in 0..ENTRIES {
         writer.add(payload.clone())?;
-        while writer.pending() >= WINDOW {
+        while writer.pending() >= MAX_ADDS_IN_FLIGHT {
             writer.progress().await;
         }
     }
@@ -76,7 +76,7 @@ async fn fill(ledgers: &Ledgers) -> Outcome<LedgerId> {
 /// Waits until `bookie` has been replaced in at least one of the ledgers `held`, and returns those that still use it.
 async fn until_fewer(ledgers: &Ledgers, bookie: &BookieId, held: Vec<LedgerId>) -> Outcome<Vec<LedgerId>> {
     loop {
-        let left = still_with(ledgers, bookie, held.clone()).await?;
+        let left = ledgers_using(ledgers, bookie, held.clone()).await?;
         if left.len() < held.len() {
             return Ok(left);
         }
@@ -85,9 +85,9 @@ async fn until_fewer(ledgers: &Ledgers, bookie: &BookieId, held: Vec<LedgerId>) 
 }
 
 /// Returns the ledgers among `candidates` that still have `bookie` in one of their ensembles.
-async fn still_with(ledgers: &Ledgers, bookie: &BookieId, of: Vec<LedgerId>) -> Outcome<Vec<LedgerId>> {
+async fn ledgers_using(ledgers: &Ledgers, bookie: &BookieId, candidates: Vec<LedgerId>) -> Outcome<Vec<LedgerId>> {
     let mut held = Vec::new();
-    for ledger in of {
+    for ledger in candidates {
         if segments(ledgers, ledger).await?.iter().any(|segment| segment.bookies.contains(bookie)) {
             held.push(ledger);
         }

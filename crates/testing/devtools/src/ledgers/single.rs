@@ -6,7 +6,7 @@ use bookkeeper_proto::{BookieError, EntryId};
 use ledger::Quorums;
 
 use super::cluster::Cluster;
-use super::entries::{append, expect, members};
+use super::entries::{append, ensemble, expect_entries};
 use super::outcome::{NotPassed, Outcome, equal, holds};
 
 pub(super) async fn long_poll(cluster: &Cluster) -> Outcome {
@@ -16,15 +16,15 @@ pub(super) async fn long_poll(cluster: &Cluster) -> Outcome {
     append(&mut writer, 0..5).await?;
     let mut reader = ledgers.open_read_only(writer.ledger()).await?;
     let known = reader.last_confirmed;
-    let has_news = ledgers.follow(&mut reader, Duration::from_millis(200)).await?;
-    holds(!has_news, "a reader waits while nothing is added")?;
+    let has_advanced = ledgers.follow(&mut reader, Duration::from_millis(200)).await?;
+    holds(!has_advanced, "a reader waits while nothing is added")?;
     let timeout = Duration::from_secs(10);
-    let (has_news, appended) = tokio::join!(ledgers.follow(&mut reader, timeout), append(&mut writer, 5..8));
+    let (has_advanced, appended) = tokio::join!(ledgers.follow(&mut reader, timeout), append(&mut writer, 5..8));
     appended?;
-    holds(has_news? && reader.last_confirmed > known, "the next entry wakes it")?;
+    holds(has_advanced? && reader.last_confirmed > known, "the next entry wakes it")?;
     let last = writer.close().await?;
-    let has_news = ledgers.follow(&mut reader, timeout).await?;
-    holds(has_news && reader.last_confirmed == last, "the reader learns that the ledger is closed")?;
+    let has_advanced = ledgers.follow(&mut reader, timeout).await?;
+    holds(has_advanced && reader.last_confirmed == last, "the reader learns that the ledger is closed")?;
     Ok(ledgers.delete(reader.ledger).await?)
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn explicit_lac(cluster: &Cluster) -> Outcome {
     append(&mut writer, 0..5).await?;
     writer.send_explicit_lac().await;
     equal(ledgers.open_read_only(ledger).await?.last_confirmed, EntryId(4), "the LAC that a reader sees")?;
-    expect(&ledgers, ledger, 0..5).await?;
+    expect_entries(&ledgers, ledger, 0..5).await?;
     writer.close().await?;
     Ok(ledgers.delete(ledger).await?)
 }
@@ -61,7 +61,7 @@ pub(super) async fn lists_of_entries(cluster: &Cluster) -> Outcome {
     append(&mut writer, 0..30).await?;
     writer.close().await?;
     let quorums = Quorums::new(3, 2, 2).expect("the ledger has these");
-    for (position, id) in members(&ledgers, ledger).await?.iter().enumerate() {
+    for (position, id) in ensemble(&ledgers, ledger).await?.iter().enumerate() {
         let held = match client.bookie(id).await?.list_entries(ledger).await {
             Err(BookieError::Gone { .. }) => {
                 return Err(NotPassed::Skipped(format!(
@@ -71,7 +71,7 @@ pub(super) async fn lists_of_entries(cluster: &Cluster) -> Outcome {
             held => held?,
         };
         let expected: Vec<EntryId> =
-            (0..30).map(EntryId).filter(|entry| quorums.write_set(*entry).any(|member| member == position)).collect();
+            (0..30).map(EntryId).filter(|entry| quorums.write_set(*entry).any(|index| index == position)).collect();
         equal(held.iter().collect(), expected, &format!("the entries on {id}"))?;
     }
     Ok(ledgers.delete(ledger).await?)

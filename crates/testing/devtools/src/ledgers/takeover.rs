@@ -9,7 +9,7 @@ use ledger::{NotOpen, OpenLedger};
 use tokio::time::{Instant, sleep_until};
 
 use super::cluster::Cluster;
-use super::entries::{entry, expect};
+use super::entries::{entry, expect_entries};
 use super::outcome::Outcome;
 
 /// The number of entries sent in one round.
@@ -55,5 +55,5 @@ pub(super) async fn take(cluster: &Cluster, ledger: LedgerId) -> Outcome {
     let ledgers = cluster.client().await?.ledgers((3, 3, 2));
     let last = ledgers.open_recover(ledger).await?.last_confirmed;
     println!("{last}");
-    expect(&ledgers, ledger, 0..last.next().0).await
+    expect_entries(&ledgers, ledger, 0..last.next().0).await
 }

@@ -4,7 +4,7 @@ use bookkeeper_proto::{EntryId, LedgerState};
 use ledger::LedgerError;
 
 use super::cluster::Cluster;
-use super::entries::{append, expect, expect_fenced};
+use super::entries::{append, expect_entries, expect_fenced};
 use super::outcome::{Outcome, equal, holds, refused};
 
 pub(super) async fn unclosed(cluster: &Cluster) -> Outcome {
@@ -20,7 +20,7 @@ pub(super) async fn unclosed(cluster: &Cluster) -> Outcome {
         (LedgerState::Open, EntryId(48)),
         "the state and LAC that a reader sees",
     )?;
-    expect(&reading, ledger, 0..49).await?;
+    expect_entries(&reading, ledger, 0..49).await?;
     let is_absence =
         |error: &LedgerError| matches!(error, LedgerError::Bookie { source, .. } if source.proves_absence());
     let beyond = reading.read(ledger, EntryId(50), EntryId(50), 1).await;
@@ -31,7 +31,7 @@ pub(super) async fn unclosed(cluster: &Cluster) -> Outcome {
     let found = reading.open_read_only(ledger).await?;
     holds(matches!(found.metadata.state, LedgerState::Closed { .. }), "the ledger is closed")?;
     equal(found.last_confirmed, EntryId(59), "the end")?;
-    expect(&reading, ledger, 0..60).await?;
+    expect_entries(&reading, ledger, 0..60).await?;
     Ok(reading.delete(ledger).await?)
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn fencing(cluster: &Cluster) -> Outcome {
     equal(reading.open_recover(ledger).await?.last_confirmed, EntryId(100), "the end after recovery")?;
     expect_fenced(writer).await?;
     equal(writing.open_recover(ledger).await?.last_confirmed, EntryId(100), "the end, opened again")?;
-    expect(&reading, ledger, 0..101).await?;
+    expect_entries(&reading, ledger, 0..101).await?;
     Ok(reading.delete(ledger).await?)
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn racing_recoveries(cluster: &Cluster) -> Outcome {
         let (found, also_found) = tokio::join!(one.open_recover(ledger), other.open_recover(ledger));
         let ends = (found?.last_confirmed, also_found?.last_confirmed);
         equal(ends, (EntryId(entries - 1), EntryId(entries - 1)), "the last entries that both recoveries find")?;
-        expect(&one, ledger, 0..entries).await?;
+        expect_entries(&one, ledger, 0..entries).await?;
         writing.delete(ledger).await?;
     }
     Ok(())

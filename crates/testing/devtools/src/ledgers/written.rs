@@ -5,7 +5,7 @@ use bytes::Bytes;
 use ledger::{LedgerError, LedgersConfig};
 
 use super::cluster::Cluster;
-use super::entries::{append, entry, expect};
+use super::entries::{append, entry, expect_entries};
 use super::outcome::{Outcome, equal, holds, refused};
 use crate::bench::incompressible;
 
@@ -15,14 +15,14 @@ pub(super) async fn write_and_read(cluster: &Cluster) -> Outcome {
     let mut writer = writing.write(custom.clone()).await?;
     let ledger = writer.ledger();
     append(&mut writer, 0..300).await?;
-    expect(&writing, ledger, 0..300).await?;
+    expect_entries(&writing, ledger, 0..300).await?;
     equal(writer.close().await?, EntryId(299), "the last entry")?;
 
     let found = reading.open_recover(ledger).await?;
     let length = (0..300).map(|id| entry(id).len() as u64).sum();
     equal(found.metadata.state, LedgerState::Closed { last_entry: EntryId(299), length }, "the end")?;
     equal(found.metadata.custom, custom, "the custom metadata")?;
-    expect(&reading, ledger, 0..300).await?;
+    expect_entries(&reading, ledger, 0..300).await?;
 
     reading.delete(ledger).await?;
     let is_gone = |error: &LedgerError| matches!(error, LedgerError::NotFound { .. });
@@ -41,7 +41,7 @@ pub(super) async fn digests(cluster: &Cluster) -> Outcome {
             writer.close().await?;
             // A client configured with another digest type detects the ledger's type.
             let config = LedgersConfig { password: password.into(), ..LedgersConfig::default() };
-            expect(&client.ledgers_with((3, 2, 2), config), ledger, 0..20).await?;
+            expect_entries(&client.ledgers_with((3, 2, 2), config), ledger, 0..20).await?;
             let is_wrong = |error: &LedgerError| matches!(error, LedgerError::WrongPassword { .. });
             let opened = client.ledgers((3, 2, 2)).open_recover(ledger).await;
             refused(opened, is_wrong, "opening with a wrong password")?;
@@ -62,7 +62,7 @@ pub(super) async fn own_ids(cluster: &Cluster) -> Outcome {
     refused(ledgers.write_as(ledger, Vec::new()).await, is_taken, "taking the id of another ledger")?;
     writer.close().await?;
     equal(ledgers.open_recover(ledger).await?.last_confirmed, EntryId(19), "the last entry")?;
-    expect(&ledgers, ledger, 0..20).await?;
+    expect_entries(&ledgers, ledger, 0..20).await?;
     Ok(ledgers.delete(ledger).await?)
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use super::manual::Page;
-use super::{OTHER_NAMES, TarBuilder, VERSION, architecture, zipped};
+use super::{PULSAR_TOOL_NAMES, TarBuilder, VERSION, architecture, zipped};
 use crate::run::{Failed, failed};
 
 pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> {
@@ -14,7 +14,7 @@ pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> 
         files.folder(folder, 0o755, 0)?;
     }
     files.add("usr/bin/hulse", binary, 0o755)?;
-    for name in OTHER_NAMES {
+    for name in PULSAR_TOOL_NAMES {
         files.link(&format!("usr/bin/{name}"), "hulse")?;
     }
     for name in ["hulse.service", "hulse-broker.service", "hulse-bookie.service", "hulse-proxy.service"] {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{OTHER_NAMES, TarBuilder, VERSION, architecture};
+use super::{PULSAR_TOOL_NAMES, TarBuilder, VERSION, architecture};
 use crate::run::{Failed, failed};
 
 /// The numeric user and group id under which the server runs in the container.
@@ -13,7 +13,7 @@ pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
     let mut files = TarBuilder::new("");
     files.folder("bin/", 0o755, 0)?;
     files.add("bin/hulse", binary, 0o755)?;
-    for name in OTHER_NAMES {
+    for name in PULSAR_TOOL_NAMES {
         files.link(&format!("bin/{name}"), "hulse")?;
     }
     files.folder("data/", 0o700, USER)?;
@@ -44,11 +44,11 @@ pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
     let manifest = text(&json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": described("application/vnd.oci.image.config.v1+json", &config),
-        "layers": [described("application/vnd.oci.image.layer.v1.tar", &layer)],
+        "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
+        "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
     }))?;
     let name = format!("hulse:{VERSION}");
-    let mut listed = described("application/vnd.oci.image.manifest.v1+json", &manifest);
+    let mut listed = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
     listed["annotations"] = json!({ "io.containerd.image.name": format!("docker.io/library/{name}"), "org.opencontainers.image.ref.name": VERSION });
     let index =
         json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [listed] });
@@ -68,7 +68,7 @@ fn text(value: &Value) -> Result<Vec<u8>, Failed> {
     serde_json::to_vec(value).map_err(failed)
 }
 
-fn described(kind: &str, content: &[u8]) -> Value {
+fn descriptor(kind: &str, content: &[u8]) -> Value {
     json!({ "mediaType": kind, "digest": digest(content), "size": content.len() })
 }
 

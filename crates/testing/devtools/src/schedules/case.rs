@@ -82,7 +82,7 @@ impl Case {
         }
     }
 
-    pub(crate) fn most_consumers(&self) -> usize {
+    pub(crate) fn max_consumers(&self) -> usize {
         if self.kind == Kind::Exclusive { 1 } else { 4 }
     }
 
@@ -93,14 +93,14 @@ impl Case {
 
     /// Returns a separate random stream for each `actor` (a task that makes random decisions), so that one actor's
     /// draws do not affect another's.
-    pub(crate) fn stream(&self, who: u32) -> SmallRng {
-        stream(self.seed, 1 + self.kind as u32, who)
+    pub(crate) fn stream(&self, actor: u32) -> SmallRng {
+        stream(self.seed, 1 + self.kind as u32, actor)
     }
 }
 
 /// Derives an independent random generator from the seed for one `actor` within a `group`.
-pub(crate) fn stream(seed: u64, what: u32, who: u32) -> SmallRng {
-    let stream_id = (u64::from(what) << 32 | u64::from(who)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+pub(crate) fn stream(seed: u64, group: u32, actor: u32) -> SmallRng {
+    let stream_id = (u64::from(group) << 32 | u64::from(actor)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     SmallRng::seed_from_u64(seed ^ stream_id)
 }
 

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::case::Kind;
 use super::model::{MessageNumber, MessagePosition};
-use super::topic::{SHARED, Subscription, Topic};
+use super::topic::{SHARED_CONNECTION, Subscription, Topic};
 
 /// A handle to one consumer that runs in its own task.
 pub(crate) struct ConsumerHandle {
@@ -66,7 +66,7 @@ async fn run_consumer(
     leave: Arc<AtomicU8>,
 ) {
     let mut random = topic.case.stream(1000 + id);
-    let connection = if own.is_some() { id } else { SHARED };
+    let connection = if own.is_some() { id } else { SHARED_CONNECTION };
     if let Some(client) = &own {
         topic.add_client(connection, client);
     }
@@ -99,9 +99,9 @@ async fn subscribe(
     random: &mut SmallRng,
     leave: &AtomicU8,
 ) -> Option<Consumer> {
-    let tried = subscription == Subscription::UnderTest;
+    let is_under_test = subscription == Subscription::UnderTest;
     let options = ConsumerOptions {
-        subscription_type: if tried { topic.case.subscription_type() } else { SubscriptionType::Exclusive },
+        subscription_type: if is_under_test { topic.case.subscription_type() } else { SubscriptionType::Exclusive },
         initial_position: InitialPosition::Earliest,
         name: Some(format!("consumer-{id}")),
         receiver_queue: [1, 10, 100, 1000][random.random_range(0..4)],
@@ -124,7 +124,7 @@ async fn subscribe(
         }
         sleep(Duration::from_millis(20)).await;
     }
-    topic.fails(&format!("consumer {id} cannot subscribe: {}", refused.unwrap_or_default()));
+    topic.record_failure(&format!("consumer {id} cannot subscribe: {}", refused.unwrap_or_default()));
     None
 }
 
@@ -145,7 +145,9 @@ impl ConsumerTask {
     async fn take(&mut self, received: Result<Message, client::ReceiveError>) {
         let message = match received {
             Ok(message) => message,
-            Err(error) => return self.topic.fails(&format!("consumer {}: {}", self.id, crate::run::failed(error).0)),
+            Err(error) => {
+                return self.topic.record_failure(&format!("consumer {}: {}", self.id, crate::run::failed(error).0));
+            }
         };
         let id = message.id().id();
         let position = MessagePosition {
@@ -157,8 +159,8 @@ impl ConsumerTask {
         let text = message.payload.split(|byte| *byte == b' ').next().and_then(|text| std::str::from_utf8(text).ok());
         let number: MessageNumber = text.and_then(|text| text.parse().ok()).unwrap_or(MessageNumber::MAX);
         let delivered = self.topic.with(self.subscription, |model| model.delivered(self.id, number, position));
-        if let Err(broken) = delivered {
-            return self.topic.report_violation(self.subscription, &broken);
+        if let Err(violation) = delivered {
+            return self.topic.report_violation(self.subscription, &violation);
         }
         self.held.push((message.id(), position));
         if self.subscription == Subscription::Audit {
@@ -241,7 +243,7 @@ impl ConsumerTask {
             return self.consumer.redeliver_unacknowledged();
         }
         let topic = self.topic.clone();
-        let _turn = topic.takeback_lock.lock().await;
+        let _guard = topic.takeback_lock.lock().await;
         let began = self.topic.with(self.subscription, |model| {
             let began = model.now();
             model.begin_takeback(Some(self.id), "requests redelivery of everything");
@@ -255,7 +257,7 @@ impl ConsumerTask {
 
     fn check_ack(&self, done: Result<(), client::AckError>) {
         if let Err(error) = done {
-            self.topic.fails(&format!("consumer {}: {error}", self.id));
+            self.topic.record_failure(&format!("consumer {}: {error}", self.id));
         }
     }
 }

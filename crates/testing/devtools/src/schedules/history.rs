@@ -7,23 +7,53 @@ use super::model::{MessageNumber, MessagePosition};
 /// Something that happened to a message, a consumer or the server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
-    Sent { number: MessageNumber },
-    Stored { number: MessageNumber, position: MessagePosition },
-    Joins { consumer: u32, connection: u32 },
-    Leaves { consumer: u32 },
-    RedeliverAll { consumer: u32 },
+    Sent {
+        number: MessageNumber,
+    },
+    Stored {
+        number: MessageNumber,
+        position: MessagePosition,
+    },
+    Joins {
+        consumer: u32,
+        connection: u32,
+    },
+    Leaves {
+        consumer: u32,
+    },
+    RedeliverAll {
+        consumer: u32,
+    },
     /// The server starts taking unacknowledged messages back in order to redeliver them: from one consumer, or from all
     /// if `consumer` is `None`.
-    TakebackStarted { consumer: Option<u32>, why: &'static str },
+    TakebackStarted {
+        consumer: Option<u32>,
+        why: &'static str,
+    },
     /// All messages that were sent before the takeback have arrived.
-    TakebackFinished { consumer: Option<u32> },
+    TakebackFinished {
+        consumer: Option<u32>,
+    },
     /// The server process has exited.
     Ended,
-    Delivered { consumer: u32, number: MessageNumber, position: MessagePosition },
-    Acknowledged { consumer: u32, number: MessageNumber },
+    Delivered {
+        consumer: u32,
+        number: MessageNumber,
+        position: MessagePosition,
+    },
+    Acknowledged {
+        consumer: u32,
+        number: MessageNumber,
+    },
     /// The server has confirmed an acknowledgement.
-    Confirmed { consumer: u32, number: MessageNumber },
-    Nacked { consumer: u32, number: MessageNumber },
+    Confirmed {
+        consumer: u32,
+        number: MessageNumber,
+    },
+    Nacked {
+        consumer: u32,
+        number: MessageNumber,
+    },
 }
 
 /// The events of one subscription in order, each with its time.

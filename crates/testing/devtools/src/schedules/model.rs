@@ -59,7 +59,7 @@ pub(crate) struct Model {
     tick: u64,
     messages: Vec<Message>,
     /// The unacknowledged messages of each ordering scope (partition or key).
-    open: HashMap<String, BTreeSet<MessageNumber>>,
+    unacknowledged_by_scope: HashMap<String, BTreeSet<MessageNumber>>,
     copies: BTreeMap<MessagePosition, Copy>,
     /// The copies that have no confirmed acknowledgement.
     unconfirmed: BTreeSet<MessagePosition>,
@@ -68,7 +68,7 @@ pub(crate) struct Model {
     restarted_at: u64,
     /// Whether the server is taking back the messages of all consumers, from [`Self::begin_takeback`] until that has
     /// finished.
-    is_moving: bool,
+    is_taking_back_all: bool,
     pub(crate) history: History,
 }
 
@@ -129,7 +129,7 @@ struct Consumer {
 }
 
 /// The value of [`Consumer::uncertain_until`] while the end of the uncertainty is not known.
-const OPEN: u64 = u64::MAX;
+const END_UNKNOWN: u64 = u64::MAX;
 
 impl Model {
     pub(crate) fn new(rules: Rules) -> Self {
@@ -137,12 +137,12 @@ impl Model {
             rules,
             tick: 0,
             messages: Vec::new(),
-            open: HashMap::new(),
+            unacknowledged_by_scope: HashMap::new(),
             copies: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
             consumers: HashMap::new(),
             restarted_at: 0,
-            is_moving: false,
+            is_taking_back_all: false,
             history: History::default(),
         }
     }
@@ -161,8 +161,8 @@ impl Model {
             (Order::Keys, Some(key)) => Some(format!("key {key}")),
             (Order::Keys, None) | (Order::Nothing, _) => None,
         };
-        if let Some(chain) = &order_scope {
-            self.open.entry(chain.clone()).or_default().insert(number);
+        if let Some(scope) = &order_scope {
+            self.unacknowledged_by_scope.entry(scope.clone()).or_default().insert(number);
         }
         self.messages.push(Message { order_scope, stored_at: None, copies: Vec::new() });
         self.note(Event::Sent { number });
@@ -178,7 +178,7 @@ impl Model {
     /// Records a new consumer. Call it before the consumer subscribes.
     pub(crate) fn joins(&mut self, consumer: u32, connection: u32) {
         let joined_at = self.note(Event::Joins { consumer, connection });
-        let uncertain_until = if self.is_moving { OPEN } else { 0 };
+        let uncertain_until = if self.is_taking_back_all { END_UNKNOWN } else { 0 };
         let (nacked, nacked_again) = Default::default();
         self.consumers.insert(
             consumer,
@@ -219,9 +219,9 @@ impl Model {
     /// server stops.
     pub(crate) fn begin_takeback(&mut self, consumer: Option<u32>, why: &'static str) {
         self.note(Event::TakebackStarted { consumer, why });
-        self.is_moving |= consumer.is_none();
+        self.is_taking_back_all |= consumer.is_none();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
-            one.uncertain_until = OPEN;
+            one.uncertain_until = END_UNKNOWN;
         }
         for holder in self.copies.values_mut().flat_map(|copy| &mut copy.holders) {
             holder.returning |= consumer.is_none_or(|only| only == holder.consumer);
@@ -232,7 +232,7 @@ impl Model {
     /// [`Self::begin_takeback`] was called.
     pub(crate) fn finish_takeback(&mut self, consumer: Option<u32>, began: u64) {
         let now = self.note(Event::TakebackFinished { consumer });
-        self.is_moving &= consumer.is_some();
+        self.is_taking_back_all &= consumer.is_some();
         for (_, one) in self.consumers.iter_mut().filter(|(id, _)| consumer.is_none_or(|only| only == **id)) {
             one.uncertain_until = now;
         }
@@ -248,7 +248,7 @@ impl Model {
     /// Records that the server has exited and that everything it sent has arrived.
     pub(crate) fn ended(&mut self) {
         self.restarted_at = self.note(Event::Ended);
-        self.is_moving = false;
+        self.is_taking_back_all = false;
         self.copies.values_mut().for_each(|copy| copy.holders.clear());
         self.consumers.values_mut().for_each(|one| one.uncertain_until = self.restarted_at);
     }
@@ -268,21 +268,24 @@ impl Model {
         position: MessagePosition,
     ) -> Result<(), Violation> {
         let now = self.note(Event::Delivered { consumer, number, position });
-        let broken = |what: String, messages: &[MessageNumber]| Err(Violation { what, messages: messages.to_vec() });
+        let violation = |what: String, messages: &[MessageNumber]| Err(Violation { what, messages: messages.to_vec() });
         if number >= self.messages.len() {
-            return broken(format!("message {number} was never sent"), &[]);
+            return violation(format!("message {number} was never sent"), &[]);
         }
         let Some(one) = self.consumers.get(&consumer) else {
-            return broken(format!("consumer {consumer} is not there"), &[number]);
+            return violation(format!("consumer {consumer} is not there"), &[number]);
         };
         let known = self.copies.get(&position);
         if let Some(other) = known.filter(|copy| copy.number != number) {
-            return broken(format!("two messages at {position}"), &[number, other.number]);
+            return violation(format!("two messages at {position}"), &[number, other.number]);
         }
         if let Some(confirmed) = known.and_then(|copy| copy.confirmed)
             && one.surely_sent_after(confirmed, self.restarted_at)
         {
-            return broken(format!("message {number} came again after the receipt of its acknowledgement"), &[number]);
+            return violation(
+                format!("message {number} came again after the receipt of its acknowledgement"),
+                &[number],
+            );
         }
         let batch = MessagePosition { index: 0, ..position };
         // The messages after a negatively acknowledged one in the same batch are still delivered, even if another
@@ -296,8 +299,8 @@ impl Model {
             self.check_holders(consumer, number, position)?;
             self.check_order(consumer, number, position)?;
         }
-        let has_refused = one.nacked.range(batch..=MessagePosition { index: i32::MAX, ..position }).next().is_some();
-        let holder = Holder { consumer, since: now, returning: !certain || has_refused };
+        let has_nacked = one.nacked.range(batch..=MessagePosition { index: i32::MAX, ..position }).next().is_some();
+        let holder = Holder { consumer, since: now, returning: !certain || has_nacked };
         let copy = self.copies.entry(position).or_insert_with(|| {
             self.messages[number].copies.push(position);
             self.unconfirmed.insert(position);
@@ -310,9 +313,9 @@ impl Model {
         copy.holders.retain(|holder| holder.consumer != consumer);
         copy.holders.push(holder);
         if !copy.acknowledged
-            && let Some(chain) = &self.messages[number].order_scope
+            && let Some(scope) = &self.messages[number].order_scope
         {
-            self.open.entry(chain.clone()).or_default().insert(number);
+            self.unacknowledged_by_scope.entry(scope.clone()).or_default().insert(number);
         }
         Ok(())
     }
@@ -329,8 +332,8 @@ impl Model {
     }
 
     fn check_order(&self, consumer: u32, number: MessageNumber, position: MessagePosition) -> Result<(), Violation> {
-        let Some(chain) = &self.messages[number].order_scope else { return Ok(()) };
-        for &other in self.open.get(chain).into_iter().flatten().filter(|other| **other != number) {
+        let Some(scope) = &self.messages[number].order_scope else { return Ok(()) };
+        for &other in self.unacknowledged_by_scope.get(scope).into_iter().flatten().filter(|other| **other != number) {
             let copies = self.messages[other].copies.iter().map(|at| (at, &self.copies[at]));
             let mut unacknowledged = copies.clone().filter(|(_, copy)| !copy.acknowledged);
             let elsewhere = |(_, copy): (&MessagePosition, &Copy)| {
@@ -339,7 +342,7 @@ impl Model {
             if self.rules.one_holder && unacknowledged.clone().any(elsewhere) {
                 return Err(Violation {
                     what: format!(
-                        "consumer {consumer} was given message {number} of {chain}, of which another still has {other}"
+                        "consumer {consumer} was given message {number} of {scope}, of which another still has {other}"
                     ),
                     messages: vec![other, number],
                 });
@@ -348,7 +351,7 @@ impl Model {
             let has = |copy: &Copy| copy.holders.iter().any(|one| one.consumer == consumer);
             if other < number && (!came || unacknowledged.any(|(at, copy)| *at < position && !has(copy))) {
                 return Err(Violation {
-                    what: format!("consumer {consumer} was given message {number} of {chain} before message {other}"),
+                    what: format!("consumer {consumer} was given message {number} of {scope} before message {other}"),
                     messages: vec![other, number],
                 });
             }
@@ -382,9 +385,9 @@ impl Model {
         copy.acknowledged = true;
         let number = copy.number;
         let message = &self.messages[number];
-        if let Some(chain) = &message.order_scope
+        if let Some(scope) = &message.order_scope
             && message.copies.iter().all(|at| self.copies[at].acknowledged)
-            && let Some(open) = self.open.get_mut(chain)
+            && let Some(open) = self.unacknowledged_by_scope.get_mut(scope)
         {
             open.remove(&number);
         }

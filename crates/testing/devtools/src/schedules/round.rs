@@ -50,24 +50,24 @@ pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Resu
     ]);
     server.start().await?;
     let client = client_of(&server.address())?;
-    let turns = Arc::new(Turns::new(()));
+    let takeback_lock = Arc::new(Turns::new(()));
     let mut topics = Vec::new();
     for kind in kinds {
-        topics.push(Topic::create(Case::new(seed, *kind), &client, server, turns.clone()).await?);
+        topics.push(Topic::create(Case::new(seed, *kind), &client, server, takeback_lock.clone()).await?);
     }
     let mut plays = Vec::new();
     for topic in &topics {
-        let cast = prepare(topic, &client, server.address()).await?;
-        plays.push(tokio::spawn(play_topic(topic.clone(), cast)));
+        let clients = prepare(topic, &client, server.address()).await?;
+        plays.push(tokio::spawn(play_topic(topic.clone(), clients)));
     }
 
     let mut figures = Figures { schedules: topics.len(), ..Default::default() };
     let mut random = stream(seed, 0, 0);
-    let calm_at = now() + CHAOS_DURATION;
-    while now() < calm_at && topics.iter().all(|topic| topic.check().is_ok()) {
+    let chaos_end = now() + CHAOS_DURATION;
+    while now() < chaos_end && topics.iter().all(|topic| topic.check().is_ok()) {
         sleep(Duration::from_millis(random.random_range(300..2500))).await;
         let end = if random.random_range(0..3) == 0 { Termination::Stop } else { Termination::Kill };
-        restart(server, &topics, &turns, end).await?;
+        restart(server, &topics, &takeback_lock, end).await?;
         *(if end == Termination::Kill { &mut figures.kills } else { &mut figures.stops }) += 1;
     }
     topics.iter().for_each(|topic| topic.start_draining());
@@ -79,9 +79,9 @@ pub(crate) async fn play(server: &mut Server, seed: u64, kinds: &[Kind]) -> Resu
     let ends = ends.into_iter().collect::<Result<Vec<TopicClients>, Failed>>()?;
 
     // The guarantees must also hold after one more crash.
-    restart(server, &topics, &turns, Termination::Kill).await?;
-    for (topic, cast) in topics.iter().zip(ends) {
-        finish(topic, cast).await?;
+    restart(server, &topics, &takeback_lock, Termination::Kill).await?;
+    for (topic, clients) in topics.iter().zip(ends) {
+        finish(topic, clients).await?;
         let [messages, deliveries, confirmed] = topic.with(Subscription::UnderTest, |model| model.figures());
         figures += Figures { messages, deliveries, confirmed, ..Default::default() };
     }
@@ -100,10 +100,10 @@ fn client_of(address: &str) -> Result<Client, Failed> {
 async fn restart(
     server: &mut Server,
     topics: &[Arc<Topic>],
-    turns: &Turns<()>,
+    takeback_lock: &Turns<()>,
     end: Termination,
 ) -> Result<(), Failed> {
-    let _turn = turns.lock().await;
+    let _guard = takeback_lock.lock().await;
     let why = if end == Termination::Kill { "the server is killed" } else { "the server is stopped" };
     for topic in topics {
         topic.begin_takeback(why);
@@ -122,7 +122,7 @@ struct TopicClients {
     /// The consumer of the audit subscription, which reads every message as a reference.
     audit: ConsumerHandle,
     /// The current consumers of the subscription under test.
-    members: Vec<ConsumerHandle>,
+    consumers: Vec<ConsumerHandle>,
     /// The number of consumers created so far.
     joined: u32,
     address: String,
@@ -131,37 +131,37 @@ struct TopicClients {
 /// Starts the first consumers and then the producers, so that both subscriptions exist before the first message.
 async fn prepare(topic: &Arc<Topic>, client: &Client, address: String) -> Result<TopicClients, Failed> {
     let audit = ConsumerHandle::join(topic.clone(), Subscription::Audit, 1, None);
-    let members = vec![ConsumerHandle::join(topic.clone(), Subscription::UnderTest, 2, None)];
+    let consumers = vec![ConsumerHandle::join(topic.clone(), Subscription::UnderTest, 2, None)];
     while !topic.has_subscriptions().await {
         topic.check()?;
         sleep(Duration::from_millis(10)).await;
     }
-    Ok(TopicClients { producers: topic::producers(topic, client).await?, audit, members, joined: 2, address })
+    Ok(TopicClients { producers: topic::producers(topic, client).await?, audit, consumers, joined: 2, address })
 }
 
 /// Runs the random actions on one topic. Returns once the final phase has started and all messages are acknowledged.
-async fn play_topic(topic: Arc<Topic>, mut cast: TopicClients) -> Result<TopicClients, Failed> {
+async fn play_topic(topic: Arc<Topic>, mut clients: TopicClients) -> Result<TopicClients, Failed> {
     let mut random = topic.case.stream(1);
-    let sending = tokio::spawn(topic::send(topic.clone(), std::mem::take(&mut cast.producers)));
+    let sending = tokio::spawn(topic::send(topic.clone(), std::mem::take(&mut clients.producers)));
     while !topic.is_draining() && topic.check().is_ok() {
         sleep(Duration::from_millis(random.random_range(5..400))).await;
-        let member_index = random.random_range(0..cast.members.len().max(1));
+        let consumer_index = random.random_range(0..clients.consumers.len().max(1));
         let how = if random.random_range(0..2) == 0 { LeaveMode::Closing } else { LeaveMode::Disconnecting };
         match random.random_range(0..10) {
             0 => topic.unload().await,
-            1..5 if !cast.members.is_empty() => cast.members.swap_remove(member_index).leave(how).await,
-            _ if cast.members.len() < topic.case.most_consumers() => {
-                cast.join(&topic, random.random_range(0..2) == 0)?
+            1..5 if !clients.consumers.is_empty() => clients.consumers.swap_remove(consumer_index).leave(how).await,
+            _ if clients.consumers.len() < topic.case.max_consumers() => {
+                clients.join(&topic, random.random_range(0..2) == 0)?
             }
             _ => {}
         }
     }
-    if cast.members.is_empty() {
-        cast.join(&topic, false)?;
+    if clients.consumers.is_empty() {
+        clients.join(&topic, false)?;
     }
-    cast.producers = sending.await.map_err(failed)??;
+    clients.producers = sending.await.map_err(failed)??;
     drain(&topic).await;
-    Ok(cast)
+    Ok(clients)
 }
 
 impl TopicClients {
@@ -169,7 +169,7 @@ impl TopicClients {
     fn join(&mut self, topic: &Arc<Topic>, own: bool) -> Result<(), Failed> {
         self.joined += 1;
         let own = own.then(|| client_of(&self.address)).transpose()?;
-        self.members.push(ConsumerHandle::join(topic.clone(), Subscription::UnderTest, self.joined, own));
+        self.consumers.push(ConsumerHandle::join(topic.clone(), Subscription::UnderTest, self.joined, own));
         Ok(())
     }
 }
@@ -204,13 +204,13 @@ async fn drain(topic: &Topic) {
 
 /// Sends one more message per partition, to check that the restarted server delivers new messages and redelivers none
 /// whose acknowledgement was confirmed.
-async fn finish(topic: &Topic, TopicClients { producers, audit, members, .. }: TopicClients) -> Result<(), Failed> {
+async fn finish(topic: &Topic, TopicClients { producers, audit, consumers, .. }: TopicClients) -> Result<(), Failed> {
     for partition in 0..topic.case.partitions {
         topic::send_one(topic, &producers, partition, None, 0).await?;
     }
     drain(topic).await;
-    for member in members.into_iter().chain([audit]) {
-        member.leave(LeaveMode::Closing).await;
+    for consumer in consumers.into_iter().chain([audit]) {
+        consumer.leave(LeaveMode::Closing).await;
     }
     for producer in producers {
         producer.close().await;
@@ -218,8 +218,8 @@ async fn finish(topic: &Topic, TopicClients { producers, audit, members, .. }: T
     for (subscription, other) in
         [(Subscription::UnderTest, Subscription::Audit), (Subscription::Audit, Subscription::UnderTest)]
     {
-        if let Err(broken) = topic.check_complete(subscription, other) {
-            topic.report_violation(subscription, &broken);
+        if let Err(violation) = topic.check_complete(subscription, other) {
+            topic.report_violation(subscription, &violation);
         }
     }
     topic.delete().await;

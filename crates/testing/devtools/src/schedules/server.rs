@@ -80,10 +80,10 @@ impl Server {
         command.args(settings.iter().flat_map(|setting| ["--set", setting]));
         command.env("HULSE_LOG", "warn").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = self.child.insert(command.spawn().map_err(cannot)?);
-        let rest = AdminClient { port: self.web_port };
+        let admin = AdminClient { port: self.web_port };
         // The loop ends early if the process exits. Its limit is generous, to allow for an overloaded machine.
         for _ in 0..12_000 {
-            if let Ok((200, _)) = rest.call("GET", "/admin/v2/brokers/health", "").await {
+            if let Ok((200, _)) = admin.call("GET", "/admin/v2/brokers/health", "").await {
                 return Ok(());
             }
             if let Ok(Some(status)) = child.try_wait() {

@@ -36,7 +36,7 @@ impl Subscription {
 /// The state that all tasks working on one topic share.
 pub(crate) struct Topic {
     pub(crate) case: Case,
-    pub(crate) rest: AdminClient,
+    pub(crate) admin: AdminClient,
     /// The directory to which complete histories are written.
     folder: PathBuf,
     /// The clients, by the connection id that the models use.
@@ -51,7 +51,7 @@ pub(crate) struct Topic {
 }
 
 /// The id of the connection that most consumers share.
-pub(crate) const SHARED: u32 = 0;
+pub(crate) const SHARED_CONNECTION: u32 = 0;
 
 impl Topic {
     /// Creates the topic, including its partitions on the server if it is partitioned.
@@ -63,12 +63,12 @@ impl Topic {
     ) -> Result<Arc<Self>, Failed> {
         let audit = Rules { order: Order::Partitions, one_holder: false };
         let model = |rules| std::sync::Mutex::new(Model::new(rules));
-        let rest = server.admin_client();
+        let admin = server.admin_client();
         let topic = Topic {
             case,
-            rest,
+            admin,
             folder: server.folder().to_owned(),
-            clients: std::sync::Mutex::new(BTreeMap::from([(SHARED, client.clone())])),
+            clients: std::sync::Mutex::new(BTreeMap::from([(SHARED_CONNECTION, client.clone())])),
             models: [model(case.rules()), model(audit)],
             failure: std::sync::Mutex::default(),
             began: now(),
@@ -76,7 +76,7 @@ impl Topic {
             takeback_lock,
         };
         if case.partitions > 1 {
-            let answer = rest.call("PUT", &topic.path("/partitions"), &case.partitions.to_string()).await;
+            let answer = admin.call("PUT", &topic.path("/partitions"), &case.partitions.to_string()).await;
             if !matches!(answer, Ok((204, _))) {
                 return Err(Failed(format!("cannot create {}: {answer:?}", case.topic())));
             }
@@ -84,8 +84,8 @@ impl Topic {
         Ok(Arc::new(topic))
     }
 
-    pub(crate) fn path(&self, rest: &str) -> String {
-        format!("/admin/v2/persistent/public/default/{}{rest}", self.case.topic())
+    pub(crate) fn path(&self, suffix: &str) -> String {
+        format!("/admin/v2/persistent/public/default/{}{suffix}", self.case.topic())
     }
 
     /// Calls `act` with the subscription's locked model.
@@ -100,17 +100,17 @@ impl Topic {
     }
 
     /// Records a violation and writes the subscription's history to a file. Only the first failure is reported.
-    pub(crate) fn report_violation(&self, subscription: Subscription, broken: &Violation) {
+    pub(crate) fn report_violation(&self, subscription: Subscription, violation: &Violation) {
         let (history, whole) =
-            self.with(subscription, |model| (model.history.of(&broken.messages), model.history.whole()));
+            self.with(subscription, |model| (model.history.of(&violation.messages), model.history.whole()));
         let file = self.folder.join(format!("{}-{}.history", self.case.topic(), subscription.name()));
         // The file is only a debugging aid; the essential part is printed.
         let _ = std::fs::write(file, whole);
-        self.fails(&format!("{} (subscription `{}`)\n{history}", broken.what, subscription.name()));
+        self.record_failure(&format!("{} (subscription `{}`)\n{history}", violation.what, subscription.name()));
     }
 
     /// Records a test failure, unless there already is one.
-    pub(crate) fn fails(&self, why: &str) {
+    pub(crate) fn record_failure(&self, why: &str) {
         locked(&self.failure).get_or_insert_with(|| format!("{}: {why}", self.case));
     }
 
@@ -167,9 +167,9 @@ impl Topic {
 
     /// Unloads the topic, which makes the server close and reopen it.
     pub(crate) async fn unload(&self) {
-        let _turn = self.takeback_lock.lock().await;
+        let _guard = self.takeback_lock.lock().await;
         let began = self.begin_takeback("the topic is unloaded");
-        let answer = self.rest.call("PUT", &self.path("/unload"), "").await;
+        let answer = self.admin.call("PUT", &self.path("/unload"), "").await;
         self.wait_for_in_flight().await;
         let is_done = matches!(answer, Ok((204, _)));
         for (subscription, began) in Subscription::ALL.into_iter().zip(began) {
@@ -177,15 +177,15 @@ impl Topic {
             self.with(subscription, |model| model.finish_takeback(None, if is_done { began } else { 0 }));
         }
         if !is_done {
-            self.fails(&format!("cannot unload the topic: {answer:?}"));
+            self.record_failure(&format!("cannot unload the topic: {answer:?}"));
         }
     }
 
     pub(crate) async fn delete(&self) {
         let parts = if self.case.partitions > 1 { "/partitions" } else { "" };
-        let answer = self.rest.call("DELETE", &self.path(&format!("{parts}?force=true")), "").await;
+        let answer = self.admin.call("DELETE", &self.path(&format!("{parts}?force=true")), "").await;
         if !matches!(answer, Ok((204, _))) {
-            self.fails(&format!("cannot delete the topic: {answer:?}"));
+            self.record_failure(&format!("cannot delete the topic: {answer:?}"));
         }
     }
 
@@ -198,7 +198,7 @@ impl Topic {
     /// Returns the server's statistics of a subscription.
     pub(crate) async fn stats(&self, subscription: Subscription) -> Option<serde_json::Value> {
         let kind = if self.case.partitions > 1 { "/partitioned-stats" } else { "/stats" };
-        let (_, body) = self.rest.call("GET", &self.path(kind), "").await.ok()?;
+        let (_, body) = self.admin.call("GET", &self.path(kind), "").await.ok()?;
         let mut stats: serde_json::Value = serde_json::from_str(&body).ok()?;
         Some(stats["subscriptions"][subscription.name()].take())
     }
@@ -207,7 +207,7 @@ impl Topic {
     pub(crate) async fn has_subscriptions(&self) -> bool {
         for partition in 0..self.case.partitions {
             let suffix = if self.case.partitions > 1 { format!("-partition-{partition}") } else { String::new() };
-            let Ok((200, names)) = self.rest.call("GET", &self.path(&format!("{suffix}/subscriptions")), "").await
+            let Ok((200, names)) = self.admin.call("GET", &self.path(&format!("{suffix}/subscriptions")), "").await
             else {
                 return false;
             };
@@ -300,7 +300,7 @@ impl Topic {
                     self.with_both(|model| model.stored(*number as MessageNumber, position));
                 }
             }
-            Err(error) => self.fails(&format!("message {:?} was not stored: {error}", receipt.tags)),
+            Err(error) => self.record_failure(&format!("message {:?} was not stored: {error}", receipt.tags)),
         }
     }
 }

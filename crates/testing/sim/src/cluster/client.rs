@@ -31,7 +31,7 @@ pub(super) struct Client {
     /// The BookKeeper client for recoveries, which may have an injected bug.
     pub(super) recovering: Arc<Ledgers>,
     /// The process is paused until this time.
-    pub(super) stopped_until: SimTime,
+    pub(super) paused_until: SimTime,
     pub(super) is_alive: bool,
     rng: StdRng,
 }
@@ -61,7 +61,7 @@ impl Client {
             bookies,
             ledgers: reading,
             recovering,
-            stopped_until: SimTime::ZERO,
+            paused_until: SimTime::ZERO,
             is_alive: true,
             rng,
         }

@@ -30,7 +30,8 @@ impl Plan {
             metadata_failures: *[0.0, 0.2, 0.6].choose(&mut shape).expect("a choice"),
             timeout: Duration::from_millis(*[30, 100, 400].choose(&mut shape).expect("a choice")),
         };
-        let moments: Vec<Duration> = (0..shape.random_range(1..=3)).map(|_| ms(300..SPAN_MS, &mut shape)).collect();
+        let moments: Vec<Duration> =
+            (0..shape.random_range(1..=3)).map(|_| random_duration(300..SPAN_MS, &mut shape)).collect();
         // If a bookie is lost permanently, each entry must be on at least two bookies, and a replacement bookie must
         // exist.
         let is_one_lost = bookies > 3 && shape.random_bool(0.15);
@@ -48,7 +49,7 @@ impl Plan {
     }
 }
 
-fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
+fn random_duration(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
     Duration::from_micros(rng.random_range(range.start * 1_000..range.end * 1_000))
 }
 
@@ -57,9 +58,9 @@ fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
 fn near(moments: &[Duration], rng: &mut SmallRng) -> Duration {
     let moment = *moments.choose(rng).expect("there is at least one");
     match rng.random_range(0..4) {
-        0 => ms(0..SPAN_MS, rng),
-        1 => moment + ms(0..200, rng),
-        _ => moment + ms(0..20, rng),
+        0 => random_duration(0..SPAN_MS, rng),
+        1 => moment + random_duration(0..200, rng),
+        _ => moment + random_duration(0..20, rng),
     }
 }
 
@@ -70,11 +71,11 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], clients: usize, quorums:
         let quorums = *quorums.choose(rng).expect("three bookies are enough for some");
         let owner = rng.random_range(0..clients);
         let mut step = |at: Duration, work: Work| steps.push(Step { at, work });
-        let began = near(moments, rng).saturating_sub(ms(0..300, rng));
+        let began = near(moments, rng).saturating_sub(random_duration(0..300, rng));
         step(began, Work::Create { client: owner, ledger, quorums });
         let (mut at, pause_ms) = (began, *[2, 20, 100].choose(rng).expect("a choice"));
         for _ in 0..rng.random_range(1..25) {
-            at += ms(0..pause_ms, rng);
+            at += random_duration(0..pause_ms, rng);
             let bytes = if rng.random_bool(0.05) { rng.random_range(3_000..9_000) } else { rng.random_range(1..200) };
             step(at, Work::Add { ledger, entries: rng.random_range(1..=5), bytes });
         }
@@ -87,7 +88,7 @@ fn draw_steps(rng: &mut SmallRng, moments: &[Duration], clients: usize, quorums:
                 step(taken_over, Work::Recover { client, ledger });
                 if rng.random_bool(0.4) {
                     let client = rng.random_range(0..clients);
-                    step(taken_over + ms(0..30, rng), Work::Recover { client, ledger });
+                    step(taken_over + random_duration(0..30, rng), Work::Recover { client, ledger });
                 }
                 if rng.random_bool(0.3) {
                     step(at, Work::Close { ledger });
@@ -124,7 +125,7 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], clients: usize, bookies
                 1 => Fault::Crash { bookie, crash: Crash::PowerLoss { after: rng.random_range(0..12) } },
                 2 => Fault::DiskFails { bookie, after: rng.random_range(0..12) },
                 3 => Fault::DiskIsFull { bookie },
-                4 => Fault::DiskIsSlow { bookie, commit: ms(1..500, rng) },
+                4 => Fault::DiskIsSlow { bookie, commit: random_duration(1..500, rng) },
                 5 => {
                     let cut = *[PartitionDirection::Both, PartitionDirection::ToBookies, PartitionDirection::ToClients]
                         .choose(rng)
@@ -138,7 +139,7 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], clients: usize, bookies
                 _ => Fault::ClientIsKilled { client },
             };
             let longest = *[10, 50, 500, 2_000].choose(rng).expect("a choice");
-            faults.push(PlannedFault { at: near(moments, rng), lasts: ms(1..longest, rng), fault });
+            faults.push(PlannedFault { at: near(moments, rng), lasts: random_duration(1..longest, rng), fault });
         }
     }
     faults.sort_by_key(|fault| fault.at);

@@ -62,12 +62,12 @@ pub(super) struct EventQueue(Arc<Mutex<State>>);
 struct State {
     now: SimTime,
     /// Number of events scheduled so far.
-    planned: u64,
-    items: BinaryHeap<Item>,
+    scheduled_count: u64,
+    items: BinaryHeap<ScheduledEvent>,
 }
 
 /// An event with its time. `number` orders the events that have the same time.
-struct Item {
+struct ScheduledEvent {
     at: SimTime,
     number: u64,
     event: Event,
@@ -80,9 +80,9 @@ impl EventQueue {
 
     pub(super) fn at(&self, at: SimTime, event: Event) {
         let mut state = self.0.lock();
-        let (at, number) = (at.max(state.now), state.planned);
-        state.planned += 1;
-        state.items.push(Item { at, number, event });
+        let (at, number) = (at.max(state.now), state.scheduled_count);
+        state.scheduled_count += 1;
+        state.items.push(ScheduledEvent { at, number, event });
     }
 
     pub(super) fn after(&self, delay: Duration, event: Event) {
@@ -151,22 +151,22 @@ impl Hash for Event {
 }
 
 /// The order is reversed, because `BinaryHeap` returns the greatest item first.
-impl Ord for Item {
-    fn cmp(&self, other: &Item) -> Ordering {
+impl Ord for ScheduledEvent {
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
     }
 }
 
-impl PartialOrd for Item {
-    fn partial_cmp(&self, other: &Item) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Item {
-    fn eq(&self, other: &Item) -> bool {
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
         self.number == other.number
     }
 }
 
-impl Eq for Item {}
+impl Eq for ScheduledEvent {}

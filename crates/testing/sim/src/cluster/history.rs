@@ -19,7 +19,7 @@ use super::machine::{Crash, Machine};
 use super::model::Model;
 use super::network::{Direction, Network};
 use super::plan::{Plan, Work};
-use super::store::LATEST_WRITE;
+use super::store::MAX_WRITE_DELAY;
 use super::tasks::Tasks;
 use super::writer_driver::{ResponseQueue, WriterDriver};
 use crate::executor;
@@ -149,7 +149,7 @@ impl<'a> History<'a> {
         self.network.stop_random_faults();
         self.clients.iter().for_each(|client| client.store.stop_random_faults());
         // Wait until all delayed requests and late writes have arrived.
-        self.pass_time(self.plan.end() + LATEST_WRITE + self.plan.conditions.timeout)?;
+        self.pass_time(self.plan.end() + MAX_WRITE_DELAY + self.plan.conditions.timeout)?;
         // A lock taken by a write with an unknown outcome is released only when its session ends.
         self.clients.iter().for_each(|client| client.store.renew_session());
         for ledger in self.existing() {
@@ -210,9 +210,9 @@ impl<'a> History<'a> {
     fn handle_event(&mut self, event: Event) -> Result<(), InvariantError> {
         let now = self.sim.events.now();
         if let Some(client) = self.client_of(&event)
-            && self.clients[client].stopped_until > now
+            && self.clients[client].paused_until > now
         {
-            self.sim.events.at(self.clients[client].stopped_until, event);
+            self.sim.events.at(self.clients[client].paused_until, event);
             return Ok(());
         }
         (now, &event).hash(&mut self.trace);
@@ -264,7 +264,7 @@ impl<'a> History<'a> {
     fn settle(&mut self) -> Result<(), InvariantError> {
         loop {
             if let Some((number, done)) = self.responses.next() {
-                self.write(number, |writer| writer.answered(done));
+                self.with_writer(number, |writer| writer.answered(done));
             } else if let Some(ended) = self.tasks.run(&mut self.scheduling) {
                 match ended {
                     TaskOutput::Created { number, client, ledgers, new } => {
@@ -273,10 +273,10 @@ impl<'a> History<'a> {
                         self.writers.insert(number, WriterDriver::new((client, number), ledgers, *new, shared));
                     }
                     TaskOutput::EnsembleChanged { number, outcome } => {
-                        self.write(number, |writer| writer.on_ensemble_change(outcome));
+                        self.with_writer(number, |writer| writer.on_ensemble_change(outcome));
                         self.retry_later(number);
                     }
-                    TaskOutput::Retry { number } => self.write(number, |writer| writer.feed(WriterEvent::Retry)),
+                    TaskOutput::Retry { number } => self.with_writer(number, |writer| writer.feed(WriterEvent::Retry)),
                     TaskOutput::Nothing => {}
                 }
             } else {

@@ -33,12 +33,27 @@ pub(super) enum Direction {
 
 /// A request to a bookie.
 pub(super) enum Request {
-    Add { op: AddOp, reply: Reply<Bytes> },
-    Read { first: EntryId, last: EntryId, max_bytes: usize, reply: Reply<Vec<Bytes>> },
-    Fence { key: MasterKey, reply: Reply<Fenced> },
-    ReadLac { reply: Reply<EntryId> },
+    Add {
+        op: AddOp,
+        reply: Reply<Bytes>,
+    },
+    Read {
+        first: EntryId,
+        last: EntryId,
+        max_bytes: usize,
+        reply: Reply<Vec<Bytes>>,
+    },
+    Fence {
+        key: MasterKey,
+        reply: Reply<Fenced>,
+    },
+    ReadLac {
+        reply: Reply<EntryId>,
+    },
     /// Deletes the ledger's entries from the bookie.
-    Forget { reply: Reply<()> },
+    Forget {
+        reply: Reply<()>,
+    },
 }
 
 /// The kind and target of a request, for the event log and the trace.
@@ -145,9 +160,9 @@ struct RouteState {
     /// The times until which the route is blocked towards the bookie and towards the client.
     blocked: [SimTime; 2],
     /// The pending requests with their deadlines, oldest first.
-    open: VecDeque<(SimTime, Arc<dyn PendingRequest>)>,
+    pending: VecDeque<(SimTime, Arc<dyn PendingRequest>)>,
     /// Whether an [`Event::Deadline`] is scheduled for this route.
-    has_alarm: bool,
+    has_deadline_event: bool,
 }
 
 impl Network {
@@ -165,8 +180,8 @@ impl Network {
                 lingers_until: SimTime::ZERO,
                 last_add_arrives: SimTime::ZERO,
                 blocked: [SimTime::ZERO; 2],
-                open: VecDeque::new(),
-                has_alarm: false,
+                pending: VecDeque::new(),
+                has_deadline_event: false,
             })
         };
         Network { sim, bookies, routes: Arc::new((0..clients * bookies).map(route_state).collect()) }
@@ -188,12 +203,12 @@ impl Network {
         let request = Box::new(request(Reply(awaited.clone())));
         let now = self.sim.events.now();
         let mut state = self.state_of(route).lock();
-        while state.open.front().is_some_and(|(_, open)| open.is_answered()) {
-            state.open.pop_front();
+        while state.pending.front().is_some_and(|(_, open)| open.is_answered()) {
+            state.pending.pop_front();
         }
         let deadline = now + state.conditions.timeout();
-        state.open.push_back((deadline, awaited));
-        if !std::mem::replace(&mut state.has_alarm, true) {
+        state.pending.push_back((deadline, awaited));
+        if !std::mem::replace(&mut state.has_deadline_event, true) {
             self.sim.events.at(deadline, Event::Deadline(route));
         }
         let mut arrives = now + state.conditions.delay(now);
@@ -255,7 +270,7 @@ impl Network {
 
     /// Fails the client's pending requests when it notices the broken connection.
     pub(super) fn notice_break(&self, route: Route) {
-        let open = std::mem::take(&mut self.state_of(route).lock().open);
+        let open = std::mem::take(&mut self.state_of(route).lock().pending);
         self.give_up(route, open, "because the connection broke");
     }
 
@@ -275,11 +290,11 @@ impl Network {
         let mut late = Vec::new();
         {
             let mut state = self.state_of(route).lock();
-            while state.open.front().is_some_and(|(deadline, open)| *deadline <= now || open.is_answered()) {
-                late.extend(state.open.pop_front());
+            while state.pending.front().is_some_and(|(deadline, open)| *deadline <= now || open.is_answered()) {
+                late.extend(state.pending.pop_front());
             }
-            let next = state.open.front().map(|(deadline, _)| *deadline);
-            state.has_alarm = next.is_some();
+            let next = state.pending.front().map(|(deadline, _)| *deadline);
+            state.has_deadline_event = next.is_some();
             if let Some(deadline) = next {
                 self.sim.events.at(deadline, Event::Deadline(route));
             }
@@ -292,7 +307,7 @@ impl Network {
         let now = self.sim.events.now();
         for bookie in 0..self.bookies {
             let mut state = self.state_of(Route { client, bookie }).lock();
-            state.open.clear();
+            state.pending.clear();
             state.connection += 1;
             state.lingers_until = now + state.conditions.delay(now);
         }
@@ -300,7 +315,7 @@ impl Network {
 
     /// Ends all random faults. From now on, connections break only by explicit injection.
     pub(super) fn stop_random_faults(&self) {
-        self.routes.iter().for_each(|line| line.lock().conditions.stop_random_faults());
+        self.routes.iter().for_each(|route| route.lock().conditions.stop_random_faults());
     }
 }
 

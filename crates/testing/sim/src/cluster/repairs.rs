@@ -66,11 +66,11 @@ impl ClientOperation {
 fn config() -> WorkerConfig {
     // A single repair of one ledger needs none of the worker's delays.
     let none = Duration::ZERO;
-    let waits = DeferralConfig { open_ledger: none, first_failure: none, longest_failure: none };
+    let waits = DeferralConfig { open_ledger: none, initial_backoff: none, max_backoff: none };
     WorkerConfig {
         holder: "sim".to_owned(),
         waits,
-        batch: 5,
+        batch_size: 5,
         bytes_per_second: None,
         policy: Policy::default(),
         repairs_placement: false,

@@ -25,19 +25,19 @@ pub(super) struct Shrinker<P> {
     /// Runs a plan and returns whether it violates an invariant.
     fails: fn(&P) -> bool,
     /// Number of histories run so far.
-    plays: u32,
+    runs: u32,
 }
 
 impl<P: Clone> Shrinker<P> {
     pub(super) fn new(plan: P, fails: fn(&P) -> bool) -> Shrinker<P> {
-        Shrinker { plan, fails, plays: 0 }
+        Shrinker { plan, fails, runs: 0 }
     }
 
     /// Applies `change` repeatedly until it no longer shrinks the plan or the limit of runs is reached.
     pub(super) fn shrink(mut self, change: fn(&mut Shrinker<P>) -> bool) -> P {
         loop {
-            let before = self.plays;
-            if !change(&mut self) || self.plays >= MAX_RUNS || self.plays == before {
+            let before = self.runs;
+            if !change(&mut self) || self.runs >= MAX_RUNS || self.runs == before {
                 return self.plan;
             }
         }
@@ -45,12 +45,12 @@ impl<P: Clone> Shrinker<P> {
 
     /// Keeps the change if the history still fails.
     fn try_change(&mut self, change: impl FnOnce(&mut P)) -> bool {
-        if self.plays >= MAX_RUNS {
+        if self.runs >= MAX_RUNS {
             return false;
         }
         let mut plan = self.plan.clone();
         change(&mut plan);
-        self.plays += 1;
+        self.runs += 1;
         let fails = (self.fails)(&plan);
         if fails {
             self.plan = plan;

@@ -50,7 +50,7 @@ enum Delivery {
 }
 
 /// Maximum time by which a write may take effect after its caller has timed out.
-pub(super) const LATEST_WRITE: Duration = Duration::from_secs(1);
+pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// What an injected bug does to a write. In both cases the caller is told that the write succeeded.
 enum BugEffect {
@@ -113,7 +113,7 @@ impl Store {
         let fails = now < connection.blocked_until || connection.conditions.fails(now);
         let delivery = match connection.conditions.rng.random_range(0..4) {
             _ if !fails => Delivery::Delivered,
-            0 => Delivery::Late(LATEST_WRITE.mul_f64(connection.conditions.rng.random())),
+            0 => Delivery::Late(MAX_WRITE_DELAY.mul_f64(connection.conditions.rng.random())),
             1 => Delivery::AnswerLost,
             _ => Delivery::NeverSent,
         };

@@ -53,10 +53,7 @@ pub(super) enum WriterAction {
     /// Check that enough bookies store this newly confirmed entry.
     Check(EntryId),
     /// Close the ledger in its metadata at this entry and length.
-    Seal {
-        last_entry: EntryId,
-        length: u64,
-    },
+    Seal { last_entry: EntryId, length: u64 },
     /// Find replacement bookies for these ensemble slots.
     Replace(FailedSlots),
 }

@@ -67,13 +67,13 @@ impl Node<'_> {
     fn begin_copy(&self, rng: &mut SmallRng) -> Result<Copying, Failed> {
         let disk = SimDisk::new(rng.random());
         let bookie = &self.machine.bookie;
-        let cut = self.machine.store.copy(|| {
+        let snapshots = self.machine.store.copy(|| {
             // The log keeps committing between the snapshot of the metadata store and that of the log.
             bookie.commit();
             bookie.copy()
         });
         let (store, log) =
-            cut.map_err(|error| InvariantError(format!("the metadata store cannot be copied: {error}")))?;
+            snapshots.map_err(|error| InvariantError(format!("the metadata store cannot be copied: {error}")))?;
         let sorted = SortedWrites(Arc::new(disk.clone()));
         let written = store.write(&sorted, Path::new("metadata"), &mut |_| Ok(()));
         written.map_err(|error| InvariantError(format!("the metadata store cannot be copied: {error}")))?;

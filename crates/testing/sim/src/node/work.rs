@@ -106,7 +106,7 @@ impl Node<'_> {
 
     pub(super) fn create_cursor(&mut self, topic: u32, rng: &mut SmallRng) -> Result<(), Failed> {
         let cursor = format!("c{}", rng.random_range(0..CURSORS));
-        let taken = self.open.iter().any(|((of, _), request)| *of == topic && request.is_about(&cursor));
+        let taken = self.pending.iter().any(|((of, _), request)| *of == topic && request.is_about(&cursor));
         if taken || self.topics[&topic].cursor_named(&cursor).is_some() {
             return Ok(());
         }
@@ -150,7 +150,7 @@ impl Node<'_> {
         let Some(to) = kept.get(rng.random_range(0..8)).copied() else { return Ok(()) };
         // Wait for the cursor's pending receipts, because they would refer to acknowledgements that the seek revokes.
         let is_of_cursor = |(of, _): &(u32, u64), request: &Request| *of == topic && request.is_about(&cursor);
-        self.run_until(rng, |node| !node.open.iter().any(|(key, request)| is_of_cursor(key, request)))?;
+        self.run_until(rng, |node| !node.pending.iter().any(|(key, request)| is_of_cursor(key, request)))?;
         self.log(|| format!("topic {topic}: seek {cursor} to {to}"));
         self.next_token += 1;
         let token = self.next_token;
@@ -161,9 +161,9 @@ impl Node<'_> {
         let reached = self.managed_ledger(topic).mark_delete(id).unwrap_or(to);
         let Some(to_token) = self.topic_model(topic).last_token_at(reached.max(to)) else { return Ok(()) };
         self.topic_model(topic).seeking(&cursor, to_token);
-        self.open.insert((topic, token), Request::Seek { cursor, to: to_token });
+        self.pending.insert((topic, token), Request::Seek { cursor, to: to_token });
         self.perform(topic, out)?;
-        self.run_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
+        self.run_until(rng, |node| !node.pending.contains_key(&(topic, token)))?;
         self.count("seek");
         Ok(())
     }
@@ -174,7 +174,7 @@ impl Node<'_> {
         let mut out = Effects::new();
         self.managed_ledger(topic).close(now, token, &mut out);
         self.perform(topic, out)?;
-        self.run_until(rng, |node| !node.open.contains_key(&(topic, token)))?;
+        self.run_until(rng, |node| !node.pending.contains_key(&(topic, token)))?;
         self.topics.remove(&topic);
         self.count("closed");
         Ok(())

@@ -9,7 +9,7 @@ use crate::{Failure, bookies};
 
 /// `listbookies`: lists the writable, read-only or all bookies. Without an option it prints all three lists.
 pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
-    let asked = ["readwrite", "readonly", "all"].map(|kind| call.given.has(kind));
+    let asked = ["readwrite", "readonly", "all"].map(|kind| call.args.has(kind));
     let wanted = if asked.contains(&true) { asked } else { [true; 3] };
     let mut is_empty = true;
     for (kind, heading) in ["ReadWrite Bookies :", "Readonly Bookies :", "All Bookies :"].into_iter().enumerate() {
@@ -34,7 +34,7 @@ pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &dyn Metadata
 
 /// `endpointinfo`: prints the endpoints that a bookie has published.
 pub(super) async fn endpoints(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
-    let id = call.given.required("bookieid")?;
+    let id = call.args.required("bookieid")?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
     let value = bookies::registered(store, &bookie).await?;
     let known = bookies::all(store).await?;
@@ -71,11 +71,11 @@ pub(super) async fn endpoints(call: &mut CommandContext<'_, '_>, store: &dyn Met
 pub(super) async fn cluster_info(
     call: &mut CommandContext<'_, '_>,
     store: &dyn MetadataStore,
-    nodes: &UnderReplication,
+    under_replication: &UnderReplication,
 ) -> Result<(), Failure> {
-    let auditor = nodes.auditor().await?;
-    let is_under_replicated = !nodes.list().await?.is_empty();
-    let is_enabled = nodes.is_enabled().await?;
+    let auditor = under_replication.auditor().await?;
+    let is_under_replicated = !under_replication.list().await?.is_empty();
+    let is_enabled = under_replication.is_enabled().await?;
     let all = bookies::all(store).await?.len();
     let writable = bookies::writable(store).await?.len();
     let read_only = bookies::read_only(store).await?.len();

@@ -17,10 +17,10 @@ const READ_BYTES: usize = 4 << 20;
 
 /// `simpletest`: writes a ledger across several bookies, reads it back and deletes it.
 pub(super) async fn simple(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ensemble = call.given.number("ensemble")?.unwrap_or(3);
-    let write_quorum = call.given.number("writeQuorum")?.unwrap_or(2);
-    let ack_quorum = call.given.number("ackQuorum")?.unwrap_or(2);
-    let count: usize = call.given.number("numEntries")?.unwrap_or(1000);
+    let ensemble = call.args.number("ensemble")?.unwrap_or(3);
+    let write_quorum = call.args.number("writeQuorum")?.unwrap_or(2);
+    let ack_quorum = call.args.number("ackQuorum")?.unwrap_or(2);
+    let count: usize = call.args.number("numEntries")?.unwrap_or(1000);
     let quorums = Quorums::new(ensemble, write_quorum, ack_quorum).ok_or_else(|| {
         let given = format!("ensemble {ensemble}, write quorum {write_quorum}, ack quorum {ack_quorum}");
         Failure::Usage(format!("{given}: expected 64 >= ensemble >= write quorum >= ack quorum >= 1"))
@@ -37,14 +37,14 @@ pub(super) async fn simple(call: &mut CommandContext<'_, '_>, store: &Arc<dyn Me
         (0..100).map(|_| random.random_range(b'A'..=b'Z')).collect()
     };
     let payload = Bytes::from(letters);
-    let note = vec![("Bookie".to_owned(), Bytes::from_static(b"simpletest"))];
-    let written = ledgers.write(note).await?;
-    let ledger = written.ledger();
+    let custom_metadata = vec![("Bookie".to_owned(), Bytes::from_static(b"simpletest"))];
+    let writer = ledgers.write(custom_metadata).await?;
+    let ledger = writer.ledger();
     call.console.print_line(format!("Ledger ID: {ledger}"))?;
     let result = async {
         let console = &mut *call.console;
         let progress = |confirmed| console.print_line(format!("{confirmed} entries written"));
-        let last = client::write(written, count, |_| payload.clone(), progress).await?;
+        let last = client::write(writer, count, |_| payload.clone(), progress).await?;
         call.console.print_line(format!("{count} entries written to ledger {ledger}. Last entry Id {last}"))?;
         read_back(&ledgers, ledger, count, |_| payload.clone()).await
     };
@@ -57,8 +57,8 @@ pub(super) async fn simple(call: &mut CommandContext<'_, '_>, store: &Arc<dyn Me
 
 /// `bookiesanity`: writes a ledger on the configured bookie only, reads it back and deletes it.
 pub(super) async fn sanity(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let count: usize = call.given.number("entries")?.unwrap_or(10);
-    let seconds: u64 = call.given.number("timeout")?.unwrap_or(1);
+    let count: usize = call.args.number("entries")?.unwrap_or(10);
+    let seconds: u64 = call.args.number("timeout")?.unwrap_or(1);
     let id = call.settings.bookie_id.as_deref().ok_or_else(|| {
         Failure::Usage(
             "the bookie id is unknown: set bookieId or advertisedAddress in the bookie's configuration".to_owned(),
@@ -72,11 +72,11 @@ pub(super) async fn sanity(call: &mut CommandContext<'_, '_>, store: &Arc<dyn Me
     let config = client::new_ledger(quorums, DigestType::Hmac);
     // If the bookie is not registered, its id is used as its address.
     let ledgers = client::for_bookies(store, &settings, &[bookie], config).await?;
-    let written = ledgers.write(Vec::new()).await?;
-    let ledger = written.ledger();
+    let writer = ledgers.write(Vec::new()).await?;
+    let ledger = writer.ledger();
     let payload_of = |i: usize| Bytes::from(format!("entry-{i}"));
     let result = async {
-        client::write(written, count, payload_of, |_| Ok(())).await?;
+        client::write(writer, count, payload_of, |_| Ok(())).await?;
         read_back(&ledgers, ledger, count, payload_of).await
     };
     let result = result.await;
@@ -130,10 +130,10 @@ pub(super) async fn disk_space(
         };
         match info {
             Ok(info) => {
-                let of = [info.free_disk_bytes, info.total_disk_bytes].map(|bytes| bytes.unwrap_or(0));
-                free = free.saturating_add(of[0]);
-                total = total.saturating_add(of[1]);
-                let [free, total] = of.map(|bytes| format!("{bytes}{}", readable(bytes)));
+                let sizes = [info.free_disk_bytes, info.total_disk_bytes].map(|bytes| bytes.unwrap_or(0));
+                free = free.saturating_add(sizes[0]);
+                total = total.saturating_add(sizes[1]);
+                let [free, total] = sizes.map(|bytes| format!("{bytes}{}", readable(bytes)));
                 let shown = bookies::describe(&**store, id).await?;
                 lines.push(format!("{shown}: \tFree: {free}\tTotal: {total}"));
             }

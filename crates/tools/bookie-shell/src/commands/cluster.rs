@@ -46,8 +46,8 @@ pub(super) async fn format(call: &mut CommandContext<'_, '_>, store: &dyn Metada
     if exists(store, LEDGERS_ROOT).await? {
         let question =
             "Ledger root already exists. Are you sure to format bookkeeper metadata? This may cause data loss.";
-        let agreed = match call.given.has("nonInteractive") {
-            true => call.given.has("force"),
+        let agreed = match call.args.has("nonInteractive") {
+            true => call.args.has("force"),
             false => call.console.confirm(question)?,
         };
         if !agreed {
@@ -77,9 +77,9 @@ pub(super) async fn nuke(
     store: &dyn MetadataStore,
     uri: &str,
 ) -> Result<(), Failure> {
-    let root = call.given.required("zkledgersrootpath")?;
-    let expected_id = call.given.value("instanceid");
-    if call.given.has("force") == expected_id.is_some() {
+    let root = call.args.required("zkledgersrootpath")?;
+    let expected_id = call.args.value("instanceid");
+    if call.args.has("force") == expected_id.is_some() {
         let text = "Either force option or instanceid should be specified (but no both)";
         return Err(Failure::Usage(text.to_owned()));
     }

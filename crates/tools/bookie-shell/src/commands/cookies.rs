@@ -60,19 +60,19 @@ pub(super) async fn delete(call: &mut CommandContext<'_, '_>, store: &dyn Metada
 /// `cookie_generate`: writes a cookie to a file, for use with `cookie_create` or in a bookie's directories.
 pub(super) async fn generate(call: &mut CommandContext<'_, '_>, store: &dyn MetadataStore) -> Result<(), Failure> {
     let bookie = bookie_id(call)?;
-    let instance_id = match call.given.value("instance-id") {
+    let instance_id = match call.args.value("instance-id") {
         Some(id) => id.to_owned(),
         None => cluster::read_instance_id(store).await?.ok_or_else(cluster::no_cluster)?,
     };
-    let path = call.given.required("output-file")?;
-    let journals = call.given.required("journal-dirs")?;
-    let ledgers = call.given.required("ledger-dirs")?;
+    let path = call.args.required("output-file")?;
+    let journals = call.args.required("journal-dirs")?;
+    let ledgers = call.args.required("ledger-dirs")?;
     let folders = |list: &str| list.split(',').map(str::to_owned).collect();
     let cookie = Cookie {
         bookie,
         journal_folders: folders(journals),
         ledger_folders: folders(ledgers),
-        index_folders: call.given.value("index-dirs").filter(|list| !list.trim().is_empty()).map(folders),
+        index_folders: call.args.value("index-dirs").filter(|list| !list.trim().is_empty()).map(folders),
         instance_id: Some(instance_id).filter(|id| !id.is_empty()),
     };
     fs::write(path, cookie.encode()).map_err(file("write", path))?;
@@ -81,14 +81,14 @@ pub(super) async fn generate(call: &mut CommandContext<'_, '_>, store: &dyn Meta
 
 /// Parses the single argument as a bookie id. The id is not looked up, because stopped bookies also have cookies.
 fn bookie_id(call: &CommandContext<'_, '_>) -> Result<BookieId, Failure> {
-    match &call.given.arguments[..] {
+    match &call.args.arguments[..] {
         [id] => BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string())),
         _ => Err(Failure::Usage("No bookie id or more bookie ids is specified".to_owned())),
     }
 }
 
 fn from_file(call: &CommandContext<'_, '_>) -> Result<Bytes, Failure> {
-    let path = call.given.required("cookie-file")?;
+    let path = call.args.required("cookie-file")?;
     let bytes = fs::read(path).map_err(file("read", path))?;
     // Validate the cookie, because a bookie with an unreadable cookie does not start.
     match Cookie::decode(&bytes) {

@@ -31,14 +31,18 @@ const BATCH: usize = 100;
 pub(super) async fn decommission(
     call: &mut CommandContext<'_, '_>,
     store: &Arc<dyn MetadataStore>,
-    nodes: &UnderReplication,
+    under_replication: &UnderReplication,
 ) -> Result<(), Failure> {
-    let id = call.given.value("bookieid").or(call.settings.bookie_id.as_deref());
+    let id = call.args.value("bookieid").or(call.settings.bookie_id.as_deref());
     let id = id.ok_or_else(|| Failure::Usage("name the bookie with -bookieid".to_owned()))?;
     let bookie = BookieId::parse(id).map_err(|error| Failure::Usage(error.to_string()))?;
     let catalog = catalog(store);
-    let decommission =
-        Decommission { catalog, nodes: nodes.clone(), bookie: bookie.clone(), poll_interval: RESCAN_INTERVAL };
+    let decommission = Decommission {
+        catalog,
+        nodes: under_replication.clone(),
+        bookie: bookie.clone(),
+        poll_interval: RESCAN_INTERVAL,
+    };
     let (mut last, mut printed) = (None, Ok(()));
     let waited = decommission.run(|left| {
         // An output error is reported only at the end, because it does not affect the cluster's progress.
@@ -62,29 +66,29 @@ pub(super) async fn decommission(
 pub(super) async fn recover(
     call: &mut CommandContext<'_, '_>,
     store: &Arc<dyn MetadataStore>,
-    nodes: &UnderReplication,
+    under_replication: &UnderReplication,
 ) -> Result<(), Failure> {
-    let [names] = &call.given.arguments[..] else {
+    let [names] = &call.args.arguments[..] else {
         return Err(Failure::Usage("`recover` needs one argument: bookie ids, separated by commas".to_owned()));
     };
     let parsed: Result<BTreeSet<BookieId>, _> = names.split(',').map(BookieId::parse).collect();
     let leaving = parsed.map_err(|error| Failure::Usage(error.to_string()))?;
     let catalog = catalog(store);
     let ledgers = ledgers_of(call, &catalog, &leaving).await?;
-    if call.given.has("query") || call.given.has("dryrun") {
+    if call.args.has("query") || call.args.has("dryrun") {
         for ledger in &ledgers {
             call.console.print_line(format!("ledgerID: {}", call.formats.ledger.show(*ledger)))?;
         }
         return call.console.print_line(format!("Ledgers to recover: {}", ledgers.len()));
     }
-    if !call.given.has("force") {
+    if !call.args.has("force") {
         call.console.print_line(format!("Bookies : {names}"))?;
         if !call.console.confirm("Are you sure to recover them :")? {
             return Err(Failure::Refused("nothing was changed".to_owned()));
         }
     }
     let mut repairer = repairer(call, store, catalog)?.without(leaving.iter().cloned().collect());
-    let mut locks = Locks::new(nodes.clone(), HOLDER.to_owned(), StdRng::from_os_rng().random());
+    let mut locks = Locks::new(under_replication.clone(), HOLDER.to_owned(), StdRng::from_os_rng().random());
     let (mut recovered, mut left) = (0, 0);
     for ledger in ledgers {
         if !locks.claim(ledger).await? {
@@ -101,7 +105,7 @@ pub(super) async fn recover(
                 continue;
             }
             Ok(_) => "some of its bookies did not report which entries they have".to_owned(),
-            Err(error) if call.given.has("skipUnrecoverableLedgers") => error.to_string(),
+            Err(error) if call.args.has("skipUnrecoverableLedgers") => error.to_string(),
             Err(error) => return Err(Failure::Repair { ledger, source: Box::new(error) }),
         };
         left += 1;
@@ -111,7 +115,7 @@ pub(super) async fn recover(
     if left > 0 {
         return Err(Failure::Refused(format!("{left} ledgers are not recovered")));
     }
-    if call.given.has("deleteCookie") {
+    if call.args.has("deleteCookie") {
         for bookie in &leaving {
             delete_cookie(&**store, bookie).await?;
         }
@@ -128,11 +132,11 @@ async fn ledgers_of(
 ) -> Result<BTreeSet<LedgerId>, Failure> {
     let mut index = catalog.index().await?;
     let mut ledgers: BTreeSet<LedgerId> = leaving.iter().filter_map(|bookie| index.remove(bookie)).flatten().collect();
-    if let Some(text) = call.given.value("ledger") {
+    if let Some(text) = call.args.value("ledger") {
         let only = call.formats.ledger.read(text)?;
         ledgers.retain(|ledger| *ledger == only);
     }
-    if call.given.has("skipOpenLedgers") {
+    if call.args.has("skipOpenLedgers") {
         let mut closed = BTreeSet::new();
         for ledger in ledgers {
             let found = catalog.find(ledger).await?;
@@ -157,11 +161,11 @@ fn repairer(
         // Try each ledger once without delays, because an operator is waiting.
         waits: DeferralConfig {
             open_ledger: Duration::ZERO,
-            first_failure: Duration::ZERO,
-            longest_failure: Duration::ZERO,
+            initial_backoff: Duration::ZERO,
+            max_backoff: Duration::ZERO,
         },
-        batch: BATCH,
-        bytes_per_second: call.given.number::<u64>("replicationRate")?.filter(|rate| *rate > 0),
+        batch_size: BATCH,
+        bytes_per_second: call.args.number::<u64>("replicationRate")?.filter(|rate| *rate > 0),
         policy: Policy::default(),
         repairs_placement: false,
     };

@@ -26,7 +26,7 @@ const LOG: &str = "log";
 const SORTED: &str = "sorted";
 
 /// The segments of one configured directory. The directory stays locked as long as this value exists.
-struct Folder {
+struct BookieDirectory {
     path: PathBuf,
     has_log: bool,
     segments: Vec<SegmentFile>,
@@ -35,10 +35,10 @@ struct Folder {
 
 /// `readlog`: prints the entries of one segment, optionally filtered.
 pub(super) fn read_log(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
-    let ledger = call.given.value("ledgerid").map(|id| call.formats.ledger.read(id)).transpose()?;
-    let entry: Option<i64> = call.given.number("entryid")?.filter(|entry| *entry >= 0);
-    let start: Option<u64> = call.given.number("startpos")?;
-    let end: Option<u64> = call.given.number("endpos")?;
+    let ledger = call.args.value("ledgerid").map(|id| call.formats.ledger.read(id)).transpose()?;
+    let entry: Option<i64> = call.args.number("entryid")?.filter(|entry| *entry >= 0);
+    let start: Option<u64> = call.args.number("startpos")?;
+    let end: Option<u64> = call.args.number("endpos")?;
     if let (Some(start), Some(end)) = (start, end)
         && end < start
     {
@@ -97,7 +97,7 @@ pub(super) async fn active_ledgers(
     call: &mut CommandContext<'_, '_>,
     store: &dyn MetadataStore,
 ) -> Result<(), Failure> {
-    let id: u64 = call.given.number("logId")?.ok_or_else(|| Failure::Usage("Missing entry log id".to_owned()))?;
+    let id: u64 = call.args.number("logId")?.ok_or_else(|| Failure::Usage("Missing entry log id".to_owned()))?;
     let folders = folders(call)?;
     for segment in found_by_id(&folders, id)? {
         let content = read(segment)?;
@@ -148,7 +148,7 @@ pub(super) fn last_mark(call: &mut CommandContext<'_, '_>) -> Result<(), Failure
 /// `listfilesondisc`: lists log segments and sorted segments. There are no index files, because each segment contains
 /// its own index.
 pub(super) fn list_files(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
-    let asked = ["journal", "entrylog", "index"].map(|kind| call.given.has(kind));
+    let asked = ["journal", "entrylog", "index"].map(|kind| call.args.has(kind));
     let [journal, entry_log, index] = if asked.contains(&true) { asked } else { [true; 3] };
     let folders = folders(call)?;
     let paths = |is_sorted| {
@@ -174,7 +174,7 @@ pub(super) fn list_files(call: &mut CommandContext<'_, '_>) -> Result<(), Failur
 
 /// `ledger`: prints the segment and offset of each entry of one ledger.
 pub(super) fn ledger_index(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
-    let id = call.given.arguments.first().map(String::as_str).unwrap_or_default();
+    let id = call.args.arguments.first().map(String::as_str).unwrap_or_default();
     let ledger = call.formats.ledger.read(id)?;
     let mut locations: BTreeMap<i64, (u64, u64)> = BTreeMap::new();
     let mut state = None;
@@ -195,7 +195,7 @@ pub(super) fn ledger_index(call: &mut CommandContext<'_, '_>) -> Result<(), Fail
     }
     let shown = call.formats.ledger.show(ledger);
     call.console.print_line(format!("===== LEDGER: {shown} ====="))?;
-    if call.given.has("meta") {
+    if call.args.has("meta") {
         call.console.print_line(format!("entries      : {}", locations.len()))?;
         call.console.print_line(format!("isFenced     : {}", state.is_some_and(|state| state.is_fenced)))?;
         call.console.print_line(format!("isDeleted    : {}", state.is_some_and(|state| state.is_deleted)))?;
@@ -237,9 +237,9 @@ pub(super) fn check(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
 }
 
 /// Opens all configured directories that contain Hulse bookie files. Every journal directory must contain them.
-fn folders(call: &CommandContext<'_, '_>) -> Result<Vec<Folder>, Failure> {
+fn folders(call: &CommandContext<'_, '_>) -> Result<Vec<BookieDirectory>, Failure> {
     let journals = &call.settings.journal_directories;
-    let mut found: Vec<Folder> = Vec::new();
+    let mut found: Vec<BookieDirectory> = Vec::new();
     for path in journals.iter().chain(&call.settings.ledger_directories) {
         let is_journal = journals.contains(path);
         let is_new = found.iter().all(|folder| folder.path != *path);
@@ -264,7 +264,7 @@ fn home(folder: &Path) -> Option<PathBuf> {
     [folder.join(HOME), folder.to_owned()].into_iter().find(has_files)
 }
 
-fn open(path: &Path, home: &Path) -> Result<Folder, Failure> {
+fn open(path: &Path, home: &Path) -> Result<BookieDirectory, Failure> {
     // Opening takes the directory lock, so no bookie can write while the files are read.
     let disk = Arc::new(RealDisk::open(home)?);
     let mut all = Vec::new();
@@ -276,12 +276,12 @@ fn open(path: &Path, home: &Path) -> Result<Folder, Failure> {
     }
     all.sort_by_key(|segment| (segment.age, segment.is_sorted));
     let has_log = home.join(LOG).is_dir();
-    Ok(Folder { path: path.to_owned(), has_log, segments: all, _disk: disk })
+    Ok(BookieDirectory { path: path.to_owned(), has_log, segments: all, _disk: disk })
 }
 
 /// Returns the segments that the argument names by id or file name. Each directory may have a segment with that id.
 fn named_segments(call: &CommandContext<'_, '_>) -> Result<Vec<SegmentFile>, Failure> {
-    let name = call.given.arguments.first().map(String::as_str).unwrap_or_default();
+    let name = call.args.arguments.first().map(String::as_str).unwrap_or_default();
     let stem = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
     let number = stem.strip_suffix(".seg").or_else(|| stem.strip_suffix(".sorted")).unwrap_or(&stem);
     let id = number.parse().map_err(|_| {
@@ -295,7 +295,7 @@ fn named_segments(call: &CommandContext<'_, '_>) -> Result<Vec<SegmentFile>, Fai
     Ok(all.filter(|segment| segment.id == id && (!is_path || segment.path.ends_with(name))).collect())
 }
 
-fn found_by_id(folders: &[Folder], id: u64) -> Result<Vec<&SegmentFile>, Failure> {
+fn found_by_id(folders: &[BookieDirectory], id: u64) -> Result<Vec<&SegmentFile>, Failure> {
     let all = || folders.iter().flat_map(|folder| &folder.segments);
     let found: Vec<_> = all().filter(|segment| segment.id == id).collect();
     if found.is_empty() {
@@ -338,7 +338,7 @@ fn show_entry(call: &mut CommandContext<'_, '_>, found: &FoundEntry, bytes: &Byt
     if let Ok(view) = EntryView::parse(bytes.clone(), DigestType::Dummy) {
         call.console.print_line(format!("LastConfirmed:  {}", view.header.last_add_confirmed))?;
     }
-    if call.given.has("msg") {
+    if call.args.has("msg") {
         call.console.print_line("Data:")?;
         call.console.print_line("")?;
         call.console.print_line(call.formats.entry.show(&payload(bytes)))?;
@@ -360,10 +360,10 @@ fn show_state(call: &mut CommandContext<'_, '_>, state: &FoundState) -> Result<(
     let id = call.formats.ledger.show(state.ledger);
     call.console.print_line(format!("--------- Lid={id} ---------"))?;
     call.console.print_line("Type:           META")?;
-    for (is_so, line) in
+    for (is_set, line) in
         [(state.is_fenced, "Fenced"), (state.is_deleted, "Deleted"), (state.has_explicit_lac, "Explicit LAC")]
     {
-        if is_so {
+        if is_set {
             call.console.print_line(line)?;
         }
     }

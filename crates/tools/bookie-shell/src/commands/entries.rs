@@ -15,15 +15,15 @@ const READ_BYTES: usize = 4 << 20;
 
 /// `readledger`: prints the entries up to the LAC using quorum reads, or the entries that one bookie holds.
 pub(super) async fn read(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
-    let first = EntryId(call.given.number("firstentryid")?.unwrap_or(0).max(0));
+    let ledger = call.formats.ledger.read(call.args.required("ledgerid")?)?;
+    let first = EntryId(call.args.number("firstentryid")?.unwrap_or(0).max(0));
     // As in BookKeeper's shell, -1 means "to the end".
-    let last = call.given.number("lastentryid")?.filter(|last| *last >= 0).map(EntryId);
-    let recovered = match call.given.has("force-recovery") {
+    let last = call.args.number("lastentryid")?.filter(|last| *last >= 0).map(EntryId);
+    let recovered = match call.args.has("force-recovery") {
         true => Some(recover(call, store, ledger).await?),
         false => None,
     };
-    match call.given.value("bookie") {
+    match call.args.value("bookie") {
         None => through_quorums(call, store, ledger, first, last).await,
         Some(bookie) => {
             let bookie = BookieId::parse(bookie).map_err(|error| Failure::Usage(error.to_string()))?;
@@ -62,7 +62,7 @@ async fn through_quorums(
             let (id, size) = (call.formats.ledger.show(ledger), payload.len());
             call.console
                 .print_line(format!("--------- Lid={id}, Eid={}, EntrySize={size} ---------", entry.header.entry))?;
-            if call.given.has("msg") {
+            if call.args.has("msg") {
                 call.console.print_line(call.formats.entry.show(&payload))?;
             }
             next = entry.header.entry.next();
@@ -95,7 +95,7 @@ async fn from_bookie(
             Ok(entries) => {
                 let id = call.formats.ledger.show(ledger);
                 call.console.print_line(format!("--------- Lid={id}, Eid={entry} ---------"))?;
-                for bytes in entries.iter().filter(|_| call.given.has("msg")) {
+                for bytes in entries.iter().filter(|_| call.args.has("msg")) {
                     call.console.print_line(format!("Data:\n{}", EntryFormat::Hex.show(bytes)))?;
                 }
             }

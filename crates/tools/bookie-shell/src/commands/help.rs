@@ -7,7 +7,7 @@ use crate::table::{Action, COMMANDS, Command, Opt, Takes};
 
 /// `help`: lists all commands, or the options of one command.
 pub(super) fn help(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
-    match call.given.arguments.first() {
+    match call.args.arguments.first() {
         Some(name) => one(call, find(name)?),
         None => all(call),
     }
@@ -27,7 +27,7 @@ fn all(call: &mut CommandContext<'_, '_>) -> Result<(), Failure> {
 }
 
 fn one(call: &mut CommandContext<'_, '_>, command: &Command) -> Result<(), Failure> {
-    if let Action::Unsupported(why) = command.act {
+    if let Action::Unsupported(why) = command.action {
         return call.console.print_line(format!("{}: {}. Not supported: {why}.", command.name, command.about));
     }
     call.console.print_line(format!("{}: {}", command.name, command.about))?;
@@ -41,7 +41,7 @@ fn one(call: &mut CommandContext<'_, '_>, command: &Command) -> Result<(), Failu
 }
 
 fn note(command: &Command) -> &'static str {
-    match command.act {
+    match command.action {
         Action::Unsupported(_) => " (not supported)",
         _ => "",
     }

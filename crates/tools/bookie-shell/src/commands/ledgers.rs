@@ -18,9 +18,9 @@ use crate::formats::LedgerFormat;
 
 /// `listledgers`: lists all ledgers, or those with entries on one bookie.
 pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let bookie = call.given.value("bookieid").map(BookieId::from);
-    let with_metadata = call.given.has("meta");
-    if let Some(name) = call.given.value("ledgerIdFormatter") {
+    let bookie = call.args.value("bookieid").map(BookieId::from);
+    let with_metadata = call.args.has("meta");
+    if let Some(name) = call.args.value("ledgerIdFormatter") {
         call.formats.ledger = LedgerFormat::parse(name)?;
     }
     for ledger in metadata_client(store).list().await? {
@@ -43,8 +43,8 @@ pub(super) async fn list(call: &mut CommandContext<'_, '_>, store: &Arc<dyn Meta
 
 /// `ledgermetadata`: prints a ledger's metadata, dumps it to a file or restores it from one.
 pub(super) async fn metadata(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
-    match (call.given.value("dumptofile"), call.given.value("restorefromfile")) {
+    let ledger = call.formats.ledger.read(call.args.required("ledgerid")?)?;
+    match (call.args.value("dumptofile"), call.args.value("restorefromfile")) {
         (Some(_), Some(_)) => {
             Err(Failure::Usage("only one of -dumptofile and -restorefromfile can be given".to_owned()))
         }
@@ -75,7 +75,7 @@ async fn restore(
     let path = ledger_path(ledger);
     match store.put(&path, Bytes::from(bytes.clone()), Expected::Absent).await {
         Ok(_) => Ok(()),
-        Err(error) if error.is_bad_version() && call.given.has("update") => {
+        Err(error) if error.is_bad_version() && call.args.has("update") => {
             store.put(&path, Bytes::from(bytes), Expected::Any).await.map_err(metadata_failed("replace", &path))?;
             let id = call.formats.ledger.show(ledger);
             call.console.print_line(format!("successfully updated ledger metadata {id}"))
@@ -89,9 +89,9 @@ async fn restore(
 
 /// `deleteledger`: deletes a ledger after asking for confirmation.
 pub(super) async fn delete(call: &mut CommandContext<'_, '_>, store: &Arc<dyn MetadataStore>) -> Result<(), Failure> {
-    let ledger = call.formats.ledger.read(call.given.required("ledgerid")?)?;
+    let ledger = call.formats.ledger.read(call.args.required("ledgerid")?)?;
     let question = format!("Are your sure to delete Ledger : {}?", call.formats.ledger.show(ledger));
-    if !call.given.has("force") && !call.console.confirm(&question)? {
+    if !call.args.has("force") && !call.console.confirm(&question)? {
         return Ok(());
     }
     let path = ledger_path(ledger);

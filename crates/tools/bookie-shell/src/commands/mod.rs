@@ -22,7 +22,7 @@ use crate::{Console, Failure, Invocation, Settings};
 
 /// The context that every command receives: arguments, formats, settings and console.
 struct CommandContext<'a, 'c> {
-    given: &'a CommandArgs,
+    args: &'a CommandArgs,
     formats: Formats,
     settings: &'a Settings,
     console: &'a mut Console<'c>,
@@ -33,9 +33,9 @@ struct CommandContext<'a, 'c> {
 /// # Errors
 /// See [`Failure`]. Some output may already have been printed.
 pub async fn run(invocation: &Invocation, settings: &Settings, console: &mut Console<'_>) -> Result<(), Failure> {
-    let mut call = CommandContext { given: &invocation.given, formats: invocation.formats, settings, console };
+    let mut call = CommandContext { args: &invocation.args, formats: invocation.formats, settings, console };
     let call = &mut call;
-    match invocation.command.act {
+    match invocation.command.action {
         Action::Help => help::help(call),
         Action::Unsupported(why) => Err(Failure::Refused(format!("{}: {why}", invocation.command.name))),
         Action::ReadLog => disk::read_log(call),
@@ -57,9 +57,9 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
             "ledgers root `{root}` is not supported here: expected `{LEDGERS_ROOT}`"
         )));
     }
-    let (uri, store) = (uri.to_string(), metadata::connect(&uri.store, &call.settings.connecting).await?);
+    let (uri, store) = (uri.to_string(), metadata::connect(&uri.store, &call.settings.connect_options).await?);
     let (uri, store) = (uri.as_str(), &store);
-    let nodes = &UnderReplication::new(store.clone(), &LedgersRoot::default());
+    let under_replication = &UnderReplication::new(store.clone(), &LedgersRoot::default());
     if act.needs_hierarchical_layout() {
         cluster::check_layout(&**store).await?;
     }
@@ -73,7 +73,7 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
         Action::BookieInfo => checks::disk_space(call, store).await,
         Action::ListBookies => bookies::list(call, &**store).await,
         Action::EndpointInfo => bookies::endpoints(call, &**store).await,
-        Action::ClusterInfo => bookies::cluster_info(call, &**store, nodes).await,
+        Action::ClusterInfo => bookies::cluster_info(call, &**store, under_replication).await,
         Action::WhatIsInstanceId => cluster::instance_id(call, &**store, uri).await,
         Action::InitNewCluster => cluster::init(call, &**store, uri).await,
         Action::MetaFormat => cluster::format(call, &**store).await,
@@ -83,14 +83,14 @@ async fn with_metadata(act: Action, call: &mut CommandContext<'_, '_>) -> Result
         Action::CookieGet => cookies::get(call, &**store).await,
         Action::CookieDelete => cookies::delete(call, &**store).await,
         Action::CookieGenerate => cookies::generate(call, &**store).await,
-        Action::ListUnderReplicated => auto_recovery::list(call, nodes).await,
-        Action::AutoRecoveryStatus => auto_recovery::status(call, nodes).await,
-        Action::AutoRecovery => auto_recovery::switch(call, nodes).await,
-        Action::LostBookieRecoveryDelay => auto_recovery::delay(call, nodes).await,
-        Action::WhoIsAuditor => auto_recovery::who_is_auditor(call, nodes).await,
-        Action::Recover => decommission::recover(call, store, nodes).await,
-        Action::DecommissionBookie => decommission::decommission(call, store, nodes).await,
-        Action::TriggerAudit => auto_recovery::trigger_audit(call, nodes).await,
+        Action::ListUnderReplicated => auto_recovery::list(call, under_replication).await,
+        Action::AutoRecoveryStatus => auto_recovery::status(call, under_replication).await,
+        Action::AutoRecovery => auto_recovery::switch(call, under_replication).await,
+        Action::LostBookieRecoveryDelay => auto_recovery::delay(call, under_replication).await,
+        Action::WhoIsAuditor => auto_recovery::who_is_auditor(call, under_replication).await,
+        Action::Recover => decommission::recover(call, store, under_replication).await,
+        Action::DecommissionBookie => decommission::decommission(call, store, under_replication).await,
+        Action::TriggerAudit => auto_recovery::trigger_audit(call, under_replication).await,
         Action::ActiveLedgers => disk::active_ledgers(call, &**store).await,
         Action::Help
         | Action::Unsupported(_)

@@ -9,7 +9,7 @@ use regex::Regex;
 use tokio::time::{Instant, sleep_until};
 
 use super::show::Style;
-use crate::access::Cluster;
+use crate::connection_args::Cluster;
 use crate::failure::Failure;
 use crate::rate_schedule::RateSchedule;
 use crate::runtime::{self, StopSignal};

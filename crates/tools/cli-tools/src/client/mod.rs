@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use crate::access::Access;
+use crate::connection_args::ConnectionArgs;
 use crate::failure::Failure;
 use crate::terminal::print_error;
 
@@ -21,7 +21,7 @@ pub struct Arguments {
     #[arg(short, long, global = true, value_name = "URL")]
     url: Option<String>,
     #[command(flatten)]
-    access: Access,
+    access: ConnectionArgs,
     #[command(subcommand)]
     command: Command,
 }

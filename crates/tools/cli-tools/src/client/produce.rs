@@ -7,7 +7,7 @@ use clap::Args;
 use client::{Batching, OutgoingMessage, ProducerOptions};
 use tokio::time::{Instant, sleep_until};
 
-use crate::access::Cluster;
+use crate::connection_args::Cluster;
 use crate::failure::Failure;
 use crate::rate_schedule::RateSchedule;
 use crate::runtime::{self, StopSignal};

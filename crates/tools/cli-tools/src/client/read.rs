@@ -8,7 +8,7 @@ use pulsar_proto::MessageId as Id;
 use tokio::time::{Instant, sleep_until};
 
 use super::show::Style;
-use crate::access::Cluster;
+use crate::connection_args::Cluster;
 use crate::failure::Failure;
 use crate::rate_schedule::RateSchedule;
 use crate::runtime::{self, StopSignal};

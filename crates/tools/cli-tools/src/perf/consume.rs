@@ -83,8 +83,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
             assignments.extend(std::iter::repeat_n(assignment, arguments.num_consumers as usize));
         }
     }
-    let plan =
-        Arc::new(Plan { arguments: arguments.clone(), assignments, left: MessageBudget::new(arguments.num_messages) });
+    let plan = Arc::new(Plan {
+        arguments: arguments.clone(),
+        assignments,
+        budget: MessageBudget::new(arguments.num_messages),
+    });
     let limit = Some(Duration::from_secs(arguments.test_duration)).filter(|limit| !limit.is_zero());
     let work = move |thread| consume(plan.clone(), thread);
     run::run(Kind::Consume, &arguments.common, arguments.num_io_threads, limit, work)
@@ -95,7 +98,7 @@ struct Plan {
     arguments: Arguments,
     /// The topic and subscription of each consumer.
     assignments: Vec<(String, String)>,
-    left: MessageBudget,
+    budget: MessageBudget,
 }
 
 async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
@@ -123,8 +126,10 @@ async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
             let schedule = RateSchedule::new(start, rate);
-            let keep = |message: &client::Message| consumer.acknowledge(message.id()).is_ok();
-            let done = receive(&thread.control, &thread.meter, &plan.left, schedule, || consumer.receive(), keep).await;
+            let acknowledge = |message: &client::Message| consumer.acknowledge(message.id()).is_ok();
+            let done =
+                receive(&thread.control, &thread.meter, &plan.budget, schedule, || consumer.receive(), acknowledge)
+                    .await;
             consumer.close().await;
             done.inspect_err(|_| thread.control.end())
         });

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use pulsar_proto::TopicName;
 
-use crate::access::{Access, Cluster};
+use crate::connection_args::{Cluster, ConnectionArgs};
 use crate::failure::Failure;
 use crate::terminal::print_error;
 
@@ -59,7 +59,7 @@ struct Common {
     #[arg(long, value_name = "FILE")]
     histogram_file: Option<String>,
     #[command(flatten)]
-    access: Access,
+    access: ConnectionArgs,
 }
 
 /// Runs `hulse perf`. The exit code is 0 on success, or 1 with the reason on standard error.

@@ -166,19 +166,19 @@ async fn produce(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let client = thread.cluster.client();
     // A message's tag is its due time in microseconds after this instant.
     let epoch = Instant::now();
-    let warm_at_us = Arc::new(std::sync::atomic::AtomicU64::new(u64::MAX));
+    let warmup_end_us = Arc::new(std::sync::atomic::AtomicU64::new(u64::MAX));
     let mut producers: Vec<Producer> = Vec::new();
     for topic in &plan.topics {
         for number in 0..plan.arguments.num_producers {
             let number = thread.index * plan.arguments.num_producers + number;
-            let options = options(&plan, &thread, number, epoch, warm_at_us.clone());
+            let options = options(&plan, &thread, number, epoch, warmup_end_us.clone());
             producers.push(client.producer(topic, options).await?);
         }
     }
     let start = thread.control.begin().await;
     let micros = |at: Instant| u64::try_from(at.saturating_duration_since(epoch).as_micros()).unwrap_or(u64::MAX);
-    let warm_at = start + Duration::from_secs_f64(plan.arguments.warmup_time.max(0.0));
-    warm_at_us.store(micros(warm_at), Ordering::Relaxed);
+    let warmup_end = start + Duration::from_secs_f64(plan.arguments.warmup_time.max(0.0));
+    warmup_end_us.store(micros(warmup_end), Ordering::Relaxed);
     let messages = if num_messages == 0 { u64::MAX } else { share(num_messages, num_test_threads, thread.index) };
     let schedule = RateSchedule::new(start, rate / f64::from(num_test_threads));
     let mut random = SmallRng::seed_from_u64(u64::from(thread.index));
@@ -213,7 +213,7 @@ fn options(
     thread: &Thread,
     number: u32,
     epoch: Instant,
-    warm_at_us: Arc<std::sync::atomic::AtomicU64>,
+    warmup_end_us: Arc<std::sync::atomic::AtomicU64>,
 ) -> ProducerOptions {
     let arguments = &plan.arguments;
     let batching = Batching {
@@ -236,7 +236,7 @@ fn options(
             return;
         }
         let now = epoch.elapsed().as_micros() as u64;
-        let is_warm = now >= warm_at_us.load(Ordering::Relaxed);
+        let is_warm = now >= warmup_end_us.load(Ordering::Relaxed);
         meter.count(|counts| {
             counts.messages += messages;
             counts.bytes += receipt.bytes as u64;

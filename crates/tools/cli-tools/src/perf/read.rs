@@ -52,7 +52,7 @@ struct Plan {
     arguments: Arguments,
     topics: Vec<String>,
     from: StartPosition,
-    left: MessageBudget,
+    budget: MessageBudget,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
@@ -60,7 +60,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
         arguments: arguments.clone(),
         topics: arguments.common.topics()?,
         from: position(&arguments.start_message_id, false)?,
-        left: MessageBudget::new(arguments.num_messages),
+        budget: MessageBudget::new(arguments.num_messages),
     });
     let limit = Some(Duration::from_secs(arguments.test_duration)).filter(|limit| !limit.is_zero());
     let work = move |thread| read(plan.clone(), thread);
@@ -83,7 +83,8 @@ async fn read(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
         let (plan, thread) = (plan.clone(), thread.clone());
         running.spawn(async move {
             let schedule = RateSchedule::new(start, rate);
-            let done = receive(&thread.control, &thread.meter, &plan.left, schedule, || reader.next(), |_| false).await;
+            let done =
+                receive(&thread.control, &thread.meter, &plan.budget, schedule, || reader.next(), |_| false).await;
             reader.close().await;
             done.inspect_err(|_| thread.control.end())
         });

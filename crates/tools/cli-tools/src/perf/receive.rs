@@ -44,10 +44,10 @@ const END_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
     control: &Control,
     meter: &Meter,
-    left: &MessageBudget,
+    budget: &MessageBudget,
     schedule: Option<RateSchedule>,
     mut next: impl FnMut() -> F,
-    mut keep: impl FnMut(&Message) -> bool,
+    mut acknowledge: impl FnMut(&Message) -> bool,
 ) -> Result<(), Failure> {
     let mut index = 0;
     let mut now_ms = wall_clock_ms();
@@ -69,13 +69,13 @@ pub(super) async fn receive<F: Future<Output = Result<Message, ReceiveError>>>(
             }
             Ok(received) => received?,
         };
-        let (counts, is_last) = left.take();
-        if counts {
+        let (is_within_budget, is_last) = budget.take();
+        if is_within_budget {
             // Publish times have millisecond precision, so consecutive messages of a batch can share one clock reading.
             if index % 8 == 0 || now_ms < message.publish_time_ms() {
                 now_ms = wall_clock_ms();
             }
-            let acknowledged = u64::from(keep(&message));
+            let acknowledged = u64::from(acknowledge(&message));
             let age_us = now_ms.saturating_sub(message.publish_time_ms()).saturating_mul(1000);
             meter.count(|counts| {
                 counts.messages += 1;

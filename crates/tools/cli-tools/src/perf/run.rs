@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Common;
 use super::meter::{Counts, Meter};
 use super::report::{self, HistogramLog, Kind};
-use crate::access::Cluster;
+use crate::connection_args::Cluster;
 use crate::failure::Failure;
 use crate::runtime::{self, StopSignal};
 use crate::terminal::{print_error, print_line};

@@ -31,8 +31,8 @@ use crate::backoff::Backoff;
 use crate::mailbox::{CompactionStatus, Reply};
 use crate::stats::{CompactedLedgerStats, CompactionStats};
 use crate::topic::backlog_quota::bytes_after;
-use crate::topic::owners::TokenOwner;
 use crate::topic::subscriptions::PendingOperation;
+use crate::topic::tokens::TokenOwner;
 use crate::topic::{ShardContext, Topic};
 
 pub(crate) use self::reading::CompactedReader;
@@ -544,11 +544,11 @@ impl Topic {
 
 /// The ranges of all confirmed entries after a position.
 fn ranges_after(log: &ManagedLedger, after: Position) -> Vec<EntryRange> {
-    let parts = log.stats().ledgers;
-    let range = |part: &managed_ledger::LedgerStats| {
-        let first = if part.ledger == after.ledger { after.entry.next() } else { bookkeeper_proto::EntryId(0) };
-        let last = bookkeeper_proto::EntryId(part.entries as i64 - 1);
-        (part.ledger >= after.ledger && first <= last).then_some(EntryRange { ledger: part.ledger, first, last })
+    let ledgers = log.stats().ledgers;
+    let range = |stats: &managed_ledger::LedgerStats| {
+        let first = if stats.ledger == after.ledger { after.entry.next() } else { bookkeeper_proto::EntryId(0) };
+        let last = bookkeeper_proto::EntryId(stats.entries as i64 - 1);
+        (stats.ledger >= after.ledger && first <= last).then_some(EntryRange { ledger: stats.ledger, first, last })
     };
-    parts.iter().filter_map(range).collect()
+    ledgers.iter().filter_map(range).collect()
 }

@@ -22,9 +22,9 @@ use self::sequences::{SequenceIds, Sequences};
 use super::{LogReader, SystemCursor};
 use crate::backoff::Backoff;
 use crate::topic::ShardContext;
-use crate::topic::owners::TokenOwner;
 use crate::topic::rates::Window;
 use crate::topic::subscriptions::PendingJoin;
+use crate::topic::tokens::TokenOwner;
 
 /// The name of the deduplication cursor, as in Pulsar.
 pub(in crate::topic) const CURSOR: &str = "pulsar.dedup";

@@ -27,7 +27,7 @@ use crate::consuming::LastMessageId;
 use crate::mailbox::Reply;
 use crate::producing::Publish;
 use crate::stats::{BufferStats, TransactionCounts};
-use crate::topic::owners::TokenOwner;
+use crate::topic::tokens::TokenOwner;
 use crate::topic::{ShardContext, Topic, TopicLog};
 
 /// The managed ledger property with a position (`ledger:entry`) before which no transaction is open. This is a Hulse
@@ -155,9 +155,9 @@ impl Topic {
 
     /// Advances the scans, if the topic has transactions.
     pub(in crate::topic) fn read_transactions(&mut self, ctx: &mut ShardContext<'_>) {
-        let Some(known) = &mut self.followers.transactions else { return };
+        let Some(state) = &mut self.followers.transactions else { return };
         let mut has_progress = false;
-        for scan in known.scans() {
+        for scan in state.scans() {
             has_progress |= scan.advance(&mut self.ledger, || self.tokens.next(TokenOwner::Transactions), ctx);
         }
         if has_progress {
@@ -165,21 +165,21 @@ impl Topic {
                 self.dirty |= subscription.resume_after_transaction();
             }
         }
-        if !known.recent.is_at_end() {
+        if !state.recent.is_at_end() {
             return;
         }
-        if let Some(earlier) = known.earlier.take_if(|earlier| earlier.is_at_end()) {
-            let former = std::mem::replace(&mut known.recent, *earlier);
-            known.recent.buffer.take_over(former.buffer);
-            known.recent.waiting_queries.extend(former.waiting_queries);
+        if let Some(earlier) = state.earlier.take_if(|earlier| earlier.is_at_end()) {
+            let former = std::mem::replace(&mut state.recent, *earlier);
+            state.recent.buffer.take_over(former.buffer);
+            state.recent.waiting_queries.extend(former.waiting_queries);
             former.reader.into_iter().for_each(|reader| self.ledger.forget_reader(reader));
         }
-        known.recent.buffer.caught_up();
+        state.recent.buffer.caught_up();
         if self.followers.recovered_ms.1 == 0 {
             self.followers.recovered_ms.1 = ctx.now.unix_ms;
         }
-        known.recent.buffer.trimmed(self.ledger.start().ledger.0);
-        let queries = std::mem::take(&mut known.recent.waiting_queries);
+        state.recent.buffer.trimmed(self.ledger.start().ledger.0);
+        let queries = std::mem::take(&mut state.recent.waiting_queries);
         // Do this first: answering a query may restart a scan, and in mid-scan all transactions look open.
         self.abort_orphaned(ctx);
         for query in queries {
@@ -210,8 +210,8 @@ impl Topic {
         result: Result<Vec<Entry>, ReadError>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let Some(known) = &mut self.followers.transactions else { return };
-        let Some(scan) = known.scans().find(|scan| scan.reader == Some(reader)) else { return };
+        let Some(state) = &mut self.followers.transactions else { return };
+        let Some(scan) = state.scans().find(|scan| scan.reader == Some(reader)) else { return };
         scan.on_read(&self.name, &self.ledger, from, result, ctx.now.monotonic_ms);
         self.read_transactions(ctx);
     }
@@ -219,21 +219,21 @@ impl Topic {
     /// To be called once a second.
     pub(in crate::topic) fn tick_transactions(&mut self, ctx: &mut ShardContext<'_>) {
         let now_ms = ctx.now.monotonic_ms;
-        let Some(known) = &mut self.followers.transactions else { return };
-        known.scans().for_each(|scan| scan.tick(now_ms));
+        let Some(state) = &mut self.followers.transactions else { return };
+        state.scans().for_each(|scan| scan.tick(now_ms));
         if self.catch_up_recent_scan(ctx)
-            && let Some(known) = &mut self.followers.transactions
-            && known.open_from.is_some_and(|(_, at_ms)| now_ms >= at_ms + OPEN_FROM_INTERVAL_MS)
+            && let Some(state) = &mut self.followers.transactions
+            && state.open_from.is_some_and(|(_, at_ms)| now_ms >= at_ms + OPEN_FROM_INTERVAL_MS)
         {
-            let next = std::mem::take(&mut known.is_in_use).then_some(known.recent.next);
-            let from = known.recent.buffer.first_open().map(from_txn_position).or(next);
+            let next = std::mem::take(&mut state.is_in_use).then_some(state.recent.next);
+            let from = state.recent.buffer.first_open().map(from_txn_position).or(next);
             self.store_open_from(from, ctx);
         }
     }
 
     fn store_open_from(&mut self, from: Option<Position>, ctx: &mut ShardContext<'_>) {
-        let Some(known) = &mut self.followers.transactions else { return };
-        let before = std::mem::replace(&mut known.open_from, from.map(|from| (from, ctx.now.monotonic_ms)));
+        let Some(state) = &mut self.followers.transactions else { return };
+        let before = std::mem::replace(&mut state.open_from, from.map(|from| (from, ctx.now.monotonic_ms)));
         if before.map(|(before, _)| before) != from {
             let change = (OPEN_FROM.to_owned(), from.map(|from| from.to_string()));
             // The result is ignored.
@@ -249,8 +249,8 @@ impl Topic {
         self.followers.oldest_transactions = Some(oldest.clone());
         for oldest in oldest.iter() {
             self.release_acks_before(*oldest, ctx.now);
-            if let Some(known) = &mut self.followers.transactions {
-                known.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
+            if let Some(state) = &mut self.followers.transactions {
+                state.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
             }
         }
         self.read_transactions(ctx);
@@ -267,9 +267,9 @@ impl Topic {
 
     /// An upper bound for the position of the last message that consumers can receive.
     pub(in crate::topic) fn last_possible_message(&self) -> Position {
-        let Some(known) = &self.followers.transactions else { return self.ledger.last_confirmed() };
-        let unread = || self.ledger.preceding(self.ledger.at_or_after(known.recent.from));
-        self.last_readable().min(known.recent.last_seen.unwrap_or_else(unread))
+        let Some(state) = &self.followers.transactions else { return self.ledger.last_confirmed() };
+        let unread = || self.ledger.preceding(self.ledger.at_or_after(state.recent.from));
+        self.last_readable().min(state.recent.last_visible.unwrap_or_else(unread))
     }
 
     /// The entries of a backlog that no open transaction holds back.
@@ -314,7 +314,7 @@ impl Topic {
             last_readable: self.last_readable(),
             recovered_ms: self.followers.recovered_ms,
             counts: self.transaction_counts().unwrap_or_default(),
-            over_below: buffer.low_water_marks().clone(),
+            low_water_marks: buffer.low_water_marks().clone(),
             first_message: buffer.open().find(|(id, _)| Some(*id) == about).map(|(_, first)| from_txn_position(first)),
             is_aborted: about.is_some_and(|id| buffer.is_aborted(id)),
         })));
@@ -327,16 +327,16 @@ impl Topic {
         from: Position,
         ctx: &mut ShardContext<'_>,
     ) {
-        if let Some(known) = &mut self.followers.transactions {
-            let earlier = known.earlier.as_deref_mut().filter(|_| from < known.recent.from);
-            earlier.unwrap_or(&mut known.recent).waiting_queries.push(query);
+        if let Some(state) = &mut self.followers.transactions {
+            let earlier = state.earlier.as_deref_mut().filter(|_| from < state.recent.from);
+            earlier.unwrap_or(&mut state.recent).waiting_queries.push(query);
         }
         self.read_transactions(ctx);
     }
 
     /// Whether a transactional message may be stored. If not, for example because its transaction has ended, the
     /// producer gets an error in order.
-    pub(in crate::topic) fn admits(
+    pub(in crate::topic) fn admits_transactional(
         &mut self,
         id: TxnId,
         key: u64,
@@ -347,14 +347,14 @@ impl Topic {
             format!("topic {} is non-persistent: it takes part in no transactions", self.name)
         } else {
             let end = self.ledger.last_confirmed().next_entry();
-            let known = ensure_tracking(&mut self.followers.transactions, &self.ledger);
-            known.is_in_use = true;
+            let state = ensure_tracking(&mut self.followers.transactions, &self.ledger);
+            state.is_in_use = true;
             let mut oldest = self.followers.oldest_transactions.iter().flat_map(|all| all.iter());
             if let Some(oldest) = oldest.find(|oldest| oldest.coordinator == id.coordinator) {
-                known.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
+                state.recent.buffer.advance_low_water_mark(oldest.coordinator, oldest.sequence);
             }
-            let admitted = known.recent.buffer.admit(id);
-            if known.open_from.is_none() {
+            let admitted = state.recent.buffer.admit(id);
+            if state.open_from.is_none() {
                 self.store_open_from(self.first_open().or(Some(end)), ctx);
             }
             let Err(ended) = admitted else { return true };
@@ -374,13 +374,13 @@ impl Topic {
         reply: Reply<()>,
         ctx: &mut ShardContext<'_>,
     ) {
-        let known = ensure_tracking(&mut self.followers.transactions, &self.ledger);
-        match known.recent.buffer.end(id, outcome, oldest) {
+        let state = ensure_tracking(&mut self.followers.transactions, &self.ledger);
+        match state.recent.buffer.end(id, outcome, oldest) {
             EndAction::Write => {
-                known.ending.push((id, reply));
+                state.ending.push((id, reply));
                 self.write_marker(id, outcome, ctx);
             }
-            EndAction::Wait if known.markers.iter().any(|(_, other, _)| *other == id) => known.ending.push((id, reply)),
+            EndAction::Wait if state.markers.iter().any(|(_, other, _)| *other == id) => state.ending.push((id, reply)),
             // The marker is durable but may not have been scanned yet.
             EndAction::Wait | EndAction::Done => drop(reply.send(Ok(()))),
             EndAction::Contradicts => {
@@ -394,8 +394,8 @@ impl Topic {
 
     fn write_marker(&mut self, id: TxnId, outcome: Outcome, ctx: &mut ShardContext<'_>) {
         let token = self.tokens.next(TokenOwner::Transactions);
-        if let Some(known) = &mut self.followers.transactions {
-            known.markers.push((token, id, outcome));
+        if let Some(state) = &mut self.followers.transactions {
+            state.markers.push((token, id, outcome));
         }
         let payload = marker(id, outcome, ctx.now.unix_ms).into_bytes();
         let entry = NewEntry { payload_crc: crc32c::crc32c(&payload), payload, messages: 1, token };
@@ -404,14 +404,14 @@ impl Topic {
 
     /// Handles the result of writing a marker. After an error the outcome is unknown.
     pub(in crate::topic) fn marker_written(&mut self, token: u64, result: Result<(), AddError>) {
-        let Some(known) = &mut self.followers.transactions else { return };
-        let Some(at) = known.markers.iter().position(|(other, ..)| *other == token) else { return };
-        let (_, id, outcome) = known.markers.swap_remove(at);
-        known.committed += u64::from(result.is_ok() && outcome == Outcome::Committed);
+        let Some(state) = &mut self.followers.transactions else { return };
+        let Some(at) = state.markers.iter().position(|(other, ..)| *other == token) else { return };
+        let (_, id, outcome) = state.markers.swap_remove(at);
+        state.committed += u64::from(result.is_ok() && outcome == Outcome::Committed);
         let result = result.or_else(|error| {
-            known.recent.buffer.marker_failed(id);
+            state.recent.buffer.marker_failed(id);
             let kind = match error {
-                AddError::Terminated if known.recent.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
+                AddError::Terminated if state.recent.buffer.is_open(id) => BrokerErrorKind::NotAllowed,
                 // The transaction has no message in this topic and never will.
                 AddError::Terminated => return Ok(()),
                 _ => BrokerErrorKind::Persistence,
@@ -421,7 +421,7 @@ impl Topic {
                 format!("cannot end transaction {id} in topic {}: {}", self.name, ErrorChain(&error)),
             ))
         });
-        for (_, reply) in known.ending.extract_if(.., |(other, _)| *other == id) {
+        for (_, reply) in state.ending.extract_if(.., |(other, _)| *other == id) {
             drop(reply.send(result.clone()));
         }
     }
@@ -430,10 +430,10 @@ impl Topic {
     fn abort_orphaned(&mut self, ctx: &mut ShardContext<'_>) {
         while self.is_serving()
             && self.ledger.managed().is_some_and(|log| log.is_writable())
-            && let Some(known) = &mut self.followers.transactions
-            && !known.recent.has_gaps
-            && let Some(id) = known.recent.buffer.next_orphan()
-            && known.recent.buffer.end(id, Outcome::Aborted, None) == EndAction::Write
+            && let Some(state) = &mut self.followers.transactions
+            && !state.recent.has_gaps
+            && let Some(id) = state.recent.buffer.next_orphan()
+            && state.recent.buffer.end(id, Outcome::Aborted, None) == EndAction::Write
         {
             tracing::warn!(topic = %self.name, %id, "aborting a transaction that its coordinator does not have any more");
             self.write_marker(id, Outcome::Aborted, ctx);

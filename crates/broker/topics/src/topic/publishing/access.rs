@@ -10,8 +10,8 @@ use small_collections::OnDemand;
 
 use crate::mailbox::Reply;
 use crate::producing::{AccessMode, NewProducer, ProducerOutcome};
-use crate::topic::owners::TokenOwner;
 use crate::topic::subscriptions::{PendingOperation, refused};
+use crate::topic::tokens::TokenOwner;
 use crate::topic::{ShardContext, State, Topic};
 
 /// The managed ledger property that stores the topic epoch, as in Pulsar.
@@ -36,7 +36,7 @@ enum Holder {
     #[default]
     Vacant,
     /// The producer's epoch is being stored under `token`. Without a token, the write has not started.
-    StoringEpoch { applicant: ProducerCandidate, epoch: u64, token: Option<u64> },
+    StoringEpoch { candidate: ProducerCandidate, epoch: u64, token: Option<u64> },
     /// The key and name of the connected exclusive producer.
     Connected { producer: u64, name: String },
 }
@@ -64,7 +64,7 @@ impl Access {
     }
 
     pub(in crate::topic) fn waiting(&self) -> usize {
-        self.waiting.iter().filter(|applicant| !applicant.reply.is_closed()).count()
+        self.waiting.iter().filter(|candidate| !candidate.reply.is_closed()).count()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -93,7 +93,7 @@ impl Access {
     fn taken_message(&self) -> String {
         let name = match &self.holder {
             Holder::Vacant => "null",
-            Holder::StoringEpoch { applicant, .. } => applicant.name(),
+            Holder::StoringEpoch { candidate, .. } => candidate.name(),
             Holder::Connected { name, .. } => name,
         };
         format!("Topic has an existing exclusive producer: {name}")
@@ -124,54 +124,54 @@ impl Topic {
             request.name = Some(ctx.env.producer_names.next());
         }
         let queued = request.queued.take();
-        let applicant = ProducerCandidate { request, reply };
+        let candidate = ProducerCandidate { request, reply };
         if let Some(waiting) = self.publishing.access.waiting.if_used() {
             waiting.retain(|waiting| !waiting.reply.is_closed());
         }
         let is_taken = self.publishing.access.is_taken() || !self.publishing.access.waiting.is_empty();
         let fenced = BrokerErrorKind::ProducerFenced;
-        match applicant.request.access_mode {
+        match candidate.request.access_mode {
             AccessMode::Shared if is_taken => {
-                applicant.refuse(BrokerErrorKind::ProducerBusy, self.publishing.access.taken_message());
+                candidate.refuse(BrokerErrorKind::ProducerBusy, self.publishing.access.taken_message());
             }
-            AccessMode::Shared => self.add_candidate(applicant, ctx),
-            AccessMode::Exclusive if is_taken => applicant.refuse(fenced, self.publishing.access.taken_message()),
+            AccessMode::Shared => self.add_candidate(candidate, ctx),
+            AccessMode::Exclusive if is_taken => candidate.refuse(fenced, self.publishing.access.taken_message()),
             AccessMode::Exclusive if !self.publishing.producers.is_empty() => {
-                applicant.refuse(fenced, "Topic has existing shared producers");
+                candidate.refuse(fenced, "Topic has existing shared producers");
             }
-            AccessMode::Exclusive => self.claim(applicant, ctx),
+            AccessMode::Exclusive => self.claim(candidate, ctx),
             AccessMode::WaitForExclusive if is_taken || !self.publishing.producers.is_empty() => {
                 if let Some(queued) = queued {
                     // A producer that has stopped waiting is skipped when it reaches the front of the queue.
-                    let _ = queued.send(applicant.name().to_owned());
+                    let _ = queued.send(candidate.name().to_owned());
                 }
-                self.publishing.access.waiting.push_back(applicant);
+                self.publishing.access.waiting.push_back(candidate);
             }
-            AccessMode::WaitForExclusive => self.claim(applicant, ctx),
+            AccessMode::WaitForExclusive => self.claim(candidate, ctx),
             AccessMode::ExclusiveWithFencing => {
                 // Check first: a producer that was itself fenced must not fence others when it reconnects.
-                if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
-                    return applicant.refuse(error.kind, error.message);
+                if let Err(error) = self.publishing.access.check_epoch(&candidate.request) {
+                    return candidate.refuse(error.kind, error.message);
                 }
-                let mut out = self.publishing.access.waiting.take_all();
-                if let Holder::StoringEpoch { applicant, .. } = std::mem::take(&mut self.publishing.access.holder) {
-                    out.push_front(applicant);
+                let mut fenced_out = self.publishing.access.waiting.take_all();
+                if let Holder::StoringEpoch { candidate, .. } = std::mem::take(&mut self.publishing.access.holder) {
+                    fenced_out.push_front(candidate);
                 }
-                out.into_iter().for_each(|waiting| waiting.refuse(fenced, "Fenced out"));
+                fenced_out.into_iter().for_each(|waiting| waiting.refuse(fenced, "Fenced out"));
                 self.disconnect_producers(ctx);
-                self.claim(applicant, ctx);
+                self.claim(candidate, ctx);
             }
         }
     }
 
     /// Gives a topic without producers to the candidate, as soon as its epoch is durable.
-    fn claim(&mut self, applicant: ProducerCandidate, ctx: &mut ShardContext<'_>) {
-        if let Err(error) = self.publishing.access.check_epoch(&applicant.request) {
-            return applicant.refuse(error.kind, error.message);
+    fn claim(&mut self, candidate: ProducerCandidate, ctx: &mut ShardContext<'_>) {
+        if let Err(error) = self.publishing.access.check_epoch(&candidate.request) {
+            return candidate.refuse(error.kind, error.message);
         }
         let next = self.publishing.access.epoch.map_or(0, |epoch| epoch + 1);
-        let epoch = applicant.request.topic_epoch.unwrap_or(next);
-        self.publishing.access.holder = Holder::StoringEpoch { applicant, epoch, token: None };
+        let epoch = candidate.request.topic_epoch.unwrap_or(next);
+        self.publishing.access.holder = Holder::StoringEpoch { candidate, epoch, token: None };
         self.store_epoch(ctx);
     }
 
@@ -195,12 +195,12 @@ impl Topic {
         ctx: &mut ShardContext<'_>,
     ) {
         match std::mem::take(&mut self.publishing.access.holder) {
-            Holder::StoringEpoch { applicant, epoch, token } if token == Some(stored) => match result {
+            Holder::StoringEpoch { candidate, epoch, token } if token == Some(stored) => match result {
                 Ok(()) => {
                     self.publishing.access.epoch = Some(epoch);
-                    self.add_candidate(applicant, ctx);
+                    self.add_candidate(candidate, ctx);
                 }
-                Err(error) => applicant.refuse(error.kind, error.message),
+                Err(error) => candidate.refuse(error.kind, error.message),
             },
             // The result is for a candidate that has been rejected meanwhile.
             holder => self.publishing.access.holder = holder,
@@ -208,8 +208,8 @@ impl Topic {
         self.promote(ctx);
     }
 
-    fn add_candidate(&mut self, applicant: ProducerCandidate, ctx: &mut ShardContext<'_>) {
-        let ProducerCandidate { request, reply } = applicant;
+    fn add_candidate(&mut self, candidate: ProducerCandidate, ctx: &mut ShardContext<'_>) {
+        let ProducerCandidate { request, reply } = candidate;
         let is_exclusive = request.access_mode != AccessMode::Shared;
         let result = self.create_producer(request, ctx);
         if let (true, Ok(ProducerOutcome::Created(handle, created))) = (is_exclusive, &result) {
@@ -244,12 +244,12 @@ impl Topic {
     /// Rejects all producers that are waiting for exclusive access.
     pub(in crate::topic) fn refuse_waiting_producers(&mut self, error: &BrokerError) {
         if self.publishing.access.is_changing()
-            && let Holder::StoringEpoch { applicant, .. } = std::mem::take(&mut self.publishing.access.holder)
+            && let Holder::StoringEpoch { candidate, .. } = std::mem::take(&mut self.publishing.access.holder)
         {
-            applicant.refuse(error.kind, error.message.clone());
+            candidate.refuse(error.kind, error.message.clone());
         }
-        for applicant in self.publishing.access.waiting.take_all() {
-            applicant.refuse(error.kind, error.message.clone());
+        for candidate in self.publishing.access.waiting.take_all() {
+            candidate.refuse(error.kind, error.message.clone());
         }
     }
 }

@@ -64,13 +64,13 @@ fn entries_of(written: Written) -> u64 {
 }
 
 /// Reads the first `entries` entries with up to `at_once` bytes per request, and returns their payload size. Stops
-/// early if `go_on` returns false after a response.
+/// early if `should_continue` returns false after a response.
 async fn read_ledger<F: Future<Output = bool>>(
     bookie: &RemoteBookie,
     ledger: LedgerId,
     entries: u64,
     at_once: usize,
-    mut go_on: impl FnMut(usize) -> F,
+    mut should_continue: impl FnMut(usize) -> F,
 ) -> Result<u64, Failed> {
     let (mut next, mut bytes) = (0, 0);
     while next < entries as i64 {
@@ -79,7 +79,7 @@ async fn read_ledger<F: Future<Output = bool>>(
         next += found.len() as i64;
         let payload: usize = found.iter().map(|entry| entry.len() - bookkeeper_proto::ENTRY_HEADER_LEN).sum();
         bytes += payload as u64;
-        if !go_on(payload).await {
+        if !should_continue(payload).await {
             break;
         }
     }

@@ -26,10 +26,11 @@ const REQUEST_BYTES: u64 = 900_000;
 /// Creates the topic and waits until every partition is served.
 pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
     let sync_after = if plan.target.kind == Kind::Kafka { 1 } else { i64::MAX }.to_string();
-    wire::changed(
-        &request(plan, |out| wire::create(&plan.name, plan.shape.topics, ("flush.messages", &sync_after), out)).await?,
+    wire::check_topic_response(
+        &request(plan, |out| wire::create(&plan.name, plan.topology.topics, ("flush.messages", &sync_after), out))
+            .await?,
     )?;
-    let mut offsets = vec![0; plan.shape.topics as usize];
+    let mut offsets = vec![0; plan.topology.topics as usize];
     while wire::fetched(&request(plan, |out| wire::fetch(&plan.name, &offsets, 0, out)).await?, &mut offsets).is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -37,16 +38,16 @@ pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
 }
 
 pub(crate) async fn remove(plan: &Plan) -> Result<(), Failed> {
-    wire::changed(&request(plan, |out| wire::delete(&plan.name, out)).await?)
+    wire::check_topic_response(&request(plan, |out| wire::delete(&plan.name, out)).await?)
 }
 
 pub(crate) async fn produce(load: &Load, mut schedule: Schedule<'_>) -> Result<(), Failed> {
     let plan = &load.plan;
     let (mut reader, mut writer) = connect(&plan.target.address).await?.into_split();
-    let (due, mut waiting) = mpsc::channel(plan.window as usize);
+    let (due, mut waiting) = mpsc::channel(plan.max_in_flight as usize);
     // The capacity is one less than the limit, because `receive` holds one more request.
     let (sent, mut in_flight) = mpsc::channel::<Vec<Batch>>(MAX_REQUESTS_IN_FLIGHT - 1);
-    let offer = async {
+    let enqueue = async {
         while due.send(schedule.next().await).await.is_ok() {}
         Ok(())
     };
@@ -74,17 +75,17 @@ pub(crate) async fn produce(load: &Load, mut schedule: Schedule<'_>) -> Result<(
         }
         Ok(())
     };
-    tokio::try_join!(offer, send, receive).map(drop)
+    tokio::try_join!(enqueue, send, receive).map(drop)
 }
 
 pub(crate) async fn consume(load: &Load) -> Result<(), Failed> {
     load.is_subscribed.store(true, Relaxed);
-    try_join_all((0..load.plan.shape.subscriptions).map(|_| take(load))).await.map(drop)
+    try_join_all((0..load.plan.topology.subscriptions).map(|_| consume_subscription(load))).await.map(drop)
 }
 
-async fn take(load: &Load) -> Result<(), Failed> {
+async fn consume_subscription(load: &Load) -> Result<(), Failed> {
     let mut socket = connect(&load.plan.target.address).await?;
-    let mut offsets = vec![0; load.plan.shape.topics as usize];
+    let mut offsets = vec![0; load.plan.topology.topics as usize];
     let (mut request, mut buffer) = (Vec::new(), Vec::new());
     loop {
         wire::fetch(&load.plan.name, &offsets, 500, &mut request);

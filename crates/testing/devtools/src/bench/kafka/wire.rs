@@ -40,7 +40,7 @@ pub(super) fn delete(topic: &str, out: &mut Vec<u8>) {
 }
 
 /// Checks the response to [`create`] or [`delete`].
-pub(super) fn changed(mut answer: &[u8]) -> Result<(), Failed> {
+pub(super) fn check_topic_response(mut answer: &[u8]) -> Result<(), Failed> {
     answer.advance(4); // Throttling.
     skip_topic(&mut answer);
     error_code(&mut answer)

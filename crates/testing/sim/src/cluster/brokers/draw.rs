@@ -29,7 +29,8 @@ impl Plan {
             metadata_failures: *[0.0, 0.0, 0.1].choose(&mut shape).expect("a choice"),
             timeout: Duration::from_millis(*[200, 1_000].choose(&mut shape).expect("a choice")),
         };
-        let moments: Vec<Duration> = (0..shape.random_range(1..=4)).map(|_| ms(2_000..SPAN_MS, &mut shape)).collect();
+        let moments: Vec<Duration> =
+            (0..shape.random_range(1..=4)).map(|_| random_duration(2_000..SPAN_MS, &mut shape)).collect();
         let topics: Vec<TopicPlan> = (0..shape.random_range(1..=2)).map(|_| draw_topic(&mut shape)).collect();
         let steps = draw_steps(&mut stream(seed, "work of brokers"), &moments, &topics);
         let faults = draw_faults(&mut stream(seed, "faults of brokers"), &moments, brokers, bookies);
@@ -39,7 +40,7 @@ impl Plan {
     }
 }
 
-fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
+fn random_duration(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
     Duration::from_micros(rng.random_range(range.start * 1_000..range.end * 1_000))
 }
 
@@ -47,9 +48,9 @@ fn ms(range: std::ops::Range<u64>, rng: &mut SmallRng) -> Duration {
 fn near(moments: &[Duration], rng: &mut SmallRng) -> Duration {
     let moment = *moments.choose(rng).expect("there is at least one");
     match rng.random_range(0..4) {
-        0 => ms(500..SPAN_MS, rng),
-        1 => moment + ms(0..3_000, rng),
-        _ => moment + ms(0..50, rng),
+        0 => random_duration(500..SPAN_MS, rng),
+        1 => moment + random_duration(0..3_000, rng),
+        _ => moment + random_duration(0..50, rng),
     }
 }
 
@@ -134,7 +135,7 @@ fn draw_faults(rng: &mut SmallRng, moments: &[Duration], brokers: usize, bookies
             // Broker faults matter when they last about as long as the session timeout.
             let longest =
                 *if kind < 3 { [500, 5_000, 12_000] } else { [50, 500, 3_000] }.choose(rng).expect("a choice");
-            faults.push(PlannedFault { at: near(moments, rng), lasts: ms(1..longest, rng), fault });
+            faults.push(PlannedFault { at: near(moments, rng), lasts: random_duration(1..longest, rng), fault });
         }
     }
     faults.sort_by_key(|fault| fault.at);

@@ -19,7 +19,7 @@ use super::super::machine::{Crash, Machine};
 use super::super::model::Model as LedgerModel;
 use super::super::network::{Direction, Network};
 use super::super::plan::Fault;
-use super::super::store::{LATEST_WRITE, Store};
+use super::super::store::{MAX_WRITE_DELAY, Store};
 use super::super::tasks;
 use super::links::{Link, Role, State};
 use super::model::Model;
@@ -76,7 +76,10 @@ struct BrokerSlot {
 pub(super) enum TaskOutput {
     /// An attempt to create a producer or consumer has finished. The error holds the broker to try next, if one is
     /// known.
-    Opened { connection: Connection, result: Result<Opened, Option<usize>> },
+    Opened {
+        connection: Connection,
+        result: Result<Opened, Option<usize>>,
+    },
     /// A shard has exited, which must never happen.
     Shard,
     Nothing,
@@ -170,7 +173,7 @@ impl<'a> History<'a> {
     fn converge(&mut self) -> Result<(), InvariantError> {
         let began = self.sim.events.now();
         // Wait at least until delayed requests have arrived and dead sessions have expired.
-        let soonest = began + LATEST_WRITE + SESSION_TIMEOUT + self.plan.cluster.conditions.timeout;
+        let soonest = began + MAX_WRITE_DELAY + SESSION_TIMEOUT + self.plan.cluster.conditions.timeout;
         loop {
             let event = self.sim.events.next(began + CONVERGENCE_TIMEOUT);
             let Some(event) = event else {
@@ -190,9 +193,9 @@ impl<'a> History<'a> {
         let now = self.sim.events.now();
         if let Some(broker) = event.client()
             && let Some(process) = &self.brokers[broker].process
-            && process.client.stopped_until > now
+            && process.client.paused_until > now
         {
-            self.sim.events.at(process.client.stopped_until, event);
+            self.sim.events.at(process.client.paused_until, event);
             return Ok(());
         }
         (now, &event).hash(&mut self.trace);
@@ -241,7 +244,7 @@ impl<'a> History<'a> {
         while !std::mem::replace(&mut is_quiet, true) {
             for broker in 0..self.brokers.len() {
                 while let Some(process) = &mut self.brokers[broker].process
-                    && process.client.stopped_until <= now
+                    && process.client.paused_until <= now
                 {
                     let has_more = process.schedule_spawned();
                     match process.tasks.step(&mut self.scheduling) {
@@ -321,7 +324,7 @@ impl<'a> History<'a> {
             }
             Fault::ClientStops { client } => {
                 if let Some(process) = &mut self.brokers[client].process {
-                    process.client.stopped_until = process.client.stopped_until.max(until);
+                    process.client.paused_until = process.client.paused_until.max(until);
                 }
             }
             Fault::ClientIsKilled { client } => self.kill_broker(client),
@@ -360,7 +363,7 @@ impl<'a> History<'a> {
         self.orphaned_sessions.retain(|(last_heartbeat, _)| *last_heartbeat + SESSION_TIMEOUT > now);
         for (broker, slot) in self.brokers.iter_mut().enumerate() {
             let Some(process) = &slot.process else { continue };
-            let (store, runs) = (&process.client.store, process.client.stopped_until <= now);
+            let (store, runs) = (&process.client.store, process.client.paused_until <= now);
             let silence = now - slot.last_heartbeat;
             if runs && !store.is_cut_off() {
                 slot.last_heartbeat = now;
@@ -384,12 +387,12 @@ impl<'a> History<'a> {
     /// Describes the first client or message that is not finished yet, or returns `None` if all are.
     fn unfinished_work(&self) -> Option<String> {
         for (number, link) in self.links.iter().enumerate() {
-            let is_open = match &link.role {
+            let is_unfinished = match &link.role {
                 Role::Producer { waiting, .. } => !waiting.is_empty(),
                 Role::Reader { read } => !self.model.is_complete(link.topic, read),
                 Role::Consumer { .. } => link.state != State::Open,
             };
-            if is_open {
+            if is_unfinished {
                 return Some(format!("link {number}"));
             }
         }

@@ -17,7 +17,7 @@ pub(super) struct Link {
     pub(super) topic: usize,
     pub(super) role: Role,
     /// Number of the current connection. Replies on earlier connections are ignored.
-    pub(super) number: u32,
+    pub(super) connection_number: u32,
     pub(super) state: State,
     /// The broker of the current connection, if there is one.
     pub(super) broker: usize,
@@ -53,9 +53,9 @@ pub(super) enum Role {
         name: String,
         plan: SubscriptionPlan,
         /// Messages processed since the consumer last sent permits.
-        done: u32,
+        processed: u32,
         /// Positions of the acknowledgements that have no response yet, by request id.
-        asked: BTreeMap<u64, Position>,
+        pending_acks: BTreeMap<u64, Position>,
         next_request: u64,
     },
     /// Reads the whole topic at the end of the history.
@@ -82,8 +82,8 @@ impl Plan {
                         subscription,
                         name: format!("consumer-{consumer}"),
                         plan: *plan,
-                        done: 0,
-                        asked: BTreeMap::new(),
+                        processed: 0,
+                        pending_acks: BTreeMap::new(),
                         next_request: 0,
                     });
                 }
@@ -98,7 +98,7 @@ impl Link {
         Link {
             topic,
             role,
-            number: 0,
+            connection_number: 0,
             state: State::Disconnected,
             broker: 0,
             redirect: None,

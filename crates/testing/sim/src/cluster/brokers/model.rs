@@ -41,7 +41,7 @@ struct Topic {
     /// The process that opened the topic last.
     server: Option<Incarnation>,
     /// Whether ownership was revoked by force. The old owner may not know that yet, and may keep serving from memory.
-    overlaps: bool,
+    may_have_stale_owner: bool,
     /// The message at each position, according to all receipts and deliveries.
     entries: BTreeMap<Position, Message>,
     /// The messages that have a send receipt.
@@ -57,7 +57,7 @@ struct Subscription {
     /// Messages that were delivered to a consumer at least once.
     delivered: BTreeSet<Message>,
     /// Positions whose acknowledgement has reached a broker.
-    settled: BTreeSet<Position>,
+    acks_received: BTreeSet<Position>,
     /// Positions whose individual acknowledgement got a receipt.
     acked: BTreeSet<Position>,
     /// The highest position whose cumulative acknowledgement got a receipt.
@@ -71,7 +71,7 @@ impl Model {
         let subscription = |plan: &SubscriptionPlan| Subscription {
             kind: plan.kind,
             delivered: BTreeSet::new(),
-            settled: BTreeSet::new(),
+            acks_received: BTreeSet::new(),
             acked: BTreeSet::new(),
             acked_through: Position::EARLIEST,
             held: BTreeMap::new(),
@@ -79,7 +79,7 @@ impl Model {
         let topics = plan.topics.iter().map(|topic| Topic {
             deduplicates: topic.deduplicates,
             server: None,
-            overlaps: false,
+            may_have_stale_owner: false,
             entries: BTreeMap::new(),
             stored: BTreeSet::new(),
             writers: BTreeMap::new(),
@@ -89,12 +89,12 @@ impl Model {
     }
 
     pub(super) fn ownership_revoked(&mut self, topic: usize) {
-        self.topics[topic].overlaps = true;
+        self.topics[topic].may_have_stale_owner = true;
     }
 
     /// Records that all brokers were restarted, so that no stale owner is left.
     pub(super) fn all_brokers_restarted(&mut self) {
-        self.topics.iter_mut().for_each(|topic| topic.overlaps = false);
+        self.topics.iter_mut().for_each(|topic| topic.may_have_stale_owner = false);
     }
 
     /// Records that a broker serves the topic, and returns whether another broker served it before.
@@ -130,20 +130,20 @@ impl Model {
         message: Message,
     ) -> Result<(), InvariantError> {
         self.topics[topic].record_position(position, message)?;
-        let Topic { entries, subscriptions, overlaps, .. } = &mut self.topics[topic];
+        let Topic { entries, subscriptions, may_have_stale_owner, .. } = &mut self.topics[topic];
         let subscription = &mut subscriptions[subscription];
         ensure_invariant!(
-            !subscription.is_acked(position) || *overlaps,
+            !subscription.is_acked(position) || *may_have_stale_owner,
             "{message} at {position} is redelivered, although its acknowledgement got a receipt"
         );
         let held = subscription.held.entry(incarnation).or_default();
-        let is_bound = |other: &Message| match subscription.kind {
+        let must_stay_ordered = |other: &Message| match subscription.kind {
             SubscriptionType::Exclusive | SubscriptionType::Failover => true,
             SubscriptionType::Shared => false,
             SubscriptionType::KeyShared => other.key() == message.key(),
         };
-        let before = entries.range(..position).filter(|(_, other)| is_bound(other));
-        for (earlier, other) in before.filter(|(earlier, _)| !subscription.settled.contains(earlier)) {
+        let before = entries.range(..position).filter(|(_, other)| must_stay_ordered(other));
+        for (earlier, other) in before.filter(|(earlier, _)| !subscription.acks_received.contains(earlier)) {
             ensure_invariant!(
                 held.get(earlier) == Some(&to),
                 "{message} at {position} is sent to {to:?} before {other} at {earlier}, which {:?} has",
@@ -151,7 +151,7 @@ impl Model {
             );
         }
         if subscription.kind == SubscriptionType::KeyShared {
-            let elsewhere = held.iter().find(|(at, holder)| **holder != to && is_bound(&entries[*at]));
+            let elsewhere = held.iter().find(|(at, holder)| **holder != to && must_stay_ordered(&entries[*at]));
             ensure_invariant!(elsewhere.is_none(), "{message} is sent to {to:?}, but {elsewhere:?} has one of its key");
         }
         held.insert(position, to);
@@ -160,14 +160,19 @@ impl Model {
     }
 
     /// Records that an acknowledgement has reached a broker.
-    pub(super) fn settled(&mut self, (topic, subscription): (usize, usize), position: Position, is_cumulative: bool) {
+    pub(super) fn ack_received(
+        &mut self,
+        (topic, subscription): (usize, usize),
+        position: Position,
+        is_cumulative: bool,
+    ) {
         let Topic { entries, subscriptions, .. } = &mut self.topics[topic];
         let subscription = &mut subscriptions[subscription];
         match is_cumulative {
-            true => subscription.settled.extend(entries.range(..=position).map(|(position, _)| *position)),
-            false => drop(subscription.settled.insert(position)),
+            true => subscription.acks_received.extend(entries.range(..=position).map(|(position, _)| *position)),
+            false => drop(subscription.acks_received.insert(position)),
         }
-        let settled = &subscription.settled;
+        let settled = &subscription.acks_received;
         subscription.held.values_mut().for_each(|held| held.retain(|position, _| !settled.contains(position)));
     }
 
@@ -192,7 +197,7 @@ impl Model {
     pub(super) fn missing(&self, topic: usize, subscription: usize) -> Option<Message> {
         let topic = &self.topics[topic];
         let subscription = &topic.subscriptions[subscription];
-        let open = topic.entries.iter().filter(|(at, _)| !subscription.settled.contains(at));
+        let open = topic.entries.iter().filter(|(at, _)| !subscription.acks_received.contains(at));
         let never = topic.stored.iter().find(|message| !subscription.delivered.contains(message));
         never.or(open.map(|(_, message)| message).find(|message| topic.stored.contains(message))).copied()
     }

@@ -108,14 +108,14 @@ impl Process {
         let config = config(&mut rng);
         let quorums = if plan.cluster.bookies > 3 { (3, 3, 2) } else { (2, 2, 2) };
         let quorums = Quorums::new(quorums.0, quorums.1, quorums.2).expect("valid sizes");
-        let misleads = |injected_bug: &LedgerBug| injected_bug.affects_recovery();
+        let affects_recovery = |injected_bug: &LedgerBug| injected_bug.affects_recovery();
         let store: Arc<dyn MetadataStore> = match plan.injected_bug {
             Some(bug) => Arc::new(BuggyStore::new(client.store.clone(), bug)),
             None => client.store.clone(),
         };
         let context = Context {
             metadata: store.clone(),
-            ledgers: client.ledgers_with(quorums, plan.cluster.injected_bug.filter(misleads)),
+            ledgers: client.ledgers_with(quorums, plan.cluster.injected_bug.filter(affects_recovery)),
             digest: DigestType::Crc32c,
             config: Arc::new(ledger_config(&mut rng)),
             cache: Arc::new(CacheBudget::new(*[0, 2_000, 1 << 20].choose(&mut rng).expect("a choice"))),
@@ -146,8 +146,8 @@ impl Process {
                 outbound: process.outbound.clone(),
                 limits: SharedLimits::default(),
                 shard: index,
-                retired: retired.clone(),
-                publishes: PublishLatencies::default(),
+                inactive_deletions: retired.clone(),
+                publish_latencies: PublishLatencies::default(),
             };
             let events = sim.events.clone();
             let runtime =
@@ -175,14 +175,14 @@ impl Process {
     /// Schedules the tasks that other tasks have spawned, and returns whether there were any.
     pub(super) fn schedule_spawned(&mut self) -> bool {
         let spawned = std::mem::take(&mut *self.spawned.borrow_mut());
-        let are_some = !spawned.is_empty();
+        let has_spawned = !spawned.is_empty();
         for task in spawned {
             self.tasks.spawn(self.incarnation.0, async move {
                 task.await;
                 TaskOutput::Nothing
             });
         }
-        are_some
+        has_spawned
     }
 
     /// Returns the mailbox of the topic's shard, chosen as real brokers do.

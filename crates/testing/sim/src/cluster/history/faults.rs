@@ -17,7 +17,7 @@ impl History<'_> {
             Fault::SessionLost { client } => self.clients[*client].store.lose_session(),
             Fault::ClientStops { client } => {
                 let client = &mut self.clients[*client];
-                client.stopped_until = client.stopped_until.max(until);
+                client.paused_until = client.paused_until.max(until);
             }
             Fault::ClientIsKilled { client } => {
                 self.clients[*client].is_alive = false;

@@ -37,9 +37,9 @@ impl History<'_> {
                 });
             }
             Work::Add { ledger, entries, bytes } => {
-                (0..entries).for_each(|_| self.write(ledger, |writer| writer.add(bytes)));
+                (0..entries).for_each(|_| self.with_writer(ledger, |writer| writer.add(bytes)));
             }
-            Work::Close { ledger } => self.write(ledger, |writer| writer.feed(WriterEvent::Close)),
+            Work::Close { ledger } => self.with_writer(ledger, |writer| writer.feed(WriterEvent::Close)),
             Work::Recover { client, ledger } => {
                 if let Some(ledger) = self.reachable(client, ledger) {
                     self.recover(client, ledger, false);
@@ -66,7 +66,7 @@ impl History<'_> {
     }
 
     /// Calls `act` on the ledger's writer, if it has one, and performs the actions that result.
-    pub(super) fn write(&mut self, number: usize, act: impl FnOnce(&mut WriterDriver) -> Vec<WriterAction>) {
+    pub(super) fn with_writer(&mut self, number: usize, act: impl FnOnce(&mut WriterDriver) -> Vec<WriterAction>) {
         let Some(writer) = self.writers.get_mut(&number) else { return };
         let actions = act(writer);
         let (client, ledger, ledgers) = (writer.client, writer.ledger(), writer.ledgers.clone());

@@ -80,26 +80,26 @@ impl Compaction {
     ) -> Source {
         let mark_delete = log.mark_delete(subscription.cursor).unwrap_or(Position::EARLIEST);
         let reader = subscription.reader;
-        let Some(reads) = &mut subscription.compacted else { return Source::Log };
+        let Some(compacted_reader) = &mut subscription.compacted else { return Source::Log };
         let from = match request.from {
-            Position::EARLIEST if mark_delete.entry.is_none() => reads.begin,
+            Position::EARLIEST if mark_delete.entry.is_none() => compacted_reader.begin,
             Position::EARLIEST => mark_delete.next_entry(),
             from => from,
         };
-        if reads.compacted.take_if(|compacted| from > compacted.end).is_some() {
-            reads.in_log_from = Some(from);
+        if compacted_reader.compacted.take_if(|compacted| from > compacted.end).is_some() {
+            compacted_reader.in_log_from = Some(from);
         }
-        if reads.in_log_from.is_some() && from > log.start() {
+        if compacted_reader.in_log_from.is_some() && from > log.start() {
             return Source::Log;
         }
-        let compacted = match (reads.compacted.take(), &self.latest) {
+        let compacted = match (compacted_reader.compacted.take(), &self.latest) {
             (Some(compacted), _) => compacted,
             (None, CompactedLedgerState::Open(compacted)) if from <= compacted.end => {
-                reads.last_read = None;
+                compacted_reader.last_read = None;
                 compacted.clone()
             }
             (None, CompactedLedgerState::None | CompactedLedgerState::Open(_)) => {
-                reads.in_log_from = reads.in_log_from.or(Some(from));
+                compacted_reader.in_log_from = compacted_reader.in_log_from.or(Some(from));
                 return Source::Log;
             }
             (None, CompactedLedgerState::Opening(_) | CompactedLedgerState::Unreadable { .. }) => return Source::Later,
@@ -108,11 +108,11 @@ impl Compaction {
             compacted: compacted.clone(),
             reader,
             from,
-            at: reads.entry_id_of(from),
+            at: compacted_reader.entry_id_of(from),
             max_entries: request.entries,
             max_bytes: ctx.env.config.dispatcher_max_read_bytes,
         }));
-        reads.compacted = Some(compacted);
+        compacted_reader.compacted = Some(compacted);
         subscription.reading = Some((from, ReadKind::Next));
         Source::Later
     }
@@ -143,14 +143,15 @@ impl Topic {
             }
         };
         subscription.read_succeeded(ReadKind::Next);
-        let Some(reads) = &mut subscription.compacted else { return };
-        let end = reads.compacted.as_ref().map_or(from, |compacted| compacted.end.next_entry());
-        reads.last_read = Some((batch.first, batch.entries.iter().map(|entry| entry.position).collect()));
+        let Some(compacted_reader) = &mut subscription.compacted else { return };
+        let end = compacted_reader.compacted.as_ref().map_or(from, |compacted| compacted.end.next_entry());
+        compacted_reader.last_read = Some((batch.first, batch.entries.iter().map(|entry| entry.position).collect()));
         let cursor = subscription.cursor;
         // No consumer will ever acknowledge the entries that compaction removed, so acknowledge the gaps here.
         let mut previous = Position { entry: EntryId(from.entry.0.max(0) - 1), ..from };
         if batch.entries.is_empty() {
-            (reads.compacted, reads.last_read, reads.in_log_from) = (None, None, Some(end));
+            (compacted_reader.compacted, compacted_reader.last_read, compacted_reader.in_log_from) =
+                (None, None, Some(end));
             self.ledger.ack_between(ctx.now, cursor, previous, end, ctx.effects);
             return subscription.skip_range(ReadKind::Next, from, end);
         }
@@ -177,8 +178,8 @@ impl Topic {
         reply: Reply<LastMessageId>,
     ) -> Option<Reply<LastMessageId>> {
         let Some(subscription) = self.consuming.subscriptions.get(name) else { return Some(reply) };
-        let Some(reads) = &subscription.compacted else { return Some(reply) };
-        let compacted = match (&reads.compacted, &self.followers.compaction.latest) {
+        let Some(compacted_reader) = &subscription.compacted else { return Some(reply) };
+        let compacted = match (&compacted_reader.compacted, &self.followers.compaction.latest) {
             (Some(compacted), _) | (None, CompactedLedgerState::Open(compacted)) => compacted,
             (None, CompactedLedgerState::Opening(_)) => {
                 self.followers.compaction.waiting_queries.push(LastMessageQuery { subscription: name.clone(), reply });
@@ -186,7 +187,7 @@ impl Topic {
             }
             (None, CompactedLedgerState::None | CompactedLedgerState::Unreadable { .. }) => return Some(reply),
         };
-        let is_in_log = last > compacted.end || reads.in_log_from.is_some_and(|from| from <= last);
+        let is_in_log = last > compacted.end || compacted_reader.in_log_from.is_some_and(|from| from <= last);
         if is_in_log && self.ledger.contains(last) {
             return Some(reply);
         }

@@ -12,7 +12,7 @@ use managed_ledger::{Ack, CursorError, CursorId, Entry, InitialPosition, Positio
 use super::sequences::Sequences;
 use super::{CURSOR, Deduplication, Step};
 use crate::topic::followers::{LogReader, ReadProgress};
-use crate::topic::owners::TokenOwner;
+use crate::topic::tokens::TokenOwner;
 use crate::topic::{ShardContext, Topic};
 
 /// The number of entries per read when a topic opens.

@@ -36,7 +36,7 @@ pub(super) struct BufferScan {
     /// The queries that wait until the scan reaches the end of the log.
     pub waiting_queries: Vec<DeferredQuery>,
     /// The last non-transactional message or commit marker read. Nothing after it is visible.
-    pub last_seen: Option<Position>,
+    pub last_visible: Option<Position>,
 }
 
 impl BufferScan {
@@ -52,14 +52,14 @@ impl BufferScan {
             has_new_marker: false,
             failed: None,
             waiting_queries: Vec::new(),
-            last_seen: None,
+            last_visible: None,
         }
     }
 
     /// Discards what was read and restarts at `from`. Waiting queries keep waiting.
     pub(super) fn restart(&mut self, from: Position) {
         (self.buffer, self.from, self.next) = (self.buffer.empty_for_replay(), from, from);
-        (self.reading, self.has_gaps, self.last_seen) = (None, false, None);
+        (self.reading, self.has_gaps, self.last_visible) = (None, false, None);
     }
 
     /// The visibility of a message at or after the start of the scan.
@@ -151,7 +151,7 @@ impl BufferScan {
                 self.has_new_marker |= matches!(role, Role::Marker(..));
             }
             if let None | Some(Role::Marker(_, Outcome::Committed)) = role {
-                self.last_seen = Some(entry.position);
+                self.last_visible = Some(entry.position);
             }
             self.next = entry.position.next_entry();
         }

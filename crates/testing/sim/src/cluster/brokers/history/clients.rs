@@ -20,7 +20,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl History<'_> {
     fn connection(&self, link: usize) -> Connection {
-        Connection { link, number: self.links[link].number }
+        Connection { link, number: self.links[link].connection_number }
     }
 
     fn defer(&self, link: usize, time: Duration, action: DeferredAction) {
@@ -39,7 +39,7 @@ impl History<'_> {
             self.send_command(link, ClientCommand::HangUp);
         }
         self.links[link].state = State::Disconnected;
-        self.links[link].number += 1;
+        self.links[link].connection_number += 1;
         self.connect_soon(link, pause);
     }
 
@@ -97,14 +97,16 @@ impl History<'_> {
 
     fn acknowledge(&mut self, link: usize, position: Position, is_first: bool) {
         let is_cumulative = self.links[link].is_cumulative();
-        let Role::Consumer { plan, done, asked, next_request, .. } = &mut self.links[link].role else { return };
+        let Role::Consumer { plan, processed, pending_acks, next_request, .. } = &mut self.links[link].role else {
+            return;
+        };
         let request = (plan.acks != Acks::WithoutReceipts).then(|| {
             *next_request += 1;
-            asked.insert(*next_request, position);
+            pending_acks.insert(*next_request, position);
             *next_request
         });
-        *done += u32::from(is_first);
-        let more = if *done >= plan.permits.div_ceil(2) { std::mem::take(done) } else { 0 };
+        *processed += u32::from(is_first);
+        let more = if *processed >= plan.permits.div_ceil(2) { std::mem::take(processed) } else { 0 };
         self.send_command(link, ClientCommand::Ack { position, is_cumulative, request });
         if more > 0 {
             self.send_command(link, ClientCommand::Flow(more));
@@ -128,9 +130,9 @@ impl History<'_> {
                             .into_iter()
                             .for_each(|message| self.send_command(number, ClientCommand::Publish(message)));
                     }
-                    Role::Consumer { plan, done, asked, .. } => {
-                        *done = 0;
-                        asked.clear();
+                    Role::Consumer { plan, processed, pending_acks, .. } => {
+                        *processed = 0;
+                        pending_acks.clear();
                         let permits = plan.permits;
                         self.send_command(number, ClientCommand::Flow(permits));
                     }
@@ -139,11 +141,11 @@ impl History<'_> {
             }
             BrokerReply::Refused { try_next } => {
                 link.redirect = try_next;
-                (link.state, link.number) = (State::Disconnected, link.number + 1);
+                (link.state, link.connection_number) = (State::Disconnected, link.connection_number + 1);
                 self.connect_soon(number, Duration::from_millis(if try_next.is_some() { 0 } else { 100 }));
             }
             BrokerReply::Gone => {
-                (link.state, link.number) = (State::Disconnected, link.number + 1);
+                (link.state, link.connection_number) = (State::Disconnected, link.connection_number + 1);
                 self.connect_soon(number, Duration::from_millis(100));
             }
             BrokerReply::Item(item) => self.on_outgoing(number, item)?,
@@ -168,8 +170,8 @@ impl History<'_> {
             (Outgoing::Message(message), Role::Reader { read }) => {
                 read.insert(message.position, Message::parse(&message.entry)?);
             }
-            (Outgoing::AckResponse { request_id, error, .. }, Role::Consumer { asked, .. }) => {
-                if let (Some(position), Some(_)) = (asked.remove(&request_id), error) {
+            (Outgoing::AckResponse { request_id, error, .. }, Role::Consumer { pending_acks, .. }) => {
+                if let (Some(position), Some(_)) = (pending_acks.remove(&request_id), error) {
                     let again = DeferredAction::Acknowledge { position, is_first: false };
                     self.defer(number, Duration::from_millis(100), again);
                 }

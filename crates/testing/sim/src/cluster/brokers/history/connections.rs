@@ -33,7 +33,7 @@ pub(super) struct BrokerConnection {
     /// The handle of the producer or consumer, once the topic has accepted it.
     handle: Option<Opened>,
     /// Positions of the acknowledgements that are waiting for a receipt, by request id.
-    asked: BTreeMap<u64, Position>,
+    pending_acks: BTreeMap<u64, Position>,
 }
 
 /// The handle of a producer or consumer that a topic has accepted.
@@ -62,7 +62,7 @@ impl History<'_> {
                 incarnation: process.incarnation,
                 outbox: Arc::new(outbox),
                 handle: None,
-                asked: BTreeMap::new(),
+                pending_acks: BTreeMap::new(),
             };
             let opening = self.open(broker, from, &conn.outbox);
             self.connections.insert(from, conn);
@@ -81,12 +81,12 @@ impl History<'_> {
             (ClientCommand::Flow(permits), Some(Opened::Consumer(consumer))) => consumer.flow(permits),
             (ClientCommand::Ack { position, is_cumulative, request }, Some(Opened::Consumer(consumer))) => {
                 conn.outbox.mark_reading();
-                conn.asked.extend(request.map(|request| (request, position)));
+                conn.pending_acks.extend(request.map(|request| (request, position)));
                 let id = AckId { position, ack_set: None };
                 let ack = if is_cumulative { Ack::Cumulative(id) } else { Ack::Individual(AckIds::One(id)) };
                 consumer.ack(AckRequest { ack, request_id: request });
                 if let Some(subscription) = self.links[from.link].subscription() {
-                    self.model.settled(subscription, position, is_cumulative);
+                    self.model.ack_received(subscription, position, is_cumulative);
                 }
             }
             // The broker has closed the producer or consumer.
@@ -131,7 +131,7 @@ impl History<'_> {
                     OpenRequest::Producer(request) => {
                         let (reply, answer) = oneshot::channel();
                         ask(TopicRequest::CreateProducer { request, reply });
-                        match settled(answer.await)? {
+                        match unwrap_reply(answer.await)? {
                             ProducerOutcome::Created(producer, _) => Ok(Opened::Producer(producer)),
                             ProducerOutcome::NameTaken { .. } => Err(Some(broker)),
                         }
@@ -139,7 +139,7 @@ impl History<'_> {
                     OpenRequest::Consumer(request) => {
                         let (reply, answer) = oneshot::channel();
                         ask(TopicRequest::Subscribe { request, reply });
-                        settled(answer.await).map(Opened::Consumer)
+                        unwrap_reply(answer.await).map(Opened::Consumer)
                     }
                 }
             };
@@ -236,7 +236,7 @@ impl History<'_> {
                 }
             }
             Outgoing::AckResponse { request_id, error, .. } => {
-                let position = conn.asked.remove(request_id);
+                let position = conn.pending_acks.remove(request_id);
                 ensure_invariant!(
                     position.is_some(),
                     "{connection:?} gets a receipt for an acknowledgement that it did not send"
@@ -280,7 +280,7 @@ impl History<'_> {
 }
 
 /// Unwraps a topic's reply. After an error or a missing reply, the client should try any broker.
-fn settled<T>(answer: Result<Result<T, BrokerError>, oneshot::error::RecvError>) -> Result<T, Option<usize>> {
+fn unwrap_reply<T>(answer: Result<Result<T, BrokerError>, oneshot::error::RecvError>) -> Result<T, Option<usize>> {
     answer.map_err(|_| None)?.map_err(|_| None)
 }
 

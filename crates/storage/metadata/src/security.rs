@@ -53,8 +53,9 @@ pub(crate) async fn connect_tls(
 }
 
 /// Parses `bytes` as each kind of configuration file and returns the error messages. For fuzzing.
-pub(crate) fn refusals(bytes: &[u8]) -> Vec<String> {
-    let all = crate::zookeeper::config::refusals(bytes).into_iter().chain([crate::etcd::config::refusal(bytes)]);
+pub(crate) fn parse_errors(bytes: &[u8]) -> Vec<String> {
+    let all =
+        crate::zookeeper::config::parse_errors(bytes).into_iter().chain([crate::etcd::config::parse_error(bytes)]);
     all.flatten().collect()
 }
 
@@ -63,7 +64,7 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
-    use super::refusals;
+    use super::parse_errors;
 
     #[test]
     fn errors_for_a_corrupt_file_never_show_its_password() {
@@ -76,7 +77,7 @@ mod tests {
             for _ in 0..2000 {
                 let mut bytes = file.as_bytes().to_vec();
                 bytes[random.random_range(0..file.len())] = random.random();
-                let messages = refusals(&bytes).concat();
+                let messages = parse_errors(&bytes).concat();
                 assert!(!messages.is_empty() && !messages.contains("hush"), "{messages}");
             }
         }

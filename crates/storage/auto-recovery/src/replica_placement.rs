@@ -13,20 +13,20 @@ use crate::fragments::Fragment;
 
 /// A cluster's rack configuration and placement policy.
 #[derive(Clone, Copy, Debug)]
-pub struct Sites<'a> {
+pub struct ReplicaPlacement<'a> {
     pub policy: &'a Policy,
     pub racks: &'a RackMap,
 }
 
-impl Sites<'_> {
+impl ReplicaPlacement<'_> {
     /// Rates a ledger by its worst segment. The location of a lost bookie counts too, because the loss is repaired
     /// separately. (BookKeeper omits it, and so reports every ledger of a lost bookie as badly placed.)
     pub fn adherence(&self, quorums: Quorums, metadata: &LedgerMetadata) -> Adherence {
         let of_segment = |segment: &Segment| {
-            let at: Vec<&Location> = segment.bookies.iter().map(|bookie| self.at(bookie)).collect();
+            let at: Vec<&Location> = segment.bookies.iter().map(|bookie| self.location_of(bookie)).collect();
             self.policy.adherence(quorums.write(), &at)
         };
-        metadata.segments.iter().map(of_segment).min().unwrap_or(Adherence::Strictly)
+        metadata.segments.iter().map(of_segment).min().unwrap_or(Adherence::MeetsDesired)
     }
 
     /// Returns the `writable` bookies in the ledger's isolation groups. Secondary groups are included only if the
@@ -80,20 +80,20 @@ impl Sites<'_> {
 
     fn placement<'b>(&'b self, quorums: Quorums, candidates: &'b [Candidate<'b>]) -> Placement<'b> {
         static NONE_EXCLUDED: BTreeSet<BookieId> = BTreeSet::new();
-        Placement { policy: self.policy, quorums, candidates, excluded: &NONE_EXCLUDED, own: None }
+        Placement { policy: self.policy, quorums, candidates, excluded: &NONE_EXCLUDED, writer_location: None }
     }
 
     fn with_locations<'b>(&'b self, ensemble: &'b [BookieId]) -> Vec<(&'b BookieId, &'b Location)> {
-        ensemble.iter().map(|bookie| (bookie, self.at(bookie))).collect()
+        ensemble.iter().map(|bookie| (bookie, self.location_of(bookie))).collect()
     }
 
     /// Returns the writable bookies outside the ensemble, so that a bookie being replaced is not chosen again.
     fn free<'b>(&'b self, ensemble: &[BookieId], writable: &'b BTreeSet<BookieId>) -> Vec<Candidate<'b>> {
         let free = writable.iter().filter(|bookie| !ensemble.contains(bookie));
-        free.map(|bookie| Candidate { bookie, at: self.at(bookie), is_quarantined: false }).collect()
+        free.map(|bookie| Candidate { bookie, location: self.location_of(bookie), is_quarantined: false }).collect()
     }
 
-    fn at(&self, bookie: &BookieId) -> &Location {
+    fn location_of(&self, bookie: &BookieId) -> &Location {
         self.racks.of(bookie).unwrap_or_else(|| self.policy.default_location())
     }
 }
@@ -121,7 +121,7 @@ mod tests {
             creator_token: None,
         };
         let ids = |names: &str| names.split(' ').map(BookieId::from).collect::<BTreeSet<_>>();
-        let sites = Sites { policy: &Policy::default(), racks: &racks };
+        let sites = ReplicaPlacement { policy: &Policy::default(), racks: &racks };
         assert_eq!(sites.admitted(&metadata, &ids("p1 p2 s1 x1")), ids("p1 p2"));
         assert_eq!(sites.admitted(&metadata, &ids("p1 s1 x1")), ids("p1 s1"));
     }
@@ -134,7 +134,7 @@ mod tests {
         let racks = racks.map(|id| format!(r#""{id}": {{"rack": "/{}"}}"#, &id.0[..1])).collect::<BTreeSet<_>>();
         let json = racks.into_iter().collect::<Vec<_>>().join(",");
         let racks = RackMap::parse(format!(r#"{{"default": {{{json}}}}}"#).as_bytes()).unwrap();
-        let sites = Sites { policy: &Policy::default(), racks: &racks };
+        let sites = ReplicaPlacement { policy: &Policy::default(), racks: &racks };
         let quorums = Quorums::new(ensemble.len() as u32, 2, 2).unwrap();
         let writable = writable.into_iter().collect();
         let found: BTreeSet<String> = (0..100)

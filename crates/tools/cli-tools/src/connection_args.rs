@@ -12,7 +12,7 @@ use crate::secret::Secret;
 /// Connection, TLS and authentication options. Both tools accept the option names of both `pulsar-client` and
 /// `pulsar-perf`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Access {
+pub(crate) struct ConnectionArgs {
     /// Configuration file in the format of Pulsar's `client.conf` [default: $PULSAR_CLIENT_CONF, then conf/client.conf]
     #[arg(long, global = true, value_name = "FILE")]
     conf_file: Option<PathBuf>,
@@ -39,13 +39,13 @@ pub(crate) struct Access {
     #[arg(long, global = true, value_name = "NAME")]
     listener_name: Option<String>,
     #[command(flatten)]
-    refused: Refused,
+    refused: UnsupportedArgs,
 }
 
 /// Pulsar's encryption, proxy and key store options, which these tools do not implement. They are rejected instead of
 /// ignored, so that users do not rely on them.
 #[derive(Debug, Clone, Args)]
-struct Refused {
+struct UnsupportedArgs {
     #[arg(long, global = true, hide = true, value_name = "NAME", value_parser = encryption)]
     encryption_key_name: Option<Infallible>,
     #[arg(long, global = true, hide = true, alias = "encryption-key-value-file", value_name = "KEY", value_parser = encryption)]
@@ -83,7 +83,7 @@ pub(crate) struct Cluster {
 
 const DEFAULT_URL: &str = "pulsar://localhost:6650";
 
-impl Access {
+impl ConnectionArgs {
     /// Combines the options with the configuration file. `url` is the service URL from the command line, and
     /// `variables` are the environment variables that may name the file.
     pub(crate) fn cluster(&self, url: Option<&str>, variables: &[&str]) -> Result<Cluster, Failure> {
@@ -116,7 +116,7 @@ impl Cluster {
 mod tests {
     use clap::Parser;
 
-    use super::Access;
+    use super::ConnectionArgs;
 
     #[derive(Debug, Parser)]
     struct Client {
@@ -133,7 +133,7 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Only {
         #[command(flatten)]
-        access: Access,
+        access: ConnectionArgs,
     }
 
     #[test]

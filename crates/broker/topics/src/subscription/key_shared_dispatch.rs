@@ -11,7 +11,7 @@ use managed_ledger::Position;
 
 use super::consumer::Pending;
 use super::delayed::RELEASE_BATCH;
-use super::keyed::{KeySharedState, Receiver};
+use super::key_shared_state::{KeySharedState, Receiver};
 use super::selector::{AssignError, Selector, Slot};
 use super::splits::Exhausted;
 use super::sticky::Refusal;
@@ -25,7 +25,7 @@ const MAX_UNCLAIMED: usize = 100_000;
 
 /// A Key_Shared subscription's key assignment, for statistics.
 pub(crate) struct KeyAssignment<'a> {
-    keyed: &'a KeySharedState,
+    state: &'a KeySharedState,
     /// Inclusive hash ranges, indexed by the consumer's key in the shard.
     pub ranges: BTreeMap<u64, Vec<(u32, u32)>>,
     draining: BTreeMap<u64, Vec<DrainingHash>>,
@@ -33,11 +33,11 @@ pub(crate) struct KeyAssignment<'a> {
 
 impl KeyAssignment<'_> {
     pub(crate) fn mode(&self) -> KeySharedMode {
-        self.keyed.policy.mode
+        self.state.policy.mode
     }
 
     pub(crate) fn allows_out_of_order_delivery(&self) -> bool {
-        self.keyed.policy.allow_out_of_order_delivery
+        self.state.policy.allow_out_of_order_delivery
     }
 
     /// Hashes that this consumer still holds and that now belong to another.
@@ -47,16 +47,16 @@ impl KeyAssignment<'_> {
 
     /// How many hashes of this consumer have drained.
     pub(crate) fn drained(&self, consumer: u64) -> u64 {
-        self.keyed.drained(consumer)
+        self.state.drained(consumer)
     }
 }
 
 impl Subscription {
     pub(crate) fn key_assignment(&self) -> Option<KeyAssignment<'_>> {
         match &self.mode {
-            Some(Mode::KeyShared(keyed)) => {
-                let ranges = keyed.ranges(self.consumers.iter().map(|consumer| consumer.key));
-                Some(KeyAssignment { keyed, ranges, draining: keyed.draining() })
+            Some(Mode::KeyShared(state)) => {
+                let ranges = state.ranges(self.consumers.iter().map(|consumer| consumer.key));
+                Some(KeyAssignment { state, ranges, draining: state.draining() })
             }
             None | Some(Mode::Exclusive(_) | Mode::Shared | Mode::Failover(_)) => None,
         }
@@ -221,9 +221,9 @@ impl Subscription {
                 let unacked = limits.unacked_per_consumer.saturating_mul(consumers as u64);
                 usize::try_from(unacked.min(limits.unacked_per_subscription)).unwrap_or(usize::MAX)
             }
-            (0, together) => together,
+            (0, total) => total,
             (each, 0) => each.saturating_mul(consumers),
-            (each, together) => together.min(each.saturating_mul(consumers)),
+            (each, total) => total.min(each.saturating_mul(consumers)),
         }
     }
 
@@ -248,7 +248,7 @@ impl Subscription {
         if most == 0 {
             return None;
         }
-        if !self.failed_replay.waits
+        if !self.failed_replay.is_backing_off
             && let Some(from) = self.first_to_take(out)
         {
             // Read up to the last deliverable entry within the size limit of one read.
@@ -261,7 +261,7 @@ impl Subscription {
             let entries = (last.entry.0 - from.entry.0) as usize + 1;
             return Some(ReadRequest { kind: ReadKind::Replay, from, entries });
         }
-        if self.failed_next.waits || self.waits_for_index() {
+        if self.failed_next.is_backing_off || self.waits_for_index() {
             return None;
         }
         let capacity = self.look_ahead().saturating_sub(self.set_aside_count());
@@ -330,7 +330,7 @@ impl Subscription {
                 return false;
             }
             let admitted = out.admits(consumer.slot, weight, self.topic);
-            consumer.refused = if admitted { 0 } else { weight };
+            consumer.refused_weight = if admitted { 0 } else { weight };
             admitted
         });
         asked == Some(true)
