@@ -21,7 +21,11 @@ fn main() -> std::io::Result<()> {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     // Place the functions that a server runs next to each other; `cargo xtask order` lists them.
-    let rule = |name| format!("*(.text._ZN{name}17h* .text.unlikely._ZN{name}17h*)\n");
+    let rule = |name: &str| {
+        // The standard library's symbols are listed in full, and all others without their prefix and hash.
+        let symbol = if name.starts_with("_R") { name.to_owned() } else { format!("_ZN{name}17h") };
+        format!("*(.text.{symbol}* .text.unlikely.{symbol}*)\n")
+    };
     let rules: String = include_str!("order.txt").lines().map(rule).collect();
     let script = format!("{}/order.ld", var("OUT_DIR").expect("cargo sets it"));
     std::fs::write(&script, format!("SECTIONS {{ .text.used : {{\n{rules}}} }} INSERT BEFORE .text;\n"))?;

@@ -28,8 +28,10 @@ def calls(binary, folder):
         server.stop()
     found = collections.Counter()
     # Without the hash at its end, which changes from build to build.
-    for name, count in re.findall(r"^cfn=_ZN(\S+)17h[0-9a-f]{16}E\S*\ncalls=(\d+)", counts.read_text(), re.MULTILINE):
-        found[name] += int(count)
+    # The standard library's names begin with _R and stay the same until the compiler changes.
+    pattern = r"^cfn=(?:_ZN(\S+)17h[0-9a-f]{16}E|(_R\w+))\S*\ncalls=(\d+)"
+    for name, of_std, count in re.findall(pattern, counts.read_text(), re.MULTILINE):
+        found[name or of_std] += int(count)
     return found
 
 

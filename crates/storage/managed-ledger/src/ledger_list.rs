@@ -105,12 +105,18 @@ impl LedgerList {
 
     /// Returns `position` if an entry is there, and otherwise the first entry after it. Past the end it behaves like
     /// [`LedgerList::following`].
+    #[inline]
     pub(crate) fn at_or_after(&self, position: Position) -> Position {
         let position = Position { entry: EntryId(position.entry.0.max(0)), ..position };
         // Tailing consumers ask about the last ledger, in which every position is an entry or past the end.
         if self.ledgers.back().is_some_and(|(last, _)| *last == position.ledger) {
             return position;
         }
+        self.search_from(position)
+    }
+
+    /// Does the work of [`LedgerList::at_or_after`] for a position outside the last ledger.
+    fn search_from(&self, position: Position) -> Position {
         for (ledger, part) in self.starting_with(position.ledger) {
             if ledger > position.ledger {
                 if part.entries > 0 {

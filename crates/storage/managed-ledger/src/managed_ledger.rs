@@ -225,6 +225,7 @@ impl ManagedLedger {
     /// Returns the first entry at or after `position`. Past the end, returns the position of the next entry to be
     /// added.
     #[must_use]
+    #[inline]
     pub fn at_or_after(&self, position: Position) -> Position {
         self.ledger_list.at_or_after(position)
     }
