@@ -341,6 +341,8 @@ fn a_storage_without_any_usable_folder_does_not_start() {
         "{text}"
     );
     assert!(matches!(Storage::open(&storage_config(), Vec::new()), Err(OpenStorageError::NoFolder)));
+    let too_many = Storage::open(&storage_config(), folders(&self::disks(51))).err().map(|error| error.to_string());
+    assert_eq!(too_many.as_deref(), Some("too many log directories: 51 are configured, but at most 50 are supported"));
     let twice = [folders(&disks), folders(&disks)].concat();
     assert!(matches!(Storage::open(&storage_config(), twice), Err(OpenStorageError::SameFolder { .. })));
 }

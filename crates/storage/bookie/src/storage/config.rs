@@ -6,7 +6,7 @@ use std::sync::Arc;
 use disk::Disk;
 
 use super::disk_use::{DiskUseConfig, DiskUseError};
-use super::members::MAX_MEMBERS;
+use super::members::MAX_FOLDERS;
 use super::reconcile::LostFolder;
 use crate::{BookieConfig, CompactionConfig, OpenError, Recovered, ScrubConfig};
 
@@ -84,7 +84,7 @@ pub struct FoundFolder {
 pub enum OpenStorageError {
     #[error("no log directory is configured: configure at least one")]
     NoFolder,
-    #[error("too many log directories: {given} are configured, but at most {} are supported", MAX_MEMBERS)]
+    #[error("too many log directories: {given} are configured, but at most {} are supported", MAX_FOLDERS)]
     TooManyFolders { given: usize },
     #[error("`{folder}` is configured twice as a log directory")]
     SameFolder { folder: String },

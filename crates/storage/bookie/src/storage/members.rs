@@ -38,7 +38,10 @@ const MAGIC: [u8; 8] = *b"HULSESET";
 const HEAD_LEN: usize = 50;
 /// Paths are truncated to this length so that all members fit into a slot.
 const MAX_PATH_BYTES: usize = 512;
-pub(crate) const MAX_MEMBERS: usize = 100;
+/// The most members that fit into a slot.
+const MAX_MEMBERS: usize = 100;
+/// The most log directories that may be configured. The other half of a slot is left for lost members.
+pub(crate) const MAX_FOLDERS: usize = MAX_MEMBERS / 2;
 
 /// One log directory of the bookie.
 #[derive(Clone, PartialEq, Eq, Debug)]

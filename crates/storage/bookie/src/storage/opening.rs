@@ -8,7 +8,7 @@ use std::sync::Arc;
 use disk::Disk;
 
 use super::config::{FoundFolder, LogFolder, OpenStorageError, StorageConfig};
-use super::members::{self, MAX_MEMBERS, Members, MembersFile};
+use super::members::{self, MAX_FOLDERS, Members, MembersFile};
 use super::reconcile::{FolderContent, FolderDecision, FolderFinding, LostFolder, reconcile};
 use crate::open::{identify_log, random_log_number};
 use crate::{Bookie, BookieConfig, OpenError, Recovered};
@@ -53,7 +53,7 @@ pub(super) fn open(
     if folders.is_empty() {
         return Err(OpenStorageError::NoFolder);
     }
-    if folders.len() > MAX_MEMBERS / 2 {
+    if folders.len() > MAX_FOLDERS {
         return Err(OpenStorageError::TooManyFolders { given: folders.len() });
     }
     config.disk_use.check()?;

@@ -211,9 +211,9 @@ fn below(
     let mut paths = Vec::new();
     for entry in nodes.range(&*first..&*end)? {
         let (key, _) = entry?;
-        let path = path::of_key(key.value());
+        let child = path::of_key(key.value());
         paths.push(
-            path.ok_or_else(|| StorageError::Corrupted(format!("invalid metadata key below `{path:?}`")))?.to_owned(),
+            child.ok_or_else(|| StorageError::Corrupted(format!("invalid metadata key below `{path}`")))?.to_owned(),
         );
     }
     Ok(paths)
