@@ -112,7 +112,7 @@ keys! {
     "jute.maxbuffer" max_packet_bytes: AtLeastOne = "10485760", "bytes", "Maximum size of a request to ZooKeeper, including the value that it writes. ZooKeeper servers have their own limit of the same name, 1048575 by default.";
     "journalDirectories" journal_directories: Folders = "", "folders", "Directories for the bookie's log, one per disk. If empty, journalDirectory is used.";
     "journalDirectory" journal_directory: Folders = "data/bookkeeper/journal", "folder", "Directory for the bookie's log. Legacy form of journalDirectories, used only if that key is empty.";
-    "ledgerDirectories" ledger_directories: Folders = "data/bookkeeper/ledgers", "folders", "Directories in which compaction stores the log's entries in sorted order. If they are on other disks than the journal directories, every segment is moved there as soon as it is full.";
+    "ledgerDirectories" ledger_directories: Folders = "data/bookkeeper/ledgers", "folders", "Directories for long-term storage. Compaction rewrites entries from the journal directories into them, sorted by ledger. If they are on other disks than the journal directories, every segment is moved there as soon as it is full.";
     "indexDirectories" index_directories: Folders = "", "folders", "Index directories, which are only recorded in the bookie's cookie: Hulse stores indexes next to the entries. If empty, they are the same as ledgerDirectories.";
     "allowStorageExpansion" allow_storage_expansion: bool = "false", "", "Allow adding ledger directories to those that the bookie was started with before.";
     "allowMultipleDirsUnderSameDiskPartition" allow_folders_on_same_disk: bool = "true", "", "Allow several journal directories or several ledger directories on the same file system.";
@@ -145,7 +145,7 @@ keys! {
     "readOnlyModeOnAnyDiskFullEnabled" read_only_mode_on_any_disk_full: bool = "false", "", "Make the whole bookie read-only as soon as any one of its disks is full.";
     "diskCheckInterval" disk_check_interval: AtLeastOne = "10000", "ms", "Interval between checks of the disk usage.";
     "localScrubInterval" local_scrub_interval: Interval = "604800", "s", "Interval between the starts of two scrub passes, which check all stored records for corruption. 0 disables scrubbing, which is BookKeeper's default.";
-    "localScrubBytesPerSecond" local_scrub_bytes_per_second: AtLeastOne = "5000000", "bytes/s", "Rate limit for the reads of a scrub pass, per journal directory. Not in BookKeeper.";
+    "localScrubBytesPerSecond" local_scrub_bytes_per_second: AtLeastOne = "5000000", "bytes/s", "Rate limit for the background check (scrub) that reads all stored data to detect corruption, per journal directory. Not in BookKeeper.";
     "autoRecoveryDaemonEnabled" auto_recovery_daemon_enabled: bool = "false", "", "Run auto-recovery inside the bookie process. Auto-recovery replaces a lost bookie in all of its ledgers.";
     "lostBookieRecoveryDelay" lost_bookie_recovery_delay: u32 = "0", "s", "Time for which a single bookie may be unavailable before its ledgers are re-replicated. Applies only if the cluster has no stored value yet (see `hulse shell lostbookierecoverydelay`).";
     "auditorPeriodicBookieCheckInterval" auditor_periodic_bookie_check_interval: Interval = "86400", "s", "Interval between the auditor's checks of which bookies the ledgers refer to. With 0, the check runs only when a bookie is lost.";

@@ -138,7 +138,7 @@ impl BookieRemoval for BookieDecommissioner {
             Decommission { catalog: self.catalog(), nodes, bookie: bookie.clone(), poll_interval: RESCAN_INTERVAL };
         decommission.check().await.map_err(|error| cli_tools::chain(&error))?;
         tokio::spawn(async move {
-            match decommission.run(|left| info!(bookie = %decommission.bookie, left, "decommissioning")).await {
+            match decommission.run(|left| info!(bookie = %decommission.bookie, left, "decommissioning the bookie; `left` ledgers still have to be re-replicated")).await {
                 Ok(()) => info!(%bookie, "no ledger needs the bookie any more; its cookie may be deleted"),
                 Err(error) => warn!(%bookie, error = cli_tools::chain(&error), "cannot decommission the bookie"),
             }

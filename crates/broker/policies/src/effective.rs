@@ -515,8 +515,8 @@ mod tests {
                 json!({"delayed_delivery_policies": {"active": false, "tickTime": 5, "maxDeliveryDelayInMillis": 9}}),
                 json!({"delayedDeliveryEnabled": true, "delayedDeliveryTickTimeMillis": 6}),
                 |all| format!("{:?}", all.delayed_delivery),
-                "DelayedDelivery { is_on: false, tick: 5ms, max_delay: Some(9ms) }",
-                "DelayedDelivery { is_on: true, tick: 6ms, max_delay: Some(9ms) }",
+                "DelayedDelivery { is_enabled: false, tick: 5ms, max_delay: Some(9ms) }",
+                "DelayedDelivery { is_enabled: true, tick: 6ms, max_delay: Some(9ms) }",
             ),
             (
                 json!({"publishMaxMessageRate": {"here": {"publishThrottlingRateInMsg": 1}, "there": {"publishThrottlingRateInMsg": 3}}}),

@@ -34,7 +34,8 @@ pub fn schema_rules(input: &[u8]) {
     let (backward, forward) = (follows(&old, &new, Backward), follows(&old, &new, Forward));
     assert_eq!(follows(&old, &new, Full), backward && forward);
     assert_eq!(may_consume(&history(&old), &new, Full).is_ok(), backward);
-    // Nothing is checked after a JSON schema that is not in Avro's syntax, so the direction matters there.
+    // Swapping the schemas turns backward into forward compatibility. JSON is the exception: if the old schema is not
+    // in Avro's syntax, the new one is not checked.
     if kind != SchemaType::Json && part_kind != SchemaType::Json {
         assert_eq!(follows(&new, &old, Backward), forward);
     }
@@ -51,7 +52,7 @@ fn check_against_itself(schema: &Schema) {
     assert!(is_same(schema, schema));
     assert_eq!(may_follow(&history(schema), schema, AlwaysIncompatible), Ok(()));
     if validate(schema).is_ok() && schema.kind == SchemaType::Avro {
-        // Equal bytes are not compared any further, so the copy gets a space.
+        // Identical definitions are equal without being parsed. Append a space to exercise the full comparison.
         assert!(is_same(schema, &Schema { data: [&schema.data[..], b" "].concat().into(), ..schema.clone() }));
         let avro = Avro::parse(&schema.data).expect("the schema is valid");
         if let Err(why) = avro.can_read(&avro) {

@@ -625,6 +625,6 @@ mod tests {
             state_machine.commit([Request::WriteLac { ledger: LedgerId(1), key: MasterKey([0; 20]), blob, done }]);
         }
         let recent = format!("{:?}", state_machine.shared.state.read().recent);
-        assert_eq!(recent, "Recent { commits: [], bytes: 0, was_asked: false, wanted_for_bytes: 0 }");
+        assert_eq!(recent, "RecentCommits { commits: [], bytes: 0, was_read: false, full_limit_for_bytes: 0 }");
     }
 }

@@ -1,4 +1,4 @@
-//! The connection, TLS and authentication options shared by the tools. They override `client.conf`.
+//! The connection, TLS and authentication options of `hulse client` and `hulse perf`. They override `client.conf`.
 
 use std::convert::Infallible;
 use std::path::PathBuf;

@@ -107,7 +107,11 @@ impl AuditorDriver {
         }
         self.stats.auditor.misplaced.store(misplaced, Ordering::Relaxed);
         self.stats.auditor.softly_placed.store(softly_placed, Ordering::Relaxed);
-        info!(misplaced, softly_placed, "placement policy check of all ledgers finished");
+        info!(
+            misplaced,
+            softly_placed,
+            "placement policy check finished; `misplaced` ledgers violate the policy, `softly_placed` ones meet only its minimum"
+        );
         Ok(())
     }
 

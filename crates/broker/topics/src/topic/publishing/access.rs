@@ -35,9 +35,10 @@ enum Holder {
     /// No producer has exclusive access.
     #[default]
     Vacant,
-    /// The producer's epoch is being stored under `token`. Without a token, the write has not started.
+    /// The producer's epoch is being stored. `token` matches the write with its completion; it is `None` until the
+    /// write has started.
     StoringEpoch { candidate: ProducerCandidate, epoch: u64, token: Option<u64> },
-    /// The key and name of the connected exclusive producer.
+    /// The exclusive producer is connected. `producer` is its key in the topic's map of producers.
     Connected { producer: u64, name: String },
 }
 

@@ -11,7 +11,10 @@ use crate::topic::subscriptions::PendingJoin;
 use crate::topic::{ShardContext, Topic};
 
 impl Topic {
-    /// Returns the part of a publish that must be stored. If there is none, the publish is answered in order.
+    /// Returns the part of a publish that must be stored. If there is none, the producer gets a receipt or an error,
+    /// after the responses to its earlier publishes.
+    ///
+    /// `key` identifies the producer in this topic. `token` matches the write with its completion.
     pub(in crate::topic) fn deduplicate(
         &mut self,
         key: u64,
