@@ -17,6 +17,11 @@ const MAX_WORKERS: usize = 8;
 /// More failures than this have a common cause, so they get no second try.
 const MAX_RETRIED: usize = 5;
 
+/// The tests that send the most unusual input or corrupt the most data. `cargo xtask test` runs them against the dev
+/// binary too, whose overflow checks and debug assertions find what the release binary would pass over.
+pub(crate) const ALSO_ON_DEV_BUILD: [&str; 6] =
+    ["test_admin.py", "test_faults.py", "test_messages.py", "test_rest.py", "test_strangers.py", "test_websocket.py"];
+
 /// Runs `cargo xtask end-to-end`. All `arguments` but `--release` go to pytest.
 pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     let (release, arguments): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|argument| **argument == "--release");
@@ -24,14 +29,17 @@ pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     pytest(&server, &arguments)
 }
 
-/// Runs all tests against `server`, and then those that failed once more, one at a time.
+/// Runs the tests in `files` (all, if there are none) against `server`, and then those that failed once more, one at a
+/// time.
 ///
 /// Returns the tests that passed only the second time. Each of them is flaky, which is a defect to fix.
-pub(crate) fn run_all_with_retry(server: &str) -> Result<Vec<String>, Failed> {
+pub(crate) fn run_with_retry(server: &str, files: &[&str]) -> Result<Vec<String>, Failed> {
     let cache = run::target().join("e2e-cache");
     let _ = std::fs::remove_dir_all(&cache);
     let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(failed)?.display());
-    let Err(first) = pytest(server, &["-o", &option, "--durations", "10"]) else { return Ok(Vec::new()) };
+    let Err(first) = pytest(server, &[&["-o", &option, "--durations", "5"], files].concat()) else {
+        return Ok(Vec::new());
+    };
     let Ok(failures) = std::fs::read(cache.join("v/cache/lastfailed")) else { return Err(first) };
     let failures: BTreeMap<String, bool> = serde_json::from_slice(&failures).map_err(failed)?;
     if failures.is_empty() || failures.len() > MAX_RETRIED {

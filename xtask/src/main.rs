@@ -77,16 +77,19 @@ fn with_step_table(command: fn(&mut Steps) -> Result<(), Failed>) -> Result<(), 
     result
 }
 
-/// Runs everything that must pass. The Rust tests use the dev profile, which has overflow checks and debug
-/// assertions. The steps after them use the release binary, because that is what users run.
+/// Runs everything that must pass: first in the dev profile, which has overflow checks and debug assertions, and then
+/// against the release binary, which is what users run.
 fn test(steps: &mut Steps) -> Result<(), Failed> {
     let _release = build::BackgroundRelease::start();
     lint::run(steps)?;
     let programs = steps.run("Rust tests: build", rust_tests::build)?;
     steps.run("Rust tests", || rust_tests::run(programs))?;
+    let mut flaky = steps.run("end-to-end: dev build", || {
+        end_to_end::run_with_retry(&build::dev_binary("hulse")?, &end_to_end::ALSO_ON_DEV_BUILD)
+    })?;
     let server = steps.run("release build", build::release_binary)?;
     steps.run("instructions", || dispatch(&["instructions"]))?;
-    let flaky = steps.run("end-to-end tests", || end_to_end::run_all_with_retry(&server))?;
+    flaky.extend(steps.run("end-to-end: release", || end_to_end::run_with_retry(&server, &[]))?);
     steps.run("kill -9", || python::script("crash", &["--kills", "8"]))?;
     for test in flaky {
         eprintln!("FLAKY, failed once and then passed by itself: {test}");
