@@ -298,7 +298,8 @@ fn load(
             .map_err(failed("read"))?,
             None => SuspectLedgers::Any,
         };
-        corrupt.push(CorruptRange::unknown(end, file_bytes - BLOCK as u64 - end, suspects));
+        // A truncated file may end with its last intact commit, so that no bytes of the lost commits are left.
+        corrupt.push(CorruptRange::unknown(end, file_bytes.saturating_sub(end + BLOCK as u64), suspects));
     }
     for range in &mut corrupt {
         recovered.corruption.push(Corruption { path: path.clone(), offset: range.offset, len: range.len });
