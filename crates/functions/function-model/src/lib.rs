@@ -1,0 +1,1 @@
+//! The configuration, validation and stored formats of functions. No I/O.

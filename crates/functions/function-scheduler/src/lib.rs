@@ -1,0 +1,1 @@
+//! Decides which worker runs which instance of a function. No I/O.

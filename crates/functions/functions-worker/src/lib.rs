@@ -1,0 +1,1 @@
+//! The functions worker: its REST API, metadata and assignments.

@@ -1,0 +1,1 @@
+//! The state machines and stored formats of Kafka's group coordinator. No I/O.

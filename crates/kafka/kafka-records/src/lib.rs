@@ -1,0 +1,1 @@
+//! Kafka record batches, and their conversion to and from Pulsar entries. No I/O.

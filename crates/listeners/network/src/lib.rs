@@ -1,0 +1,1 @@
+//! The network layer that all protocol listeners share.
