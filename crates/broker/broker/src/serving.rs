@@ -551,7 +551,7 @@ impl Broker {
     /// Attaches a producer to a topic, after checking or registering its schema. The topic is created if auto-creation
     /// is allowed. If the producer name is held by a dead connection, that connection is closed and the request is
     /// retried.
-    pub async fn create_producer(
+    pub(crate) async fn create_producer(
         &self,
         request: NewProducer,
     ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
@@ -579,7 +579,7 @@ impl Broker {
 
     /// Attaches a consumer to a subscription, after checking its schema. If a consumer on a dead connection is in the
     /// way, that connection is closed and the request is retried.
-    pub async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
+    pub(crate) async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
         let topic = request.topic.clone();
         check_not_coordinator_log(&topic)?;
         self.check_served_here(&topic, &*self.namespace_of(&topic).await?)?;

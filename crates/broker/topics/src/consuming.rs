@@ -138,6 +138,8 @@ pub struct AckId {
 #[derive(Clone, Debug)]
 pub enum Ack {
     Individual(AckIds),
+    /// Like `Individual`, but parts of batches count even if batch index acknowledgement is disabled.
+    ByIndex(AckIds),
     Cumulative(AckId),
 }
 

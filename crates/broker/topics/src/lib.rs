@@ -57,6 +57,7 @@ pub mod stats;
 mod ack_log;
 mod background_tasks;
 mod backoff;
+mod closing;
 mod consuming;
 mod links;
 mod moves;
@@ -66,6 +67,7 @@ mod shard;
 mod subscription;
 mod topic;
 
+pub use self::closing::Closer;
 pub use self::consuming::{
     Ack, AckId, AckIds, AckRequest, ConsumerHandle, ConsumerSnapshot, Expiry, HashRange, InitialPosition,
     KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo, SubscriptionStart, SubscriptionType,

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use broker::Broker;
-use broker::api::{NewProducer, Outgoing, Publish, TopicName};
+use broker::api::{NewProducer, Outgoing, Publish, TopicName, shared_producer};
 use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
 
-use crate::producing::new_producer;
 use crate::reply::Refusal;
 
 /// Timeout of the health check. Pulsar's client uses the same value.
@@ -39,8 +38,8 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         TopicName::parse(&name).map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let outbox = broker.new_outbox();
     // The message is not confidential, so the producer claims encryption to pass a policy that requires it.
-    let request = NewProducer { encrypted: true, ..new_producer(topic, outbox.clone()) };
-    let (producer, created) = broker.create_producer(request).await?;
+    let request = NewProducer { encrypted: true, ..shared_producer(topic, outbox.clone()) };
+    let (producer, created) = broker.internal_session().create_producer(request).await?;
     let (payload, payload_crc) = message(&created.name)?;
     producer.send(Publish {
         sequence_id: 0,

@@ -12,8 +12,8 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use broker::api::{
-    NewProducer, Outbox, Outgoing, Peer, Position, ProducerHandle, Publish, REST_PRODUCER, SchemaType, TopicName,
-    since_start,
+    NewProducer, Outbox, Outgoing, Peer, Position, Producer, PublishHeader, REST_PRODUCER, SchemaType, TopicName,
+    ValidPublish, shared_producer,
 };
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
@@ -124,12 +124,13 @@ async fn produce(
     };
     let outbox = admin.broker.new_outbox();
     let schema = Some(schema).filter(|schema| schema.kind != SchemaType::None);
-    let request = NewProducer { schema, peer, ..new_producer(topic.clone(), Arc::clone(&outbox)) };
-    let (producer, created) = admin.broker.create_producer(request).await?;
+    let request = NewProducer { schema, peer, ..shared_producer(topic.clone(), Arc::clone(&outbox)) };
+    let (producer, created) = admin.broker.session(caller).create_producer(request).await?;
+    let publishes = validate(&producer, messages, created.schema_version).map_err(bad)?;
     // Under a rate limit this can take long, so stop if the client disconnects: it resends everything anyway. The order
     // of the branches does not matter.
     let outcomes = tokio::select! {
-        outcomes = send(&producer, &outbox, messages, created.schema_version) => outcomes,
+        outcomes = send(&producer, &outbox, publishes) => outcomes,
         Some(()) = OptionFuture::from(client.map(|Extension(client)| client.disconnected())) => Vec::new(),
     };
 
@@ -140,27 +141,6 @@ async fn produce(
     };
     let results: Vec<Value> = outcomes.iter().map(to_json).collect();
     reply::json(json!({ "messagePublishResults": results, "schemaVersion": version }))
-}
-
-/// The request for a shared producer without a name or a schema.
-pub(crate) fn new_producer(topic: TopicName, outbox: Arc<Outbox>) -> NewProducer {
-    NewProducer {
-        topic,
-        producer_id: 0,
-        name: None,
-        epoch: 0,
-        user_provided_name: false,
-        access_mode: Default::default(),
-        topic_epoch: None,
-        encrypted: false,
-        metadata: BTreeMap::new(),
-        schema: None,
-        initial_subscription: None,
-        supports_partial_producer: false,
-        queued: None,
-        peer: Peer::default(),
-        outbox,
-    }
 }
 
 /// Chooses the topic or partition to publish to. Requests that name no partition go round-robin over the partitions
@@ -237,32 +217,32 @@ fn build(
     Ok((metadata, payload))
 }
 
+/// Builds the entries of the messages, now that the version of their schema is known.
+fn validate(
+    producer: &Producer,
+    messages: Vec<EncodedMessage>,
+    version: Option<i64>,
+) -> Result<Vec<ValidPublish>, String> {
+    let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
+    let validate = |(index, (metadata, payload)): (usize, EncodedMessage)| {
+        let header = PublishHeader { sequence_id: metadata.sequence_id, messages: 1, ..PublishHeader::default() };
+        let block = PayloadBlock::build(&MessageMetadata { schema_version: version.clone(), ..metadata }, &payload);
+        producer.validate_built(header, block).map_err(|why| format!("message {index}: {why}"))
+    };
+    messages.into_iter().enumerate().map(validate).collect()
+}
+
 /// Publishes the messages and returns the outcome of each.
 ///
 /// The first message is sent alone, because the topic's rate limits are known once its receipt arrives. If there is a
 /// rate limit, all other messages are also sent one at a time.
-async fn send(
-    producer: &ProducerHandle,
-    outbox: &Outbox,
-    messages: Vec<EncodedMessage>,
-    version: Option<i64>,
-) -> Vec<Outcome> {
-    let count = messages.len();
-    let version = version.map(|version| Bytes::copy_from_slice(&version.to_be_bytes()));
-    let (mut outcomes, mut received, mut rate_limits) = (Vec::with_capacity(count), Vec::new(), Arc::from([]));
-    'sending: for (index, (metadata, payload)) in messages.into_iter().enumerate() {
-        let block = PayloadBlock::build(&MessageMetadata { schema_version: version.clone(), ..metadata }, &payload);
-        let bytes = block.bytes().len() as u64;
-        producer.send(Publish {
-            sequence_id: metadata.sequence_id,
-            highest_sequence_id: None,
-            messages: 1,
-            payload_crc: block.verify().expect("the checksum was just computed"),
-            payload: block.into_bytes(),
-            is_chunk: false,
-            transaction: None,
-        });
-        let waits = index == 0 || index + 1 == count || !<[_]>::is_empty(&rate_limits);
+async fn send(producer: &Producer, outbox: &Outbox, publishes: Vec<ValidPublish>) -> Vec<Outcome> {
+    let count = publishes.len();
+    let (mut outcomes, mut received) = (Vec::with_capacity(count), Vec::new());
+    'sending: for (index, publish) in publishes.into_iter().enumerate() {
+        let bytes = publish.payload.len();
+        producer.send_uncharged(publish);
+        let waits = index == 0 || index + 1 == count || producer.is_rate_limited();
         while waits && outcomes.len() <= index {
             if tokio::time::timeout(RECEIPT_TIMEOUT, outbox.ready()).await.is_err() {
                 break 'sending;
@@ -273,18 +253,16 @@ async fn send(
                 match outgoing {
                     Outgoing::Receipt { position, .. } => outcomes.push(Ok(position)),
                     Outgoing::SendError { message, .. } => outcomes.push(Err(message)),
-                    Outgoing::Limits { limits, .. } => rate_limits = limits,
+                    Outgoing::Limits { limits, .. } => producer.set_limits(limits),
                     Outgoing::CloseProducer { .. } => break 'sending,
                     // The other items are for consumers.
                     _ => {}
                 }
             }
         }
-        let now = since_start();
-        if let Some(until) =
-            rate_limits.iter().map(|rate| rate.charge(now, 0, 1, bytes)).max().filter(|until| *until > now)
-        {
-            tokio::time::sleep(until - now).await;
+        let wait = producer.charge(1, bytes);
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
         }
     }
     outcomes.resize(count, Err("no receipt arrived: the message may or may not have been stored".into()));

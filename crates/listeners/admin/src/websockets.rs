@@ -1,18 +1,18 @@
 //! The WebSocket routes and their authorization. The `websocket` crate implements the sessions.
 //!
-//! Sessions access the topics of other brokers with this broker's own credentials. So this module authorizes every topic
-//! that a session may use, before the session starts and whenever permissions change.
+//! Sessions access the topics of other brokers with this broker's own credentials. So this module obtains a grant for
+//! every topic that a session may use, and ends the session when one is revoked.
 
 use std::future::pending;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use authentication::Identity;
 use authorization::{Caller, Permission, TopicOperation};
 use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use broker::api::{AuthorizationError, Broker, Resource, TopicName};
-use tokio::sync::watch;
+use broker::api::{Access, BrokerErrorKind, Grant, TopicName};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use websocket::{AuthorizedSession, Parameters, Refused, Upgrade, WebSockets};
 
 use crate::Admin;
@@ -22,9 +22,6 @@ use crate::reply::{self, Answer, Refusal};
 
 const PRODUCE: Permission = Permission::Topic(TopicOperation::Produce);
 const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
-
-/// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
-const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of topics of one consumer session.
 const MAX_TOPICS: usize = 1000;
@@ -66,13 +63,13 @@ async fn stats_of_topic(State(admin): State<Admin>, path_params: PathParams) -> 
 
 async fn produce(request: SessionRequest) -> Result<Response, Refused> {
     let topic = request.topic()?;
-    let needs = vec![RequiredPermission { permission: PRODUCE, topic: topic.clone(), subscription: None }];
+    let needs = vec![Access::produce(topic.clone())];
     request.authorize(needs).await?.produce(topic.as_str()).await
 }
 
 async fn read(request: SessionRequest) -> Result<Response, Refused> {
     let topic = request.topic()?;
-    let needs = vec![RequiredPermission { permission: CONSUME, topic: topic.clone(), subscription: None }];
+    let needs = vec![Access::Consume { topic: topic.clone(), subscription: None }];
     request.authorize(needs).await?.read(topic.as_str()).await
 }
 
@@ -91,17 +88,13 @@ async fn consume_several(request: SessionRequest) -> Result<Response, Refused> {
 
 async fn subscribe(request: SessionRequest, topics: Vec<String>) -> Result<Response, Refused> {
     let subscription = request.path_params.subscription().unwrap_or_default();
-    let need = |permission, topic: &str, subscription| {
-        Ok(RequiredPermission {
-            permission,
-            topic: TopicName::parse(topic).map_err(|error| Refused::parameter(&error))?,
-            subscription,
-        })
-    };
+    let parse = |topic: &str| TopicName::parse(topic).map_err(|error| Refused::parameter(&error));
     let dead_letters = websocket::dead_letter_topic(&topics, &subscription, &request.parameters)?;
-    let consumed = topics.iter().map(|topic| need(CONSUME, topic, Some(subscription.clone())));
+    let consumed = topics
+        .iter()
+        .map(|topic| Ok(Access::Consume { topic: parse(topic)?, subscription: Some(subscription.clone()) }));
     let needs =
-        consumed.chain(dead_letters.map(|topic| need(PRODUCE, &topic, None))).collect::<Result<_, Refused>>()?;
+        consumed.chain(dead_letters.map(|topic| parse(&topic).map(Access::produce))).collect::<Result<_, Refused>>()?;
     request.authorize(needs).await?.consume(topics, &subscription).await
 }
 
@@ -114,13 +107,6 @@ struct SessionRequest {
     path_params: PathParams,
     parameters: Parameters,
     upgrade: Upgrade,
-}
-
-/// A permission that a session must hold on a topic, or on one of its subscriptions, for as long as it is open.
-struct RequiredPermission {
-    permission: Permission,
-    topic: TopicName,
-    subscription: Option<String>,
 }
 
 impl FromRequestParts<Admin> for SessionRequest {
@@ -144,50 +130,32 @@ impl SessionRequest {
         self.path_params.topic().map_err(|_| Refused::topic_name())
     }
 
-    async fn authorize(self, needs: Vec<RequiredPermission>) -> Result<AuthorizedSession, Refused> {
+    async fn authorize(self, needs: Vec<Access>) -> Result<AuthorizedSession, Refused> {
         let Self { admin, caller, expires, parameters, upgrade, .. } = self;
-        let (sockets, broker) = (admin.websockets.clone().ok_or_else(Refused::disabled)?, admin.broker.clone());
-        // Subscribe to changes before the check, so that no change is missed.
-        let changes = broker.watch_permission_changes();
-        check(&broker, &caller, &needs).await.map_err(|why| match why {
-            AuthorizationError::Denied(_) => Refused::not_authorized(),
-            AuthorizationError::Undecided(error) => Refused::undecided(&error),
-        })?;
-        let session_caller = caller.clone();
+        let sockets = admin.websockets.clone().ok_or_else(Refused::disabled)?;
+        let (session, mut grants) = (admin.broker.session(caller.clone()), Vec::new());
+        for access in needs {
+            grants.push(session.grant(access).await.map_err(|error| match error.kind {
+                BrokerErrorKind::Unauthorized => Refused::not_authorized(),
+                _ => Refused::undecided(&error),
+            })?);
+        }
         let termination = Box::pin(async move {
             // Either event ends the session.
             tokio::select! {
-                () = wait_for_revocation(&broker, &caller, &needs, changes) => "Not authorized",
+                () = wait_for_revocation(&grants) => "Not authorized",
                 () = wait_until(expires) => "Credentials have expired",
             }
         });
-        Ok(AuthorizedSession { sockets, parameters, upgrade, termination, caller: session_caller })
+        Ok(AuthorizedSession { sockets, parameters, upgrade, termination, caller })
     }
 }
 
-async fn check(broker: &Broker, caller: &Caller, needs: &[RequiredPermission]) -> Result<(), AuthorizationError> {
-    for RequiredPermission { permission, topic, subscription } in needs {
-        let object = subscription.as_ref().map_or(Resource::Topic(topic), |name| Resource::Subscription(topic, name));
-        broker.authorize(caller, *permission, object).await?;
+async fn wait_for_revocation(grants: &[Grant]) {
+    let mut revocations: FuturesUnordered<_> = grants.iter().map(Grant::revoked).collect();
+    if revocations.next().await.is_none() {
+        pending().await
     }
-    Ok(())
-}
-
-async fn wait_for_revocation(
-    broker: &Broker,
-    caller: &Caller,
-    needs: &[RequiredPermission],
-    mut changes: watch::Receiver<()>,
-) {
-    while broker.is_authorization_enabled() && changes.changed().await.is_ok() {
-        tokio::time::sleep(RECHECK_DELAY).await;
-        match check(broker, caller, needs).await {
-            Ok(()) => {}
-            Err(AuthorizationError::Undecided(_)) => changes.mark_changed(),
-            Err(AuthorizationError::Denied(_)) => return,
-        }
-    }
-    pending().await
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver reads the clock")]

@@ -1,1 +1,43 @@
-//! The network layer that all protocol listeners share.
+//! The network layer under every binary protocol of the broker: accepting, TLS, connection limits, buffers, slow
+//! readers, shard affinity, and one memory budget for all listeners.
+//!
+//! It knows no protocol, only how long a frame is ([`Framing`]). Read first: [`Protocol`] (what a listener implements),
+//! [`Transport`] (one connection) and [`Network`] (what all listeners share). Unit tests are next to the code, and the
+//! listeners' tests drive this crate through real sockets.
+//!
+//! # Invariants
+//!
+//! - The memory for a frame follows the bytes that the peer has sent, not the size that it has announced.
+//! - Only a connection that has not completed its handshake is evicted to make space for a new one.
+//! - A function that every message passes through is generic or `#[inline]`.
+//!
+//! | To change | start in |
+//! |---|---|
+//! | connection limits | `admission` |
+//! | how established connections are protected from connection storms | `accept_throttle` |
+//! | which thread serves a connection | `shard_affinity` |
+//! | when a connection stops reading for lack of memory | `budget`, `transport::reading` |
+//! | how slow readers are detected and disconnected | `slow_reader`, `transport::writing` |
+
+mod accept_throttle;
+mod admission;
+mod budget;
+mod counters;
+mod frame_progress;
+mod framing;
+mod input;
+mod listener;
+mod output;
+mod shard_affinity;
+mod shared;
+mod slow_reader;
+mod stream;
+mod transport;
+
+pub use self::admission::{ConnectionLimitExceeded, ConnectionLimits};
+pub use self::counters::ListenerStats;
+pub use self::framing::{FrameTooLarge, Framing, SizePrefixed};
+pub use self::input::SMALL_FRAME;
+pub use self::listener::{Listener, LocalPort, Port, Protocol};
+pub use self::shared::{Lease, Network};
+pub use self::transport::{Closed, Intake, OUTPUT_HIGH_WATERMARK, QueuedItems, Transport};

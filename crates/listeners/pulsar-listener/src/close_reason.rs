@@ -1,41 +1,25 @@
 //! The reasons for which a connection is closed.
 
-use std::io;
-
+use network::{Closed, ConnectionLimitExceeded};
 use pulsar_proto::FrameError;
 use pulsar_proto::proto::base_command::Type;
 
-use super::admission::ConnectionLimitExceeded;
 use super::session::SessionViolation;
 
 /// Why a connection is closed.
 ///
-/// All reasons except the first eight are the peer's fault. There is no meaningful response to them, so the connection
+/// All reasons except the first four are the peer's fault. There is no meaningful response to them, so the connection
 /// is closed without one, as Pulsar does.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
-    #[error("closed by the peer")]
-    ByPeer,
-    #[error("connection lost")]
-    Lost(#[source] io::Error),
-    #[error("the broker is stopping")]
-    Stopping,
+    #[error(transparent)]
+    Network(#[from] Closed),
     #[error("refused: {0}")]
     Refused(ConnectionLimitExceeded),
     #[error("authentication failed")]
     AuthenticationFailed,
-    /// The peer's unread messages hold memory that other consumers need. They are redelivered when it reconnects.
-    #[error("the peer has stopped reading, and other consumers are waiting for the memory that its messages hold")]
-    NotReading,
-    /// The peer stalled in the middle of a large frame. It may resend the frame when it reconnects.
-    #[error(
-        "the peer stalled in the middle of a large frame, and other connections are waiting for the memory that the frame holds"
-    )]
-    NotSending,
     #[error("a topic list watcher has outgrown the share of --memory-limit that the watchers of its tenant may use")]
     WatcherOutOfMemory,
-    #[error("evicted before completing the handshake because a connection limit was reached")]
-    Evicted,
     #[error(transparent)]
     Session(SessionViolation),
     #[error("cannot read a frame")]
@@ -60,6 +44,12 @@ pub(super) enum CloseReason {
 impl CloseReason {
     /// Whether pending output should be flushed to the peer before the socket is closed.
     pub(super) fn is_graceful(&self) -> bool {
-        matches!(self, Self::Stopping | Self::Refused(_) | Self::AuthenticationFailed | Self::TooOldToCloseResource(_))
+        matches!(
+            self,
+            Self::Network(Closed::Stopping)
+                | Self::Refused(_)
+                | Self::AuthenticationFailed
+                | Self::TooOldToCloseResource(_)
+        )
     }
 }

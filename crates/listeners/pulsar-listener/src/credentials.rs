@@ -137,7 +137,7 @@ impl Connection {
         };
         match command {
             Command::Connect(connect) => {
-                let certificate = self.stream.certificate().map(<[u8]>::to_vec);
+                let certificate = self.transport.certificate().map(<[u8]>::to_vec);
                 let method = method_of(&connect);
                 let authenticates_original =
                     connect.original_principal.is_some() && authenticator.authenticates_original_principal();
@@ -153,8 +153,9 @@ impl Connection {
                 let auth_data = response.response.and_then(|response| response.auth_data);
                 let data = auth_data.ok_or(CloseReason::MissingField(proto::base_command::Type::AuthResponse))?;
                 let credentials = RawCredentials { method: self.credentials.method.clone(), data: data.to_vec() };
+                let caller = self.broker_session.caller();
                 let (role, original_principal) =
-                    (self.caller.role().map(Arc::from), self.caller.original_principal().map(Arc::from));
+                    (caller.role().map(Arc::from), caller.original_principal().map(Arc::from));
                 self.start(async move {
                     // Certificates need no refresh, because TLS checks their validity period.
                     let renewed = credentials.identity(&authenticator, None).await;
@@ -188,8 +189,9 @@ impl Connection {
         if verdict == Verdict::SendConnected {
             self.peer.role =
                 Some(authenticated.original_principal.clone().unwrap_or_else(|| authenticated.role.clone()));
-            self.caller =
-                Caller::new(Some(authenticated.role), authenticated.original_principal, self.caller.address());
+            let caller =
+                Caller::new(Some(authenticated.role), authenticated.original_principal, Some(self.transport.remote()));
+            self.broker_session = self.shared.broker.session(caller);
             self.complete_handshake();
         }
         Ok(())

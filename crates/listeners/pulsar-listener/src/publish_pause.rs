@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broker::api::{Publish, since_start, unpinned};
+use broker::api::{ValidPublish, since_start};
+use network::Network;
 use rate_limit::{Limit, ThrottledQueues};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::Shared;
 use super::connection::Connection;
 use super::resources::{PUBLISH_OVERHEAD, ProducerSlot};
 
@@ -23,7 +23,7 @@ const MAX_HELD_BYTES: usize = 256 * 1024;
 
 /// The held publishes and the rate limits of the producers of one connection.
 pub(super) struct PublishPause {
-    queues: ThrottledQueues<Publish>,
+    queues: ThrottledQueues<ValidPublish>,
     /// Timer for the earliest time at which a held publish may proceed, and the time that it is set to.
     timer: Option<(Duration, Pin<Box<Sleep>>)>,
 }
@@ -35,10 +35,10 @@ impl PublishPause {
     }
 
     /// Whether the limit on held publishes has been reached.
-    pub(super) fn is_full(&self, shared: &Shared) -> bool {
+    pub(super) fn is_full(&self, network: &Network) -> bool {
         self.queues.queued_count() > 0
             && (self.queues.queued_count() >= MAX_HELD
-                || self.queues.held_bytes() >= MAX_HELD_BYTES.min(shared.read_buffer_share()))
+                || self.queues.held_bytes() >= MAX_HELD_BYTES.min(network.read_buffer_share()))
     }
 
     /// Whether publishes of this producer are held. Its later publishes must not overtake them.
@@ -47,7 +47,7 @@ impl PublishPause {
     }
 
     /// Returns the publish if the rate limits let it proceed now. Otherwise holds it and returns `None`.
-    pub(super) fn admit_or_hold(&mut self, producer_id: u64, publish: Publish) -> Option<Publish> {
+    pub(super) fn admit_or_hold(&mut self, producer_id: u64, publish: ValidPublish) -> Option<ValidPublish> {
         if self.queues.is_empty() {
             return Some(publish);
         }
@@ -55,8 +55,7 @@ impl PublishPause {
         if self.queues.try_charge(since_start(), producer_id, messages, bytes) {
             return Some(publish);
         }
-        let publish = Publish { payload: unpinned(publish.payload), ..publish };
-        self.queues.hold(producer_id, publish, messages, bytes);
+        self.queues.hold(producer_id, publish.unpinned(), messages, bytes);
         None
     }
 
@@ -101,7 +100,7 @@ impl Connection {
     }
 
     /// Forwards a publish to its topic.
-    fn forward_publish(&mut self, producer_id: u64, publish: Publish) {
+    fn forward_publish(&mut self, producer_id: u64, publish: ValidPublish) {
         match self.producers.slots.get_mut(&producer_id) {
             Some(ProducerSlot::Open(open)) => {
                 open.send(publish);
@@ -109,7 +108,7 @@ impl Connection {
                 self.published();
             }
             // Only an open producer can send. The code that closes a producer handles its held publishes.
-            _ => self.release_memory(PUBLISH_OVERHEAD + publish.payload.len()),
+            _ => self.transport.release_memory(PUBLISH_OVERHEAD + publish.payload.len()),
         }
     }
 
@@ -135,6 +134,6 @@ impl Connection {
     /// Discards the held publishes of a producer that the broker has closed. Its client resends them.
     pub(super) fn discard_held_publishes(&mut self, producer_id: u64) {
         let (count, bytes) = self.publish_pause.queues.discard_sender(producer_id);
-        self.release_memory(count * PUBLISH_OVERHEAD + bytes);
+        self.transport.release_memory(count * PUBLISH_OVERHEAD + bytes);
     }
 }

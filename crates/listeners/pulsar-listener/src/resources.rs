@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use broker::api::{
-    BrokerError, ConsumerHandle, Lookup, ProducerCreated, ProducerHandle, Publish, TopicListChange, TopicWatcher,
+    BrokerError, Consumer, Grant, Lookup, Producer, ProducerCreated, TopicListChange, TopicWatcher, ValidPublish,
     WatcherEnd,
 };
 use pulsar_proto::Command;
@@ -14,7 +14,6 @@ use tokio::sync::oneshot;
 
 use super::connection::{Connection, SharedConsumer};
 use super::credentials::{Authenticated, AuthenticationFailure};
-use super::permission_checks::ResourceId;
 use super::replies;
 
 /// Distinguishes two requests for the same producer or consumer id, when the client has abandoned the first.
@@ -36,7 +35,7 @@ pub(super) enum ProducerSlot {
 
 /// A producer that can publish.
 pub(super) struct OpenProducer {
-    pub(super) handle: ProducerHandle,
+    pub(super) handle: Producer,
     /// The broker's description of the producer, kept to answer a repeated PRODUCER command.
     pub(super) created: ProducerCreated,
     /// The producer is a replicator, and one of its messages was refused. So are all later ones.
@@ -48,10 +47,11 @@ pub(super) struct OpenProducer {
 pub(super) const PUBLISH_OVERHEAD: usize = 512;
 
 impl OpenProducer {
-    pub(super) fn send(&mut self, publish: Publish) {
+    pub(super) fn send(&mut self, publish: ValidPublish) {
         // A frame is limited to far less than 4 GiB.
         self.in_flight.push((PUBLISH_OVERHEAD + publish.payload.len()) as u32);
-        self.handle.send(publish);
+        // The connection's `PublishPause` has charged the rate limits.
+        self.handle.send_uncharged(publish);
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) enum RequestOutcome {
         producer_id: u64,
         request_id: u64,
         attempt: Attempt,
-        result: Result<(ProducerHandle, ProducerCreated), BrokerError>,
+        result: Result<(Producer, ProducerCreated), BrokerError>,
     },
     /// The producer has to wait for exclusive access.
     ProducerQueued {
@@ -147,16 +147,11 @@ pub(super) enum RequestOutcome {
         consumer_id: u64,
         to: Option<Lookup>,
     },
-    /// Permissions may have changed and must be checked again.
-    PermissionsChanged,
-    /// Producers, consumers and watchers that have lost their permission, each with the id of the request that opened
-    /// it and the error to report.
-    Revoked(Vec<(ResourceId, u64, BrokerError)>),
     ConsumerOpened {
         consumer_id: u64,
         request_id: u64,
         attempt: Attempt,
-        result: Result<ConsumerHandle, BrokerError>,
+        result: Result<Consumer, BrokerError>,
     },
     /// A response that must follow everything already dispatched to the consumer.
     ConsumerAnswer(Command),
@@ -173,12 +168,17 @@ pub(super) enum WatcherEvent {
         watcher_id: u64,
         request_id: u64,
         known_hash: Option<String>,
-        result: Result<TopicWatcher, BrokerError>,
+        result: Result<(TopicWatcher, Grant), BrokerError>,
     },
     Changed {
         watcher_id: u64,
         watcher: TopicWatcher,
+        grant: Grant,
         change: TopicListChange,
+    },
+    /// The client has lost the permission to list the topics.
+    Revoked {
+        watcher_id: u64,
     },
     /// No more changes follow, and the connection closes.
     Ended(WatcherEnd),
@@ -237,13 +237,6 @@ impl Producers {
     pub(super) fn forget_old_closings(&mut self) {
         self.closed_recently.swap(0, 1);
         self.closed_recently[0].clear();
-    }
-
-    /// Marks a producer as closing because its permission was revoked. Its pending publishes are still answered.
-    /// Publishes that arrive before the client learns of the close are ignored.
-    pub(super) fn revoke(&mut self, producer_id: u64, in_flight: InFlight) {
-        self.closed_recently[0].insert(producer_id);
-        self.slots.insert(producer_id, ProducerSlot::Closing(Closing { in_flight, closed: None }));
     }
 
     /// Handles a producer that the broker has closed. Returns the count and the bytes of its publishes that will never
@@ -378,8 +371,6 @@ impl Connection {
                 let urls = to.map(|owner| (owner.service_url, owner.service_url_tls));
                 self.answer(replies::close_consumer(consumer_id, urls));
             }
-            RequestOutcome::PermissionsChanged => self.on_permissions_changed(),
-            RequestOutcome::Revoked(revoked) => self.close_revoked(revoked),
             RequestOutcome::ProducerClosed { producer_id, answer } => {
                 if let Some(ProducerSlot::Closing(closing)) = self.producers.slots.get_mut(&producer_id) {
                     closing.closed = Some(answer);

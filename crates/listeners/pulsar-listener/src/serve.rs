@@ -60,12 +60,8 @@ impl Connection {
             }),
         };
         self.peer.client_version = Some(peer.client_version.as_str().into());
-        self.shared.counters.handshake();
-        if let Some(permit) = &mut self.permit {
-            permit.mark_established();
-        }
+        self.transport.mark_established();
         self.answer(connected.into());
-        self.watch_permissions();
     }
 
     fn serve_request(&mut self, command: Command, payload: Option<PayloadBlock>) -> Result<(), CloseReason> {

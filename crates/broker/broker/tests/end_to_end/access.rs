@@ -20,7 +20,7 @@ fn request(client: &mut Client, topic: &str, mode: AccessMode, topic_epoch: Opti
 
 async fn create(client: &mut Client, mode: AccessMode, topic_epoch: Option<u64>) -> Created {
     let request = request(client, TOPIC, mode, topic_epoch);
-    client.broker.create_producer(request).await
+    client.broker.internal_session().create_producer(request).await
 }
 
 fn epoch(created: &Created) -> Option<u64> {
@@ -86,7 +86,7 @@ async fn wait_in_line(client: &mut Client) -> tokio::task::JoinHandle<Created> {
     let mut request = request(client, TOPIC, AccessMode::WaitForExclusive, None);
     request.queued = Some(queued);
     let broker = client.broker.clone();
-    let waiting = tokio::spawn(async move { broker.create_producer(request).await });
+    let waiting = tokio::spawn(async move { broker.internal_session().create_producer(request).await });
     assert!(on_queued.await.unwrap().starts_with("standalone-"));
     waiting
 }
@@ -162,7 +162,7 @@ async fn a_non_persistent_topic_has_epochs_while_it_is_open() {
     let mut client = Client::new(&broker);
     for expected in 0..2 {
         let request = request(&mut client, "non-persistent://public/default/t", AccessMode::Exclusive, None);
-        let (handle, created) = broker.create_producer(request).await.unwrap();
+        let (handle, created) = broker.internal_session().create_producer(request).await.unwrap();
         assert_eq!(created.topic_epoch, Some(expected));
         handle.close().await;
     }

@@ -87,7 +87,7 @@ async fn compact(broker: &Broker) {
 async fn subscribe(client: &mut Client, name: &str) -> ConsumerHandle {
     let mut request = client.consumer(TOPIC, name, SubscriptionType::Exclusive);
     request.read_compacted = true;
-    let consumer = client.broker.subscribe(request).await.unwrap();
+    let consumer = client.broker.internal_session().subscribe(request).await.unwrap();
     consumer.flow(1000);
     consumer
 }
@@ -96,7 +96,7 @@ async fn subscribe(client: &mut Client, name: &str) -> ConsumerHandle {
 async fn read(client: &mut Client, start: Position) -> ConsumerHandle {
     let mut request = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
     (request.read_compacted, request.durable, request.start_at) = (true, false, Some(start));
-    let reader = client.broker.subscribe(request).await.unwrap();
+    let reader = client.broker.internal_session().subscribe(request).await.unwrap();
     reader.flow(1000);
     reader
 }
@@ -137,7 +137,7 @@ async fn consumers_get_the_newest_message_of_each_key_and_then_all_later_ones() 
     for sub_type in [SubscriptionType::Shared, SubscriptionType::KeyShared] {
         let mut request = client.consumer(TOPIC, "shared", sub_type);
         request.read_compacted = true;
-        assert_eq!(broker.subscribe(request).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
+        assert_eq!(broker.internal_session().subscribe(request).await.err().unwrap().kind, BrokerErrorKind::NotAllowed);
     }
     broker.shutdown().await;
 }
@@ -212,7 +212,7 @@ async fn a_reader_sees_removed_keys_despite_concurrent_compactions() {
     let mut reading = Client::new(&broker);
     let mut request = reading.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
     (request.read_compacted, request.durable, request.start_at) = (true, false, Some(Position::EARLIEST));
-    let reader = broker.subscribe(request).await.unwrap();
+    let reader = broker.internal_session().subscribe(request).await.unwrap();
     reader.flow(1);
     assert_eq!(shown(&reading.message().await), "a=1");
     send(&mut client, &producer, "a= b=2 d=1").await;

@@ -25,7 +25,7 @@ fn config() -> BrokerConfig {
 /// Connects the producer `p`, and returns it with the last sequence id that the topic knows for it.
 async fn connect(client: &mut Client) -> Result<(ProducerHandle, i64), BrokerError> {
     let request = client.producer(TOPIC, Some("p"));
-    let (producer, created) = client.broker.create_producer(request).await?;
+    let (producer, created) = client.broker.internal_session().create_producer(request).await?;
     Ok((producer, created.last_sequence_id))
 }
 
@@ -112,7 +112,8 @@ async fn a_producer_cannot_use_the_sequence_ids_of_another() {
     let mut client = Client::new(&broker);
     let (producer, _) = connect(&mut client).await.unwrap();
     let mut other = Client::new(&broker);
-    let (impostor, _) = broker.create_producer(other.producer(TOPIC, Some("stranger"))).await.unwrap();
+    let (impostor, _) =
+        broker.internal_session().create_producer(other.producer(TOPIC, Some("stranger"))).await.unwrap();
     // Its messages carry the producer name `p` in their metadata, like all messages in these tests.
     send_ids(&impostor, [1 << 40]);
     assert_eq!(receipts(&mut other, 1).await, (1u64 << 40).to_string());
@@ -120,7 +121,7 @@ async fn a_producer_cannot_use_the_sequence_ids_of_another() {
     assert_eq!(receipts(&mut client, 2).await, "0 1");
     send_ids(&producer, [1, 2]);
     assert_eq!(receipts(&mut client, 2).await, "1= 2");
-    let refused = broker.create_producer(other.producer(TOPIC, Some(&"n".repeat(1025)))).await.err();
+    let refused = broker.internal_session().create_producer(other.producer(TOPIC, Some(&"n".repeat(1025)))).await.err();
     assert_eq!(refused.map(|error| error.kind), Some(BrokerErrorKind::NotAllowed));
     broker.shutdown().await;
 }

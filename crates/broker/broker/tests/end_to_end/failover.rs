@@ -29,12 +29,12 @@ async fn another_consumer_takes_over_in_order_and_without_loss() {
     let producer = sender.produce_to(TOPIC).await.unwrap();
     let mut request = one.consumer(TOPIC, "s", SubscriptionType::Failover);
     request.name = "a".to_owned();
-    let a = broker.subscribe(request).await.unwrap();
+    let a = broker.internal_session().subscribe(request).await.unwrap();
     assert!(next_is_active(&mut one).await);
     a.flow(100);
     let mut request = two.consumer(TOPIC, "s", SubscriptionType::Failover);
     request.name = "b".to_owned();
-    let b = broker.subscribe(request).await.unwrap();
+    let b = broker.internal_session().subscribe(request).await.unwrap();
     b.flow(100);
     assert!(!next_is_active(&mut one).await, "the other name is nearer to the topic's");
     assert!(next_is_active(&mut two).await);
@@ -79,7 +79,7 @@ async fn partitions_are_spread_over_the_consumers() {
             let client: &mut Client = &mut clients[client];
             let mut request = client.consumer(name.as_str(), "s", SubscriptionType::Failover);
             (request.name, request.priority_level) = (consumer.to_owned(), priority);
-            open.push(broker.subscribe(request).await.unwrap());
+            open.push(broker.internal_session().subscribe(request).await.unwrap());
         }
         let active = broker.topic_stats(&name).await.unwrap().subscriptions["s"].active_consumer_name.clone();
         assert_eq!(active.as_deref(), Some(["a", "b"][partition as usize % 2]));

@@ -53,7 +53,7 @@ async fn publish_to(name: &str, client: &mut Client, publishes: impl IntoIterato
 async fn join(client: &mut Client, name: &str, keys: KeySharedPolicy) -> Result<ConsumerHandle, broker::BrokerError> {
     let mut request = client.consumer(TOPIC, "s", SubscriptionType::KeyShared);
     (request.name, request.key_shared) = (name.to_owned(), keys);
-    client.broker.clone().subscribe(request).await
+    client.broker.internal_session().subscribe(request).await
 }
 
 #[tokio::test]

@@ -271,7 +271,7 @@ async fn topics_are_created_as_policies_allow() {
     assert_eq!(kind(broker.partitions(&topic(TOPIC), true).await), Ok(0));
     let mut request = client.consumer(TOPIC, "s", SubscriptionType::Exclusive);
     request.force_topic_creation = false;
-    assert_eq!(broker.subscribe(request).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
+    assert_eq!(broker.internal_session().subscribe(request).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
     assert_eq!(broker.topic_stats(&topic(TOPIC)).await.err().unwrap().kind, BrokerErrorKind::TopicNotFound);
 
     let partitioned = topic("persistent://public/default/parted");
@@ -322,7 +322,7 @@ async fn readers_and_seeks_start_at_the_requested_position() {
     for (start, expected) in [(Position::EARLIEST, "a b c"), (sent[1], "b c")] {
         let mut request = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
         (request.durable, request.start_at) = (false, Some(start));
-        let reader = broker.subscribe(request).await.unwrap();
+        let reader = broker.internal_session().subscribe(request).await.unwrap();
         reader.flow(100);
         assert_eq!(client.messages(expected.split(' ').count()).await, expected);
         reader.close().await;
@@ -330,7 +330,7 @@ async fn readers_and_seeks_start_at_the_requested_position() {
     }
     let mut request = client.consumer(TOPIC, "s", SubscriptionType::Exclusive);
     request.initial_position = InitialPosition::Latest;
-    let mut consumer = broker.subscribe(request).await.unwrap();
+    let mut consumer = broker.internal_session().subscribe(request).await.unwrap();
     for (to, expected) in [(Position::EARLIEST, "a b c"), (sent[1], "b c")] {
         consumer.seek(SeekTo::Position { position: to, ack_set: None }).await.unwrap();
         assert!(matches!(client.next().await, Outgoing::CloseConsumer { .. }));
@@ -359,7 +359,7 @@ async fn a_subscription_keeps_the_properties_it_was_created_with() {
     let mut client = Client::new(&broker);
     let mut request = client.consumer(TOPIC, "s", SubscriptionType::Exclusive);
     request.subscription_properties.insert("team".to_owned(), "a".to_owned());
-    let consumer = broker.subscribe(request).await.unwrap();
+    let consumer = broker.internal_session().subscribe(request).await.unwrap();
     consumer.close().await;
     broker.unload_topic(&topic(TOPIC)).await.unwrap();
     let _consumer = client.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
@@ -400,7 +400,7 @@ async fn a_producer_can_create_an_initial_subscription() {
     let mut client = Client::new(&broker);
     let mut request = client.producer(TOPIC, None);
     request.initial_subscription = Some("dlq".to_owned());
-    let (producer, _) = broker.create_producer(request).await.unwrap();
+    let (producer, _) = broker.internal_session().create_producer(request).await.unwrap();
     send(&mut client, &producer, "a").await;
     let consumer = client.subscribe(TOPIC, "dlq", SubscriptionType::Shared).await.unwrap();
     consumer.flow(1);

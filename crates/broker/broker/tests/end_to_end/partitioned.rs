@@ -33,7 +33,7 @@ async fn a_topic_gets_more_partitions_with_the_subscriptions_of_the_first() {
     let durable = client.subscribe(&p.partition(0).to_string(), "s", SubscriptionType::Shared).await.unwrap();
     let mut reader = client.consumer(&p.partition(0).to_string(), "reader", SubscriptionType::Exclusive);
     reader.durable = false;
-    let _reader = broker.subscribe(reader).await.unwrap();
+    let _reader = broker.internal_session().subscribe(reader).await.unwrap();
 
     assert_eq!(kind(broker.update_partitions(&p, 1, false).await), BrokerErrorKind::InvalidArgument);
     assert_eq!(kind(broker.update_partitions(&p, 6, false).await), BrokerErrorKind::InvalidArgument);

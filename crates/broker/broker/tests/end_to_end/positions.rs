@@ -148,7 +148,7 @@ async fn a_second_concurrent_seek_is_refused() {
 async fn reader(client: &mut Client, name: &str, start: Option<Position>, initial: InitialPosition) -> ConsumerHandle {
     let mut request = client.consumer(name, "reader", EXCLUSIVE);
     (request.durable, request.start_at, request.initial_position) = (false, start, initial);
-    client.broker.subscribe(request).await.unwrap()
+    client.broker.internal_session().subscribe(request).await.unwrap()
 }
 
 #[tokio::test]
@@ -226,7 +226,7 @@ async fn a_consumer_may_begin_at_a_time() {
     ] {
         let mut request = client.consumer(TOPIC, if durable { "durable" } else { "reader" }, EXCLUSIVE);
         (request.durable, request.start_rollback) = (durable, Some(Duration::from_secs(seconds)));
-        let consumer = broker.subscribe(request).await.unwrap();
+        let consumer = broker.internal_session().subscribe(request).await.unwrap();
         consumer.flow(1000);
         assert_eq!(client.messages(expected.split(' ').count()).await, expected, "{seconds} s ago, durable {durable}");
         consumer.close().await;
@@ -249,7 +249,7 @@ async fn many_readers_of_one_topic_each_get_everything() {
         let mut client = Client::new(&broker);
         let mut request = client.consumer(TOPIC, &format!("reader-{n}"), EXCLUSIVE);
         request.durable = false;
-        let handle = broker.subscribe(request).await.unwrap();
+        let handle = broker.internal_session().subscribe(request).await.unwrap();
         handle.flow(1000);
         all.push((client, handle));
     }
@@ -524,7 +524,8 @@ async fn a_consumer_that_subscribes_during_a_seek_waits_for_it() {
     for (target, expected) in [(sent[1], "b c"), (sent[2], "c"), (sent[0], "a b c")] {
         let request = client.consumer(TOPIC, "s", EXCLUSIVE);
         // The order matters: the second exclusive consumer is accepted because the seek has closed the first by then.
-        let (moved, back) = tokio::join!(consumer.seek(to(target)), broker.subscribe(request));
+        let session = broker.internal_session();
+        let (moved, back) = tokio::join!(consumer.seek(to(target)), session.subscribe(request));
         moved.unwrap();
         consumer = back.unwrap();
         assert!(matches!(client.next().await, Outgoing::CloseConsumer { reconnect: ReconnectHint::AtOnce, .. }));

@@ -170,7 +170,7 @@ async fn a_consumer_that_subscribes_too_often_is_refused() {
     let mut allowed = 0;
     // The policy takes a moment to reach the topic.
     let refused = loop {
-        match broker.subscribe(request.clone()).await {
+        match broker.internal_session().subscribe(request.clone()).await {
             Ok(consumer) => consumer.close().await,
             Err(error) => break error,
         }
@@ -183,9 +183,12 @@ async fn a_consumer_that_subscribes_too_often_is_refused() {
     // Another consumer has to wait until its subscription is created, which still counts as one attempt.
     let request = client.consumer(TOPIC, "new", SubscriptionType::Shared);
     for _ in 0..2 {
-        broker.subscribe(request.clone()).await.unwrap().close().await;
+        broker.internal_session().subscribe(request.clone()).await.unwrap().close().await;
     }
-    assert_eq!(broker.subscribe(request).await.err().map(|error| error.kind), Some(BrokerErrorKind::NotAllowed));
+    assert_eq!(
+        broker.internal_session().subscribe(request).await.err().map(|error| error.kind),
+        Some(BrokerErrorKind::NotAllowed)
+    );
     broker.shutdown().await;
 }
 

@@ -33,13 +33,13 @@ async fn produce(
     schema: Option<Schema>,
 ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
     let request = broker::api::NewProducer { schema, ..client.producer(name, None) };
-    client.broker.create_producer(request).await
+    client.broker.internal_session().create_producer(request).await
 }
 
 async fn consume(client: &mut Client, name: &str, schema: Schema) -> Result<ConsumerHandle, BrokerError> {
     let mut request = client.consumer(name, "sub", SubscriptionType::Shared);
     request.schema = Some(schema);
-    client.broker.subscribe(request).await
+    client.broker.internal_session().subscribe(request).await
 }
 
 async fn numbers(broker: &Broker, name: &str) -> Vec<(i64, bool)> {
@@ -145,7 +145,7 @@ async fn a_consumer_registers_a_schema_only_on_an_unused_topic() {
     const WATCHED: &str = "persistent://public/default/watched";
     let mut watcher = client.consumer(WATCHED, "watch", SubscriptionType::Shared);
     watcher.takes_any_schema = true;
-    let watcher = broker.subscribe(watcher).await.unwrap();
+    let watcher = broker.internal_session().subscribe(watcher).await.unwrap();
     assert!(consume(&mut client, WATCHED, string()).await.is_ok());
     watcher.close().await;
     broker.shutdown().await;

@@ -108,7 +108,7 @@ impl Client {
         producer: Option<&str>,
     ) -> Result<(ProducerHandle, String), BrokerError> {
         let request = self.producer(name, producer);
-        let (handle, created) = self.broker.create_producer(request).await?;
+        let (handle, created) = self.broker.internal_session().create_producer(request).await?;
         Ok((handle, created.name))
     }
 
@@ -140,7 +140,7 @@ impl Client {
         sub_type: SubscriptionType,
     ) -> Result<ConsumerHandle, BrokerError> {
         let request = self.consumer(name, subscription, sub_type);
-        self.broker.subscribe(request).await
+        self.broker.internal_session().subscribe(request).await
     }
 
     pub(crate) fn consumer(&mut self, name: &str, subscription: &str, sub_type: SubscriptionType) -> NewConsumer {

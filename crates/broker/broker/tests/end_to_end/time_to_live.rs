@@ -28,7 +28,7 @@ async fn what_is_older_than_the_time_to_live_expires_and_the_rest_stays() {
     }
     let mut reader = client.consumer(TOPIC, "reader", SubscriptionType::Exclusive);
     reader.durable = false;
-    let reader = client.broker.subscribe(reader).await.unwrap();
+    let reader = client.broker.internal_session().subscribe(reader).await.unwrap();
     let backlog = async || broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"].msg_backlog;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(backlog().await, 3, "nothing expires without a time to live");

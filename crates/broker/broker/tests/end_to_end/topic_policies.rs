@@ -150,7 +150,7 @@ async fn a_corrupt_policy_topic_keeps_no_topic_from_opening() {
         let mut client = Client::new(&broker);
         let mut request = client.consumer(EVENTS, "look", SubscriptionType::Exclusive);
         request.durable = false;
-        let consumer = broker.subscribe(request).await.unwrap();
+        let consumer = broker.internal_session().subscribe(request).await.unwrap();
         consumer.last_message_id().await.unwrap().position
     };
     broker.shutdown().await;

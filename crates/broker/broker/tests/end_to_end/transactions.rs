@@ -156,7 +156,7 @@ async fn a_consumer_reading_old_entries_does_not_block_others() {
     let (mut live, mut late, mut writer) = (Client::new(&broker), Client::new(&broker), Client::new(&broker));
     let mut request = live.consumer(TOPIC, "live", SubscriptionType::Exclusive);
     request.initial_position = InitialPosition::Latest;
-    let at_the_end = broker.subscribe(request).await.unwrap();
+    let at_the_end = broker.internal_session().subscribe(request).await.unwrap();
     at_the_end.flow(10);
     env.bookie.hold_reads(last.unwrap());
     let _far_back = consumer(&mut late, "late").await;
@@ -284,7 +284,7 @@ async fn compaction_keeps_the_newest_that_is_committed() {
         let mut client = Client::new(&broker);
         let mut request = client.consumer(TOPIC, log, SubscriptionType::Exclusive);
         (request.read_compacted, request.durable) = (true, false);
-        let reader = broker.subscribe(request).await.unwrap();
+        let reader = broker.internal_session().subscribe(request).await.unwrap();
         let last = reader.last_message_id().await.unwrap().position;
         if seen.is_empty() {
             assert_eq!(last.entry.0, -1, "{log}");

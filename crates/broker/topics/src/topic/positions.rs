@@ -29,7 +29,7 @@ impl Topic {
     ) {
         let Some(subscription) = self.consuming.subscriptions.get_mut(name) else { return };
         let end = self.ledger.last_confirmed();
-        let by_index = ctx.env.config.ack_at_batch_index_level;
+        let by_index = ctx.env.config.ack_at_batch_index_level || matches!(ack, Ack::ByIndex(_));
         // Ignore positions beyond the end of the topic, and partial batches unless batch index acknowledgement is
         // enabled.
         let was_sent = |id: &AckId| {
@@ -45,7 +45,7 @@ impl Topic {
         let before = self.ledger.mark_delete(subscription.cursor);
         let mut is_token_used = false;
         match ack {
-            Ack::Individual(ids) => {
+            Ack::Individual(ids) | Ack::ByIndex(ids) => {
                 let is_entry = |id: &&AckId| id.position.entry.0 >= 0 && was_sent(id);
                 let mut ids = ids.as_slice().iter().filter(is_entry).peekable();
                 while let Some(id) = ids.next() {

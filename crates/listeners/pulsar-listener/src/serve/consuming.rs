@@ -15,7 +15,6 @@ use pulsar_proto::{Command, TopicName};
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
-use super::super::permission_checks::{AccessRequest, ResourceId};
 use super::super::replies;
 use super::super::resources::{ConsumerSlot, RequestOutcome, still_opening};
 use super::super::session::{Library, Peer};
@@ -84,17 +83,12 @@ impl Connection {
             takes_any_schema,
             subscription_properties: properties(request.subscription_properties),
             peer: self.peer.clone(),
-            outbox: Arc::clone(&self.outbox),
+            outbox: Arc::clone(self.outbox()),
         };
-        let access = AccessRequest::Consume { topic: new.topic.clone(), subscription: new.subscription.clone() };
-        self.record_access(ResourceId::Consumer(consumer_id), request_id, &access);
         let attempt = self.consumers.begin(consumer_id);
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let session = self.broker_session.clone();
         self.start(async move {
-            let result = match access.authorize(&broker, &caller).await {
-                Ok(()) => broker.subscribe(new).await,
-                Err(refused) => Err(refused),
-            };
+            let result = session.subscribe(new).await;
             RequestOutcome::ConsumerOpened { consumer_id, request_id, attempt, result }
         });
         Ok(())
@@ -166,7 +160,7 @@ impl Connection {
             }
             return;
         };
-        self.outbox.mark_reading();
+        self.transport.outbox().mark_reading();
         if let Some(damage) = ack.validation_error {
             let (consumer, ids) = (ack.consumer_id, &ack.message_id);
             tracing::warn!(consumer, damage, ?ids, "a consumer acknowledged a message that it found to be corrupt");

@@ -14,7 +14,7 @@ use pulsar_proto::proto::{self, ServerError, TxnAction};
 use pulsar_proto::{Command, TopicName};
 
 use super::super::connection::Connection;
-use super::super::permission_checks::{COORDINATOR_PERMISSION, check};
+use super::super::permission_checks::COORDINATOR_PERMISSION;
 use super::super::replies;
 use super::super::resources::RequestOutcome;
 
@@ -89,7 +89,7 @@ impl Connection {
     /// Handles a request from another broker's coordinator to end a transaction in a topic that this broker serves.
     pub(super) fn end_transaction_in_topic(&mut self, request: proto::CommandEndTxnOnPartition) {
         let (request_id, id) = (request.request_id, TxnId::new(request.txnid_most_bits(), request.txnid_least_bits()));
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (broker, caller) = (self.shared.broker.clone(), self.broker_session.caller().clone());
         self.start(async move {
             let ended = async {
                 let topic =
@@ -125,7 +125,7 @@ impl Connection {
         if !self.shared.broker.has_transactions() {
             return self.refuse_transaction(request_id);
         }
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (broker, caller) = (self.shared.broker.clone(), self.broker_session.caller().clone());
         self.start(async move { answer(broker, caller).await.map_or(RequestOutcome::Nothing, RequestOutcome::Answer) });
     }
 }
@@ -171,7 +171,10 @@ async fn authorize_coordinator(broker: &Broker, caller: &Caller, coordinator: u6
     }
     let all = coordinators_topic();
     let own = u16::try_from(coordinator).map(|index| all.partition(index.into()));
-    check(broker, caller, COORDINATOR_PERMISSION, Resource::Topic(&own.unwrap_or(all)), "use transactions").await
+    broker
+        .session(caller.clone())
+        .check(COORDINATOR_PERMISSION, Resource::Topic(&own.unwrap_or(all)), "use transactions")
+        .await
 }
 
 /// The role that owns the transactions that the caller begins. `None` if authentication is disabled.

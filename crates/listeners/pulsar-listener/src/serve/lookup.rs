@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use authorization::Permission;
-use broker::api::{BrokerError, BrokerErrorKind, Lookup, Resource, TopicPattern, TopicsMode, WatcherEnd};
+use authorization::{Denied, Permission};
+use broker::api::{
+    Access, AuthorizationError, BrokerError, BrokerErrorKind, Lookup, Resource, Session, TopicPattern, TopicsMode,
+    WatcherEnd,
+};
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{NamespaceName, TopicName};
 use tokio::sync::oneshot;
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
-use super::super::permission_checks::{AccessRequest, PARTITION_METADATA, ResourceId, check};
 use super::super::replies;
 use super::super::resources::{RequestOutcome, WatcherEvent};
 use super::unix_ms;
@@ -33,9 +35,9 @@ impl Connection {
             return self.answer(replies::lookup_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
         };
         let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
-        let caller = self.caller.clone();
+        let session = self.broker_session.clone();
         self.start(async move {
-            let mut result = match check(&broker, &caller, permission, Resource::Topic(&topic), "Lookup").await {
+            let mut result = match session.check(permission, Resource::Topic(&topic), "Lookup").await {
                 // A Java leader has chosen this broker, and redirected the client here.
                 Ok(()) if request.authoritative == Some(true) => broker.lookup_authoritative(&topic).await,
                 Ok(()) => broker.lookup(&topic).await,
@@ -78,10 +80,9 @@ impl Connection {
             return self.answer(replies::partitions_failed(request_id, error, TOO_MANY_LOOKUPS.into()));
         };
         let (broker, auto_create) = (self.shared.broker.clone(), request.metadata_auto_creation_enabled());
-        let caller = self.caller.clone();
+        let session = self.broker_session.clone();
         self.start(async move {
-            let authorized = check(&broker, &caller, permission, Resource::Topic(&topic), PARTITION_METADATA);
-            let result = match authorized.await {
+            let result = match authorize_partition_metadata(&session, permission, &topic).await {
                 Ok(()) => broker.partitions(&topic, auto_create).await,
                 Err(refused) => Err(refused),
             };
@@ -113,12 +114,12 @@ impl Connection {
         // pattern.
         let pattern =
             request.topics_pattern.filter(|pattern| !pattern.is_empty() && self.may_evaluate(pattern).is_ok());
-        let (shared, caller, is_filtered) = (self.shared.clone(), self.caller.clone(), pattern.is_some());
+        let (shared, session, is_filtered) = (self.shared.clone(), self.broker_session.clone(), pattern.is_some());
         let requester = self.list_requester();
         self.start_large(async move {
             let broker = shared.broker.clone();
             let listed = async {
-                check(&broker, &caller, permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace").await?;
+                session.check(permission, Resource::Namespace(&namespace), "GetTopicsOfNamespace").await?;
                 shared.topic_list_history.record_list(&requester, &namespace, request.topics_hash.is_none(), unix_ms());
                 let tenant = namespace.tenant().to_owned();
                 let list = async move {
@@ -166,19 +167,17 @@ impl Connection {
             return Ok(());
         }
         let (cancel_on_drop, cancelled) = oneshot::channel();
-        let access = AccessRequest::Watch { namespace: namespace.clone() };
-        self.record_access(ResourceId::Watcher(watcher_id), request_id, &access);
         self.watchers.insert(watcher_id, cancel_on_drop);
-        let (shared, caller, requester) = (self.shared.clone(), self.caller.clone(), self.list_requester());
+        let (shared, session, requester) = (self.shared.clone(), self.broker_session.clone(), self.list_requester());
         let (pattern, is_first) = (request.topics_pattern, request.topics_hash.is_none());
         self.start_watching(cancelled, async move {
             let broker = shared.broker.clone();
             let watching = async {
-                access.authorize(&broker, &caller).await?;
+                let grant = session.grant(Access::Watch { namespace: namespace.clone() }).await?;
                 shared.topic_list_history.record_list(&requester, &namespace, is_first, unix_ms());
                 let tenant = namespace.tenant().to_owned();
                 let watch = async move { broker.watch_topics(&namespace, compile(&pattern)?).await };
-                shared.background_pool.run(&tenant, watch).await
+                Ok((shared.background_pool.run(&tenant, watch).await?, grant))
             };
             let result = watching.await;
             WatcherEvent::Listed { watcher_id, request_id, known_hash: request.topics_hash, result }
@@ -204,17 +203,17 @@ impl Connection {
 
     /// Handles the event from a watcher's step and starts the next step.
     pub(in super::super) fn on_watcher_event(&mut self, event: WatcherEvent, cancelled: oneshot::Receiver<()>) {
-        let (watcher_id, watcher) = match event {
-            WatcherEvent::Listed { watcher_id, request_id, known_hash, result: Ok(watcher) } => {
+        let (watcher_id, watcher, grant) = match event {
+            WatcherEvent::Listed { watcher_id, request_id, known_hash, result: Ok((watcher, grant)) } => {
                 let topics = watcher.topics().map(str::to_owned).collect();
                 self.answer(replies::watching(request_id, watcher_id, known_hash.as_deref(), topics));
-                (watcher_id, watcher)
+                (watcher_id, watcher, grant)
             }
             WatcherEvent::Listed { watcher_id, request_id, result: Err(error), .. } => {
                 self.watchers.remove(&watcher_id);
                 return self.answer(replies::refused(request_id, error));
             }
-            WatcherEvent::Changed { watcher_id, watcher, change } => {
+            WatcherEvent::Changed { watcher_id, watcher, grant, change } => {
                 self.shared.topic_list_history.record_list(
                     &self.list_requester(),
                     watcher.namespace(),
@@ -222,8 +221,10 @@ impl Connection {
                     unix_ms(),
                 );
                 self.answer(replies::topics_changed(watcher_id, change, &watcher.topics().collect::<Vec<_>>()));
-                (watcher_id, watcher)
+                (watcher_id, watcher, grant)
             }
+            // The protocol cannot tell a client that its watcher has ended, so the updates just stop.
+            WatcherEvent::Revoked { watcher_id } => return drop(self.watchers.remove(&watcher_id)),
             WatcherEvent::Ended(WatcherEnd::Stopping) => return,
             // The protocol cannot tell a client that its watcher has ended, and the client must not miss topics.
             WatcherEvent::Ended(WatcherEnd::OutOfMemory) => {
@@ -233,8 +234,14 @@ impl Connection {
         };
         self.start_watching(cancelled, async move {
             let mut watcher = watcher;
-            match watcher.changed().await {
-                Ok(change) => WatcherEvent::Changed { watcher_id, watcher, change },
+            // Revocation takes priority, and the watcher is dropped with it.
+            let changed = tokio::select! {
+                biased;
+                _ = grant.revoked() => return WatcherEvent::Revoked { watcher_id },
+                changed = watcher.changed() => changed,
+            };
+            match changed {
+                Ok(change) => WatcherEvent::Changed { watcher_id, watcher, grant, change },
                 Err(end) => WatcherEvent::Ended(end),
             }
         });
@@ -270,4 +277,23 @@ fn compile(pattern: &str) -> Result<TopicPattern, BrokerError> {
 
 fn invalid_topic(error: &impl std::fmt::Display) -> String {
     format!("Invalid topic name: {error}")
+}
+
+/// Checks the permission of a partition metadata request. As in Pulsar, this is the only refusal that reveals that a
+/// tenant does not exist: it is reported as without authorization.
+async fn authorize_partition_metadata(
+    session: &Session,
+    permission: Permission,
+    topic: &TopicName,
+) -> Result<(), BrokerError> {
+    session.decide(permission, Resource::Topic(topic)).await.map_err(|error| match error {
+        AuthorizationError::Undecided(error) => error,
+        AuthorizationError::Denied(Denied::NoTenant) => {
+            let message = format!("Tenant or namespace or topic does not exist: {}", topic.namespace_str());
+            BrokerError::new(BrokerErrorKind::TopicNotFound, message)
+        }
+        AuthorizationError::Denied(_) => {
+            BrokerError::new(BrokerErrorKind::Unauthorized, "Client is not authorized to Get Partition Metadata")
+        }
+    })
 }

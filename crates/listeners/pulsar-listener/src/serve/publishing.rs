@@ -3,19 +3,16 @@
 use std::sync::Arc;
 
 use broker::api::{
-    AccessMode, COPY_OVERHEAD_BYTES, DroppedPublish, MAX_BATCH_MESSAGES, NewProducer, ProducerCreated, Publish,
-    REST_PRODUCER, ReplicationHeader,
+    Access, AccessMode, DroppedPublish, NewProducer, Producer, PublishHeader, PublishRefusal, REST_PRODUCER,
+    ValidPublish,
 };
-use bytes::Bytes;
 use pulsar_proto::PayloadBlock;
-use pulsar_proto::message_metadata::MetadataPeek;
 use pulsar_proto::proto::{self, ServerError};
-use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
+use pulsar_proto::transaction::TxnId;
 use tokio::sync::oneshot;
 
 use super::super::close_reason::CloseReason;
 use super::super::connection::Connection;
-use super::super::permission_checks::{AccessRequest, ResourceId};
 use super::super::replies;
 use super::super::resources::{Closing, PUBLISH_OVERHEAD, ProducerSlot, RequestOutcome, still_opening};
 use super::properties;
@@ -50,15 +47,14 @@ impl Connection {
             open.handle.drop_message(DroppedPublish { sequence_id, highest_sequence_id, messages });
             self.producers.non_persistent += 1;
             self.published();
-            self.charge_memory(PUBLISH_OVERHEAD);
+            self.transport.charge_memory(PUBLISH_OVERHEAD);
             return Ok(());
         }
-        let max_message_bytes = self.shared.broker.config().max_message_bytes;
         let publish = match transaction {
             Ok(()) if open.has_refused => {
                 Err((ServerError::PersistenceError, "an earlier message of this replicator was refused".to_owned()))
             }
-            Ok(()) => publish_of(&send, block, max_message_bytes, &open.created),
+            Ok(()) => publish_of(&send, block, &open.handle),
             Err(why) => Err((ServerError::NotAllowedError, why.to_owned())),
         };
         match publish {
@@ -69,11 +65,11 @@ impl Connection {
                     self.producers.non_persistent += usize::from(open.created.is_non_persistent);
                     self.published();
                 }
-                self.charge_memory(bytes);
+                self.transport.charge_memory(bytes);
             }
             Err((error, message)) => {
                 if error == ServerError::ChecksumError {
-                    self.shared.counters.checksum_error();
+                    self.transport.count_checksum_error();
                 }
                 // After this error, Pulsar's replicator reconnects and sends everything again in order.
                 open.has_refused = open.created.is_replicator;
@@ -142,14 +138,8 @@ impl Connection {
             supports_partial_producer: self.session.peer().is_some_and(|peer| peer.supports_partial_producer),
             queued,
             peer: self.peer.clone(),
-            outbox: Arc::clone(&self.outbox),
+            outbox: Arc::clone(self.outbox()),
         };
-        let access = AccessRequest::Produce {
-            topic: new.topic.clone(),
-            initial_subscription: new.initial_subscription.clone(),
-            is_replicator: new.is_replicator(),
-        };
-        self.record_access(ResourceId::Producer(producer_id), request_id, &access);
         let (attempt, cancelled) = self.producers.begin(producer_id);
         if let Some(queued_notice) = queued_notice {
             self.start(async move {
@@ -160,14 +150,15 @@ impl Connection {
                 }
             });
         }
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let session = self.broker_session.clone();
         self.start(async move {
             let created = async {
-                access.authorize(&broker, &caller).await?;
                 if has_transactions {
-                    Box::pin(broker.announce_transactions(&new.topic)).await?;
+                    // This creates a system topic, so the permission is checked first.
+                    session.authorize(&Access::of_producer(&new)).await?;
+                    Box::pin(session.broker().announce_transactions(&new.topic)).await?;
                 }
-                broker.create_producer(new).await
+                session.create_producer(new).await
             };
             // Cancellation leaks nothing: the broker notices when the new producer has no receiver.
             tokio::select! {
@@ -208,86 +199,36 @@ fn transaction_of(send: &proto::CommandSend) -> Option<TxnId> {
     Some(TxnId::new(send.txnid_most_bits?, send.txnid_least_bits?))
 }
 
-/// Validates a SEND and returns the message to store, or the error for the client. The checksum is verified here, in
-/// the only pass over the payload.
+/// Validates a SEND and returns the message to store, or the error for the client.
 fn publish_of(
     send: &proto::CommandSend,
     block: PayloadBlock,
-    max_message_bytes: usize,
-    producer: &ProducerCreated,
-) -> Result<Publish, (ServerError, String)> {
-    let refuse = |error, message: &str| Err((error, message.to_owned()));
-    let Ok(payload_crc) = block.verify() else {
-        return refuse(ServerError::ChecksumError, "Checksum failed on the broker");
-    };
-    let Ok(metadata) = block.metadata() else {
-        return refuse(ServerError::MetadataError, "the size of the message's metadata is wrong");
-    };
-    let metadata = MetadataPeek::parse(metadata).unwrap_or_default();
-    let (is_marker, names_transaction) = (metadata.marker_type.is_some(), metadata.txnid_most_bits.is_some());
-    if is_marker && !producer.is_replicator && transaction_of(send).is_none() && role_of(block.bytes()).is_none() {
-        // A forged marker could acknowledge the messages of any subscription in another cluster.
-        return refuse(ServerError::NotAllowedError, "only brokers may write markers");
-    }
-    if metadata.replicated_from.is_some()
-        && !producer.is_replicator
-        && ReplicationHeader::of(&block).is_some_and(|header| header.source.is_some())
-    {
-        // Deduplication would take the real copies for duplicates.
-        return refuse(ServerError::NotAllowedError, "only replicators may send a source position");
-    }
-    if producer.encryption_required && !metadata.encrypted && !is_marker {
-        return refuse(ServerError::MetadataError, "Messages must be encrypted");
-    }
-    // Dispatch goes by the count in the metadata, so limits must hold for it too, whatever the command says.
-    let announced = u32::try_from(send.num_messages()).ok().filter(|count| *count > 0);
-    let Some(messages) = announced.map(|count| count.max(metadata.messages())).filter(|all| *all <= MAX_BATCH_MESSAGES)
-    else {
-        let message = format!("the number of messages must be from 1 to {MAX_BATCH_MESSAGES}");
-        return Err((ServerError::NotAllowedError, message));
-    };
-    if send.message_id.is_some() {
-        return refuse(ServerError::NotAllowedError, "Only shadow topic supports sending messages with messageId");
-    }
-    // Clients size chunks by the payload alone, so a chunk with its metadata may exceed the maximum. The frame size
-    // limit still bounds it.
-    let overhead = BLOCK_HEAD + if producer.is_replicator { COPY_OVERHEAD_BYTES } else { 0 };
-    if !send.is_chunk() && block.bytes().len() > max_message_bytes + overhead {
-        return refuse(ServerError::NotAllowedError, "Exceed maximum message size");
-    }
-    let (block, payload_crc) = match transaction_of(send) {
-        Some(id) if role_of(block.bytes()) != Some(Role::Message(id)) => {
-            let with_txn_id = in_transaction(&block, id).and_then(|named| named.verify().ok().map(|crc| (named, crc)));
-            let Some(with_txn_id) = with_txn_id else {
-                return refuse(
-                    ServerError::NotAllowedError,
-                    "the message metadata is not valid for a message in a transaction",
-                );
-            };
-            with_txn_id
-        }
-        // Topics trust the stored metadata. A forged marker would end another client's transaction, and a forged
-        // message would reopen one.
-        None if names_transaction && role_of(block.bytes()).is_some() => {
-            return refuse(
-                ServerError::NotAllowedError,
-                "the message metadata names a transaction, but the SEND command does not",
-            );
-        }
-        Some(_) | None => (block, payload_crc),
-    };
-    let payload: Bytes = block.into_bytes();
-    Ok(Publish {
+    producer: &Producer,
+) -> Result<ValidPublish, (ServerError, String)> {
+    let header = PublishHeader {
         sequence_id: send.sequence_id,
-        // A highest sequence id below the first one is treated as absent.
-        highest_sequence_id: send.highest_sequence_id.filter(|highest| *highest >= send.sequence_id),
-        messages,
-        payload,
-        payload_crc,
+        highest_sequence_id: send.highest_sequence_id,
+        messages: u32::try_from(send.num_messages()).unwrap_or(0),
         is_chunk: send.is_chunk(),
         transaction: transaction_of(send),
-    })
+    };
+    let publish = producer.validate(header, block).map_err(|refusal| (error_of(refusal), refusal.to_string()))?;
+    if send.message_id.is_some() {
+        let message = "Only shadow topic supports sending messages with messageId";
+        return Err((ServerError::NotAllowedError, message.to_owned()));
+    }
+    Ok(publish)
 }
 
-/// Bytes of the magic number, checksum and metadata size, which do not count towards the message size.
-const BLOCK_HEAD: usize = 10;
+fn error_of(refusal: PublishRefusal) -> ServerError {
+    match refusal {
+        PublishRefusal::Checksum => ServerError::ChecksumError,
+        PublishRefusal::MalformedMetadata | PublishRefusal::NotEncrypted => ServerError::MetadataError,
+        PublishRefusal::Marker
+        | PublishRefusal::SourcePosition
+        | PublishRefusal::MessageCount
+        | PublishRefusal::TooLarge
+        | PublishRefusal::TransactionMetadata
+        | PublishRefusal::UnannouncedTransaction => ServerError::NotAllowedError,
+    }
+}

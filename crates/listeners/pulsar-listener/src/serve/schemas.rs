@@ -6,7 +6,6 @@ use pulsar_proto::proto::{self, KeyValue, ServerError};
 use pulsar_proto::{Command, TopicName};
 
 use super::super::connection::Connection;
-use super::super::permission_checks::check;
 use super::super::replies;
 use super::properties;
 
@@ -31,9 +30,9 @@ impl Connection {
             Ok(topic) => topic,
             Err(error) => return self.answer(failed(ServerError::InvalidTopicName, error.to_string())),
         };
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
         self.start_large(async move {
-            let found = match check(&broker, &caller, permission, Resource::Topic(&topic), "Get Schema").await {
+            let found = match session.check(permission, Resource::Topic(&topic), "Get Schema").await {
                 Ok(()) => broker.schema(&topic, version).await,
                 Err(refused) => Err(refused),
             };
@@ -72,13 +71,12 @@ impl Connection {
             Ok(schema) => Some(schema).filter(|schema| is_go || schema.kind != SchemaType::None),
             Err(message) => return self.answer(failed(ServerError::IncompatibleSchema, message)),
         };
-        let (broker, caller) = (self.shared.broker.clone(), self.caller.clone());
+        let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
         self.start_large(async move {
-            let registered =
-                match check(&broker, &caller, permission, Resource::Topic(&topic), "Get or Create Schema").await {
-                    Ok(()) => broker.get_or_create_schema(&topic, schema.as_ref()).await,
-                    Err(refused) => Err(refused),
-                };
+            let registered = match session.check(permission, Resource::Topic(&topic), "Get or Create Schema").await {
+                Ok(()) => broker.get_or_create_schema(&topic, schema.as_ref()).await,
+                Err(refused) => Err(refused),
+            };
             match registered {
                 Ok(version) => Command::GetOrCreateSchemaResponse(proto::CommandGetOrCreateSchemaResponse {
                     request_id,

@@ -7,7 +7,6 @@ use pulsar_proto::TopicName;
 use tracing::warn;
 
 use super::super::connection::Connection;
-use super::super::permission_checks::check;
 use super::super::replies;
 use super::super::resources::RequestOutcome;
 
@@ -41,9 +40,9 @@ impl Connection {
     /// fail. After the errors of [`Self::refuse_transaction`] it would wait forever.
     pub(super) fn look_up_coordinator(&mut self, request_id: u64, topic: TopicName, permission: Permission) {
         let (broker, standalone) = (self.shared.broker.clone(), self.shared.config.standalone);
-        let caller = self.caller.clone();
+        let session = self.broker_session.clone();
         self.start(async move {
-            let found = match check(&broker, &caller, permission, Resource::Topic(&topic), "Lookup").await {
+            let found = match session.check(permission, Resource::Topic(&topic), "Lookup").await {
                 Ok(()) => broker.lookup(&topic).await,
                 Err(refused) => Err(refused),
             };

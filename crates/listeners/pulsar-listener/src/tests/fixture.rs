@@ -14,6 +14,7 @@ use ledger::{BookieAccess, Ledgers, LedgersConfig};
 use managed_ledger::{CacheBudget, Context, ManagedLedgerConfig};
 use memory_bookie::MemoryBookie;
 use metadata::{MemoryStore, MetadataStore};
+use network::{ConnectionLimits, Network, Port};
 use pulsar_proto::TopicName;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -24,6 +25,7 @@ use super::super::{PulsarListener, PulsarListenerConfig};
 
 pub(super) struct Fixture {
     pub(super) listener: PulsarListener,
+    pub(super) network: Network,
     pub(super) address: SocketAddr,
     pub(super) broker: Broker,
     pub(super) bookie: Arc<MemoryBookie>,
@@ -60,10 +62,33 @@ pub(super) async fn until<F: Future<Output = bool>>(what: &str, condition: impl 
     panic!("timed out waiting until {what}");
 }
 
+/// Starts a listener on a free port.
+pub(super) fn listen(network: &Network, config: PulsarListenerConfig) -> PulsarListener {
+    let socket = socket_on_free_port();
+    PulsarListener::serve(network, network.broker().clone(), config, vec![Port { listener: socket, tls: None }])
+        .unwrap()
+}
+
+fn socket_on_free_port() -> std::net::TcpListener {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+    socket.listen(1024).unwrap().into_std().unwrap()
+}
+
 /// Starts a broker and a listener, runs `test` against them, and shuts the broker down.
 pub(super) fn with_fixture(
     config: BrokerConfig,
     listener_config: PulsarListenerConfig,
+    test: impl AsyncFnOnce(Fixture),
+) {
+    with_limits(config, listener_config, ConnectionLimits::default(), test);
+}
+
+/// Like [`with_fixture`], with connection limits.
+pub(super) fn with_limits(
+    config: BrokerConfig,
+    listener_config: PulsarListenerConfig,
+    limits: ConnectionLimits,
     test: impl AsyncFnOnce(Fixture),
 ) {
     runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -83,10 +108,10 @@ pub(super) fn with_fixture(
         };
         let config = BrokerConfig { shards: Some(2), ..config };
         let broker = Broker::start(config, context).await.unwrap();
-        let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let listener = PulsarListener::listen(broker.clone(), listener_config, &[address]).await.unwrap();
+        let network = Network::new(broker.clone(), limits);
+        let listener = listen(&network, listener_config);
         let address = listener.local_addresses()[0];
-        test(Fixture { listener, address, broker: broker.clone(), bookie: bookie.clone() }).await;
+        test(Fixture { listener, network, address, broker: broker.clone(), bookie: bookie.clone() }).await;
         bookie.resume_adds();
         broker.shutdown().await;
     });

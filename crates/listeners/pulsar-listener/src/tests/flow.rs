@@ -43,7 +43,7 @@ fn messages_of_every_size_come_back_as_they_were_sent() {
             assert_eq!((receipt.producer_id, receipt.sequence_id), (1, sequence_id as u64));
             assert_eq!(receipt.message_id.unwrap().entry_id, sequence_id as u64);
         }
-        assert_eq!(fixture.listener.publish_buffer_bytes(), 0);
+        assert_eq!(fixture.network.used_bytes(), 0);
 
         let mut consumer = Client::handshake(fixture.address).await;
         consumer.open_consumer(5, "t").await;
@@ -113,10 +113,8 @@ fn too_many_unanswered_publishes_stop_the_reading_and_half_of_them_start_it_agai
                 other => panic!("unexpected {other:?}"),
             }
         }
-        until("nothing is pending", async || {
-            fixture.listener.publish_buffer_bytes() == 0 && fixture.listener.stats().paused == 0
-        })
-        .await;
+        until("nothing is pending", async || fixture.network.used_bytes() == 0 && fixture.listener.stats().paused == 0)
+            .await;
     });
 }
 
@@ -161,7 +159,7 @@ fn a_full_publish_buffer_pauses_all_producers() {
             fixture.listener.stats().paused == 7 || fixture.listener.stats().paused == 8
         })
         .await;
-        assert!(fixture.listener.publish_buffer_bytes() <= 400_000);
+        assert!(fixture.network.used_bytes() <= 400_000);
         // A connection without producers is not paused.
         Client::handshake(fixture.address).await.assert_alive().await;
         // Each receipt frees memory for the next client.
@@ -172,7 +170,31 @@ fn a_full_publish_buffer_pauses_all_producers() {
         for client in &mut clients {
             assert_eq!(client.next_type().await, Some(Type::SendReceipt));
         }
-        until("the buffer is empty", async || fixture.listener.publish_buffer_bytes() == 0).await;
+        until("the buffer is empty", async || fixture.network.used_bytes() == 0).await;
+    });
+}
+
+#[test]
+fn listeners_share_one_publish_buffer() {
+    let config =
+        BrokerConfig { max_publish_buffer_bytes: 400_000, max_message_bytes: 150_000, ..BrokerConfig::default() };
+    with_fixture(config, PulsarListenerConfig::default(), async |fixture| {
+        let other = super::fixture::listen(&fixture.network, PulsarListenerConfig::default());
+        let mut first = Client::handshake(fixture.address).await;
+        let mut second = Client::handshake(other.local_addresses()[0]).await;
+        first.open_producer(1, "t").await;
+        second.open_producer(1, "t").await;
+        fixture.bookie.hold_adds();
+        // One listener can use more than half of the buffer, and then the other one waits.
+        for sequence_id in 0..2 {
+            first.publish(1, sequence_id, &vec![7; 140_000]).await;
+        }
+        until("both are read", async || fixture.bookie.held_adds() == 2).await;
+        second.publish(1, 0, &vec![7; 140_000]).await;
+        until("the other listener pauses", async || other.stats().paused == 1).await;
+        assert_eq!(fixture.bookie.held_adds(), 2);
+        fixture.bookie.resume_adds();
+        assert_eq!(second.next_type().await, Some(Type::SendReceipt));
     });
 }
 
@@ -216,7 +238,7 @@ fn partial_frames_are_dropped_when_others_wait_for_their_memory() {
             client.write(&bytes).await;
             silent.push(client);
         }
-        until("the buffer is used up", async || fixture.listener.publish_buffer_bytes() >= 240_000).await;
+        until("the buffer is used up", async || fixture.network.used_bytes() >= 240_000).await;
         let mut honest = Client::handshake(fixture.address).await;
         honest.open_producer(1, "t").await;
         honest.publish(1, 0, &[7; 10]).await;
@@ -237,10 +259,10 @@ fn a_lost_connection_releases_its_resources() {
         client.publish(1, 0, &[1; 1000]).await;
         until("a publish waits", async || fixture.bookie.held_adds() == 1).await;
         // The connection charges the publish at the end of its loop iteration, possibly on another thread.
-        until("it is counted", async || fixture.listener.publish_buffer_bytes() > 1000).await;
+        until("it is counted", async || fixture.network.used_bytes() > 1000).await;
         drop(client);
         until("the connection has ended", async || fixture.listener.stats().active == 0).await;
-        assert_eq!(fixture.listener.publish_buffer_bytes(), 0);
+        assert_eq!(fixture.network.used_bytes(), 0);
         fixture.bookie.resume_adds(); // The receipt has no connection to go to and is dropped.
         until("its producer and consumer are gone", async || {
             let stats = fixture.stats("t").await;

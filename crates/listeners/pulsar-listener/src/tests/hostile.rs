@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use broker::BrokerConfig;
 use bytes::BytesMut;
+use network::ConnectionLimits;
 use pulsar_proto::frame::{encode_command, encode_payload_command};
 use pulsar_proto::proto::base_command::Type;
 use pulsar_proto::proto::{self, ServerError};
 use pulsar_proto::{Command, NO_REQUEST, PayloadBlock};
 
-use super::super::{ConnectionLimits, PulsarListenerConfig};
+use super::super::PulsarListenerConfig;
 use super::client::{Client, Next, block, connect_command, flow, producer, send, subscribe};
-use super::fixture::{until, with_fixture};
+use super::fixture::{until, with_fixture, with_limits};
 
 /// When the bytes are sent.
 #[derive(Clone, Copy, PartialEq)]
@@ -651,11 +652,8 @@ fn a_frame_truncated_at_any_byte_is_harmless() {
 
 #[test]
 fn the_connection_limit_is_reported_and_permits_are_released() {
-    let listener_config = PulsarListenerConfig {
-        limits: ConnectionLimits { total: Some(1), ..ConnectionLimits::default() },
-        ..PulsarListenerConfig::default()
-    };
-    with_fixture(BrokerConfig::default(), listener_config, async |fixture| {
+    let limits = ConnectionLimits { total: Some(1), ..ConnectionLimits::default() };
+    with_limits(BrokerConfig::default(), PulsarListenerConfig::default(), limits, async |fixture| {
         let mut first = Client::handshake(fixture.address).await;
         let mut second = Client::connect(fixture.address).await;
         second.send_command(connect_command(21)).await;
@@ -679,8 +677,7 @@ fn the_connection_limit_is_reported_and_permits_are_released() {
 fn silent_connections_do_not_lock_out_clients() {
     const HALF_OPEN: usize = 20;
     let limits = ConnectionLimits { total: Some(30), per_ip: None, half_open: Some(HALF_OPEN) };
-    let listener_config = PulsarListenerConfig { limits, ..PulsarListenerConfig::default() };
-    with_fixture(BrokerConfig::default(), listener_config, async |fixture| {
+    with_limits(BrokerConfig::default(), PulsarListenerConfig::default(), limits, async |fixture| {
         let mut first = Client::handshake(fixture.address).await;
         let mut silent = Vec::new();
         for count in 0..500 {

@@ -79,7 +79,7 @@ fn other_producers_continue_and_a_raised_limit_applies_immediately() {
 
         fixture.limit(1_000_000).await;
         assert_eq!(client.receipts(19).await, in_order(1, 20));
-        until("all memory is free", async || fixture.listener.publish_buffer_bytes() == 0).await;
+        until("all memory is free", async || fixture.network.used_bytes() == 0).await;
     });
 }
 
@@ -93,7 +93,7 @@ fn throttled_publishes_take_bounded_memory_and_the_rest_stay_in_the_socket() {
             }
             client.send_command(Command::Ping(proto::CommandPing {})).await;
             until("the connection is paused", async || fixture.listener.stats().paused == 1).await;
-            assert!(fixture.listener.publish_buffer_bytes() < 1 << 20, "{size} bytes");
+            assert!(fixture.network.used_bytes() < 1 << 20, "{size} bytes");
             fixture.limit(-1).await;
             // The PONG may arrive anywhere among the receipts, which come from a shard.
             let (mut receipts, mut pongs) = (Vec::new(), 0);
@@ -124,7 +124,7 @@ fn held_publishes_are_stored_when_the_client_closes() {
         client.assert_alive().await;
         client.finish().await;
         until("it is stored", async || fixture.entries(SLOW).await == 5).await;
-        until("all memory is free", async || fixture.listener.publish_buffer_bytes() == 0).await;
+        until("all memory is free", async || fixture.network.used_bytes() == 0).await;
     });
 }
 
@@ -163,10 +163,10 @@ fn a_topic_that_closes_leaves_nothing_behind() {
         let mut client = fixture.throttled_client(SLOW).await;
         client.publish(1, 1, b"a").await;
         client.assert_alive().await;
-        assert!(fixture.listener.publish_buffer_bytes() > 0);
+        assert!(fixture.network.used_bytes() > 0);
         fixture.unload(SLOW).await;
         assert_eq!(client.next_type().await, Some(Type::CloseProducer));
-        until("all memory is free", async || fixture.listener.publish_buffer_bytes() == 0).await;
+        until("all memory is free", async || fixture.network.used_bytes() == 0).await;
         // The client sends it again.
         fixture.limit(-1).await;
         client.open_producer(1, SLOW).await;

@@ -8,16 +8,8 @@
 
 use std::time::Duration;
 
-use broker::api::since_start;
-
-use super::connection::Connection;
-use super::resources::{ConsumerSlot, ProducerSlot};
-
 /// Number of loop iterations between two checks of whether a connection should move.
 const CHECK_EVERY_ITERATIONS: u32 = 128;
-
-/// A connection with more producers and consumers than this stays on its home thread.
-const MAX_PRODUCERS_AND_CONSUMERS: usize = 64;
 
 /// Minimum interval over which the load of a thread is measured.
 const LOAD_WINDOW: Duration = Duration::from_millis(50);
@@ -30,7 +22,7 @@ const RETURN_HOME_ABOVE_LOAD: f64 = 0.8;
 
 /// CPU load of one shard thread, averaged over at least [`LOAD_WINDOW`].
 #[derive(Default)]
-pub(super) struct ShardLoad {
+pub(crate) struct ShardLoad {
     /// Start of the current measurement window, as time since the process started.
     since: Duration,
     /// The thread's total busy time at `since`.
@@ -43,7 +35,7 @@ pub(super) struct ShardLoad {
 
 impl ShardLoad {
     /// Updates the load if a full window has passed. `busy` is the thread's total busy time since it started.
-    fn measure(&mut self, now: Duration, busy: Duration) {
+    pub(crate) fn measure(&mut self, now: Duration, busy: Duration) {
         let passed = now.saturating_sub(self.since);
         if passed >= LOAD_WINDOW {
             let utilization = busy.saturating_sub(self.busy_before).div_duration_f64(passed);
@@ -57,7 +49,7 @@ impl ShardLoad {
 }
 
 /// The home shard and the current shard of one connection.
-pub(super) struct ShardAffinity {
+pub(crate) struct ShardAffinity {
     home: usize,
     shard: usize,
     /// Loop iterations since the last check.
@@ -67,23 +59,31 @@ pub(super) struct ShardAffinity {
 }
 
 impl ShardAffinity {
-    pub(super) fn new(home: usize) -> Self {
+    pub(crate) fn new(home: usize) -> Self {
         Self { home, shard: home, iterations: 0, has_left_home: false }
     }
 
     /// The shard whose thread currently serves the connection.
-    pub(super) fn shard(&self) -> usize {
+    #[inline]
+    pub(crate) fn shard(&self) -> usize {
         self.shard
     }
 
+    /// Counts a loop iteration, and returns whether it is time to check whether the connection should move.
+    #[inline]
+    pub(crate) fn is_check_due(&mut self) -> bool {
+        self.iterations = (self.iterations + 1) % CHECK_EVERY_ITERATIONS;
+        self.iterations == 0
+    }
+
     /// Allows the connection to leave home again. Call it once per keepalive interval.
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.has_left_home = false;
     }
 
     /// Returns the shard that the connection moves to, or `None` if it stays. `topics` is the shard that owns all of
     /// the connection's topics, if there is one, with its load.
-    fn choose(&mut self, topics: Option<(usize, &mut ShardLoad)>) -> Option<usize> {
+    pub(crate) fn choose(&mut self, topics: Option<(usize, &mut ShardLoad)>) -> Option<usize> {
         let is_away = self.shard != self.home;
         self.shard = match topics {
             Some((shard, load)) if is_away && shard == self.shard && load.utilization <= RETURN_HOME_ABOVE_LOAD => {
@@ -97,36 +97,6 @@ impl ShardAffinity {
         };
         self.has_left_home = true;
         Some(self.shard)
-    }
-}
-
-impl Connection {
-    /// Returns the shard to whose thread the connection should move, if any. Call it once per loop iteration.
-    pub(super) fn better_thread(&mut self) -> Option<usize> {
-        self.affinity.iterations = (self.affinity.iterations + 1) % CHECK_EVERY_ITERATIONS;
-        if self.affinity.iterations > 0 || !self.has_producers_or_consumers() {
-            return None;
-        }
-        let Some(shard) = self.shard_of_topics() else { return self.affinity.choose(None) };
-        let mut load = self.shared.loads[shard].try_lock()?;
-        load.measure(since_start(), self.shared.broker.busy_time(shard));
-        self.affinity.choose(Some((shard, &mut load)))
-    }
-
-    fn shard_of_topics(&self) -> Option<usize> {
-        if self.producers.slots.len() + self.consumers.slots.len() > MAX_PRODUCERS_AND_CONSUMERS {
-            return None;
-        }
-        let producers = self.producers.slots.values().filter_map(|slot| match slot {
-            ProducerSlot::Open(open) => Some(&open.handle.mailbox),
-            ProducerSlot::Opening { .. } | ProducerSlot::Closing(_) => None,
-        });
-        let consumers = self.consumers.slots.values().filter_map(|slot| match slot {
-            ConsumerSlot::Open(handle) => Some(&handle.mailbox),
-            ConsumerSlot::Opening(_) => None,
-        });
-        let mut shards = producers.chain(consumers).filter_map(|mailbox| self.shared.broker.shard_with(mailbox));
-        shards.next().filter(|first| shards.all(|other| other == *first))
     }
 }
 

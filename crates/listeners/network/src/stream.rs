@@ -1,6 +1,7 @@
 //! The byte stream of a connection: plain TCP, TLS, or a pipe within this process.
 
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,15 +18,15 @@ use tokio::time::timeout;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client's socket, with or without TLS.
-pub(super) enum Stream {
+pub(crate) enum Stream {
     Plaintext(TcpStream),
     Tls(Box<TlsConnection>),
-    /// See the `local` module. The buffer makes it possible to wait for data without taking it.
+    /// See [`LocalPort`](crate::LocalPort). The buffer makes it possible to wait for data without taking it.
     Local(Box<BufReader<DuplexStream>>),
 }
 
 /// An established TLS session on a client's socket.
-pub(super) struct TlsConnection {
+pub(crate) struct TlsConnection {
     stream: TlsStream<LargeReads<TcpStream>>,
     /// Whether decrypted data may still be buffered. The socket's readiness does not reflect that data.
     has_more: bool,
@@ -35,7 +36,7 @@ pub(super) struct TlsConnection {
 
 impl Stream {
     /// Performs the server side of the TLS handshake.
-    pub(super) async fn accept_tls(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
+    pub(crate) async fn accept_tls(socket: TcpStream, tls: &ServerTls) -> io::Result<Stream> {
         let stream = timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(LargeReads::new(socket))).await??;
         let certificate = tls.peer_certificate(stream.get_ref().1);
         // The first request may have arrived together with the end of the handshake.
@@ -43,15 +44,25 @@ impl Stream {
     }
 
     /// The client's verified mTLS certificate, in DER format.
-    pub(super) fn certificate(&self) -> Option<&[u8]> {
+    pub(crate) fn certificate(&self) -> Option<&[u8]> {
         match self {
             Stream::Plaintext(_) | Stream::Local(_) => None,
             Stream::Tls(tls) => tls.certificate.as_deref(),
         }
     }
 
+    /// The address of this end of the socket.
+    pub(crate) fn local_address(&self) -> Option<SocketAddr> {
+        match self {
+            Stream::Plaintext(socket) => socket.local_addr().ok(),
+            Stream::Tls(tls) => tls.socket().local_addr().ok(),
+            Stream::Local(_) => None,
+        }
+    }
+
     /// Ready when there may be something to read.
-    pub(super) fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    #[inline]
+    pub(crate) fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Stream::Tls(tls) if tls.has_more => Poll::Ready(Ok(())),
             Stream::Tls(tls) => tls.socket().poll_read_ready(cx),
@@ -61,7 +72,7 @@ impl Stream {
     }
 
     /// Whether the peer has closed its side, even if unread data precedes the close.
-    pub(super) fn has_hung_up(&self) -> bool {
+    pub(crate) fn has_hung_up(&self) -> bool {
         let socket = match self {
             Stream::Plaintext(socket) => socket,
             Stream::Tls(tls) => tls.socket(),
@@ -73,7 +84,7 @@ impl Stream {
     }
 
     /// Registers the socket with the current thread's runtime. After an error the previous registration stays in place.
-    pub(super) fn register_with_current_runtime(&mut self) -> io::Result<()> {
+    pub(crate) fn register_with_current_runtime(&mut self) -> io::Result<()> {
         let socket = match self {
             Stream::Plaintext(socket) => socket,
             Stream::Tls(tls) => tls.stream.get_mut().0.get_mut(),
@@ -118,6 +129,7 @@ impl AsyncRead for TlsConnection {
 }
 
 impl AsyncRead for Stream {
+    #[inline]
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plaintext(socket) => Pin::new(socket).poll_read(cx, buf),
@@ -136,6 +148,7 @@ impl AsyncWrite for Stream {
         }
     }
 
+    #[inline]
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -152,6 +165,7 @@ impl AsyncWrite for Stream {
         true
     }
 
+    #[inline]
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plaintext(_) | Stream::Local(_) => Poll::Ready(Ok(())),

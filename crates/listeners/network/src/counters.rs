@@ -1,11 +1,11 @@
-//! The listener's counters for metrics. They are independent of each other, so all accesses use relaxed ordering.
+//! A listener's counters for metrics. They are independent of each other, so all accesses use relaxed ordering.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Live counters of the listener, updated by all connections. [`Self::read`] takes a snapshot.
 #[derive(Debug, Default)]
-pub struct PulsarListenerCounters {
+pub(crate) struct Counters {
     opened: AtomicU64,
     closed: AtomicU64,
     handshakes: AtomicU64,
@@ -17,9 +17,9 @@ pub struct PulsarListenerCounters {
     moved: AtomicU64,
 }
 
-/// A snapshot of [`PulsarListenerCounters`].
+/// A snapshot of a listener's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PulsarListenerStats {
+pub struct ListenerStats {
     /// Connections accepted since the start (`pulsar_connection_created_total_count`).
     pub opened: u64,
     /// Connections closed since the start (`pulsar_connection_closed_total_count`).
@@ -41,13 +41,13 @@ pub struct PulsarListenerStats {
     pub moved: u64,
 }
 
-impl PulsarListenerCounters {
+impl Counters {
     /// Takes a snapshot. The counters are read one at a time, so the snapshot is not atomic.
-    pub fn read(&self) -> PulsarListenerStats {
+    pub(crate) fn read(&self) -> ListenerStats {
         // Read `closed` first, so that `active` never falls below zero.
         let closed = self.closed.load(Relaxed);
         let opened = self.opened.load(Relaxed);
-        PulsarListenerStats {
+        ListenerStats {
             opened,
             closed,
             active: opened.saturating_sub(closed),
@@ -61,43 +61,45 @@ impl PulsarListenerCounters {
         }
     }
 
-    pub(super) fn opened(&self) {
+    pub(crate) fn opened(&self) {
         self.opened.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn closed(&self) {
+    pub(crate) fn closed(&self) {
         self.closed.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn handshake(&self) {
+    pub(crate) fn handshake(&self) {
         self.handshakes.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn refused(&self) {
+    pub(crate) fn refused(&self) {
         self.refused.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn received(&self, bytes: usize) {
+    #[inline]
+    pub(crate) fn received(&self, bytes: usize) {
         self.bytes_in.fetch_add(bytes as u64, Relaxed);
     }
 
-    pub(super) fn sent(&self, bytes: usize) {
+    #[inline]
+    pub(crate) fn sent(&self, bytes: usize) {
         self.bytes_out.fetch_add(bytes as u64, Relaxed);
     }
 
-    pub(super) fn paused(&self) {
+    pub(crate) fn paused(&self) {
         self.paused.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn resumed(&self) {
+    pub(crate) fn resumed(&self) {
         self.paused.fetch_sub(1, Relaxed);
     }
 
-    pub(super) fn moved(&self) {
+    pub(crate) fn moved(&self) {
         self.moved.fetch_add(1, Relaxed);
     }
 
-    pub(super) fn checksum_error(&self) {
+    pub(crate) fn checksum_error(&self) {
         self.checksum_errors.fetch_add(1, Relaxed);
     }
 }

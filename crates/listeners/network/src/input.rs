@@ -1,7 +1,11 @@
 //! The read buffer of a connection: bytes that are received but not yet decoded, in blocks whose size adapts to the
 //! traffic.
 
+use std::marker::PhantomData;
+
 use bytes::BytesMut;
+
+use crate::framing::Framing;
 
 /// Block size of a connection with little traffic. Such a connection holds no block while it is idle.
 const SMALL_BLOCK: usize = 16 * 1024;
@@ -11,35 +15,32 @@ const SMALL_BLOCK: usize = 16 * 1024;
 const LARGE_BLOCK: usize = 256 * 1024;
 
 /// A frame up to this size is read without first acquiring memory from the publish budget.
-pub(super) const SMALL_FRAME: usize = 64 * 1024;
-
-/// Length of the size field before a frame.
-pub(super) const SIZE_FIELD: usize = 4;
+pub const SMALL_FRAME: usize = 64 * 1024;
 
 /// The read buffer. Decoded messages are slices of a block, so a block is freed only when its last message is durable
 /// and dropped.
 #[derive(Debug)]
-pub(super) struct Input {
-    pub(super) bytes: BytesMut,
+pub(crate) struct Input<F> {
+    pub(crate) bytes: BytesMut,
     /// The current block size in bytes. A block is one allocation that the socket is read into.
     block: usize,
     read_since_tick: bool,
+    framing: PhantomData<fn() -> F>,
 }
 
-impl Input {
-    pub(super) fn new() -> Self {
-        Self { bytes: BytesMut::new(), block: SMALL_BLOCK, read_since_tick: false }
+impl<F: Framing> Input<F> {
+    pub(crate) fn new() -> Self {
+        Self { bytes: BytesMut::new(), block: SMALL_BLOCK, read_since_tick: false, framing: PhantomData }
     }
 
-    /// Length of the first frame in the buffer, including its size field. `None` until that field has been received.
-    pub(super) fn front_frame_len(&self) -> Option<usize> {
-        let size = self.bytes.first_chunk::<SIZE_FIELD>()?;
-        Some(SIZE_FIELD + u32::from_be_bytes(*size) as usize)
+    /// Length of the first frame in the buffer, including its header. `None` until that has been received.
+    pub(crate) fn front_frame_len(&self) -> Option<usize> {
+        F::frame_len(&self.bytes)
     }
 
     /// The memory that the first frame will occupy after the next read, if it is a large frame. The caller must acquire
     /// that memory from the budget.
-    pub(super) fn large_frame_bytes(&self) -> Option<usize> {
+    pub(crate) fn large_frame_bytes(&self) -> Option<usize> {
         let frame = self.front_frame_len().filter(|frame| *frame > SMALL_FRAME)?;
         let held = self.bytes.len();
         // The start of a large frame is treated like a small frame.
@@ -54,7 +55,7 @@ impl Input {
     }
 
     /// Reserves capacity for the next read.
-    pub(super) fn prepare(&mut self) {
+    pub(crate) fn prepare(&mut self) {
         let held = self.bytes.len();
         let missing = self.front_frame_len().map_or(0, |frame| self.next_step(frame));
         let spare = self.bytes.capacity() - held;
@@ -65,7 +66,7 @@ impl Input {
 
     /// Adapts the block size after a read of `read` bytes into `spare` bytes of capacity. `share` is the block memory,
     /// in bytes, that one connection may use.
-    pub(super) fn on_read(&mut self, read: usize, spare: usize, share: usize) {
+    pub(crate) fn on_read(&mut self, read: usize, spare: usize, share: usize) {
         self.read_since_tick = true;
         let largest = share.clamp(SMALL_BLOCK, LARGE_BLOCK);
         if read == spare && spare >= SMALL_BLOCK / 4 {
@@ -78,7 +79,7 @@ impl Input {
 
     /// Copies a small amount of input out of its block. A published message would otherwise pin the whole block until
     /// it is durable, and a thousand occasional publishers would pin a thousand blocks.
-    pub(super) fn compact(&mut self) {
+    pub(crate) fn compact(&mut self) {
         if self.block == SMALL_BLOCK && self.bytes.len() <= SMALL_BLOCK / 4 {
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
@@ -86,14 +87,14 @@ impl Input {
 
     /// Frees an empty small block before the connection waits, so that even 10,000 idle connections use no buffer
     /// memory.
-    pub(super) fn before_wait(&mut self) {
+    pub(crate) fn before_wait(&mut self) {
         if self.bytes.is_empty() && self.block == SMALL_BLOCK {
             self.bytes = BytesMut::new();
         }
     }
 
     /// Returns to the small block size if nothing was read since the last call. Call it once per keepalive interval.
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         if !std::mem::take(&mut self.read_since_tick) {
             self.block = SMALL_BLOCK;
             self.before_wait();
@@ -104,6 +105,10 @@ impl Input {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    type Input = super::Input<crate::SizePrefixed>;
+
+    const SIZE_FIELD: usize = 4;
 
     fn read_sharing(input: &mut Input, n: usize, share: usize) -> usize {
         input.prepare();

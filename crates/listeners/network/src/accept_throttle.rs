@@ -14,11 +14,11 @@ use tokio::sync::Semaphore;
 const PER_ROUND: u32 = 16;
 
 /// The throttle of one shard thread.
-pub(super) struct AcceptThrottle(Semaphore);
+pub(crate) struct AcceptThrottle(Semaphore);
 
 /// The cost of one step of work, in units of which [`PER_ROUND`] are admitted at a time.
 #[derive(Clone, Copy)]
-pub(super) enum AcceptCost {
+pub(crate) enum AcceptCost {
     /// Setting up, waking or closing a connection, without a TLS handshake.
     Plain = 1,
     /// A step of a TLS handshake.
@@ -26,18 +26,18 @@ pub(super) enum AcceptCost {
 }
 
 impl AcceptThrottle {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Semaphore::new(PER_ROUND as usize))
     }
 
     /// Waits until work of this cost is admitted and the thread has polled its sockets again.
-    pub(super) async fn pass(&self, cost: AcceptCost) {
+    pub(crate) async fn pass(&self, cost: AcceptCost) {
         let _permit = self.0.acquire_many(cost as u32).await;
         tokio::task::yield_now().await;
     }
 
     /// Runs `work`, passing the throttle each time it is woken. No permit is held while `work` waits for its peer.
-    pub(super) async fn run_throttled<T>(&self, cost: AcceptCost, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn run_throttled<T>(&self, cost: AcceptCost, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             let mut is_woken = false;

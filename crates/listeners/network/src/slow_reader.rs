@@ -13,29 +13,29 @@ const SLOW_AFTER: Duration = Duration::from_millis(25);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A peer that reads nothing for this long may be disconnected when other connections need the memory.
-pub(super) const STOPPED_AFTER_MS: u64 = 5000;
+pub(crate) const STOPPED_AFTER_MS: u64 = 5000;
 
 /// A peer that reads nothing for this long is no longer trusted to be reading, whatever it has acknowledged before.
-pub(super) const SUSPECT_AFTER_MS: u64 = 500;
+pub(crate) const SUSPECT_AFTER_MS: u64 = 500;
 
 /// A snapshot of a connection's output counters. All of them increase monotonically.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct WriteProgress {
+pub(crate) struct WriteProgress {
     /// Milliseconds since the connection was opened.
-    pub(super) now_ms: u64,
+    pub(crate) now_ms: u64,
     /// Bytes that the socket has accepted.
-    pub(super) written_bytes: u64,
+    pub(crate) written_bytes: u64,
     /// Bytes added to the write buffer, including those already written.
-    pub(super) encoded_bytes: u64,
-    pub(super) encoded_items: u64,
+    pub(crate) encoded_bytes: u64,
+    pub(crate) encoded_items: u64,
     /// Items (messages and responses) taken from the connection's outgoing queue, including those already encoded.
-    pub(super) taken_items: u64,
+    pub(crate) taken_items: u64,
 }
 
 /// Classifies a peer from snapshots that are taken while output is waiting. A slow state is reset when the output is
 /// empty.
 #[derive(Debug, Default)]
-pub(super) struct SlowReaderDetector {
+pub(crate) struct SlowReaderDetector {
     last: Option<WriteProgress>,
     /// Time of the last check that found newly written bytes.
     progress_ms: u64,
@@ -43,17 +43,18 @@ pub(super) struct SlowReaderDetector {
 }
 
 impl SlowReaderDetector {
-    pub(super) fn is_slow(&self) -> bool {
+    #[inline]
+    pub(crate) fn is_slow(&self) -> bool {
         self.is_slow
     }
 
     /// The delay until the next check.
-    pub(super) fn check_interval(&self) -> Duration {
+    pub(crate) fn check_interval(&self) -> Duration {
         if self.is_slow { RECHECK_INTERVAL } else { SLOW_AFTER }
     }
 
     /// Records a snapshot and returns for how many milliseconds the peer has read nothing.
-    pub(super) fn observe(&mut self, now: WriteProgress) -> u64 {
+    pub(crate) fn observe(&mut self, now: WriteProgress) -> u64 {
         let Some(last) = self.last.replace(now) else {
             self.progress_ms = now.now_ms;
             return 0;

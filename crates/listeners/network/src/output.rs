@@ -15,13 +15,13 @@ const COPY_LIMIT: usize = 512;
 const KEPT_WHEN_EMPTY: usize = 16 * 1024;
 
 /// Maximum number of slices in one vectored write.
-pub(super) const MAX_SLICES: usize = 64;
+pub(crate) const MAX_SLICES: usize = 64;
 
 /// The bytes that are waiting to be written to the socket.
 ///
 /// Invariant: `head` holds exactly the bytes counted by `parts[..].head` and `tail`, in this order.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(crate) struct Output {
     /// The encoded commands, and the small payloads that were copied behind them.
     head: BytesMut,
     parts: VecDeque<OutputChunk>,
@@ -39,16 +39,19 @@ struct OutputChunk {
 
 impl Output {
     /// Number of bytes waiting to be written.
-    pub(super) fn len(&self) -> usize {
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Appends what `encode` appends to the buffer it is given.
-    pub(super) fn encode(&mut self, encode: impl FnOnce(&mut BytesMut)) {
+    #[inline]
+    pub(crate) fn encode(&mut self, encode: impl FnOnce(&mut BytesMut)) {
         let before = self.head.len();
         encode(&mut self.head);
         let added = self.head.len() - before;
@@ -57,7 +60,8 @@ impl Output {
     }
 
     /// Appends a message payload. It is copied only if it has at most [`COPY_LIMIT`] bytes.
-    pub(super) fn payload(&mut self, payload: Bytes) {
+    #[inline]
+    pub(crate) fn payload(&mut self, payload: Bytes) {
         if payload.len() <= COPY_LIMIT {
             return self.encode(|head| head.extend_from_slice(&payload));
         }
@@ -66,7 +70,8 @@ impl Output {
     }
 
     /// Fills `slices` with the next bytes to write and returns how many slices are used.
-    pub(super) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>; MAX_SLICES]) -> usize {
+    #[inline]
+    pub(crate) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>; MAX_SLICES]) -> usize {
         let mut used = 0;
         let mut head = &self.head[..];
         let mut add = |bytes: &'a [u8]| {
@@ -89,14 +94,15 @@ impl Output {
 
     /// Copies payloads out of the larger buffers that they are slices of, so that a slow peer does not keep those
     /// buffers alive; see [`unpinned`].
-    pub(super) fn unpin(&mut self) {
+    pub(crate) fn unpin(&mut self) {
         for part in &mut self.parts {
             part.payload = unpinned(std::mem::take(&mut part.payload));
         }
     }
 
     /// Discards the first `written` bytes, which the socket has accepted.
-    pub(super) fn advance(&mut self, mut written: usize) {
+    #[inline]
+    pub(crate) fn advance(&mut self, mut written: usize) {
         self.len -= written;
         while let Some(part) = self.parts.front_mut() {
             let command = part.head.min(written);
@@ -119,7 +125,7 @@ impl Output {
     }
 
     /// Frees the buffers if they are empty. This is only useful for a connection that has become idle.
-    pub(super) fn release_memory(&mut self) {
+    pub(crate) fn release_memory(&mut self) {
         if self.is_empty() {
             *self = Self::default();
         }

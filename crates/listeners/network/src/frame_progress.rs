@@ -15,7 +15,7 @@ const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// Progress of the large frame that is being received. It is reset for each frame.
 #[derive(Debug, Default)]
-pub(super) struct FrameProgress {
+pub(crate) struct FrameProgress {
     next_check: Option<Pin<Box<Sleep>>>,
     /// Bytes of the frame that had been received when the current check interval began.
     bytes_at_last_check: usize,
@@ -24,7 +24,7 @@ pub(super) struct FrameProgress {
 impl FrameProgress {
     /// Ready at the next check, with whether enough bytes have arrived since the previous one. `held` is the number of
     /// bytes of the frame received so far.
-    pub(super) fn poll_check(&mut self, held: usize, cx: &mut Context<'_>) -> Poll<bool> {
+    pub(crate) fn poll_check(&mut self, held: usize, cx: &mut Context<'_>) -> Poll<bool> {
         let next = self.next_check.get_or_insert_with(|| {
             self.bytes_at_last_check = held;
             Box::pin(sleep(CHECK_INTERVAL))
@@ -36,7 +36,7 @@ impl FrameProgress {
 
     /// Cancels the current interval because the broker, not the peer, has stopped the transfer. A new interval starts
     /// when the connection waits for the peer again.
-    pub(super) fn suspend(&mut self) {
+    pub(crate) fn suspend(&mut self) {
         self.next_check = None;
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 /// largest frame, is therefore reserved for one frame at a time (the *reserve*), and a flood of small frames cannot
 /// starve that frame.
 #[derive(Debug)]
-pub struct PublishBudget {
+pub(crate) struct PublishBudget {
     /// Bytes in use at which connections stop reading small frames.
     soft_limit: usize,
     /// Bytes in use up to which the frame that holds the reserve may grow.
@@ -36,7 +36,7 @@ const NO_CONNECTION: u64 = u64::MAX;
 impl PublishBudget {
     /// Creates a budget of `limit_bytes`, or an unlimited one for `None`. `largest_frame` is the size in bytes of the
     /// largest frame that a connection may send.
-    pub fn new(limit_bytes: Option<usize>, largest_frame: usize) -> Self {
+    pub(crate) fn new(limit_bytes: Option<usize>, largest_frame: usize) -> Self {
         let limit = limit_bytes.unwrap_or(usize::MAX);
         let soft_limit = limit - largest_frame.min(limit / 2);
         Self {
@@ -52,17 +52,20 @@ impl PublishBudget {
     }
 
     /// Bytes currently charged: unanswered publishes and partially read large frames.
-    pub fn used_bytes(&self) -> usize {
+    #[inline]
+    pub(crate) fn used_bytes(&self) -> usize {
         self.used.load(SeqCst)
     }
 
     /// Charges bytes that are already in memory. It never waits and may exceed the limits.
-    pub(super) fn charge(&self, bytes: usize) {
+    #[inline]
+    pub(crate) fn charge(&self, bytes: usize) {
         self.used.fetch_add(bytes, SeqCst);
     }
 
     /// Releases bytes that were charged with [`Self::charge`].
-    pub(super) fn release(&self, bytes: usize) {
+    #[inline]
+    pub(crate) fn release(&self, bytes: usize) {
         if bytes == 0 {
             return;
         }
@@ -71,7 +74,7 @@ impl PublishBudget {
     }
 
     /// Releases the bytes that a connection acquired for a large frame, once the frame is complete or abandoned.
-    pub(super) fn release_frame(&self, connection: u64, bytes: usize) {
+    pub(crate) fn release_frame(&self, connection: u64, bytes: usize) {
         // Release both the reserve and the bytes before waking any waiter.
         let had_reserve = self.reserve_holder.compare_exchange(connection, NO_CONNECTION, SeqCst, SeqCst).is_ok();
         self.subtract(bytes);
@@ -81,10 +84,11 @@ impl PublishBudget {
     }
 
     /// Whether a connection has had to wait for memory since the last release.
-    pub(super) fn is_contended(&self) -> bool {
+    pub(crate) fn is_contended(&self) -> bool {
         self.contended.load(SeqCst)
     }
 
+    #[inline]
     fn subtract(&self, bytes: usize) {
         let used = self.used.fetch_sub(bytes, SeqCst);
         // Connections release their share when they are dropped, and a second panic would abort the process.
@@ -105,13 +109,14 @@ impl PublishBudget {
     }
 
     /// Ready when small frames may be read.
-    pub(super) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
+    #[inline]
+    pub(crate) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_when(cx, |budget| budget.used_bytes() < budget.soft_limit)
     }
 
     /// Ready when `bytes` more have been acquired for the large frame that a connection is reading. A connection reads
     /// one such frame at a time and releases all of its bytes with [`Self::release_frame`].
-    pub(super) fn poll_acquire(&self, connection: u64, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_acquire(&self, connection: u64, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_when(cx, |budget| {
             let take = |limit: usize| {
                 let within = |used: usize| used.checked_add(bytes).filter(|after| *after <= limit);
@@ -128,6 +133,7 @@ impl PublishBudget {
         })
     }
 
+    #[inline]
     fn poll_when(&self, cx: &mut Context<'_>, mut attempt: impl FnMut(&Self) -> bool) -> Poll<()> {
         if attempt(self) {
             return Poll::Ready(());

@@ -1,0 +1,316 @@
+//! The authorized session: the only way in which a listener produces, subscribes or fetches.
+//!
+//! A permission is checked when something is opened. While authorization is enabled, a task repeats the check whenever
+//! permissions may have changed, and closes what has lost its permission.
+
+use std::future::pending;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use authorization::{Caller, Denied, NamespaceOperation, Permission, TopicOperation};
+use broker_types::{BrokerError, BrokerErrorKind};
+use pulsar_proto::{NamespaceName, TopicName};
+use tokio::sync::{oneshot, watch};
+use topics::{Closer, ConsumerHandle, NewConsumer, NewProducer, ProducerCreated, ProducerHandle};
+
+use crate::permission_checks::{AuthorizationError, Resource};
+use crate::publishing::Producer;
+use crate::serving::Broker;
+
+/// Delay before permissions are rechecked. Changes come in bursts, and one recheck covers the whole burst.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// The broker as one authenticated caller may use it. Cheap to clone.
+#[derive(Clone)]
+pub struct Session(Arc<Principal>);
+
+struct Principal {
+    broker: Broker,
+    caller: Caller,
+    /// False for the broker's own session, and while authorization is disabled.
+    is_checked: bool,
+}
+
+/// The broker's own session, for system topics and coordinators. It has every permission, and its producers' messages
+/// are not validated. Nothing that a client has chosen may reach it unchecked.
+#[derive(Clone)]
+pub struct InternalSession(Session);
+
+/// A lasting use of a topic or namespace, for which a session must keep its permission.
+#[derive(Clone, Debug)]
+pub enum Access {
+    /// Producing to a topic, and creating the initial subscription if the producer names one.
+    Produce {
+        topic: TopicName,
+        initial_subscription: Option<String>,
+        /// A replicator's markers create subscriptions and acknowledge their messages.
+        is_replicator: bool,
+    },
+    /// Reading a topic, through a subscription or without one.
+    Consume { topic: TopicName, subscription: Option<String> },
+    /// Watching the list of a namespace's topics.
+    Watch { namespace: NamespaceName },
+}
+
+/// Proof that an [`Access`] was authorized. It is rechecked until it is revoked or its last clone is dropped.
+#[derive(Clone)]
+pub struct Grant(Option<watch::Receiver<Option<BrokerError>>>);
+
+/// An open consumer that is closed if it loses its permission. Dropping it closes it without waiting.
+pub struct Consumer {
+    /// Declared first so that it is dropped first: the connection is then not told of a revocation any more.
+    grant: Grant,
+    handle: ConsumerHandle,
+}
+
+impl Broker {
+    /// Returns the session of a caller whom a listener has authenticated.
+    pub fn session(&self, caller: Caller) -> Session {
+        Session(Arc::new(Principal { broker: self.clone(), caller, is_checked: self.is_authorization_enabled() }))
+    }
+
+    /// Returns the session in which the broker acts for itself.
+    pub fn internal_session(&self) -> InternalSession {
+        let principal = Principal { broker: self.clone(), caller: Caller::default(), is_checked: false };
+        InternalSession(Session(Arc::new(principal)))
+    }
+}
+
+impl Session {
+    pub fn broker(&self) -> &Broker {
+        &self.0.broker
+    }
+
+    pub fn caller(&self) -> &Caller {
+        &self.0.caller
+    }
+
+    /// Checks one permission now. `what` names the operation in the error message.
+    ///
+    /// # Errors
+    /// `Unauthorized` if the permission is denied, which is logged. With any other kind it could not be determined.
+    pub async fn check(&self, permission: Permission, resource: Resource<'_>, what: &str) -> Result<(), BrokerError> {
+        self.decide(permission, resource).await.map_err(|error| refusal(error, resource, what))
+    }
+
+    /// Like [`Self::check`], for a protocol that words some denials differently.
+    pub async fn decide(&self, permission: Permission, resource: Resource<'_>) -> Result<(), AuthorizationError> {
+        let Principal { broker, caller, is_checked } = &*self.0;
+        if !is_checked {
+            return Ok(());
+        }
+        let decision = broker.authorize(caller, permission, resource).await;
+        if let Err(AuthorizationError::Denied(denied)) = &decision {
+            broker.log_denial(caller, permission, resource, denied);
+        }
+        decision
+    }
+
+    /// Checks now every permission that the access requires. It fails like [`Self::check`].
+    pub async fn authorize(&self, access: &Access) -> Result<(), BrokerError> {
+        let [produce, consume, subscribe] =
+            [TopicOperation::Produce, TopicOperation::Consume, TopicOperation::Subscribe].map(Permission::Topic);
+        match access {
+            Access::Produce { topic, initial_subscription, is_replicator } => {
+                self.check(produce, Resource::Topic(topic), "Produce").await?;
+                if *is_replicator {
+                    self.check(consume, Resource::Topic(topic), "replicate, which needs produce and consume").await?;
+                }
+                let Some(subscription) = initial_subscription else { return Ok(()) };
+                self.check(subscribe, Resource::Subscription(topic, subscription), "Produce").await
+            }
+            Access::Consume { topic, subscription: Some(subscription) } => {
+                self.check(consume, Resource::Subscription(topic, subscription), "subscribe").await
+            }
+            Access::Consume { topic, subscription: None } => self.check(consume, Resource::Topic(topic), "read").await,
+            Access::Watch { namespace } => {
+                let watch = Permission::Namespace(NamespaceOperation::GetTopics);
+                self.check(watch, Resource::Namespace(namespace), "WatchTopicList").await
+            }
+        }
+    }
+
+    /// Authorizes the access now, and again whenever permissions may have changed. It fails like [`Self::check`].
+    pub async fn grant(&self, access: Access) -> Result<Grant, BrokerError> {
+        Ok(self.grant_with_closer(access).await?.0)
+    }
+
+    /// Attaches a producer to a topic, which is created if auto-creation is allowed. If the producer loses its
+    /// permission, its pending publishes are answered and its outbox gets `Outgoing::CloseProducer`.
+    pub async fn create_producer(&self, request: NewProducer) -> Result<(Producer, ProducerCreated), BrokerError> {
+        let (grant, closer) = self.grant_with_closer(Access::of_producer(&request)).await?;
+        let (producer_id, outbox) = (request.producer_id, Arc::clone(&request.outbox));
+        // A producer may wait for exclusive access indefinitely.
+        let (handle, created) = grant.unless_revoked(self.broker().create_producer(request)).await?;
+        // Nothing receives the closer if the session is not checked.
+        let _ = closer.send(Closer::of_producer(&handle, producer_id, outbox));
+        Ok((Producer::new(handle, grant, &created, self.broker().config().max_message_bytes), created))
+    }
+
+    /// Attaches a consumer to a subscription. If the consumer loses its permission, it leaves the subscription and its
+    /// outbox gets `Outgoing::CloseConsumer`.
+    pub async fn subscribe(&self, request: NewConsumer) -> Result<Consumer, BrokerError> {
+        let access = Access::Consume { topic: request.topic.clone(), subscription: Some(request.subscription.clone()) };
+        let (grant, closer) = self.grant_with_closer(access).await?;
+        let handle = grant.unless_revoked(self.broker().subscribe(request)).await?;
+        // Nothing receives the closer if the session is not checked.
+        let _ = closer.send(Closer::of_consumer(&handle));
+        Ok(Consumer { grant, handle })
+    }
+
+    /// Like [`Self::grant`]. A closer that is sent through the returned channel is used on revocation.
+    async fn grant_with_closer(&self, access: Access) -> Result<(Grant, oneshot::Sender<Closer>), BrokerError> {
+        let (closer, on_revocation) = oneshot::channel();
+        if !self.0.is_checked {
+            return Ok((Grant(None), closer));
+        }
+        // Subscribe to changes before the check, so that no change is missed.
+        let changes = self.broker().watch_permission_changes();
+        Box::pin(self.authorize(&access)).await?;
+        let (verdict, grant) = watch::channel(None);
+        tokio::spawn(self.clone().enforce(access, changes, verdict, on_revocation));
+        Ok((Grant(Some(grant)), closer))
+    }
+
+    /// Rechecks an access until it is revoked or its grant is dropped.
+    async fn enforce(
+        self,
+        access: Access,
+        changes: watch::Receiver<()>,
+        verdict: watch::Sender<Option<BrokerError>>,
+        closer: oneshot::Receiver<Closer>,
+    ) {
+        // Nothing is lost by abandoning a check, so the order does not matter.
+        let reason = tokio::select! {
+            () = verdict.closed() => return,
+            reason = self.wait_for_revocation(&access, changes) => reason,
+        };
+        let (role, from) = (self.caller().role(), self.caller().address().map(tracing::field::display));
+        tracing::info!(role, from, object = access.object(), %reason, "closing a producer, consumer or watcher because its permission was revoked");
+        verdict.send_replace(Some(reason));
+        if let Ok(closer) = closer.await {
+            closer.close(move || !verdict.is_closed());
+        }
+    }
+
+    async fn wait_for_revocation(&self, access: &Access, mut changes: watch::Receiver<()>) -> BrokerError {
+        while changes.changed().await.is_ok() {
+            tokio::time::sleep(RECHECK_DELAY).await;
+            changes.mark_unchanged();
+            // The check is boxed to keep the task small, because there is one for every producer and consumer.
+            match Box::pin(self.authorize(access)).await {
+                Ok(()) => {}
+                Err(error) if error.kind == BrokerErrorKind::Unauthorized => return error,
+                // The permission cannot be determined now, so the access continues and the check is retried.
+                Err(_) => changes.mark_changed(),
+            }
+        }
+        BrokerError::stopping()
+    }
+}
+
+fn refusal(error: AuthorizationError, resource: Resource<'_>, what: &str) -> BrokerError {
+    let message = match (error, resource) {
+        (AuthorizationError::Undecided(error), _) => return error,
+        (AuthorizationError::Denied(Denied::Prefix { role }), Resource::Subscription(topic, _)) => format!(
+            "Failed to create consumer - The subscription name needs to be prefixed by the authentication role, like \
+             {role}-xxxx for topic: {topic}"
+        ),
+        (AuthorizationError::Denied(_), _) => format!("Client is not authorized to {what}"),
+    };
+    BrokerError::new(BrokerErrorKind::Unauthorized, message)
+}
+
+impl InternalSession {
+    /// Returns this session as an ordinary one, which validates messages but still has every permission.
+    pub fn session(&self) -> Session {
+        self.0.clone()
+    }
+
+    /// Attaches a producer that may publish anything, including markers.
+    pub async fn create_producer(
+        &self,
+        request: NewProducer,
+    ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
+        self.broker().create_producer(request).await
+    }
+
+    /// Attaches a consumer to a subscription.
+    pub async fn subscribe(&self, request: NewConsumer) -> Result<ConsumerHandle, BrokerError> {
+        self.broker().subscribe(request).await
+    }
+}
+
+impl Deref for InternalSession {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        &self.0
+    }
+}
+
+impl Access {
+    /// The access of an ordinary producer.
+    pub fn produce(topic: TopicName) -> Self {
+        Access::Produce { topic, initial_subscription: None, is_replicator: false }
+    }
+
+    /// The access that the requested producer needs.
+    pub fn of_producer(request: &NewProducer) -> Self {
+        Access::Produce {
+            topic: request.topic.clone(),
+            initial_subscription: request.initial_subscription.clone(),
+            is_replicator: request.is_replicator(),
+        }
+    }
+
+    fn object(&self) -> &str {
+        match self {
+            Access::Produce { topic, .. } | Access::Consume { topic, .. } => topic.as_str(),
+            Access::Watch { namespace } => namespace.as_str(),
+        }
+    }
+}
+
+impl Grant {
+    /// Whether the permission has been revoked, or can no longer be rechecked because the broker has stopped.
+    #[inline]
+    pub fn is_revoked(&self) -> bool {
+        // The channel changes only once, and this receiver never marks the change as seen.
+        self.0.as_ref().is_some_and(|verdict| !matches!(verdict.has_changed(), Ok(false)))
+    }
+
+    /// Resolves with the error for the client once [`Self::is_revoked`] is true. This is cancel-safe.
+    pub async fn revoked(&self) -> BrokerError {
+        let Some(mut verdict) = self.0.clone() else { return pending().await };
+        let reason = verdict.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or_else(BrokerError::stopping)
+    }
+
+    async fn unless_revoked<T>(&self, open: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
+        // Revocation takes priority. The topic closes a producer or consumer whose request was abandoned.
+        tokio::select! {
+            biased;
+            reason = self.revoked() => Err(reason),
+            opened = open => opened,
+        }
+    }
+}
+
+impl Consumer {
+    /// Returns when the consumer has left its subscription. Its unacknowledged messages go to other consumers.
+    pub async fn close(self) {
+        drop(self.grant);
+        self.handle.close().await;
+    }
+}
+
+impl Deref for Consumer {
+    type Target = ConsumerHandle;
+
+    #[inline]
+    fn deref(&self) -> &ConsumerHandle {
+        &self.handle
+    }
+}

@@ -1,0 +1,132 @@
+//! The state that all listeners of a process share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use broker::api::{Broker, since_start};
+use parking_lot::Mutex;
+
+use crate::accept_throttle::{AcceptCost, AcceptThrottle};
+use crate::admission::{Admission, ConnectionLimits, HalfOpenLimit};
+use crate::budget::PublishBudget;
+use crate::shard_affinity::{ShardAffinity, ShardLoad};
+
+/// The memory budget, the limit on half-open connections and the shard threads of all listeners. Cheap to clone.
+#[derive(Clone)]
+pub struct Network(Arc<Inner>);
+
+struct Inner {
+    broker: Broker,
+    budget: PublishBudget,
+    limits: ConnectionLimits,
+    half_open: HalfOpenLimit,
+    /// The number of open connections of all listeners.
+    connections: AtomicUsize,
+    /// Counts the connections that were assigned to a shard thread.
+    assigned: AtomicUsize,
+    /// CPU load of each shard thread, indexed by shard.
+    loads: Box<[Mutex<ShardLoad>]>,
+    /// The accept throttle of each shard thread, indexed by shard.
+    accept_throttles: Box<[AcceptThrottle]>,
+}
+
+/// Memory that is charged to the budget of a [`Network`] until this value is dropped.
+#[must_use]
+pub struct Lease {
+    network: Network,
+    bytes: usize,
+}
+
+impl Network {
+    /// Creates the network layer of a broker. The size of the budget is the broker's publish buffer.
+    pub fn new(broker: Broker, limits: ConnectionLimits) -> Self {
+        Self(Arc::new(Inner {
+            budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), broker.max_frame_bytes()),
+            limits,
+            half_open: HalfOpenLimit::new(limits.half_open),
+            connections: AtomicUsize::new(0),
+            assigned: AtomicUsize::new(0),
+            loads: (0..broker.shards()).map(|_| Mutex::default()).collect(),
+            accept_throttles: (0..broker.shards()).map(|_| AcceptThrottle::new()).collect(),
+            broker,
+        }))
+    }
+
+    #[inline]
+    pub fn broker(&self) -> &Broker {
+        &self.0.broker
+    }
+
+    /// The size of the largest frame for which the budget always has room in the end.
+    #[inline]
+    pub fn largest_frame(&self) -> usize {
+        self.0.broker.max_frame_bytes()
+    }
+
+    /// Bytes that are charged to the budget: unanswered publishes and partly read large frames.
+    pub fn used_bytes(&self) -> usize {
+        self.0.budget.used_bytes()
+    }
+
+    /// Charges bytes that are already in memory. It never waits, but connections that publish stop reading while the
+    /// budget is used up.
+    pub fn lease(&self, bytes: usize) -> Lease {
+        self.0.budget.charge(bytes);
+        Lease { network: self.clone(), bytes }
+    }
+
+    /// The read buffer size, in bytes, that one connection may use. All connections share a quarter of the publish
+    /// buffer.
+    #[inline]
+    pub fn read_buffer_share(&self) -> usize {
+        self.0.broker.config().max_publish_buffer_bytes / 4 / self.0.connections.load(Relaxed).max(1)
+    }
+
+    /// Runs `work` on behalf of a connection that neither produces nor consumes. Each time it is woken, it lets the
+    /// connections of `shard` that do go first.
+    pub async fn run_throttled<T>(&self, shard: usize, work: impl Future<Output = T>) -> T {
+        self.accept_throttle(shard).run_throttled(AcceptCost::Plain, work).await
+    }
+
+    #[inline]
+    pub(crate) fn budget(&self) -> &PublishBudget {
+        &self.0.budget
+    }
+
+    pub(crate) fn accept_throttle(&self, shard: usize) -> &AcceptThrottle {
+        &self.0.accept_throttles[shard]
+    }
+
+    /// Creates the connection limits of a new listener.
+    pub(crate) fn admission(&self) -> Admission {
+        Admission::new(self.0.limits, self.0.half_open.clone())
+    }
+
+    /// Chooses the home shard of a new connection.
+    pub(crate) fn next_shard(&self) -> usize {
+        self.0.assigned.fetch_add(1, Relaxed) % self.0.broker.shards()
+    }
+
+    /// Returns the shard to which a connection moves if all of its topics are on shard `topics`.
+    pub(crate) fn choose_shard(&self, affinity: &mut ShardAffinity, topics: Option<usize>) -> Option<usize> {
+        let Some(shard) = topics else { return affinity.choose(None) };
+        let mut load = self.0.loads[shard].try_lock()?;
+        load.measure(since_start(), self.0.broker.busy_time(shard));
+        affinity.choose(Some((shard, &mut load)))
+    }
+
+    pub(crate) fn on_connection_opened(&self) {
+        self.0.connections.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn on_connection_closed(&self) {
+        self.0.connections.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.network.budget().release(self.bytes);
+    }
+}
