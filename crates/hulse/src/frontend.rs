@@ -17,7 +17,8 @@ use hulse_config::{
     ServingKeys,
 };
 use managed_ledger::Context;
-use pulsar_listener::{ConnectionLimits, LocalPort, Port, PulsarListener, PulsarListenerConfig};
+use network::{ConnectionLimits, Network};
+use pulsar_listener::{LocalPort, Port, PulsarListener, PulsarListenerConfig};
 use thiserror::Error;
 use tls::ServerTls;
 use tokio::sync::oneshot;
@@ -274,8 +275,7 @@ impl Frontend {
         let service_url = broker_service_url.or(plaintext_url).or_else(|| service_url_tls.clone()).unwrap_or_default();
         let web_service_url_tls = broker_https_url.or(https_url);
         let web_service_url = broker_http_url.or(http_url).or_else(|| web_service_url_tls.clone()).unwrap_or_default();
-        let listener_count = 1 + ports.named.len();
-        let budget = Budget { publish_buffer: budget.publish_buffer / listener_count, ..*budget };
+        let budget = *budget;
         let configure = move |keys: &ServingKeys, load_balancer: Option<&LoadBalancerKeys>| BrokerConfig {
             load_balancing: load_balancer.map(LoadBalancerKeys::settings).unwrap_or_default(),
             cluster: cluster.clone(),
@@ -302,24 +302,26 @@ impl Frontend {
             Ok(configure(&keys, load_balancer.map_err(|error| error.to_string())?.as_ref()))
         };
         broker.follow_settings(DynamicSettings { keys: dynamic_keys, configure: Box::new(configure) }).await?;
+        let limits = ConnectionLimits {
+            total: hulse_config::limit(keys.broker_max_connections).map(|count| count as usize),
+            per_ip: hulse_config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
+            half_open: ports.max_half_open,
+        };
+        let network = Network::new(broker.clone(), limits);
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
             authentication: pulsar_authentication,
             server_version: format!("Pulsar Server{PULSAR_VERSION}"),
             standalone: is_standalone,
-            limits: ConnectionLimits {
-                total: hulse_config::limit(keys.broker_max_connections).map(|count| count as usize),
-                per_ip: hulse_config::limit(keys.broker_max_connections_per_ip).map(|count| count as usize),
-                half_open: ports.max_half_open.map(|all| all.div_ceil(listener_count)),
-            },
         };
         let plaintext_port = ports.pulsar.map(|listener| Port { listener, tls: None });
         let tls_port = ports.pulsar_tls.map(|(listener, tls)| Port { listener, tls: Some(tls) });
         let pulsar_ports = plaintext_port.into_iter().chain(tls_port).collect();
-        let mut listeners = vec![PulsarListener::serve(broker.clone(), pulsar_config.clone(), pulsar_ports)?];
+        let mut listeners = vec![PulsarListener::serve(&network, broker.clone(), pulsar_config.clone(), pulsar_ports)?];
         for (listener, ports) in ports.named {
             listeners.push(PulsarListener::serve(
+                &network,
                 broker.with_default_listener(&listener),
                 pulsar_config.clone(),
                 ports,

@@ -68,6 +68,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
+            "checksum",
             "tls",
             "http-client",
             "replication",

@@ -7,8 +7,8 @@
 //! Read [`api`] (everything that listeners may call) first, then `serving`. The tests in `tests/end_to_end/` go through
 //! that API.
 //!
-//! **Invariant:** listeners call [`Broker::authorize`] before they pass a request on, and a request that cannot be
-//! decided is refused.
+//! **Invariant:** listeners produce and consume only through a [`api::Session`], call [`Broker::authorize`] before they
+//! pass any other request on, and refuse a request that cannot be decided.
 //!
 //! | To change | start in |
 //! |---|---|
@@ -17,6 +17,8 @@
 //! | how the owner of a bundle is found, and when a lookup waits | `owners`, `probing` |
 //! | how a bundle goes to another broker, also when this one stops | `handover` |
 //! | where producers and consumers are sent when their topic moves | `moves` |
+//! | what happens when a permission is revoked | `session` |
+//! | the checks on every published message | `publishing` |
 //! | requests to other brokers | `peer_brokers` |
 //! | settings that change at run time | `dynamic_settings` |
 //! | migration to another cluster | `migration` |
@@ -48,10 +50,12 @@ mod peer_brokers;
 mod permission_checks;
 mod placement;
 mod probing;
+mod publishing;
 mod registration;
 mod replication;
 mod schema_checks;
 mod serving;
+mod session;
 mod splitting;
 mod stats_collection;
 mod stored_message;
