@@ -97,6 +97,22 @@ class Run:
         self.judge("kill -9 of an owner: pause", 3)
         owner.start()
 
+    def restart_broker(self) -> None:
+        owner = max(self.brokers, key=lambda broker: len(self.owned(broker)))
+        owner.kill9()
+        owner.start()
+        self.judge("kill -9 of an owner that restarts at once: pause", 3)
+
+    def kill_broker_and_stop_bookie(self) -> None:
+        owner = max(self.brokers, key=lambda broker: len(self.owned(broker)))
+        self.bookies[0].process.send_signal(signal.SIGSTOP)
+        owner.kill9()
+        time.sleep(self.options.outage)
+        self.bookies[0].process.send_signal(signal.SIGCONT)
+        self.judge("kill -9 of an owner and SIGSTOP of a bookie: pause", 5)
+        until(self.bookies[0].healthy, what="the bookie")
+        owner.start()
+
     def stop_bookie(self) -> None:
         self.bookies[0].process.send_signal(signal.SIGSTOP)
         time.sleep(2 * self.options.outage)
@@ -145,6 +161,8 @@ class Run:
 CASES = {
     "moves": Run.moves,
     "kill-broker": Run.kill_broker,
+    "restart-broker": Run.restart_broker,
+    "kill-broker-and-stop-bookie": Run.kill_broker_and_stop_bookie,
     "stop-bookie": Run.stop_bookie,
     "rolling-restart": Run.rolling_restart,
     "kill-bookie": Run.kill_bookie,

@@ -135,6 +135,51 @@ def test_a_stopping_broker_hands_over_and_a_killed_one_is_not_waited_for(running
     assert second.get("/admin/v2/brokers") == [second.id]
 
 
+def test_a_broker_that_is_killed_and_restarted_at_once_serves_its_bundle_again(running):
+    first, second = running.broker(**PATIENT), running.broker(**PATIENT)
+    namespace = f"public/{next(NAMESPACES)}"
+    assert first.call("PUT", f"/admin/v2/namespaces/{namespace}", {"bundles": {"numBundles": 8}})[0] == 204
+    lookups = [f"/lookup/v2/topic/persistent/{namespace}/t{number}" for number in range(30)]
+    assert {first.get(f"{lookup}?authoritative=true")["brokerUrl"] for lookup in lookups} == {first.url}
+    first.kill9()
+    first.start()
+    assert {broker.get(lookup)["brokerUrl"] for lookup in lookups for broker in (first, second)} == {first.url}
+
+
+def test_topics_open_although_their_owner_died_while_a_bookie_stood_still(running, load):
+    for bookie in running.bookies:
+        until(bookie.healthy, what="the bookie")
+    # The first broker never replaces the bookie, so the last entries of its ledgers lack a replica.
+    first = running.broker((2, 2, 2), bookkeeperClientSlowBookieThresholdInMillis=0, **PATIENT)
+    second = running.broker((2, 2, 2), **PATIENT)
+    second.announce("quarantined")
+    flow = load(first, second)
+    ledger = first.get(f"/admin/v2/persistent/{flow.namespace}/t0/internalStats?metadata=true")["ledgers"][-1]
+    bookie = next(bookie for bookie in running.bookies if f":{bookie.port}" in ledger["metadata"])
+    bookie.announce("session|regist")
+    bookie.process.send_signal(signal.SIGSTOP)
+    try:
+        first.kill9()
+        flow.lap()
+    finally:
+        bookie.process.send_signal(signal.SIGCONT)
+    assert "bookie replaced during recovery" in second.log_text()
+
+
+def test_the_load_is_explained_while_the_leader_stands_still(running):
+    leader = running.broker(**PATIENT)
+    until(lambda: leader.metric("hulse_lb_leader") == 1, what="a leader")
+    other = running.broker(**PATIENT)
+    until(lambda: other.call("GET", "/admin/v2/brokers/leaderBroker")[0] == 200, what="the leader's name")
+    leader.announce("paused")
+    leader.process.send_signal(signal.SIGSTOP)
+    try:
+        explained = other.get("/admin/v2/broker-stats/load-balancer")
+    finally:
+        leader.process.send_signal(signal.SIGCONT)
+    assert explained["leader"] == leader.id and explained["remarks"][0].startswith("the leader does not answer")
+
+
 def test_a_bookie_that_stands_still_is_replaced(running, load):
     broker = running.broker((2, 2, 2), **PATIENT)
     flow = load(broker)

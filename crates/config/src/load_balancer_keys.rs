@@ -140,7 +140,7 @@ keys! {
     "loadBalancerAverageResourceUsageDifferenceThresholdPercentage" usage_difference: f64 = "10", "%", "LeastResourceUsageWithWeight prefers brokers whose resource usage is this far below the average.";
     "loadBalancerSheddingEnabled" sheds: bool = "true", "", "Let the leader move bundles away from busy brokers.";
     "loadBalancerLoadSheddingStrategy" shedding: SheddingStrategy = "ThresholdShedder", "", "How bundles are chosen to leave a broker: ThresholdShedder, OverloadShedder, UniformLoadShedder or AvgShedder. Pulsar's full class names work too.";
-    "loadBalancerSheddingIntervalMinutes" shedding_interval: Minutes = "1", "min", "Pause between two rounds in which the leader moves and splits bundles.";
+    "loadBalancerSheddingIntervalMinutes" shedding_interval: Minutes = "1", "min", "Pause between two rounds in which the leader moves and splits bundles. With 0, a round follows every load sample.";
     "loadBalancerSheddingGracePeriodMinutes" grace_period: Minutes = "30", "min", "Time for which the leader does not move a bundle again. Shedding by traffic waits only a sixth of it if no other move helps.";
     "namespaceBundleUnloadingTimeoutMs" timeout_ms: AtLeastOne = "60000", "ms", "Time that the leader waits for one move or split.";
     "maxUnloadBundleNumPerShedding" max_moves: i64 = "-1", "bundles", "Maximum number of moves in one round. -1 or 0 means five for each broker of the cluster.";
@@ -165,7 +165,7 @@ keys! {
     "loadBalancerNamespaceBundleMaxSessions" bundle_sessions: i64 = "1000", "clients", "Number of producers and consumers above which a bundle is split. -1 or 0 means no limit.";
     "loadBalancerNamespaceBundleMaxMsgRate" bundle_rate: f64 = "30000", "msg/s", "Message rate, in and out together, above which a bundle is split.";
     "loadBalancerNamespaceBundleMaxBandwidthMbytes" bundle_mebibytes: f64 = "100", "MiB/s", "Throughput, in and out together, above which a bundle is split.";
-    "loadBalancerNamespaceMaximumBundles" max_bundles: u32 = "128", "bundles", "Number of bundles of a namespace at which the leader stops splitting them.";
+    "loadBalancerNamespaceMaximumBundles" max_bundles: u32 = "128", "bundles", "Number of bundles of a namespace at which the leader stops splitting them. With 0, it splits none.";
 }
 
 impl LoadBalancerKeys {

@@ -3,7 +3,8 @@
 //!
 //! 1. The owner announces the destination in the metadata store. From then on, any broker that finds the bundle without
 //!    an owner sends it there.
-//! 2. It sends the destination a lookup, which shows that the destination is serving and lets it load the policies.
+//! 2. It sends the destination a lookup, which shows that the destination is serving and lets it load the policies
+//!    and allocate the ids of the next ledgers.
 //! 3. It closes the topics and releases the bundle. Producers and consumers are not told yet.
 //! 4. It sends the lookup again, upon which the destination acquires the bundle.
 //! 5. It closes the producers and consumers with the address of the new owner; see `moves`.
@@ -122,6 +123,8 @@ impl Broker {
         let prepare = async {
             if matches!(self.inner().ownership.next_owner(bundle).await, Ok(Some(next)) if self.is_own_address(&next)) {
                 self.load_effective_policies(topic, namespace).await;
+                let topics = self.all_topics(&topic.namespace()).await.unwrap_or_default();
+                self.inner().ledgers.reserve_ids(topics.iter().filter(|topic| bundle.covers(topic)).count()).await;
             }
         };
         // The owner must get its answer in time. What is not loaded by then is waited for when a topic is opened.

@@ -116,6 +116,10 @@ impl Broker {
         if ownership.local_ownership(bundle)?.is_some() {
             return Ok(None);
         }
+        // Other brokers take a node of this broker's previous process for this broker's, so none of them can be chosen.
+        if with_metadata_timeout(ownership.is_named_owner(bundle)).await? {
+            return Ok(None);
+        }
         // This is read after the owner, because a handover is announced before the bundle is released.
         match with_metadata_timeout(ownership.next_owner(bundle)).await? {
             Some(next) if self.is_own_address(&next) && !self.is_leaving() => return Ok(None),

@@ -61,6 +61,11 @@ pub trait PeerBrokers: Send + Sync {
     /// Asks the broker to release a bundle of a namespace that is being deleted.
     async fn delete_bundle(&self, url: &str, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError>;
 
+    /// Succeeds if the broker answers at all.
+    async fn ping(&self, _url: &str) -> Result<(), BrokerError> {
+        Ok(())
+    }
+
     /// Asks the leader where the topic's bundle goes. `asked` is the id of the broker that has the client's lookup.
     async fn ask_leader(&self, url: &str, _topic: &TopicName, _asked: &str) -> Result<LeaderAnswer, BrokerError> {
         Err(unsupported(url))

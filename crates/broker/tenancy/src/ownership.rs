@@ -508,6 +508,13 @@ impl OwnershipDriver {
         }
     }
 
+    /// Returns whether the bundle's node names this broker, as one that is left from its previous process does.
+    pub async fn is_named_owner(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
+        let path = bundle.owner_path();
+        let node = self.store.get(&path).await.map_err(|error| crate::metadata_error(&path, error))?;
+        Ok(node.is_some_and(|node| node.value == self.own_node_value))
+    }
+
     /// Releases all bundles, so that other brokers need not wait for the session to end. Their topics must already be
     /// closed.
     pub async fn release_all(&self) {

@@ -59,6 +59,11 @@ impl PeerBrokers for HttpPeerBrokers {
         self.call(url, Method::DELETE, &path, Value::Null).await.map(drop)
     }
 
+    async fn ping(&self, url: &str) -> Result<(), BrokerError> {
+        let address = format!("{}/admin/v2/brokers/version", url.trim_end_matches('/'));
+        self.exchange(url, Method::GET, &address, &Value::Null).await.map(drop)
+    }
+
     async fn ask_leader(&self, url: &str, topic: &TopicName, asked: &str) -> Result<LeaderAnswer, BrokerError> {
         let path = format!("{}?authoritative=false&askedBroker={}", lookup_path(topic), escaped(asked));
         let address = format!("{}{path}", url.trim_end_matches('/'));

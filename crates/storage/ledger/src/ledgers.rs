@@ -8,7 +8,7 @@ mod ids;
 mod reading;
 mod replicas;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -100,6 +100,8 @@ pub struct Ledgers {
     is_stopping: AtomicBool,
     /// The latest counter from which this client has taken a ledger id.
     id_counter: Mutex<Option<IdCounter>>,
+    /// Allocated and unused ledger ids; see [`Self::reserve_ids`].
+    reserved_ids: Mutex<BTreeSet<LedgerId>>,
 }
 
 /// A newly created ledger: its only writer, and access to its bookies.
@@ -184,6 +186,7 @@ impl Ledgers {
             layouts: Mutex::default(),
             is_stopping,
             id_counter: Mutex::default(),
+            reserved_ids: Mutex::default(),
         }
     }
 
@@ -204,9 +207,23 @@ impl Ledgers {
     /// Like [`create`](Self::create), with the given quorums. A [`Groups::to_custom_metadata`] pair in `custom`
     /// restricts the ledger to those isolation groups.
     pub async fn create_on(&self, quorums: Quorums, custom: Vec<(String, Bytes)>) -> Result<NewLedger, LedgerError> {
+        self.create_after(None, quorums, custom).await
+    }
+
+    /// Like [`create_on`](Self::create_on). With `previous`, the id need only be greater than that one, so it may be one
+    /// from [`reserve_ids`](Self::reserve_ids).
+    pub async fn create_after(
+        &self,
+        previous: Option<LedgerId>,
+        quorums: Quorums,
+        custom: Vec<(String, Bytes)>,
+    ) -> Result<NewLedger, LedgerError> {
         let draft = self.draft(quorums, self.config.digest, custom).await?;
         for _ in 0..MAX_TRIES {
-            let ledger = self.allocate_id().await?;
+            let ledger = match previous.and_then(|previous| self.take_reserved_id(previous)) {
+                Some(reserved) => reserved,
+                None => self.allocate_id().await?,
+            };
             // An id with an unknown outcome is abandoned. If that write takes effect later, it leaves an empty,
             // unreferenced ledger.
             if let Claim::Ours = self.claim(ledger, &draft.metadata).await? {

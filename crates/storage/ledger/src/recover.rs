@@ -5,10 +5,13 @@
 //! share one ensemble.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bookkeeper_proto::{AddDone, AddOp, AddSink, BookieError, BookieId, EntryId, Fenced, LedgerId, MasterKey, Segment};
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -16,6 +19,9 @@ use crate::ensemble_change::change_ensemble;
 use crate::ledgers::Layout;
 use crate::requests::Requests;
 use crate::{BookieAccess, ErrorChain, LedgerError, Ledgers, Recovery, RecoveryEffect, RecoveryEvent};
+
+/// How often an unanswered add checks whether its bookie has been found slow.
+const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The end of a ledger, as found by recovery.
 pub(crate) struct RecoveredEnd {
@@ -59,8 +65,13 @@ pub(crate) async fn find_end(
                 RecoveryEffect::Add { bookie, op } => {
                     let at = segments.partition_point(|segment| segment.first_entry <= op.entry) - 1;
                     let (id, entry) = (segments[at].bookies[bookie].clone(), op.entry);
+                    let (ensemble, avoided) = (segments[at].bookies.clone(), avoided.clone());
+                    let has_spare = move || {
+                        let groups = layout.groups.as_deref();
+                        ledgers.bookies().replace_in(groups, layout.quorums, &ensemble, bookie, &avoided).is_ok()
+                    };
                     requests.push(async move {
-                        let result = add_one(ledgers, &id, op).await;
+                        let result = add_one(ledgers, &id, op, has_spare).await;
                         RecoveryEvent::Added { bookie, entry, result }
                     });
                 }
@@ -72,6 +83,7 @@ pub(crate) async fn find_end(
                         ledgers.find_replacement(ledger, wanted, &ensemble, bookie, avoided.clone()).await;
                     let is_found = replacement.is_some();
                     if let Some(replacement) = replacement {
+                        tracing::info!(%ledger, from = %entry, failed = %ensemble[bookie], successor = %replacement.bookie, "bookie replaced during recovery");
                         ensemble[bookie] = replacement.bookie;
                         change_ensemble(&mut segments, entry, &ensemble);
                     }
@@ -115,14 +127,31 @@ async fn read_one(
     entries.into_iter().next().ok_or_else(|| BookieError::UnknownLedgerState { ledger, detail: "empty answer".into() })
 }
 
-async fn add_one(ledgers: &Ledgers, id: &BookieId, op: AddOp) -> Result<(), BookieError> {
+/// Fails early if the bookie is slow and `has_spare` says that another one can replace it.
+async fn add_one(ledgers: &Ledgers, id: &BookieId, op: AddOp, has_spare: impl Fn() -> bool) -> Result<(), BookieError> {
     let ledger = op.ledger;
     let (sender, receiver) = oneshot::channel();
     let sink: Arc<dyn AddSink> = Arc::new(OneAdd(Mutex::new(Some(sender))));
-    access_to(ledgers, ledger, id).await?.add(op, &sink);
+    let bookie = access_to(ledgers, ledger, id).await?;
+    bookie.add(op, &sink);
     // If the bookie drops its reference without answering, the receiver notices only if this reference is gone too.
     drop(sink);
-    receiver.await.unwrap_or(Err(BookieError::Gone { ledger }))
+    let is_replaceable = async {
+        // A client that never waits for bookies may have no timers.
+        if ledgers.bookie_wait().is_zero() {
+            return std::future::pending().await;
+        }
+        while !(bookie.is_slow() && has_spare()) {
+            tokio::time::sleep(SLOW_CHECK_INTERVAL).await;
+        }
+    };
+    match select(receiver, pin!(is_replaceable)).await {
+        Either::Left((answer, _)) => answer.unwrap_or(Err(BookieError::Gone { ledger })),
+        Either::Right(((), _)) => {
+            tracing::debug!(%ledger, bookie = %id, "recovery does not wait for a slow bookie");
+            Err(BookieError::Gone { ledger })
+        }
+    }
 }
 
 /// Receives the result of a single add.

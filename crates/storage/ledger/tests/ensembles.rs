@@ -344,3 +344,14 @@ fn recovery_replaces_bookies_by_the_quorums_of_the_ledger() {
     assert_eq!(run(other.open_recover(ledger)).unwrap().last_confirmed, EntryId(0));
     assert_eq!(*recording.replaced_for.lock(), [Quorums::new(2, 2, 2).unwrap()]);
 }
+
+#[test]
+fn a_reserved_id_is_used_once_and_only_after_a_smaller_one() {
+    let Cluster { ledgers, .. } = cluster(1, (1, 1, 1));
+    let create = |previous| run(ledgers.create_after(previous, ledgers.quorums(), vec![])).unwrap().writer.ledger().0;
+    let first = create(None);
+    run(ledgers.reserve_ids(1));
+    let after = |ledger| Some(LedgerId(ledger));
+    let created = [create(None), create(after(first + 2)), create(after(first)), create(after(first))];
+    assert_eq!(created.map(|ledger| ledger - first), [2, 3, 1, 4]);
+}

@@ -198,7 +198,7 @@ impl Task {
             Work::CreateLedger { quorums, custom, only_if_writable } => {
                 let refused = if only_if_writable { check_writable(context, quorums).err() } else { None };
                 Outcome::Created(match refused {
-                    None => create_ledger(context, quorums, custom).await,
+                    None => create_ledger(context, None, quorums, custom).await,
                     Some(error) => Err(error),
                 })
             }
@@ -245,13 +245,15 @@ fn check_writable(context: &Context, quorums: Option<Quorums>) -> Result<(), Led
     context.ledgers.check_writable(quorums.unwrap_or(context.ledgers.quorums()))
 }
 
+/// Creates a ledger whose id is greater than `previous`, or without that, greater than all earlier ones.
 pub(crate) async fn create_ledger(
     context: &Context,
+    previous: Option<LedgerId>,
     quorums: Option<Quorums>,
     custom: Vec<(String, Bytes)>,
 ) -> Result<Box<Appender>, LedgerError> {
     let quorums = quorums.unwrap_or(context.ledgers.quorums());
-    Ok(Box::new(Appender::new(context.ledgers.create_on(quorums, custom).await?, context.digest)))
+    Ok(Box::new(Appender::new(context.ledgers.create_after(previous, quorums, custom).await?, context.digest)))
 }
 
 /// Closes a ledger and determines its last entry and the next message index.

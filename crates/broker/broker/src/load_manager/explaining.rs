@@ -1,17 +1,23 @@
 //! Explains the load manager's decisions: in the log, in metrics, and on request.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, iso};
+use broker_types::{BrokerError, BrokerErrorKind, WebAddress, iso};
 use leader_election::Role;
 use load_balancer::{Action, Decision, Reason};
 use serde::Serialize;
+use tokio::time::timeout;
 
+use crate::peer_brokers::peer_url;
 use crate::registration::unix_ms;
 use crate::serving::Broker;
 
 /// The number of moves and splits that are remembered.
 const MAX_RECENT: usize = 100;
+
+/// How long the leader may take to answer before a request is no longer redirected to it.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The decisions that this broker has made since its start.
 #[derive(Default)]
@@ -146,7 +152,8 @@ impl Broker {
     /// Explains the load of the cluster.
     ///
     /// # Errors
-    /// A redirect to the leader, if that is another Hulse broker. `PreconditionFailed` for a standalone broker.
+    /// A redirect to the leader, if that is another Hulse broker that answers. `PreconditionFailed` for a standalone
+    /// broker.
     pub async fn explain_load(&self) -> Result<LoadExplanation, BrokerError> {
         if self.config().initializes_cluster {
             let message = "a standalone server is a single broker, so it has no load to balance";
@@ -158,7 +165,13 @@ impl Broker {
         let remark = match report {
             Some(_) if leader.as_ref() == Some(own_id) => None,
             Some(report) if report.is_hulse() => {
-                return Err(BrokerError::served_elsewhere("another broker is the leader", super::web_address(&report)));
+                let address = super::web_address(&report);
+                if self.answers(&address).await {
+                    return Err(BrokerError::served_elsewhere("another broker is the leader", address));
+                }
+                Some(
+                    "the leader does not answer: this is the view of the broker that was asked, without the last moves",
+                )
             }
             Some(_) => {
                 Some("the leader is a Java broker: it makes its own decisions, and the plan is what Hulse would do")
@@ -189,5 +202,11 @@ impl Broker {
             planned: plan.decisions.iter().map(ExplainedDecision::from).collect(),
             remarks: remark.map(str::to_owned).into_iter().chain(plan.remarks).collect(),
         })
+    }
+
+    async fn answers(&self, broker: &WebAddress) -> bool {
+        let Some(peers) = self.inner().peers.get() else { return true };
+        let Ok(url) = peer_url(&**peers, &broker.url, broker.url_tls.as_deref()) else { return true };
+        matches!(timeout(PING_TIMEOUT, peers.ping(url)).await, Ok(Ok(())))
     }
 }

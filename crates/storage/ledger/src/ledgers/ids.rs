@@ -4,12 +4,33 @@ use bookkeeper_proto::LedgerId;
 use bookkeeper_proto::id_counter::IdCounter;
 use bookkeeper_proto::layout::LedgersRoot;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use metadata::{CreateMode, Expected};
 
 use super::Ledgers;
 use crate::LedgerError;
 
+/// The most ledger ids that are kept in reserve. An id that is never used costs nothing else.
+const MAX_RESERVED_IDS: usize = 256;
+
 impl Ledgers {
+    /// Allocates ids for `count` ledgers that [`Self::create_after`] is about to create, which saves each of them two
+    /// writes to the metadata store. After a failure they allocate their ids themselves.
+    pub async fn reserve_ids(&self, count: usize) {
+        let allocated = join_all((0..count.min(MAX_RESERVED_IDS)).map(|_| self.allocate_id())).await;
+        let mut reserved = self.reserved_ids.lock();
+        reserved.extend(allocated.into_iter().flatten());
+        while reserved.len() > MAX_RESERVED_IDS {
+            reserved.pop_first();
+        }
+    }
+
+    pub(super) fn take_reserved_id(&self, previous: LedgerId) -> Option<LedgerId> {
+        let mut reserved = self.reserved_ids.lock();
+        reserved.last().filter(|id| **id > previous)?;
+        reserved.pop_last()
+    }
+
     /// Allocates a ledger id that is greater than all earlier ones. As in BookKeeper, the id comes from a sequential
     /// node that is deleted immediately.
     ///

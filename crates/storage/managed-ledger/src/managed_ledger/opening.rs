@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use ledger::LedgerError;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
@@ -181,6 +181,7 @@ impl ManagedLedger {
         let mut empty = Vec::new();
         let mut recovered_ledger = None;
         let count = info.ledger_info.len();
+        let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
         for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
             let ledger = LedgerId(ledger_info.ledger_id);
             let is_closed = ledger_info.timestamp.unwrap_or(0) > 0 && ledger_info.entries.is_some();
@@ -232,7 +233,8 @@ impl ManagedLedger {
         let appender = match terminated {
             Some(_) => None,
             None => {
-                let created = task::create_ledger(context, config.quorums, custom_metadata(&config, name, None)).await;
+                let custom = custom_metadata(&config, name, None);
+                let created = task::create_ledger(context, newest, config.quorums, custom).await;
                 Some(created.map_err(ledger_error)?)
             }
         };
@@ -289,13 +291,11 @@ impl ManagedLedger {
                 return Err(metadata_error(source));
             }
         }
-        for ledger in empty {
-            remove(context, ledger).await;
-        }
         if let Some(appender) = appender {
             opened.writing = Writing::Open { appender, opened_ms: options.now.monotonic_ms, roll: Roll::NotDue };
         }
-        opened.load_cursors(context).await?;
+        let removals = join_all(empty.into_iter().map(|ledger| remove(context, ledger)));
+        join(opened.load_cursors(context), removals).await.0?;
         Ok(opened)
     }
 
