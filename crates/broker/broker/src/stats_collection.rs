@@ -101,6 +101,13 @@ impl Broker {
         all
     }
 
+    /// Returns the statistics of the snapshots that replicated subscriptions take.
+    pub async fn snapshots(&self) -> topics::stats::SnapshotStats {
+        let (reply, answer) = oneshot::channel();
+        self.all_shards()[0].post(Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.snapshots()))));
+        answer.await.unwrap_or_default()
+    }
+
     pub(crate) async fn inspect_batch<T: Send + 'static>(
         &self,
         batch: TopicBatch,

@@ -42,7 +42,7 @@ pub use self::markers::{Marker, Update};
 pub use self::origins::Origin;
 pub use self::ranges::Ranges;
 pub use self::replicator::{Effect, Event, Offer, Replicator, Route, Window};
-pub use self::snapshots::{Snapshot, SnapshotSettings};
+pub use self::snapshots::{Snapshot, SnapshotCounts, SnapshotSettings};
 pub use self::subscriptions::{Action, CursorState, Subscriptions};
 
 /// The start of the names of replicators' cursors and producers, as in Pulsar.

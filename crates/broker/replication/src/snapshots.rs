@@ -36,6 +36,17 @@ pub struct SnapshotSettings {
     pub max_cached: usize,
 }
 
+/// What has become of a topic's snapshots since they were last counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotCounts {
+    /// The snapshots that are started and not complete now.
+    pub pending: u64,
+    /// The snapshots that have timed out, or that a later one has overtaken.
+    pub abandoned: u64,
+    /// When the snapshot that was completed last had been started, in monotonic milliseconds.
+    pub completed_since_ms: Option<u64>,
+}
+
 /// The snapshots that this cluster has started and not completed.
 pub(crate) struct Rounds {
     settings: SnapshotSettings,
@@ -48,6 +59,7 @@ pub(crate) struct Rounds {
     /// Whether there are messages that no started snapshot covers.
     is_wanted: bool,
     retries: u32,
+    counts: SnapshotCounts,
 }
 
 struct Round {
@@ -62,7 +74,12 @@ struct Round {
 
 impl Rounds {
     pub(crate) fn new(settings: SnapshotSettings, id_prefix: String) -> Self {
-        Self { settings, open: VecDeque::new(), id_prefix, started: 0, next_ms: 0, is_wanted: false, retries: 0 }
+        let (open, counts) = Default::default();
+        Self { settings, open, id_prefix, started: 0, next_ms: 0, is_wanted: false, retries: 0, counts }
+    }
+
+    pub(crate) fn take_counts(&mut self) -> SnapshotCounts {
+        SnapshotCounts { pending: self.open.len() as u64, ..std::mem::take(&mut self.counts) }
     }
 
     /// Notes that the topic has messages that no snapshot covers.
@@ -79,6 +96,7 @@ impl Rounds {
     /// Abandons old snapshots, and returns the request of a new one if that is due.
     pub(crate) fn start(&mut self, now_ms: u64, local: &str, remotes: &[String]) -> Option<Marker> {
         while self.open.pop_front_if(|round| now_ms >= round.started_ms + self.settings.timeout_ms).is_some() {
+            self.counts.abandoned += 1;
             if self.open.is_empty() && self.retries < MAX_RETRIES {
                 (self.is_wanted, self.retries) = (true, self.retries + 1);
             }
@@ -121,7 +139,9 @@ impl Rounds {
             return Some(Marker::Request { id: round.id.clone(), cluster: local.to_owned() });
         }
         // Earlier snapshots that are still open have lost a marker.
-        let Round { id, remote, .. } = self.open.drain(..=index).next_back()?;
+        let Round { id, remote, started_ms, .. } = self.open.drain(..=index).next_back()?;
+        self.counts.abandoned += index as u64;
+        self.counts.completed_since_ms = Some(started_ms);
         Some(Marker::Snapshot { id, snapshot: Snapshot { local: at, remote } })
     }
 }
@@ -179,6 +199,21 @@ mod tests {
         assert_eq!(respond("x-1", "c", 5), None);
         let snapshot = Snapshot { local: at(60), remote: [("b".into(), at(1)), ("c".into(), at(3))].into() };
         assert_eq!(respond("x-1-2", "c", 6), Some(Marker::Snapshot { id: "x-1-2".into(), snapshot }));
+    }
+
+    #[test]
+    fn each_snapshot_is_counted_once() {
+        let mut rounds = Rounds::new(SETTINGS, "x".into());
+        let (step, late) = (SETTINGS.interval_ms, SETTINGS.timeout_ms);
+        for now_ms in [0, late, late + step] {
+            rounds.want();
+            rounds.start(now_ms, "a", &["b".into()]).unwrap();
+        }
+        assert_eq!(rounds.take_counts(), SnapshotCounts { pending: 2, abandoned: 1, completed_since_ms: None });
+        rounds.on_response("x-3", ("b".into(), at(1)), at(2), "a").unwrap();
+        let completed_since_ms = Some(late + step);
+        assert_eq!(rounds.take_counts(), SnapshotCounts { pending: 0, abandoned: 1, completed_since_ms });
+        assert_eq!(rounds.take_counts(), SnapshotCounts::default());
     }
 
     #[test]

@@ -20,7 +20,7 @@ use pulsar_proto::PayloadBlock;
 use crate::markers::{Marker, Update};
 use crate::origins::{Origin, OriginIndex, positions};
 use crate::ranges::{FIRST, Ranges};
-use crate::snapshots::{Rounds, Snapshot, SnapshotCache, SnapshotSettings};
+use crate::snapshots::{Rounds, Snapshot, SnapshotCache, SnapshotCounts, SnapshotSettings};
 
 /// The most ranges in one marker, which keeps it below 200 KB.
 const MAX_REPORTED_RANGES: usize = 4096;
@@ -184,6 +184,12 @@ impl Subscriptions {
     pub fn on_time(&mut self, now_ms: u64, remotes: &[String], out: &mut Vec<Action>) {
         let request = self.rounds.start(now_ms, &self.index.local().cluster, remotes);
         out.extend(request.map(|marker| Action::Write { marker, only_for: None }));
+    }
+
+    /// Returns what has become of the snapshots since the last call. Call this after [`Self::on_time`] and
+    /// [`Self::on_marker`].
+    pub fn take_snapshot_counts(&mut self) -> SnapshotCounts {
+        self.rounds.take_counts()
     }
 
     /// When [`Self::on_time`] has something to do.

@@ -30,6 +30,8 @@ pub struct Remotes {
     tasks: mpsc::UnboundedSender<RemoteTask>,
     /// The bytes queued for the sockets of each remote cluster, so that one that stalls leaves the others their memory.
     unwritten: Arc<Mutex<HashMap<String, Arc<AtomicUsize>>>>,
+    /// Each topic adds to these a few times per snapshot interval.
+    pub(crate) snapshots: Arc<Mutex<crate::stats::SnapshotStats>>,
 }
 
 /// What a topic asks the broker to do.
@@ -108,7 +110,7 @@ impl Remotes {
     /// Returns the topics' end, and the queue that the broker must serve.
     pub fn new() -> (Self, mpsc::UnboundedReceiver<RemoteTask>) {
         let (tasks, queue) = mpsc::unbounded_channel();
-        (Self { tasks, unwritten: Arc::default() }, queue)
+        (Self { tasks, unwritten: Arc::default(), snapshots: Arc::default() }, queue)
     }
 
     pub(crate) fn open_source(&self, source: TopicName, shadow: TopicName) {

@@ -11,7 +11,7 @@ use policies::PartitionedTopicMetadata;
 use serde::{Deserialize, Serialize};
 
 pub use self::inspector::{PublishLatencyStats, ShardInspector, TopicLoad, TopicTraffic};
-pub use self::replication::{ReplicationMetrics, ReplicatorStats};
+pub use self::replication::{ReplicationMetrics, ReplicatorStats, SnapshotStats};
 pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
 pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, StorageMetrics, WindowHistogram};
 

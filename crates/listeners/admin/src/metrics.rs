@@ -9,6 +9,7 @@ mod bundles;
 mod families;
 mod load_balancer;
 mod monitoring;
+mod snapshots;
 mod transactions;
 
 use std::borrow::Cow;
@@ -111,6 +112,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     page.publishes(&broker.publishes().await);
     page.quota_checks(&broker.backlog_quota_checks());
     page.load_balancer(broker);
+    page.snapshots(broker.snapshots().await);
     page.topics_of_namespaces(&sums);
     page.transactions(transactions);
     if settings.bundle_metrics {

@@ -66,6 +66,11 @@ impl ShardInspector<'_> {
         Some(self.topics.get(&key)?.traffic(self.env, self.now))
     }
 
+    /// Returns the snapshot statistics of the whole broker.
+    pub fn snapshots(&self) -> super::SnapshotStats {
+        *self.env.remotes.snapshots.lock()
+    }
+
     /// Returns the publish latencies of all topics of the shard.
     pub fn publishes(&self) -> PublishLatencyStats {
         PublishLatencyStats {

@@ -76,3 +76,13 @@ impl ReplicatorStats {
         self.reason = self.reason.take().or_else(|| other.reason.clone());
     }
 }
+
+/// The snapshots of all replicated subscriptions of a broker.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SnapshotStats {
+    pub pending: u64,
+    pub timed_out: u64,
+    pub completed: u64,
+    /// The time that the completed ones have taken together.
+    pub completed_ms: u64,
+}

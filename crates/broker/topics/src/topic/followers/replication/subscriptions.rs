@@ -4,14 +4,17 @@
 //! replicates nothing back, or whose own replicator is stuck.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use managed_ledger::{Ack, Entry, ManagedLedger, NewEntry, Position, Read, ReadError, ReadLimit};
+use parking_lot::Mutex;
 use pulsar_proto::{EntryFacts, PayloadBlock};
-use replication::{Action, CursorState, Marker, Origin, Ranges, SnapshotSettings, Subscriptions};
+use replication::{Action, CursorState, Marker, Origin, Ranges, SnapshotCounts, SnapshotSettings, Subscriptions};
 
 use super::Replication;
 use crate::backoff::Backoff;
+use crate::stats::SnapshotStats;
 use crate::topic::ShardContext;
 use crate::topic::followers::{FollowedTopic, Request};
 use crate::topic::tokens::TokenOwner;
@@ -54,6 +57,35 @@ struct Tracking {
     messages: u64,
     /// The subscriptions that are being created for an update, and must then be marked as replicated.
     creating: Vec<String>,
+    meter: SnapshotMeter,
+}
+
+/// A topic's part in the broker's snapshot statistics.
+struct SnapshotMeter {
+    stats: Arc<Mutex<SnapshotStats>>,
+    /// The snapshots of this topic that are included in [`SnapshotStats::pending`].
+    pending: u64,
+}
+
+impl SnapshotMeter {
+    fn add(&mut self, counts: SnapshotCounts, now_ms: u64) {
+        if counts == (SnapshotCounts { pending: self.pending, ..SnapshotCounts::default() }) {
+            return;
+        }
+        let mut stats = self.stats.lock();
+        stats.pending = stats.pending - std::mem::replace(&mut self.pending, counts.pending) + counts.pending;
+        stats.timed_out += counts.abandoned;
+        if let Some(since_ms) = counts.completed_since_ms {
+            stats.completed += 1;
+            stats.completed_ms += now_ms.saturating_sub(since_ms);
+        }
+    }
+}
+
+impl Drop for SnapshotMeter {
+    fn drop(&mut self) {
+        self.add(SnapshotCounts::default(), 0);
+    }
 }
 
 /// Reads from the cursors which subscriptions are replicated.
@@ -147,6 +179,7 @@ impl Replication {
         }
         let mut actions = Vec::new();
         tracking.machine.on_marker(position, marker, &mut actions);
+        tracking.meter.add(tracking.machine.take_snapshot_counts(), ctx.now.monotonic_ms);
         perform(actions, topic, ctx);
         *topic.dirty = true;
     }
@@ -175,6 +208,7 @@ impl Markers {
                 next_step_ms: 0,
                 messages: 0,
                 creating: Vec::new(),
+                meter: SnapshotMeter { stats: ctx.env.remotes.snapshots.clone(), pending: 0 },
             })
         };
         config.replicates_subscriptions.then(|| &mut **self.tracking.get_or_insert_with(new))
@@ -252,6 +286,7 @@ impl Markers {
         let remotes: Vec<String> = remotes.filter(|_| is_any_replicated).cloned().collect();
         let mut actions = Vec::new();
         tracking.machine.on_time(now_ms, &remotes, &mut actions);
+        tracking.meter.add(tracking.machine.take_snapshot_counts(), now_ms);
         perform(actions, topic, ctx);
         // A seek makes a step ask for entries again. A replicator that recovers has the topic dispatched by itself.
         let is_unfinished = !tracking.creating.is_empty()
