@@ -45,6 +45,21 @@ def test_grants_decide_until_they_are_taken_back(guarded):
     assert status == 401 and "LIST_TENANTS" in str(answer)
 
 
+def test_only_a_reader_of_the_source_may_announce_its_entries_to_a_shadow(guarded):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin")
+    source, shadow = "persistent://public/default/source", "persistent://public/default/shadow"
+    topics = "/admin/v2/persistent/public/default"
+    assert server.call("PUT", f"{topics}/source")[0] == 204
+    assert server.call("PUT", f"{topics}/shadow", {"PULSAR.SHADOW_SOURCE": source})[0] == 204
+    assert server.call("POST", f"{topics}/shadow/permissions/guest", ["produce", "consume"])[0] == 204
+    guest = client(server, pulsar.AuthenticationToken(token("guest")))
+    with pytest.raises(pulsar.AuthorizationError):
+        guest.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
+    assert server.call("POST", f"{topics}/source/permissions/guest", ["consume"])[0] == 204
+    guest.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
+    guest.close()
+
+
 def test_websockets_get_no_more_than_their_own_rights_and_no_longer(guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin")
     topic, grant = "persistent/public/default/t", "/admin/v2/namespaces/public/default/permissions/guest"

@@ -391,6 +391,8 @@ def test_individual_acknowledgements_follow_and_an_idle_topic_stays_idle(start):
             if int(message.data()) % 10:
                 consumer.acknowledge(message)
         until(lambda: [subscription(server, "t")["msgBacklog"] for server in (a, b, c)] == [30, 30, 30])
+        until(lambda: a.metric("pulsar_replicated_subscriptions_snapshot_ms_count") > 0, what="a snapshot")
+        until(lambda: a.metric("pulsar_replicated_subscriptions_pending_snapshots") == 0, what="the last snapshot")
     a.kill9()
     with connected(b) as client:
         consumer = client.subscribe(topic("t"), "s", consumer_type=SHARED, replicate_subscription_state_enabled=True)

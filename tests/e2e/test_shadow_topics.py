@@ -45,6 +45,7 @@ def test_each_partition_of_a_shadow_follows_its_source(server):
     assert sorted(receive(consumer, 40), key=lambda one: one[0]) == sorted(sent, key=lambda one: one[0])
     with pytest.raises(pulsar.NotAllowedError):
         client.create_producer(SHADOW, schema=StringSchema())
+    assert server.get("/admin/v2/schemas/public/default/audit/schema")["type"] == "STRING"
     client.close()
     status, answer = server.call("DELETE", ADMIN + "orders/partitions")
     assert status == 412 and "remove-shadow-topics" in str(answer)
@@ -52,30 +53,67 @@ def test_each_partition_of_a_shadow_follows_its_source(server):
     until(lambda: server.call("DELETE", ADMIN + "orders/partitions")[0] == 204, what="the deletion of the source")
 
 
-def test_nothing_is_lost_or_repeated_across_a_crash_although_nobody_opens_the_source(server):
+def ledgers(server, topic):
+    return [ledger["ledgerId"] for ledger in server.get(f"{ADMIN}{topic}/internalStats")["ledgers"]]
+
+
+def position(message_id):
+    return message_id.ledger_id(), message_id.entry_id()
+
+
+def test_a_shadow_reads_the_ledgers_of_its_source_which_keeps_them_until_they_are_consumed(server):
     server.announce("ledger|log")
     admin(server, f"topics create {SOURCE}")
     admin(server, f"topics create-shadow-topic {SHADOW} --source {SOURCE}")
     admin(server, f"topics create-subscription {SHADOW} -s s")
     admin(server, f"topics set-shadow-topics {SOURCE} --topics {SHADOW}")
-    # The copies fall behind, and the source's cursor is stored later than they are.
-    admin(server, f"topicPolicies set-replicator-dispatch-rate {SOURCE} -md 30 -dt 1")
     client = pulsar.Client(server.url)
-    producer = client.create_producer(SOURCE, batching_enabled=False)
-    for number in range(200):
-        producer.send_async(b"%d" % number, None)
-    producer.flush()
+    producer, sent = client.create_producer(SOURCE, batching_enabled=False), []
+    for _ in range(3):
+        sent += [position(producer.send(b"x")) for _ in range(10)]
+        admin(server, f"topics unload {SOURCE}")
+    consumer = client.subscribe(SHADOW, "s")
+    messages = [consumer.receive(60_000) for _ in range(30)]
+    assert [position(message.message_id()) for message in messages] == sent
+    for message in messages[:15]:
+        consumer.acknowledge(message)
+    until(lambda: ledgers(server, "orders")[0] == sent[10][0], what="the trimming of the first ledger")
+    admin(server, f"topics unload {SHADOW}")
+    sent += [position(producer.send(b"x")) for _ in range(10)]
     client.close()
-    until(lambda: server.get(ADMIN + "audit/stats")["msgInCounter"] > 0, what="the first copy")
-    assert replicator(server)["replicationBacklog"] > 0
+
+    # Nobody opens the source after the crash.
     server.kill9()
     server.start()
     client = pulsar.Client(server.url)
     consumer = client.subscribe(SHADOW, "s")
-    assert [value for _, value in receive(consumer, 200)] == [b"%d" % number for number in range(200)]
-    until(lambda: replicator(server)["replicationBacklog"] == 0, what="the last receipt")
-    assert server.get(ADMIN + "audit/stats")["subscriptions"]["s"]["msgBacklog"] == 200
+    messages = [consumer.receive(60_000) for _ in range(25)]
+    assert [position(message.message_id()) for message in messages] == sent[15:]
+    assert replicator(server)["replicationBacklog"] >= 25 - 5
     client.close()
+
+    kept = ledgers(server, "orders")
+    admin(server, f"topics create-subscription {SOURCE} -s own -m earliest")
+    server.announce("replicator removed")
+    admin(server, f"topics delete {SHADOW} --force")
+    admin(server, f"topics remove-shadow-topics {SOURCE}")
+    client = pulsar.Client(server.url)
+    consumer = client.subscribe(SOURCE, "own")
+    assert [position(consumer.receive(60_000).message_id()) for _ in range(30)] == sent[10:]
+    assert ledgers(server, "orders") == kept
+    client.close()
+
+
+def test_a_shadow_that_its_source_does_not_list_sees_nothing(server):
+    admin(server, f"topics create {SOURCE}")
+    admin(server, f"topics create-subscription {SOURCE} -s own")
+    client = pulsar.Client(server.url)
+    client.create_producer(SOURCE, schema=StringSchema()).send("secret")
+    client.close()
+    admin(server, f"topics unload {SOURCE}")
+    admin(server, f"topics create-shadow-topic {SHADOW} --source {SOURCE}")
+    assert ledgers(server, "audit") == []
+    assert server.call("GET", "/admin/v2/schemas/public/default/audit/schema")[0] == 404
 
 
 def test_a_source_cannot_write_to_a_topic_that_does_not_name_it(server):

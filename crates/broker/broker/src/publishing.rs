@@ -12,10 +12,11 @@ use broker_types::since_start;
 use parking_lot::Mutex;
 use pulsar_proto::frame::FRAME_OVERHEAD_BYTES;
 use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::transaction::{Role, TxnId, in_transaction, role_of};
 use pulsar_proto::{PayloadBlock, TopicName};
 use rate_limit::Limit;
-use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
+use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader, shadow};
 use topics::{
     AccessMode, DroppedPublish, Mailbox, NewProducer, Outbox, Peer, ProducerCreated, ProducerHandle, Publish, unpinned,
 };
@@ -36,6 +37,8 @@ pub struct Producer {
     max_block_bytes: usize,
     encryption_required: bool,
     is_replicator: bool,
+    /// Whether this is the replicator of a shadow topic's source.
+    is_announcer: bool,
     /// `None` while no rate limit applies.
     limits: Mutex<Option<Arc<[Arc<Limit>]>>>,
 }
@@ -68,6 +71,8 @@ pub enum PublishRefusal {
     Marker,
     #[error("only replicators may send a source position")]
     SourcePosition,
+    #[error("Only shadow topic supports sending messages with messageId")]
+    NotShadow,
     #[error("Messages must be encrypted")]
     NotEncrypted,
     #[error("the number of messages must be from 1 to {MAX_BATCH_MESSAGES}")]
@@ -118,7 +123,16 @@ impl Producer {
     ) -> Self {
         let ProducerCreated { encryption_required, is_replicator, .. } = *created;
         let max_block_bytes = max_message_bytes + BLOCK_HEAD + if is_replicator { COPY_OVERHEAD_BYTES } else { 0 };
-        Self { grant, handle, max_block_bytes, encryption_required, is_replicator, limits: Mutex::new(None) }
+        let is_announcer = shadow::is_producer(&created.name);
+        Self {
+            grant,
+            handle,
+            max_block_bytes,
+            encryption_required,
+            is_replicator,
+            is_announcer,
+            limits: Mutex::new(None),
+        }
     }
 
     /// Validates a block that a client has sent. The checksum is verified here, in the only pass over the payload.
@@ -126,6 +140,19 @@ impl Producer {
     pub fn validate(&self, header: PublishHeader, block: PayloadBlock) -> Result<ValidPublish, PublishRefusal> {
         let payload_crc = block.verify().map_err(|_| PublishRefusal::Checksum)?;
         self.check(header, block, payload_crc)
+    }
+
+    /// Validates the announcement with which the source of a shadow topic makes its entries up to `id` visible.
+    #[cold]
+    pub fn validate_announcement(
+        &self,
+        header: PublishHeader,
+        id: &MessageIdData,
+    ) -> Result<ValidPublish, PublishRefusal> {
+        if !self.is_announcer {
+            return Err(PublishRefusal::NotShadow);
+        }
+        self.validate_built(PublishHeader { transaction: None, ..header }, shadow::announcement(id))
     }
 
     /// Like [`Self::validate`], for a block whose checksum the listener has just computed. It does not read the

@@ -10,14 +10,22 @@ use topics::{NewConsumer, NewProducer, TopicRequest};
 use crate::serving::{Broker, Creation};
 
 impl Broker {
-    /// Returns the given schema version, or the newest one. Returns `None` once the schema is deleted.
+    /// Returns the given schema version, or the newest one. Returns `None` once the schema is deleted. A shadow topic has
+    /// the schemas of its source.
     pub async fn schema(&self, topic: &TopicName, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
-        self.inner().schemas.version(&topic.schema_id(), version).await
+        let schemas = &self.inner().schemas;
+        match schemas.version(&topic.schema_id(), version).await? {
+            None if let Some(source) = Box::pin(self.lender_of_schemas(topic)).await? => {
+                schemas.version(&source.schema_id(), version).await
+            }
+            own => Ok(own),
+        }
     }
 
     /// Returns the versions since the last deletion, oldest first.
     pub async fn schemas(&self, topic: &TopicName) -> Result<Vec<SchemaVersion>, BrokerError> {
-        self.inner().schemas.versions(&topic.schema_id()).await
+        let source = self.lender_of_schemas(topic).await?;
+        self.inner().schemas.versions(&source.as_ref().unwrap_or(topic).schema_id()).await
     }
 
     /// Returns the storage locations of the versions, oldest first.
@@ -90,6 +98,14 @@ impl Broker {
         schema: Option<&Schema>,
     ) -> Result<Option<i64>, BrokerError> {
         if let Some(schema) = schema {
+            // The producer would be refused, but its schema would stay and hide those of the source.
+            if self.inner().schemas.version(&topic.schema_id(), None).await?.is_none()
+                && let Some(source) = Box::pin(self.shadow_source(topic)).await?
+            {
+                let message =
+                    format!("topic {topic} is a shadow of {source} and takes no messages: publish to its source");
+                return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
+            }
             return self.add_schema(topic, schema).await.map(Some);
         }
         let policies = self.effective_policies(topic).await?;
@@ -111,7 +127,17 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         let (topic, Some(schema)) = (&request.topic, &request.schema) else { return Ok(()) };
         let is_idle = self.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
-        if is_idle && self.schema(topic, None).await?.is_none() {
+        let has_schema = self.inner().schemas.version(&topic.schema_id(), None).await?.is_some();
+        if !has_schema && self.shadow_source(topic).await?.is_some() {
+            // A schema registered here would hide those of the source.
+            let Some(source) = self.lender_of_schemas(topic).await? else { return Ok(()) };
+            if self.schema(&source, None).await?.is_none() {
+                return Ok(());
+            }
+            let strategy = self.schema_rules(topic).await?.compatibility;
+            return self.inner().schemas.check_consumer(&source.schema_id(), schema, strategy).await;
+        }
+        if is_idle && !has_schema {
             return self.add_schema(topic, schema).await.map(drop);
         }
         let strategy = self.schema_rules(topic).await?.compatibility;

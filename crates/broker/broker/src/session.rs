@@ -139,6 +139,12 @@ impl Session {
     /// Attaches a producer to a topic, which is created if auto-creation is allowed. If the producer loses its
     /// permission, its pending publishes are answered and its outbox gets `Outgoing::CloseProducer`.
     pub async fn create_producer(&self, request: NewProducer) -> Result<(Producer, ProducerCreated), BrokerError> {
+        let name = request.name.as_deref().unwrap_or_default();
+        // Its announcements make the source's messages readable through the shadow.
+        if let Some(source) = replication::shadow::source_of_producer(name, &request.topic) {
+            let consume = Permission::Topic(TopicOperation::Consume);
+            self.check(consume, Resource::Topic(&source), "read the source of a shadow topic").await?;
+        }
         let (grant, closer) = self.grant_with_closer(Access::of_producer(&request)).await?;
         let (producer_id, outbox) = (request.producer_id, Arc::clone(&request.outbox));
         // A producer may wait for exclusive access indefinitely.

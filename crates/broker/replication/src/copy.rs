@@ -163,7 +163,7 @@ impl SourcePosition {
         format!("{}{source_cluster}/{}/{}", crate::PREFIX, self.epoch, self.position.ledger.0)
     }
 
-    fn encode(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let numbers = [self.epoch, self.position.ledger.0 as u64, self.position.entry.0 as u64];
         encoding::encode_key(SOURCE_POSITION, WireType::LengthDelimited, out);
         encoding::encode_varint(numbers.into_iter().map(encoding::encoded_len_varint).sum::<usize>() as u64, out);

@@ -6,6 +6,8 @@
 //!
 //! A replicator keeps no payloads. After a failure it reads the unconfirmed entries from the log again.
 
+mod announcing;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
@@ -16,7 +18,6 @@ use pulsar_proto::proto::CommandSend;
 
 use crate::copy::{Additions, COPY_OVERHEAD_BYTES, Header, SourcePosition};
 use crate::markers::crosses_clusters;
-use crate::shadow::is_shadow;
 
 /// The first and the longest delay before a failed link is replaced.
 const FIRST_RETRY_MS: u64 = 100;
@@ -81,6 +82,10 @@ pub enum Event {
         first: u64,
         count: u64,
     },
+    /// A shadow topic has taken an announcement, and needs no entry up to this position any more.
+    Released {
+        through: Position,
+    },
     /// Answers [`Effect::RegisterSchema`]. `remote` is `None` if the local schema does not exist any more.
     SchemaRegistered {
         local: Bytes,
@@ -101,7 +106,7 @@ pub enum Effect {
     Send(Bytes),
     /// Register the schema that has this local version with the remote topic.
     RegisterSchema(Bytes),
-    /// Move the cursor to this position.
+    /// Move the cursor to this position. Only a shadow topic moves it back.
     Acknowledge(Position),
 }
 
@@ -141,6 +146,8 @@ struct Link {
     /// The remote version of each local schema version.
     schemas: BTreeMap<Bytes, Option<Bytes>>,
     is_registering: bool,
+    /// The last position that was announced to a shadow topic.
+    announced: Option<Position>,
     /// The frames since the last flush.
     frames: BytesMut,
     scratch: Vec<u8>,
@@ -194,6 +201,7 @@ impl Replicator {
                 }
                 self.acknowledge(out);
             }
+            (State::Connected(_), Event::Released { through }) => self.released(now_ms, through, out),
             (State::Connected(link), Event::SchemaRegistered { local, remote }) => {
                 (link.heard_ms, link.is_registering) = (now_ms, false);
                 link.schemas.insert(local, remote);
@@ -202,7 +210,10 @@ impl Replicator {
                 self.fail(now_ms, reason, out);
             }
             // Nothing has been asked of a link that is not open yet, and a link opens once.
-            (State::Connecting { .. }, Event::Stored { .. } | Event::SchemaRegistered { .. })
+            (
+                State::Connecting { .. },
+                Event::Stored { .. } | Event::Released { .. } | Event::SchemaRegistered { .. },
+            )
             | (State::Connected(_), Event::Connected { .. })
             | (State::Idle | State::Waiting { .. }, _) => {}
         }
@@ -244,10 +255,6 @@ impl Replicator {
         let block = PayloadBlock::parse(entry.payload()).ok();
         // No consumer can read an entry with malformed metadata either.
         let header = block.as_ref().and_then(Header::of).filter(|header| {
-            // A shadow topic shows every message, wherever it comes from and whichever clusters it is meant for.
-            if is_shadow(&self.route.remote) {
-                return header.marker_type.is_none();
-            }
             header.replicated_from.is_none()
                 && header.marker_type.is_none_or(crosses_clusters)
                 && header.is_for(&self.route.remote)
@@ -302,8 +309,7 @@ impl Replicator {
             ..CommandSend::default()
         };
         let source = self.route.epoch.map(|epoch| SourcePosition { epoch, position: entry.position });
-        let additions =
-            Additions { source_cluster: header.replicated_from.unwrap_or(&self.route.local), source, schema_version };
+        let additions = Additions { source_cluster: &self.route.local, source, schema_version };
         if link.frames.is_empty() {
             link.frames.reserve(upcoming_bytes);
         }
@@ -449,6 +455,7 @@ impl Link {
             heard_ms: now_ms,
             schemas: BTreeMap::new(),
             is_registering: false,
+            announced: None,
             frames: BytesMut::new(),
             scratch: Vec::new(),
         }
@@ -487,13 +494,8 @@ mod tests {
     /// `D`isconnect, `R`egister, `>entry` for a send and `=entry` for the cursor. Three entries may be in flight.
     #[track_caller]
     fn check(log: &str, events: &str, expected: &str) {
-        check_towards("b", log, events, expected);
-    }
-
-    #[track_caller]
-    fn check_towards(remote: &str, log: &str, events: &str, expected: &str) {
         let (log, mut now_ms, mut out) = (entries(log), 0, Vec::new());
-        let route = Route { local: "a".into(), remote: remote.into(), epoch: Some(1) };
+        let route = Route { local: "a".into(), remote: "b".into(), epoch: Some(1) };
         let mut replicator = Replicator::new(route, Window { entries: 3, bytes: 1 << 20 }, Position::new(1, -1));
         for word in std::iter::once("+0").chain(events.split_whitespace()) {
             let event = match word {
@@ -543,11 +545,6 @@ mod tests {
     fn entries_for_nobody_are_passed_even_without_a_link() {
         check("cltm", "", "C =2");
         check("mcmlt", "up 0 1", "C >0 >2 =1 =4");
-    }
-
-    #[test]
-    fn a_shadow_topic_gets_all_messages_and_no_markers() {
-        check_towards("persistent://t/n/shadow", "cltm", "up 0 1 2", "C >0 >1 >3 =0 =2 =3");
     }
 
     #[test]

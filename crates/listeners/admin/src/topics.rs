@@ -130,7 +130,12 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
         Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT)
     })?;
     if topic.is_persistent() {
+        let is_shadow = properties.contains_key(SHADOW_SOURCE);
         admin.broker.change_topic_properties(&topic, set(properties)).await?;
+        // A topic becomes a shadow when it is opened.
+        if is_shadow {
+            admin.broker.unload_topic(&topic).await?;
+        }
     }
     reply::no_content()
 }

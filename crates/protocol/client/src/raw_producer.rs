@@ -25,6 +25,8 @@ pub enum RawEvent {
     /// The entry with this sequence id is stored, or was a duplicate.
     Stored {
         sequence_id: u64,
+        /// The ledger and entry of the receipt.
+        position: Option<(i64, i64)>,
     },
     Refused {
         code: ServerError,
@@ -39,7 +41,10 @@ struct Callback<F>(F);
 impl<F: Fn(RawEvent) + Send + Sync> Route<ToProducer> for Callback<F> {
     fn on_event(&self, event: ToProducer) {
         self.0(match event {
-            ToProducer::Receipt(receipt) => RawEvent::Stored { sequence_id: receipt.sequence_id },
+            ToProducer::Receipt(receipt) => RawEvent::Stored {
+                sequence_id: receipt.sequence_id,
+                position: receipt.message_id.map(|id| (id.ledger_id as i64, id.entry_id as i64)),
+            },
             ToProducer::Refused(error) => RawEvent::Refused { code: error.error(), message: error.message },
             _ => RawEvent::Closed,
         });

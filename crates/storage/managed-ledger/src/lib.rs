@@ -73,7 +73,7 @@ pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
-pub use managed_ledger::shadow::{SHADOW_SOURCE, new_shadow_node};
+pub use managed_ledger::shadow::{SHADOW_SOURCE, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadCounts, ReadLimit, Stats, StoredCursor,
     StoredManagedLedger, TrimKeeps, WriteState,

@@ -6,7 +6,7 @@
 //!
 //! This file has the state and the write path. The submodules are `opening` (loading and recovery), `info`
 //! (compare-and-set of the metadata node, and trimming), `reading`, `searching`, `cursors`, `stuck` (leaving
-//! a ledger that lacks bookies), `offloading` and `closing`.
+//! a ledger that lacks bookies), `offloading`, `shadow` and `closing`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -50,6 +50,7 @@ use info::InfoPut;
 use offloading::Offloader;
 use reading::PendingRead;
 use searching::Search;
+use shadow::Shadow;
 
 /// An unbounded log built from ledgers, and its cursors. One shard owns it, and none of its `&self` or `&mut self`
 /// methods blocks.
@@ -74,6 +75,7 @@ pub struct ManagedLedger {
     /// Explicit trim requests with their tokens, waiting until `info_put` is free.
     trim_requests: OnDemand<Vec<(TrimKeeps, u64)>>,
     offloader: Option<Box<Offloader>>,
+    shadow: Option<Box<Shadow>>,
 
     writing: Writing,
     /// When the managed ledger was created, in Unix milliseconds.
@@ -142,6 +144,8 @@ enum Writing {
         /// When to check the bookies again, in monotonic milliseconds; `None` while a check is running.
         check_at: Option<u64>,
     },
+    /// This is the managed ledger of a shadow topic, which never takes adds.
+    Borrowing,
     Terminated,
     Closed,
     Fenced {
@@ -309,7 +313,7 @@ impl ManagedLedger {
             pending_adds: self.adding.len() + self.queued.len(),
             cached_bytes: self.cache.bytes(),
             state: match &self.writing {
-                Writing::Open { .. } => WriteState::Open,
+                Writing::Open { .. } | Writing::Borrowing => WriteState::Open,
                 Writing::Switching => WriteState::Switching,
                 Writing::Recovering { .. } | Writing::Refusing { .. } => WriteState::Recovering,
                 Writing::Terminated => WriteState::Terminated,
@@ -333,7 +337,7 @@ impl ManagedLedger {
                 AddError::Recovering((**cause).clone())
             }
             Writing::Terminated => AddError::Terminated,
-            Writing::Closed => AddError::Closed,
+            Writing::Closed | Writing::Borrowing => AddError::Closed,
             Writing::Fenced { reason } => AddError::Fenced { reason: reason.clone() },
         };
         out.push(Effect::AddFailed { token: entry.token, error: refused });
@@ -537,6 +541,7 @@ impl ManagedLedger {
         self.drive_terminating(now, out);
         self.drive_closing(now, out);
         self.drive_offloader(now, out);
+        self.drive_shadow(now, out);
     }
 
     fn drive_writing(&mut self, now: Now, out: &mut Effects) {
@@ -639,6 +644,7 @@ impl ManagedLedger {
             }
             (Purpose::DeleteCursor(cursor), Outcome::Deleted(result)) => self.cursor_deleted(now, cursor, result, out),
             (Purpose::Offload, Outcome::Offload(outcome)) => self.offload_step_finished(now, outcome),
+            (Purpose::Source, Outcome::Listed(result)) => self.source_was_read(now, *result, out),
             (Purpose::Cleanup, _) => {}
             (purpose, outcome) => unreachable!("task for {purpose:?} returned unexpected {outcome:?}"),
         }

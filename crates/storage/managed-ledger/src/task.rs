@@ -14,6 +14,8 @@ use crate::config::ManagedLedgerConfig;
 use crate::effect::{self, CursorId, ReadError};
 use crate::entry::Entry;
 use crate::find::{self, Scanned, Span};
+use crate::formats::LedgerInfo;
+use crate::managed_ledger::{OpenError, stored_ledgers};
 use crate::offload::TieredStorage;
 use crate::offload::work::{OffloadOutcome, OffloadWork};
 use crate::position::Position;
@@ -76,6 +78,8 @@ pub(crate) enum Purpose {
     DeleteCursor(CursorId),
     /// A step of the offloader.
     Offload,
+    /// Reads the node of a shadow topic's source.
+    Source,
     /// Nothing waits for the result.
     Cleanup,
 }
@@ -130,6 +134,9 @@ pub(crate) enum Work {
     DeleteLedger {
         ledger: LedgerId,
     },
+    ListLedgers {
+        managed_ledger: Arc<str>,
+    },
     Offload(Box<OffloadWork>),
     Read {
         locations: LedgerLocations,
@@ -165,6 +172,7 @@ pub(crate) enum Outcome {
     /// The new node of a cursor, and the version that the managed ledger's node had afterwards.
     CursorNodeCreated(Result<(Stat, Option<i64>), MetadataError>),
     Deleted(Result<(), MetadataError>),
+    Listed(Box<Result<Vec<LedgerInfo>, OpenError>>),
     Offload(OffloadOutcome),
     Read(Result<Vec<Entry>, ReadError>),
     Found(Result<Option<Position>, ReadError>),
@@ -224,6 +232,9 @@ impl Task {
                     tracing::warn!(%ledger, %error, "cannot delete ledger; it remains as an orphan ledger");
                 }
                 Outcome::CleanedUp
+            }
+            Work::ListLedgers { managed_ledger } => {
+                Outcome::Listed(Box::new(stored_ledgers(&*context.metadata, &managed_ledger).await))
             }
             // This future is boxed, so that it does not enlarge every task.
             Work::Offload(work) => Box::pin(work.run(context)).await,

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use client::{Client, RawEvent, RawProducer, RequestError};
 use http_client::{Method, StatusCode};
 use ledger::ErrorChain;
+use managed_ledger::Position;
 use pulsar_proto::TopicName;
 use pulsar_proto::proto::{self, KeyValue, ServerError};
 use replication::Event;
@@ -48,7 +49,8 @@ impl Broker {
     }
 
     async fn open_link(&self, request: &LinkRequest) -> Result<RawProducer, String> {
-        let (client, not_created) = if replication::shadow::is_shadow(&request.cluster) {
+        let is_shadow = replication::shadow::is_shadow(&request.cluster);
+        let (client, not_created) = if is_shadow {
             self.check_is_shadow(&request.remote_topic, &request.topic).await?;
             (self.own_cluster().await?.client(&request.remote_topic, request.shard).await?, None)
         } else {
@@ -59,7 +61,7 @@ impl Broker {
         };
         let open = |schema: Option<Schema>| {
             let events = request.events.clone();
-            let on_event = move |event| report(&events, event);
+            let on_event = move |event| report(&events, event, is_shadow);
             client.raw_producer(request.remote_topic.as_str(), &request.producer_name, schema.map(on_wire), on_event)
         };
         let mut opened = open(None).await;
@@ -148,9 +150,13 @@ impl Broker {
     }
 }
 
-fn report(events: &LinkEvents, event: RawEvent) {
+fn report(events: &LinkEvents, event: RawEvent, is_shadow: bool) {
     match event {
-        RawEvent::Stored { sequence_id } => events.push(Event::Stored { first: sequence_id, count: 1 }),
+        RawEvent::Stored { position, .. } if is_shadow => {
+            let through = position.map_or(Position::EARLIEST, |(ledger, entry)| Position::new(ledger, entry));
+            events.push(Event::Released { through });
+        }
+        RawEvent::Stored { sequence_id, .. } => events.push(Event::Stored { first: sequence_id, count: 1 }),
         RawEvent::Refused { code, message } => {
             fail(events, format!("the cluster refuses a message: {message} ({code:?})"))
         }

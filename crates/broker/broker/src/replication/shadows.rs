@@ -36,6 +36,30 @@ impl Broker {
         Err(format!("{shadow} is not a shadow of {source}: create it with `topics create-shadow-topic`"))
     }
 
+    /// Returns the source of a shadow topic or of one of its partitions, or `None` for any other topic.
+    pub(crate) async fn shadow_source(&self, topic: &TopicName) -> Result<Option<TopicName>, BrokerError> {
+        if !topic.is_persistent() {
+            return Ok(None);
+        }
+        let named = match self.partitioned_metadata(&topic.partitioned_topic()).await? {
+            Some(partitioned) => partitioned.properties.and_then(|mut properties| properties.remove(SHADOW_SOURCE)),
+            None => {
+                let (store, name) = (&*self.inner().storage.metadata, topic.managed_ledger_name());
+                let stored = managed_ledger::stored_shadow_source(store, &name).await;
+                stored.map_err(|error| tenancy::metadata_error(&name, error))?
+            }
+        };
+        Ok(named.and_then(|source| TopicName::parse(&source).ok()))
+    }
+
+    /// Returns the topic whose schemas describe the messages of `topic`, if that is a shadow which its source lists.
+    pub(crate) async fn lender_of_schemas(&self, topic: &TopicName) -> Result<Option<TopicName>, BrokerError> {
+        let Some(source) = self.shadow_source(topic).await? else { return Ok(None) };
+        let (listed, shadow) = (self.effective_policies(&source).await, topic.partitioned_topic());
+        let is_listed = listed.is_ok_and(|policies| policies.shadow_topics.iter().any(|one| one == shadow.as_str()));
+        Ok(is_listed.then_some(source))
+    }
+
     /// Opens a source on whichever broker owns it, if it has a replicator to `shadow`.
     pub(super) async fn open_shadow_source(self, source: TopicName, shadow: TopicName) {
         let open = async {

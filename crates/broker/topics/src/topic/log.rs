@@ -353,6 +353,11 @@ impl TopicLog {
         self.managed().map_or(position, |ledger| ledger.preceding(position))
     }
 
+    /// Whether the log was opened as a shadow topic's, and so borrows its ledgers.
+    pub(super) fn is_shadow(&self) -> bool {
+        self.managed().is_some_and(ManagedLedger::is_shadow)
+    }
+
     /// The source topic, if this is the log of a shadow topic.
     pub(super) fn shadow_source(&self) -> Option<&str> {
         self.property(managed_ledger::SHADOW_SOURCE)

@@ -36,7 +36,7 @@ impl Topic {
         ledger.request_offload(ctx.now, before, ctx.effects).map_err(|refusal| {
             let kind = match refusal {
                 OffloadRefusal::Running => BrokerErrorKind::AlreadyExists,
-                OffloadRefusal::NoDriver => BrokerErrorKind::PreconditionFailed,
+                OffloadRefusal::NoDriver | OffloadRefusal::Shadow => BrokerErrorKind::PreconditionFailed,
             };
             BrokerError::new(kind, refusal.to_string())
         })

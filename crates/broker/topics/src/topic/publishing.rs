@@ -280,6 +280,10 @@ impl Topic {
         if producer.has_refused {
             return self.refuse_publish(key, &publish, "an earlier message of this replicator was refused", ctx);
         }
+        if producer.is_replicator && self.ledger.shadow_source().is_some() {
+            let receipt = shadows::take_announcement(producer, &publish, &mut self.ledger, ctx);
+            return self.answer_in_order(key, receipt, ctx);
+        }
         if self.followers.deduplication.is_tracking()
             && let Some(answer) = self.followers.deduplication.filter(producer, &mut publish, token, ctx)
         {

@@ -212,12 +212,11 @@ fn publish_of(
         is_chunk: send.is_chunk(),
         transaction: transaction_of(send),
     };
-    let publish = producer.validate(header, block).map_err(|refusal| (error_of(refusal), refusal.to_string()))?;
-    if send.message_id.is_some() {
-        let message = "Only shadow topic supports sending messages with messageId";
-        return Err((ServerError::NotAllowedError, message.to_owned()));
-    }
-    Ok(publish)
+    let validated = match &send.message_id {
+        None => producer.validate(header, block),
+        Some(id) => producer.validate_announcement(header, id),
+    };
+    validated.map_err(|refusal| (error_of(refusal), refusal.to_string()))
 }
 
 fn error_of(refusal: PublishRefusal) -> ServerError {
@@ -226,6 +225,7 @@ fn error_of(refusal: PublishRefusal) -> ServerError {
         PublishRefusal::MalformedMetadata | PublishRefusal::NotEncrypted => ServerError::MetadataError,
         PublishRefusal::Marker
         | PublishRefusal::SourcePosition
+        | PublishRefusal::NotShadow
         | PublishRefusal::MessageCount
         | PublishRefusal::TooLarge
         | PublishRefusal::TransactionMetadata

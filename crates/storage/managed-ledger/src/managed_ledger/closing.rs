@@ -50,7 +50,7 @@ impl ManagedLedger {
         let answer = match (&self.writing, self.terminated) {
             (_, Some(at)) => Some(Ok(at)),
             (Writing::Fenced { reason }, None) => Some(Err(CloseError::Fenced { reason: reason.clone() })),
-            (Writing::Closed, None) => Some(Err(CloseError::Closed)),
+            (Writing::Closed | Writing::Borrowing, None) => Some(Err(CloseError::Closed)),
             _ if self.closing.is_some() => Some(Err(CloseError::Closed)),
             _ => None,
         };

@@ -73,6 +73,8 @@ enum InfoChange {
     Terminated {
         at: Position,
     },
+    /// A property that no request waits for.
+    OwnProperty,
     Properties {
         /// The properties to set, or to remove if they have no value.
         changes: Vec<(String, Option<String>)>,
@@ -171,14 +173,18 @@ impl ManagedLedger {
     pub(super) fn trim(&mut self, now: Now, out: &mut Effects) {
         if self.info_put.is_some()
             || self.closing.is_some()
-            || !matches!(self.writing, Writing::Open { .. } | Writing::Refusing { .. } | Writing::Terminated)
+            || !matches!(
+                self.writing,
+                Writing::Open { .. } | Writing::Refusing { .. } | Writing::Borrowing | Writing::Terminated
+            )
         {
             return;
         }
         let is_truncated = self.trim_requests.iter().any(|(kept, _)| *kept == TrimKeeps::Unconsumed);
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
-        let ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        ledgers.retain(|ledger| !self.borrows(*ledger));
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
         }
@@ -220,8 +226,13 @@ impl ManagedLedger {
         match self.info_put.take().map(|put| put.change) {
             Some(InfoChange::Trimmed { tokens: waiting, .. }) => tokens.extend(waiting),
             Some(InfoChange::Properties { token, .. }) => tokens.push(token),
-            Some(InfoChange::Switched { .. } | InfoChange::Terminated { .. } | InfoChange::Offloaded { .. }) | None => {
-            }
+            Some(
+                InfoChange::Switched { .. }
+                | InfoChange::Terminated { .. }
+                | InfoChange::Offloaded { .. }
+                | InfoChange::OwnProperty,
+            )
+            | None => {}
         }
         self.answer(tokens, &Err(error.clone()), out);
     }
@@ -251,6 +262,12 @@ impl ManagedLedger {
         true
     }
 
+    /// Sets a property now, and starts the node write that stores it.
+    pub(super) fn put_own_property(&mut self, key: &str, value: String, out: &mut Effects) {
+        set(&mut self.properties, key, value);
+        self.start_put(self.info_of(&self.ledger_list, self.terminated), None, InfoChange::OwnProperty, out);
+    }
+
     /// Fences this owner if another one has opened the managed ledger. `version` is a result of
     /// [`ManagedLedger::stored_version`].
     ///
@@ -274,6 +291,7 @@ impl ManagedLedger {
             self.writing,
             Writing::Open { roll: Roll::NotDue | Roll::RetryAt(_), .. }
                 | Writing::Refusing { .. }
+                | Writing::Borrowing
                 | Writing::Terminated
         );
         ready && self.info_put.is_none() && self.closing.is_none()
@@ -304,8 +322,10 @@ impl ManagedLedger {
     pub(super) fn info_of(&self, ledger_list: &LedgerList, terminated: Option<Position>) -> ManagedLedgerInfo {
         let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
+        let mut ledger_info = ledger_list.to_infos();
+        ledger_info.retain(|listed| !self.borrows(LedgerId(listed.ledger_id)));
         ManagedLedgerInfo {
-            ledger_info: ledger_list.to_infos(),
+            ledger_info,
             terminated_position: terminated
                 .map(|at| NestedPositionInfo { ledger_id: at.ledger.0, entry_id: at.entry.0 }),
             properties,
@@ -390,6 +410,7 @@ impl ManagedLedger {
         }
         match then {
             InfoChange::Offloaded { .. } => self.offload_context_was_put(),
+            InfoChange::OwnProperty => {}
             InfoChange::Switched { sealed, summary, next, recovered } => {
                 let before = self.last_confirmed();
                 let empty = summary.entries == 0;

@@ -65,6 +65,8 @@ pub enum OffloadRefusal {
         "no offload driver is configured: set managedLedgerOffloadDriver, or the offload policies of the namespace or topic"
     )]
     NoDriver,
+    #[error("a shadow topic has no ledgers of its own: offload its source")]
+    Shadow,
 }
 
 /// The offloader of one managed ledger. It exists only once there was something to offload.
@@ -163,6 +165,9 @@ impl ManagedLedger {
     /// # Errors
     /// There is no store, or an earlier request is still running.
     pub fn request_offload(&mut self, now: Now, before: LedgerId, out: &mut Effects) -> Result<(), OffloadRefusal> {
+        if self.is_shadow() {
+            return Err(OffloadRefusal::Shadow);
+        }
         if !self.config.offload.store.has_driver() {
             return Err(OffloadRefusal::NoDriver);
         }
@@ -220,13 +225,15 @@ impl ManagedLedger {
     #[must_use]
     pub fn locations(&self, ledgers: impl IntoIterator<Item = LedgerId>) -> LedgerLocations {
         let mut offloaded: Vec<(LedgerId, Arc<OffloadContext>)> = Vec::new();
+        let mut last = None;
         for ledger in ledgers {
+            last = Some(ledger);
             let context = self.ledger_list.get(ledger).and_then(LedgerSummary::offloaded);
             if let Some(context) = context.filter(|_| offloaded.last().is_none_or(|(last, _)| *last != ledger)) {
                 offloaded.push((ledger, context.clone()));
             }
         }
-        LedgerLocations { name: self.name.clone(), config: self.config.clone(), offloaded }
+        LedgerLocations { name: self.lister_of(last).clone(), config: self.config.clone(), offloaded }
     }
 
     /// Makes the offloader look for work. It is created if thresholds apply or any ledger has a copy.
@@ -236,7 +243,7 @@ impl ManagedLedger {
         let may_have_work = |(_, part): (LedgerId, &LedgerSummary)| {
             part.offload_context.is_some() || has_threshold && part.closed_ms.is_some()
         };
-        if self.offloader.is_none() && !self.ledger_list.iter().any(may_have_work) {
+        if self.is_shadow() || self.offloader.is_none() && !self.ledger_list.iter().any(may_have_work) {
             return;
         }
         let offloader = self.offloader.get_or_insert_default();

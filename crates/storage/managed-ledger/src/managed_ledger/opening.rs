@@ -165,12 +165,12 @@ impl ManagedLedger {
             None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
             None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
         };
-        shadow::drop_borrowed_ledgers(context, name, &mut info).await?;
-        check_offloaded(context, name, &info)?;
         if info.ledger_info.is_empty() && info.properties.is_empty() {
             let property = |(key, value): &(String, String)| KeyValue { key: key.clone(), value: value.clone() };
             info.properties = options.properties.iter().map(property).collect();
         }
+        let shadow = Shadow::open(context, name, &mut info, options.now).await?;
+        check_offloaded(context, name, &info)?;
 
         let stored_index = info.properties.iter().find(|property| property.key == NEXT_INDEX);
         let mut next_index: u64 = stored_index.and_then(|property| property.value.parse().ok()).unwrap_or(0);
@@ -211,6 +211,7 @@ impl ManagedLedger {
                 empty.push(ledger);
             }
         }
+        let shadow = shadow.map(|shadow| shadow.owning(&ledger_list));
         let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
         // The index continues after the last entry, even if the previous owner did not store it in the node.
         let last = ledger_list.last();
@@ -232,6 +233,7 @@ impl ManagedLedger {
 
         let appender = match terminated {
             Some(_) => None,
+            None if shadow.is_some() => None,
             None => {
                 let custom = custom_metadata(&config, name, None);
                 let created = task::create_ledger(context, newest, config.quorums, custom).await;
@@ -251,7 +253,8 @@ impl ManagedLedger {
             info_put: None,
             trim_requests: OnDemand::default(),
             offloader: None,
-            writing: Writing::Terminated,
+            writing: if shadow.is_some() { Writing::Borrowing } else { Writing::Terminated },
+            shadow,
             created_ms,
             ledger_created_ms: options.now.unix_ms,
             opened_unix_ms: options.now.unix_ms,
@@ -295,7 +298,9 @@ impl ManagedLedger {
             opened.writing = Writing::Open { appender, opened_ms: options.now.monotonic_ms, roll: Roll::NotDue };
         }
         let removals = join_all(empty.into_iter().map(|ledger| remove(context, ledger)));
+        opened.borrow_for_loading();
         join(opened.load_cursors(context), removals).await.0?;
+        opened.borrow_after_loading();
         Ok(opened)
     }
 

@@ -1,21 +1,46 @@
-//! The metadata nodes of shadow topics.
+//! The managed ledger of a shadow topic, which has cursors of its own and *borrows* the ledgers of its source.
 //!
-//! Pulsar lists the source's ledgers in the shadow's node. Opening that as an ordinary managed ledger would fence the
-//! source's open ledger, and trimming or deleting it would delete the source's messages.
+//! The source's owner *announces* how far its log is confirmed. The ledgers up to there are taken from the source's
+//! metadata node, and are only ever read.
+//!
+//! Invariants: nothing after the highest announced position is visible, so a topic that merely names a source sees none
+//! of it. A borrowed ledger is never written to the shadow's node, so nothing that works from that node can delete it.
 
-use bookkeeper_proto::LedgerId;
 use bytes::Bytes;
+use metadata::{MetadataError, MetadataStore};
 use prost::Message;
 use pulsar_proto::TopicName;
 
-use super::OpenError;
 use super::info::NEXT_INDEX;
-use super::opening::stored_ledgers;
-use crate::formats::{KeyValue, ManagedLedgerInfo};
+use super::opening::{path_of, stored_ledgers};
+use super::*;
+use crate::formats::{LedgerInfo, ManagedLedgerInfo, decode_node};
+use crate::ledger_list::LedgerSummary;
 use crate::task::Context;
 
 /// The property of a shadow topic that names its source topic.
 pub const SHADOW_SOURCE: &str = "PULSAR.SHADOW_SOURCE";
+
+/// Hulse's property with a position (`ledger:entry`) that has been announced. Pulsar's sources do not repeat their last
+/// announcement to a shadow that is opened again.
+const ANNOUNCED: &str = "hulse.shadow-announced";
+
+/// How often the source's node is read to find trimmed and offloaded ledgers, and [`ANNOUNCED`] is stored.
+const REFRESH_MS: u64 = 10_000;
+
+/// What a shadow knows about its source.
+pub(super) struct Shadow {
+    /// The name of the source's managed ledger.
+    source: Arc<str>,
+    /// The newest ledger that belongs to the shadow itself. Only a shadow that once stored copies has any.
+    last_own: Option<LedgerId>,
+    announced: Position,
+    /// The ledgers of the source when its node was last read.
+    of_source: Vec<LedgerInfo>,
+    is_reading: bool,
+    /// When the node is read next, in monotonic milliseconds.
+    read_at: u64,
+}
 
 /// The value of the metadata node of a shadow topic that has not been opened yet.
 pub fn new_shadow_node(source: &str) -> Bytes {
@@ -23,8 +48,186 @@ pub fn new_shadow_node(source: &str) -> Bytes {
     ManagedLedgerInfo { properties, ..ManagedLedgerInfo::default() }.encode_to_vec().into()
 }
 
-/// If `info` is a shadow topic's, removes the ledgers that belong to another managed ledger. The source's replicator
-/// then copies their messages.
+/// Reads the source that the node of a managed ledger names, whether it is open or not.
+pub async fn stored_shadow_source(store: &dyn MetadataStore, name: &str) -> Result<Option<String>, MetadataError> {
+    let info = store.get(&path_of(name)).await?.and_then(|node| decode_node::<ManagedLedgerInfo>(&node.value).ok());
+    let mut properties = info.into_iter().flat_map(|info| info.properties);
+    Ok(properties.find(|property| property.key == SHADOW_SOURCE).map(|property| property.value))
+}
+
+impl Shadow {
+    /// Returns the state for a managed ledger that is being opened, or `None` if it is no shadow's. Removes the borrowed
+    /// ledgers from `info`.
+    pub(super) async fn open(
+        context: &Context,
+        name: &str,
+        info: &mut ManagedLedgerInfo,
+        now: Now,
+    ) -> Result<Option<Box<Shadow>>, OpenError> {
+        let property = |key: &str| info.properties.iter().find(|property| property.key == key);
+        let Some(source) = property(SHADOW_SOURCE).and_then(|source| TopicName::parse(&source.value).ok()) else {
+            return Ok(None);
+        };
+        let stored = property(ANNOUNCED).and_then(|stored| {
+            let (ledger, entry) = stored.value.split_once(':')?;
+            Some(Position::new(ledger.parse().ok()?, entry.parse().ok()?))
+        });
+        // A node that Pulsar has written lists the ledgers that the shadow has seen.
+        let last_of = |listed: &LedgerInfo| Some(Position::new(listed.ledger_id, listed.entries? - 1));
+        let listed = info.ledger_info.iter().filter_map(last_of).max().filter(|_| property(NEXT_INDEX).is_none());
+        let announced = stored.or(listed).unwrap_or(Position::EARLIEST);
+        drop_borrowed_ledgers(context, name, info).await?;
+        let source = source.managed_ledger_name();
+        Ok(Some(Box::new(Shadow {
+            of_source: stored_ledgers(&*context.metadata, &source).await?,
+            source: source.into(),
+            last_own: None,
+            announced,
+            is_reading: false,
+            read_at: now.monotonic_ms + REFRESH_MS,
+        })))
+    }
+
+    /// Notes the ledgers with entries that the shadow's own node lists.
+    pub(super) fn owning(mut self: Box<Self>, own: &LedgerList) -> Box<Self> {
+        self.last_own = own.iter().next_back().map(|(ledger, _)| ledger);
+        self
+    }
+
+    fn borrows(&self, ledger: LedgerId) -> bool {
+        self.last_own.is_none_or(|own| ledger > own)
+    }
+
+    /// Replaces the borrowed ledgers of `list` with those of the source up to `end`.
+    fn borrow(&self, list: &mut LedgerList, end: Position) {
+        let before = std::mem::take(list);
+        before
+            .iter()
+            .filter(|(ledger, _)| !self.borrows(*ledger))
+            .for_each(|(own, part)| list.insert(own, part.clone()));
+        for listed in &self.of_source {
+            let ledger = LedgerId(listed.ledger_id);
+            if !self.borrows(ledger) || ledger > end.ledger {
+                continue;
+            }
+            let closed = listed.timestamp.filter(|ms| *ms > 0).zip(listed.entries.map(|entries| entries as u64));
+            let entries = match closed {
+                _ if ledger == end.ledger => closed.map_or(u64::MAX, |(_, all)| all).min((end.entry.0 + 1) as u64),
+                Some((_, all)) => all,
+                // The node was read before this ledger was closed.
+                None => before.get(ledger).map_or(0, |part| part.entries),
+            };
+            let closed_ms = closed.filter(|(_, all)| *all == entries).map(|(ms, _)| ms as u64);
+            let offload_context = listed.offload_context.clone().map(Arc::new);
+            let bytes = listed.size.unwrap_or(0) as u64;
+            list.insert(ledger, LedgerSummary { entries, bytes, closed_ms, offload_context });
+            if closed.is_none() {
+                break;
+            }
+        }
+    }
+}
+
+impl ManagedLedger {
+    /// Whether this managed ledger was opened as a shadow's, and so takes announcements instead of entries.
+    #[must_use]
+    pub fn is_shadow(&self) -> bool {
+        self.shadow.is_some()
+    }
+
+    /// Makes the source's entries up to and including `end` visible. [`Effect::NewEntries`] follows, now or later.
+    ///
+    /// Returns the position up to which no durable cursor of the shadow needs the source's entries.
+    pub fn announce(&mut self, now: Now, end: Position, out: &mut Effects) -> Position {
+        if let Some(shadow) = self.shadow.as_mut().filter(|shadow| end > shadow.announced) {
+            shadow.announced = end;
+            let last = self.ledger_list.iter().next_back().map(|(ledger, _)| ledger);
+            match self.ledger_list.get_mut(end.ledger).filter(|_| last == Some(end.ledger)) {
+                Some(part) if shadow.borrows(end.ledger) => {
+                    part.entries = (end.entry.0 + 1) as u64;
+                    out.push(Effect::NewEntries);
+                }
+                Some(_) | None => {
+                    shadow.read_at = 0;
+                    self.drive_shadow(now, out);
+                }
+            }
+        }
+        if !self.is_shadow() {
+            return Position::EARLIEST;
+        }
+        self.slowest_durable().map_or(end, |slowest| slowest.min(end))
+    }
+
+    /// Whether the ledger belongs to the source of this shadow.
+    pub(super) fn borrows(&self, ledger: LedgerId) -> bool {
+        self.shadow.as_ref().is_some_and(|shadow| shadow.borrows(ledger))
+    }
+
+    /// The managed ledger whose node says where this ledger is.
+    pub(super) fn lister_of(&self, ledger: Option<LedgerId>) -> &Arc<str> {
+        let borrowing = self.shadow.as_ref().filter(|shadow| ledger.is_some_and(|ledger| shadow.borrows(ledger)));
+        borrowing.map_or(&self.name, |shadow| &shadow.source)
+    }
+
+    /// Lists all closed ledgers of the source, because the cursors that are about to be loaded may refer to any of them.
+    pub(super) fn borrow_for_loading(&mut self) {
+        if let Some(shadow) = &self.shadow {
+            shadow.borrow(&mut self.ledger_list, Position::LATEST);
+        }
+    }
+
+    /// Limits the list to what has been announced, which includes all that a cursor has acknowledged.
+    pub(super) fn borrow_after_loading(&mut self) {
+        let Some(shadow) = &mut self.shadow else { return };
+        for acks in self.cursors.values().map(|slot| &slot.cursor.acks) {
+            let ranges = acks.ranges().map(|(ledger, _, last)| Position::new(ledger.0, last));
+            let acked = ranges.chain(acks.partial().map(|(position, _)| position));
+            shadow.announced = acked.fold(shadow.announced.max(acks.mark_delete()), Position::max);
+        }
+        shadow.borrow(&mut self.ledger_list, shadow.announced);
+    }
+
+    /// Reads the source's node if that is due.
+    pub(super) fn drive_shadow(&mut self, now: Now, out: &mut Effects) {
+        let is_open = matches!(self.writing, Writing::Borrowing) && self.closing.is_none();
+        let Some(shadow) = self.shadow.as_mut().filter(|_| is_open) else { return };
+        if !shadow.is_reading && shadow.read_at <= now.monotonic_ms {
+            (shadow.is_reading, shadow.read_at) = (true, now.monotonic_ms + REFRESH_MS);
+            run(out, Purpose::Source, Work::ListLedgers { managed_ledger: shadow.source.clone() });
+        }
+    }
+
+    pub(super) fn source_was_read(&mut self, now: Now, result: Result<Vec<LedgerInfo>, OpenError>, out: &mut Effects) {
+        let before = self.last_confirmed();
+        let Some(shadow) = &mut self.shadow else { return };
+        shadow.is_reading = false;
+        match result {
+            Ok(ledgers) => shadow.of_source = ledgers,
+            Err(error) => {
+                if self.failed_recoveries.failed() {
+                    tracing::warn!(managed_ledger = %self.name, error = %ErrorChain(&error), "cannot read the ledgers of the shadow topic's source, trying again");
+                }
+                shadow.read_at = now.monotonic_ms + RETRY_MS;
+                return;
+            }
+        }
+        self.failed_recoveries.succeeded();
+        shadow.borrow(&mut self.ledger_list, shadow.announced);
+        let announced = shadow.announced.to_string();
+        self.cache.drop_before(self.ledger_list.start());
+        self.cursors.values_mut().for_each(|slot| slot.cursor.acks.normalize(&self.ledger_list));
+        if self.last_confirmed() != before {
+            out.push(Effect::NewEntries);
+        }
+        if self.may_change_node() && self.property(ANNOUNCED) != Some(&announced) {
+            self.put_own_property(ANNOUNCED, announced, out);
+        }
+    }
+}
+
+/// If `info` is a shadow topic's, removes the ledgers that belong to another managed ledger. Pulsar lists the source's
+/// ledgers there, and recovering, trimming or deleting them would damage the source.
 pub(super) async fn drop_borrowed_ledgers(
     context: &Context,
     name: &str,
@@ -49,13 +252,6 @@ pub(super) async fn drop_borrowed_ledgers(
         };
         own.extend(is_own.then(|| ledger.clone()));
     }
-    if let borrowed @ 1.. = info.ledger_info.len() - own.len() {
-        tracing::warn!(
-            managed_ledger = name,
-            borrowed,
-            "this shadow topic lists ledgers of its source; it gets copies of their messages instead, which its subscriptions receive from the start"
-        );
-        info.ledger_info = own;
-    }
+    info.ledger_info = own;
     Ok(())
 }

@@ -250,6 +250,10 @@ impl Follower for Replication {
     }
 
     fn reconcile(&mut self, topic: &mut FollowedTopic<'_>, ctx: &mut ShardContext<'_>) {
+        // Without its source the topic is an ordinary one, which needs a ledger to write to.
+        if topic.is_serving && topic.log.is_shadow() && topic.log.shadow_source().is_none() {
+            return topic.ask(Request::Reopen);
+        }
         if topic.is_serving
             && (self.is_active() || topic.log.shadow_source().is_some() || !wanted(topic, ctx).is_empty())
         {
@@ -519,7 +523,7 @@ impl Stage {
 }
 
 /// The clusters and shadow topics to which the topic must be copied. Of the system topics, only the one with the
-/// topic-level policies is. A shadow topic has only copies, which go no further.
+/// topic-level policies is. The messages of a shadow topic are its source's to replicate.
 fn wanted(topic: &FollowedTopic<'_>, ctx: &ShardContext<'_>) -> Vec<String> {
     if topic.log.shadow_source().is_some() {
         return Vec::new();

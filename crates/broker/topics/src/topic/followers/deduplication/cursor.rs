@@ -27,8 +27,8 @@ impl Deduplication {
         }
         // The topic's own policies may be what has enabled it.
         let is_kept = topic.policies.is_provisional && topic.log.cursor_named(CURSOR).is_some();
-        // A shadow topic must show each message of its source once.
-        let is_on = topic.policies.deduplication || is_kept || topic.log.shadow_source().is_some();
+        // Nothing is published to a shadow topic, so the cursor would never move.
+        let is_on = (topic.policies.deduplication || is_kept) && !topic.log.is_shadow();
         let is_wanted = is_on && topic.log.managed().is_some() && !is_system(topic.name);
         let step = self.state.as_ref().map(|state| &state.step);
         match (step, topic.log.cursor_named(CURSOR), is_wanted) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_types::iso;
 use ledger::ErrorChain;
-use managed_ledger::{Ack, CursorId, Entry, Now, Position, Read, ReadError, ReadLimit};
+use managed_ledger::{Ack, CursorId, Entry, ManagedLedger, Now, Position, Read, ReadError, ReadLimit};
 use pulsar_proto::TopicName;
 use rate_limit::{Limit, SenderThrottle};
 use replication::{Effect, Event, Offer, Replicator, Route, Window, shadow};
@@ -36,6 +36,9 @@ const MAX_HELD: ReadLimit = ReadLimit { max_entries: 1000, max_bytes: 1 << 20 };
 /// A link has to fail for this long before that is logged. Shorter failures are normal when topics move.
 const LOG_FAILURE_AFTER_MS: u64 = 30_000;
 
+/// The most messages that one announcement counts for the statistics. A SEND with too many is refused.
+const MAX_ANNOUNCED_MESSAGES: u64 = 1 << 20;
+
 /// A running replicator.
 pub(super) struct Forwarder {
     cluster: String,
@@ -65,6 +68,14 @@ enum Source {
         /// The position that the machine wanted when the read in flight was started.
         reading: Option<Position>,
         backoff: Backoff,
+    },
+    /// A shadow topic reads the entries itself.
+    Shadowed {
+        cursor: CursorId,
+        /// The log's message index at the last announcement.
+        announced_index: u64,
+        /// The last position that the shadow has released.
+        released: Option<Position>,
     },
     /// Entries that cannot be sent at once are held for a short time, or dropped.
     NonPersistent { held: VecDeque<Entry>, held_bytes: usize, dropped: u64 },
@@ -98,6 +109,9 @@ impl Forwarder {
             link: None,
             connected_ms: None,
             source: match cursor {
+                Some(cursor) if shadow::is_shadow(cluster) => {
+                    Source::Shadowed { cursor, announced_index: next_index(topic.log), released: None }
+                }
                 Some(cursor) => Source::Persistent { cursor, reading: None, backoff: Backoff::default() },
                 None => Source::NonPersistent { held: VecDeque::new(), held_bytes: 0, dropped: 0 },
             },
@@ -118,7 +132,10 @@ impl Forwarder {
     }
 
     pub(super) fn cursor(&self) -> Option<CursorId> {
-        if let Source::Persistent { cursor, .. } = self.source { Some(cursor) } else { None }
+        match self.source {
+            Source::Persistent { cursor, .. } | Source::Shadowed { cursor, .. } => Some(cursor),
+            Source::NonPersistent { .. } => None,
+        }
     }
 
     pub(super) fn backlog(&self, log: &TopicLog) -> u64 {
@@ -173,16 +190,25 @@ impl Forwarder {
             self.obstacle = Some(Obstacle::Policies);
         } else if topic.is_serving {
             self.machine.on_time(now_ms, &mut self.effects);
-            match self.cursor() {
-                Some(cursor) => self.read(cursor, topic, ctx),
-                None => self.read_non_persistent(topic, ctx),
+            match &mut self.source {
+                &mut Source::Persistent { cursor, .. } => self.read(cursor, topic, ctx),
+                Source::Shadowed { announced_index, .. } => {
+                    let index = next_index(topic.log);
+                    let messages = (index - *announced_index).min(MAX_ANNOUNCED_MESSAGES) as u32;
+                    if self.machine.announce(now_ms, topic.log.last_confirmed(), messages, &mut self.effects) {
+                        *announced_index = index;
+                    }
+                    self.obstacle = None;
+                }
+                Source::NonPersistent { .. } => self.read_non_persistent(topic, ctx),
             }
             if let Some(due_ms) = self.machine.due_ms() {
                 topic.ask(Request::Timer(due_ms));
             }
         }
         self.perform(topic, ctx);
-        self.has_backlog = self.backlog(topic.log) > 0;
+        // What a shadow has yet to consume is no work for this topic.
+        self.has_backlog = self.backlog(topic.log) > 0 && !self.machine.has_announced(topic.log.last_confirmed());
     }
 
     /// `window_ms` is the length of the statistics window, if that has ended.
@@ -205,7 +231,7 @@ impl Forwarder {
             false => self.machine.wake(now_ms, &mut self.effects),
         }
         // Time limits and failed reads need no timer.
-        *topic.dirty |= self.has_backlog || !self.machine.is_connected() && !self.machine.is_idle();
+        *topic.dirty |= self.backlog(topic.log) > 0 || !self.machine.is_connected() && !self.machine.is_idle();
         self.perform(topic, ctx);
         match (self.machine.failure(), &mut self.failing) {
             (Some(_), None) => self.failing = Some((now_ms, false)),
@@ -420,6 +446,14 @@ impl Forwarder {
                 (Effect::Send(frames), Some(link), _) => link.send(frames),
                 (Effect::RegisterSchema(version), Some(link), _) => link.command(LinkCommand::RegisterSchema(version)),
                 (Effect::Acknowledge(position), _, Some(cursor)) => {
+                    // Only a step back of the shadow moves the cursor back, so that what an operator or a quota has
+                    // skipped stays skipped.
+                    if let Source::Shadowed { released, .. } = &mut self.source
+                        && released.replace(position).is_some_and(|before| position < before)
+                    {
+                        topic.log.reset_cursor(ctx.now, cursor, position, None, ctx.effects);
+                        continue;
+                    }
                     let ack = Ack::Cumulative { position, remaining: Vec::new() };
                     topic.log.ack(ctx.now, cursor, &ack, None, ctx.effects);
                 }
@@ -460,4 +494,8 @@ impl Forwarder {
             ..ReplicatorStats::default()
         }
     }
+}
+
+fn next_index(log: &TopicLog) -> u64 {
+    log.managed().map_or(0, ManagedLedger::next_index)
 }

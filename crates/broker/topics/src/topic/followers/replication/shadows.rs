@@ -1,15 +1,20 @@
 //! Shadow topics: read-only topics that show the messages of a *source* topic to subscriptions of their own.
 //!
-//! The source copies its messages to each shadow with a replicator. Both sides must agree: the source's policies list the
-//! shadow, and the shadow's property names the source. The replicator has the broker's credentials, so this agreement is
-//! what keeps one tenant from reading or writing another's topic.
+//! A replicator of the source announces new entries to each shadow, which reads them from the source's ledgers. Both sides
+//! must agree: the source's policies list the shadow, and the shadow's property names the source. The replicator has the
+//! broker's credentials, so this agreement is what keeps one tenant from reading or writing another's topic.
 
 use broker_types::{BrokerError, BrokerErrorKind, is_system};
-use pulsar_proto::TopicName;
+use managed_ledger::Position;
+use pulsar_proto::{PayloadBlock, TopicName};
 use replication::shadow;
 
+use crate::outbound::Outgoing;
+use crate::producing::Publish;
+use crate::topic::ShardContext;
 use crate::topic::followers::FollowedTopic;
 use crate::topic::log::TopicLog;
+use crate::topic::publishing::Producer;
 
 /// How often a shadow topic asks for its source to be opened while that is not connected.
 const OPEN_SOURCE_EVERY_MS: u64 = 10_000;
@@ -26,7 +31,26 @@ pub(in crate::topic) fn check_producer(producer: &str, topic: &TopicName, log: &
     Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))
 }
 
-/// The shadows to which the topic must be copied. A partition is copied to the partitions of the same index.
+/// Takes a publish of the source's replicator, which announces a position, and returns its receipt.
+#[cold]
+pub(in crate::topic) fn take_announcement(
+    producer: &mut Producer,
+    publish: &Publish,
+    log: &mut TopicLog,
+    ctx: &mut ShardContext<'_>,
+) -> Outgoing {
+    let end = PayloadBlock::parse(publish.payload.clone()).ok().as_ref().and_then(shadow::announced);
+    let position = end.zip(log.managed_mut()).map_or(Position::EARLIEST, |(end, log)| {
+        if end > log.last_confirmed() {
+            producer.messages_in += u64::from(publish.messages);
+        }
+        log.announce(ctx.now, end, ctx.effects)
+    });
+    let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);
+    Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id: 0, position }
+}
+
+/// The shadows of the topic. Those of a partition are the partitions of the same index.
 pub(super) fn wanted(topic: &FollowedTopic<'_>) -> Vec<String> {
     if topic.policies.shadow_topics.is_empty() || topic.log.managed().is_none() || is_system(topic.name) {
         return Vec::new();
