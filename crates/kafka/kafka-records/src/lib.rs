@@ -1,1 +1,37 @@
-//! Kafka record batches, and their conversion to and from Pulsar entries. No I/O.
+//! Kafka record batches (version 2), and their conversion to and from Pulsar entries.
+//!
+//! The crate converts between bytes and does no I/O. It must not know topics, connections or Kafka's error codes.
+//!
+//! Read first: [`Batch`], then [`to_entry`] (what a Kafka producer stores) and [`to_batch`] (what a Kafka consumer
+//! gets). The head of `fields` has the mapping field by field.
+//!
+//! `tests/golden.rs` reads batches that real clients wrote, `tests/conversion.rs` has one rule per test and the round
+//! trip as a property, and `tests/hostile.rs` has lying batches and decompression bombs.
+//!
+//! Invariants:
+//!
+//! - A record that Kafka wrote comes back with the same key, value, headers and timestamp.
+//! - Every stored entry converts to something that a consumer can pass. What cannot be decoded is delivered as it is,
+//!   with a header that says so, and is never dropped.
+//! - Nothing is allocated per record, and no buffer grows beyond the limit that the caller gives.
+
+mod batch;
+mod chunks;
+mod codec;
+mod error;
+mod fields;
+#[doc(hidden)]
+pub mod fuzz;
+mod stored;
+mod to_batch;
+mod to_entry;
+mod varint;
+mod writer;
+
+pub use batch::{Batch, HEADER_BYTES, Header, Headers, Producer, Record, Records};
+pub use chunks::{ChunkedMessage, join_chunks};
+pub use codec::Codec;
+pub use error::BatchError;
+pub use to_batch::{Converted, OffsetRange, ReadOptions, cover, producer_id_of, to_batch, visit_timestamps};
+pub use to_entry::{EntryFormat, EntryOptions, to_entry};
+pub use writer::BatchWriter;

@@ -1,0 +1,175 @@
+//! Kafka's compression codecs. Unlike Pulsar, Kafka does not announce the decompressed size, so the output is limited
+//! while it grows.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::io::{Read, Write as _};
+use std::str::FromStr;
+
+use pulsar_proto::proto::CompressionType;
+
+use crate::BatchError;
+
+/// The compression of a record batch. The numbers are those of the batch's attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Codec {
+    None = 0,
+    Gzip = 1,
+    Snappy = 2,
+    Lz4 = 3,
+    Zstd = 4,
+}
+
+/// The head of snappy-java's stream format: magic, version and oldest compatible version. Blocks follow, each after its
+/// size in four bytes. Other clients send one raw block.
+const XERIAL_HEAD: &[u8; 16] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+const XERIAL_MAGIC_BYTES: usize = 8;
+const XERIAL_BLOCK_BYTES: usize = 64 * 1024;
+
+/// The window that RFC 8878 asks every decoder to support. A decoder buffers a whole window.
+const ZSTD_WINDOW_BYTES: usize = 8 * 1024 * 1024;
+
+const IN_MEMORY: &str = "writing to memory cannot fail";
+
+impl Codec {
+    pub const ALL: [Codec; 5] = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+
+    /// The name in Kafka's configuration.
+    pub fn name(self) -> &'static str {
+        ["none", "gzip", "snappy", "lz4", "zstd"][self as usize]
+    }
+
+    pub(crate) fn of_pulsar(codec: CompressionType) -> Codec {
+        match codec {
+            CompressionType::None => Codec::None,
+            CompressionType::Zlib => Codec::Gzip,
+            CompressionType::Snappy => Codec::Snappy,
+            CompressionType::Lz4 => Codec::Lz4,
+            CompressionType::Zstd => Codec::Zstd,
+        }
+    }
+
+    pub(crate) fn for_pulsar(self) -> CompressionType {
+        match self {
+            Codec::None => CompressionType::None,
+            Codec::Gzip => CompressionType::Zlib,
+            Codec::Snappy => CompressionType::Snappy,
+            Codec::Lz4 => CompressionType::Lz4,
+            Codec::Zstd => CompressionType::Zstd,
+        }
+    }
+
+    /// Decompresses the records of a batch into at most `limit_bytes`.
+    pub(crate) fn decompress(self, mut input: &[u8], limit_bytes: usize) -> Result<Cow<'_, [u8]>, BatchError> {
+        let mut out = Output { codec: self, bytes: Vec::new(), limit_bytes };
+        match self {
+            Codec::None => return Ok(Cow::Borrowed(input)),
+            Codec::Gzip => out.read(flate2::bufread::MultiGzDecoder::new(input))?,
+            Codec::Lz4 => out.read(lz4_flex::frame::FrameDecoder::new(input))?,
+            Codec::Zstd => {
+                let window = ZSTD_WINDOW_BYTES.max(limit_bytes) as u64;
+                while !input.is_empty() {
+                    let frame = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(&mut input, window);
+                    out.read(frame.map_err(|error| out.corrupt(error))?)?;
+                }
+            }
+            Codec::Snappy if input.starts_with(&XERIAL_HEAD[..XERIAL_MAGIC_BYTES]) => {
+                let cut_off = "the stream ends within a block";
+                input.split_off(..XERIAL_HEAD.len()).ok_or_else(|| out.corrupt(cut_off))?;
+                while !input.is_empty() {
+                    let size = input.split_first_chunk();
+                    let block = size.and_then(|(size, rest)| rest.split_at_checked(u32::from_be_bytes(*size) as usize));
+                    let (block, rest) = block.ok_or_else(|| out.corrupt(cut_off))?;
+                    out.snappy_block(block)?;
+                    input = rest;
+                }
+            }
+            Codec::Snappy => out.snappy_block(input)?,
+        }
+        Ok(Cow::Owned(out.bytes))
+    }
+
+    /// Appends `records` to `out` in the form that every Kafka client reads.
+    pub(crate) fn compress(self, records: &[u8], out: &mut Vec<u8>) {
+        match self {
+            Codec::None => out.extend_from_slice(records),
+            Codec::Gzip => {
+                let mut gzip = flate2::write::GzEncoder::new(out, flate2::Compression::fast());
+                gzip.write_all(records).and_then(|()| gzip.try_finish()).expect(IN_MEMORY);
+            }
+            Codec::Snappy => {
+                out.extend_from_slice(XERIAL_HEAD);
+                let mut snappy = snap::raw::Encoder::new();
+                for block in records.chunks(XERIAL_BLOCK_BYTES) {
+                    let start = out.len() + 4;
+                    out.resize(start + snap::raw::max_compress_len(block.len()), 0);
+                    let len = snappy.compress(block, &mut out[start..]).expect("the output has the largest size");
+                    out[start - 4..start].copy_from_slice(&(len as u32).to_be_bytes());
+                    out.truncate(start + len);
+                }
+            }
+            Codec::Lz4 => {
+                // The Java client reads only independent blocks, which are the library's default.
+                let info = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max64KB);
+                let mut lz4 = lz4_flex::frame::FrameEncoder::with_frame_info(info, out);
+                lz4.write_all(records).expect(IN_MEMORY);
+                lz4.finish().expect(IN_MEMORY);
+            }
+            Codec::Zstd => ruzstd::encoding::compress(records, out, ruzstd::encoding::CompressionLevel::Fastest),
+        }
+    }
+}
+
+impl fmt::Display for Codec {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(self.name())
+    }
+}
+
+/// Reads a codec's name in any case. Topic configurations call [`Codec::None`] `uncompressed`.
+impl FromStr for Codec {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Codec, String> {
+        let named = Codec::ALL.into_iter().find(|codec| name.eq_ignore_ascii_case(codec.name()));
+        named
+            .or(name.eq_ignore_ascii_case("uncompressed").then_some(Codec::None))
+            .ok_or_else(|| format!("expected `none`, `gzip`, `snappy`, `lz4` or `zstd`, not `{name}`"))
+    }
+}
+
+/// Decompressed records, which must stay within a limit.
+struct Output {
+    codec: Codec,
+    bytes: Vec<u8>,
+    limit_bytes: usize,
+}
+
+impl Output {
+    fn read(&mut self, decoder: impl Read) -> Result<(), BatchError> {
+        let room = (self.limit_bytes - self.bytes.len()) as u64;
+        decoder.take(room.saturating_add(1)).read_to_end(&mut self.bytes).map_err(|error| self.corrupt(error))?;
+        self.check(self.bytes.len())
+    }
+
+    fn snappy_block(&mut self, block: &[u8]) -> Result<(), BatchError> {
+        let start = self.bytes.len();
+        let len = snap::raw::decompress_len(block).map_err(|error| self.corrupt(error))?;
+        self.check(start.saturating_add(len))?;
+        // Three bytes of snappy give at most 64, so a few bytes cannot make the broker clear a large buffer.
+        if len / 32 > block.len() {
+            return Err(self.corrupt("a block is too short for the size that it announces"));
+        }
+        self.bytes.resize(start + len, 0);
+        snap::raw::Decoder::new().decompress(block, &mut self.bytes[start..]).map_err(|error| self.corrupt(error))?;
+        Ok(())
+    }
+
+    fn check(&self, len: usize) -> Result<(), BatchError> {
+        if len > self.limit_bytes { Err(BatchError::TooLarge { limit_bytes: self.limit_bytes }) } else { Ok(()) }
+    }
+
+    fn corrupt(&self, reason: impl ToString) -> BatchError {
+        BatchError::Compression { codec: self.codec, reason: reason.to_string() }
+    }
+}

@@ -1,0 +1,161 @@
+//! Reads the messages of a stored Pulsar entry as slices, without allocating.
+
+use bytes::Bytes;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::wire::Reader;
+use pulsar_proto::{PayloadBlock, TxnId, entry_metadata};
+
+use crate::fields::{APPEND_TIME, KAFKA_FORMAT, entry, property, single};
+use crate::varint::unzigzag;
+
+/// Splits an entry, with or without broker entry metadata, into its encoded `MessageMetadata` and its payload.
+pub(crate) fn split(entry: &Bytes) -> Option<(&[u8], Bytes)> {
+    let block_at = entry_metadata::prefix_len(entry).ok()?;
+    let block = PayloadBlock::parse(entry.slice(block_at..)).ok()?;
+    let range = block.metadata_range().ok()?;
+    let mut payload = block.into_bytes();
+    bytes::Buf::advance(&mut payload, range.end);
+    Some((&entry[block_at..][range], payload))
+}
+
+/// The metadata of an entry.
+pub(crate) struct Metadata<'a> {
+    pub(crate) encoded: &'a [u8],
+    pub(crate) peek: MetadataPeek<'a>,
+    pub(crate) is_kafka_format: bool,
+    pub(crate) has_append_time: bool,
+    has_null_key: bool,
+}
+
+/// One message of an entry.
+#[derive(Default)]
+pub(crate) struct Message<'a> {
+    pub(crate) key: Option<&'a [u8]>,
+    pub(crate) is_key_base64: bool,
+    pub(crate) value: Option<&'a [u8]>,
+    /// `None`: the message has only the publish time of its entry.
+    pub(crate) timestamp_ms: Option<i64>,
+    pub(crate) properties: Properties<'a>,
+    pub(crate) is_compacted_out: bool,
+}
+
+/// Iterates over the names and values of the properties in encoded metadata.
+#[derive(Clone, Default)]
+pub(crate) struct Properties<'a> {
+    /// The fields and the number of the properties among them, or `None` if there are no properties.
+    fields: Option<(Reader<'a>, u32)>,
+}
+
+impl<'a> Metadata<'a> {
+    pub(crate) fn parse(encoded: &'a [u8]) -> Option<Metadata<'a>> {
+        let peek = MetadataPeek::parse(encoded).ok()?;
+        let mut all = Metadata { encoded, peek, is_kafka_format: false, has_append_time: false, has_null_key: false };
+        let mut fields = Reader::new(encoded);
+        while let Some(field) = fields.next_field().ok()? {
+            match field.number {
+                entry::PROPERTY => {
+                    let property = parse_property(field.bytes().ok()?)?;
+                    all.is_kafka_format |= property == KAFKA_FORMAT;
+                    all.has_append_time |= property == APPEND_TIME && peek.is_batch();
+                }
+                entry::NULL_KEY => all.has_null_key = field.varint().ok()? != 0,
+                _ => {}
+            }
+        }
+        Some(all)
+    }
+
+    pub(crate) fn transaction(&self) -> Option<TxnId> {
+        Some(TxnId::new(self.peek.txnid_most_bits?, self.peek.txnid_least_bits?))
+    }
+
+    pub(crate) fn publish_time_ms(&self) -> i64 {
+        i64::try_from(self.peek.publish_time_ms).unwrap_or(-1)
+    }
+
+    /// Returns the entry as one message with the given payload.
+    pub(crate) fn message<'b>(&self, payload: &'b [u8]) -> Message<'b>
+    where
+        'a: 'b,
+    {
+        let peek = &self.peek;
+        Message {
+            key: peek.partition_key.map(str::as_bytes).or(peek.ordering_key).filter(|_| !self.has_null_key),
+            is_key_base64: peek.partition_key.is_some() && peek.partition_key_b64_encoded,
+            value: (!peek.null_value).then_some(payload),
+            timestamp_ms: peek.event_time_ms.and_then(event_time),
+            properties: Properties { fields: Some((Reader::new(self.encoded), entry::PROPERTY)) },
+            is_compacted_out: false,
+        }
+    }
+}
+
+impl<'a> Message<'a> {
+    /// Removes the first message from a decompressed batch.
+    #[inline]
+    pub(crate) fn take(batch: &mut &'a [u8]) -> Option<Message<'a>> {
+        let (size, rest) = batch.split_first_chunk()?;
+        let (metadata, rest) = rest.split_at_checked(u32::from_be_bytes(*size) as usize)?;
+        let mut message = Message::default();
+        let (mut ordering_key, mut payload_size, mut has_null_key, mut has_null_value) = (None, 0, false, false);
+        let mut fields = Reader::new(metadata);
+        while let Some(field) = fields.next_field().ok()? {
+            match field.number {
+                single::PROPERTY => {
+                    parse_property(field.bytes().ok()?)?;
+                    message.properties.fields = Some((Reader::new(metadata), single::PROPERTY));
+                }
+                single::KEY => message.key = Some(field.bytes().ok()?),
+                single::PAYLOAD_SIZE => payload_size = usize::try_from(field.int32().ok()?).ok()?,
+                single::COMPACTED_OUT => message.is_compacted_out = field.varint().ok()? != 0,
+                single::EVENT_TIME => message.timestamp_ms = event_time(field.varint().ok()?),
+                single::KEY_IS_BASE64 => message.is_key_base64 = field.varint().ok()? != 0,
+                single::ORDERING_KEY => ordering_key = Some(field.bytes().ok()?),
+                single::NULL_VALUE => has_null_value = field.varint().ok()? != 0,
+                single::NULL_KEY => has_null_key = field.varint().ok()? != 0,
+                single::KAFKA_TIMESTAMP => message.timestamp_ms = Some(unzigzag(field.varint().ok()?)),
+                _ => {}
+            }
+        }
+        let (payload, rest) = rest.split_at_checked(payload_size)?;
+        *batch = rest;
+        message.is_key_base64 &= message.key.is_some();
+        message.key = message.key.or(ordering_key).filter(|_| !has_null_key);
+        message.value = (!has_null_value).then_some(payload);
+        Some(message)
+    }
+}
+
+impl<'a> Iterator for Properties<'a> {
+    type Item = (&'a [u8], &'a [u8]);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let (fields, number) = self.fields.as_mut()?;
+        loop {
+            let field = fields.next_field().ok()??;
+            if field.number == *number {
+                return parse_property(field.bytes().ok()?);
+            }
+        }
+    }
+}
+
+/// To Pulsar, 0 is no event time. Some Go clients write a negative number instead.
+#[inline]
+fn event_time(stored: u64) -> Option<i64> {
+    i64::try_from(stored).ok().filter(|time| *time > 0)
+}
+
+fn parse_property(encoded: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (mut name, mut value) = (&[][..], &[][..]);
+    let mut fields = Reader::new(encoded);
+    while let Some(field) = fields.next_field().ok()? {
+        match field.number {
+            property::NAME => name = field.bytes().ok()?,
+            property::VALUE => value = field.bytes().ok()?,
+            _ => {}
+        }
+    }
+    Some((name, value))
+}
