@@ -131,7 +131,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "metadata",
         ],
     ),
-    ("kafka-records", &["checksum", "pulsar-proto"]),
+    ("kafka-records", &["pulsar-proto"]),
     ("kafka-groups", &[]),
     ("kafka-transactions", &[]),
     (
