@@ -206,3 +206,35 @@ def test_a_java_broker_deletes_a_namespace_that_both_have(shared):
     for broker in (ours, java):
         until(lambda: broker.call("GET", "/admin/v2/persistent/public/default") == (200, "[]"), what="an empty one")
     assert ask([ours, java], "PUT", TOPICS + "new")[0] == 204
+
+
+def test_handovers_and_shadow_topics_work_in_both_directions(shared):
+    running, java = shared
+    ours = running.broker(metadataStoreSessionTimeoutMillis=30_000)
+    # Pulsar's shadow fences the open ledger of its source.
+    ours.announce("connection lost|policies|write failed, recovering")
+    # Pulsar's replicator finds the shadow through the cluster's registered address.
+    assert ours.call("POST", "/admin/v2/clusters/test", {"serviceUrl": ours.web, "brokerServiceUrl": ours.url})[0] == 200
+    java.start(running.store)
+    java.id = java.web.removeprefix("http://")
+    client = pulsar.Client(ours.url)
+    for name, of_source, of_shadow in (("out", ours, java), ("in", java, ours)):
+        source, shadow = (f"public/{name}-{role}/t" for role in ("source", "shadow"))
+        for topic, broker in ((source, of_source), (shadow, of_shadow)):
+            namespace = "/admin/v2/namespaces/" + topic.removesuffix("/t")
+            assert ours.call("PUT", namespace, {"bundles": {"numBundles": 1}, "replication_clusters": ["test"]})[0] == 204
+            ours.get(f"/lookup/v2/topic/persistent/{topic}?authoritative=true")
+            if broker is java:
+                assert ours.call("PUT", f"{namespace}/0x00000000_0xffffffff/unload?destinationBroker={java.id}")[0] == 204
+            assert ours.get(f"/lookup/v2/topic/persistent/{topic}")["brokerUrl"] == broker.url
+        producer = client.create_producer(source, batching_enabled=False)
+        client.subscribe(source, "keeps")
+        properties = {"PULSAR.SHADOW_SOURCE": f"persistent://{source}"}
+        assert of_shadow.call("PUT", f"/admin/v2/persistent/{shadow}", properties)[0] == 204
+        consumer = client.subscribe(shadow, "s", initial_position=pulsar.InitialPosition.Earliest)
+        assert of_source.call("PUT", f"/admin/v2/persistent/{source}/shadowTopics", [f"persistent://{shadow}"])[0] == 204
+        stats = f"/admin/v2/persistent/{source if of_source is ours else shadow}/stats"
+        until(lambda stats=stats: ours.get(stats)["replication"], what="the replicator")
+        sent = [(str(producer.send(b"%d" % number)), b"%d" % number) for number in range(20)]
+        assert [(str(one.message_id()), one.data()) for one in (consumer.receive(60_000) for _ in sent)] == sent
+    client.close()
