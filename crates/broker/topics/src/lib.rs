@@ -21,6 +21,7 @@
 //!   before an earlier message of its key, unless the consumers allow out-of-order delivery.
 //! - The compaction cursor references a compacted ledger from before the ledger is created until after it is deleted.
 //!   The topic is trimmed only up to the end of a durably referenced compacted ledger, unless it is truncated.
+//! - No offset is given to two messages. A batch of an idempotent producer is stored once while the topic remembers it.
 //! - No two topics share a lock on the hot path.
 //!
 //! # Where to start
@@ -35,6 +36,8 @@
 //! | the active consumer of a Failover subscription | `subscription::failover` |
 //! | Key_Shared assignment and ordering | `subscription::{selector, key_shared_dispatch, key_shared_state, replay}` |
 //! | delayed delivery | `subscription::delayed`, `topic::delayed`, `background_tasks::delayed` |
+//! | reading by offset, long polls, the log start | `fetching`, `topic::fetching` |
+//! | idempotent producers | `idempotence`, `topic::followers::idempotence` |
 //! | exclusive producers | `topic::publishing::access` |
 //! | deduplication, compaction, visibility of transactional messages | `topic::followers` |
 //! | a new feature that reads along a topic's log | the `Follower` trait in `topic::followers` |
@@ -59,6 +62,8 @@ mod background_tasks;
 mod backoff;
 mod closing;
 mod consuming;
+mod fetching;
+mod idempotence;
 mod links;
 mod moves;
 mod outbound;
@@ -73,6 +78,10 @@ pub use self::consuming::{
     KeySharedMode, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck,
 };
+pub use self::fetching::{
+    Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogHandle, LogOffsets, OpenedLog,
+};
+pub use self::idempotence::{ProducerSequence, ProducerState, Sequencing};
 pub use self::links::{LinkCommand, LinkEvents, LinkRequest, RemoteTask, Remotes};
 pub use self::mailbox::RESERVED_PROPERTY_PREFIX;
 pub use self::mailbox::{
@@ -82,8 +91,8 @@ pub use self::mailbox::{
 pub use self::moves::{Move, MoveEnd, Moved, MovingTopics};
 pub use self::outbound::{MigratedClient, OutboundBudget, Outbox, Outgoing, OutgoingMessage, ReconnectHint, unpinned};
 pub use self::producing::{
-    AccessMode, DroppedPublish, NewProducer, Peer, ProducerCreated, ProducerHandle, ProducerOutcome, Publish,
-    SHADOW_SOURCE,
+    AccessMode, DroppedPublish, MAX_BATCH_MESSAGES, NewProducer, Peer, ProducerCreated, ProducerHandle,
+    ProducerOutcome, Publish, SHADOW_SOURCE,
 };
 pub use self::shard::{ShardRuntime, ShardThread, run_shard, start_shard};
 pub use self::topic::{

@@ -21,6 +21,7 @@ use crate::consuming::{
     Ack, ConsumerHandle, ConsumerSnapshot, Expiry, KeySharedPolicy, LastMessageId, NewConsumer, Redeliver, SeekTo,
     SubscriptionStart, SubscriptionType, TransactionalAck,
 };
+use crate::fetching::{LogCommand, OpenedLog};
 use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::{AckReceipt, Outbox};
 use crate::producing::{DroppedPublish, NewProducer, ProducerOutcome, Publish};
@@ -64,6 +65,12 @@ pub enum Command {
         topic: u64,
         consumer: u64,
         command: ConsumerCommand,
+    },
+    /// A request of a [`crate::LogHandle`].
+    Log {
+        topic: u64,
+        reader: u64,
+        command: LogCommand,
     },
     /// A publish that the listener dropped for lack of capacity. It is answered in order but not delivered.
     Dropped {
@@ -170,6 +177,10 @@ pub enum TopicRequest {
     Subscribe {
         request: Box<NewConsumer>,
         reply: Reply<ConsumerHandle>,
+    },
+    /// Opens the topic for reading by offset.
+    OpenLog {
+        reply: Reply<OpenedLog>,
     },
     /// Returns the connection of the consumer that prevents a consumer with this type and key policy from subscribing.
     ConflictingConsumer {
@@ -422,6 +433,7 @@ impl TopicRequest {
             TopicRequest::CreateSubscription { .. }
             | TopicRequest::Subscription { .. }
             | TopicRequest::LastMessageId { .. }
+            | TopicRequest::OpenLog { .. }
             | TopicRequest::Properties { .. }
             | TopicRequest::ChangeProperties { .. }
             | TopicRequest::Entry { .. }
@@ -444,6 +456,7 @@ impl TopicRequest {
         match self {
             TopicRequest::CreateProducer { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::Subscribe { reply, .. } => drop(reply.send(Err(error))),
+            TopicRequest::OpenLog { reply } => drop(reply.send(Err(error))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Err(error))),
             TopicRequest::Stats { reply, .. } => drop(reply.send(Err(error))),
             TopicRequest::InternalStats { reply } => drop(reply.send(Err(error))),

@@ -8,10 +8,14 @@ use bytes::Bytes;
 use pulsar_proto::{TopicName, TxnId};
 use tokio::sync::oneshot;
 
+use crate::idempotence::Sequencing;
 use crate::mailbox::{Command, Mailbox};
 use crate::outbound::Outbox;
 
 pub use managed_ledger::SHADOW_SOURCE;
+
+/// The most messages in one batch. A batch of the default maximum size cannot hold more, even of empty messages.
+pub const MAX_BATCH_MESSAGES: u32 = 1 << 20;
 
 /// Pulsar's producer access modes, which decide whether other producers may use the topic at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,6 +127,7 @@ pub struct Publish {
     pub is_chunk: bool,
     /// The transaction named in the message's metadata.
     pub transaction: Option<TxnId>,
+    pub sequencing: Sequencing,
 }
 
 /// A message to a non-persistent topic that the listener dropped for lack of capacity. The producer still gets a

@@ -45,6 +45,7 @@ use crate::backoff::Backoff;
 use crate::mailbox::{Command, OwnershipGrant, Reply, TopicRequest};
 use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::Outboxes;
+use crate::producing::MAX_BATCH_MESSAGES;
 use crate::stats::ShardInspector;
 use crate::topic::{Env, ShardContext, Topic, TopicLog, Window, offload_config};
 
@@ -310,7 +311,8 @@ struct Shard<G> {
 
 impl<G: ShardRuntime> Shard<G> {
     /// Creates shard number `index` of `count`.
-    fn new(index: usize, shard_count: usize, mut env: Env, context: Context, runtime: G) -> Self {
+    fn new(index: usize, shard_count: usize, mut env: Env, mut context: Context, runtime: G) -> Self {
+        Arc::make_mut(&mut context.config).max_messages_per_entry = Some(MAX_BATCH_MESSAGES);
         env.config = per_shard_config(env.config, shard_count);
         let sink: Arc<dyn AddSink> = env.mailbox.clone();
         let max_unused_topics = (env.config.max_unused_topics / shard_count).max(1);
@@ -452,7 +454,10 @@ impl<G: ShardRuntime> Shard<G> {
     fn command(&mut self, command: Command, now: Now) {
         match command {
             Command::Publish { topic, producer, publish } => {
-                self.with_topic(topic, now, |topic, ctx| topic.publish(producer, publish, ctx));
+                self.with_topic(topic, now, |topic, ctx| topic.on_publish(producer, publish, ctx));
+            }
+            Command::Log { topic, reader, command } => {
+                self.with_topic(topic, now, |topic, ctx| topic.log_command(reader, command, ctx));
             }
             Command::Dropped { topic, producer, publish } => {
                 self.with_topic(topic, now, |topic, ctx| topic.dropped(producer, publish, ctx));

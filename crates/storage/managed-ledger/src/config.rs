@@ -61,6 +61,9 @@ pub struct ManagedLedgerConfig {
     /// Whether entries are prefixed with broker entry metadata (timestamp and index). It is off for logs whose entries
     /// are not messages and whose readers expect no prefix. Specific to Hulse.
     pub adds_entry_metadata: bool,
+    /// The most messages that the caller puts into one entry. The index skips this many values for each lost entry at
+    /// the end of the log. With `None` the index is only a count, and may repeat values after a loss. Specific to Hulse.
+    pub max_messages_per_entry: Option<u32>,
 }
 
 impl Default for ManagedLedgerConfig {
@@ -84,6 +87,7 @@ impl Default for ManagedLedgerConfig {
             max_ranges_per_cursor_entry: 10_000,
             read_bytes: 1 << 20,
             adds_entry_metadata: true,
+            max_messages_per_entry: None,
         }
     }
 }

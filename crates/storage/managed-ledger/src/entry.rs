@@ -1,5 +1,7 @@
 //! An entry as readers see it.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use pulsar_proto::proto::BrokerEntryMetadata;
 use pulsar_proto::{EntryFacts, entry_metadata};
@@ -29,9 +31,47 @@ impl Entry {
         self.data.slice(self.facts.block_at as usize..)
     }
 
+    /// The indexes of the entry's messages, or `None` if it was stored without an index.
+    #[must_use]
+    #[inline]
+    pub fn indexes(&self) -> Option<Range<u64>> {
+        let end = self.last_index()?.checked_add(1)?;
+        Some(end.saturating_sub(u64::from(self.facts.messages))..end)
+    }
+
+    /// This runs for every delivery, so it first tries the layout of all known writers: a timestamp of six bytes, and
+    /// then the index as the last field.
+    #[inline]
+    fn last_index(&self) -> Option<u64> {
+        let prefix = self.data.get(..self.facts.block_at as usize)?;
+        if let [_, _, _, _, _, _, 0x08, 0x80.., 0x80.., 0x80.., 0x80.., 0x80.., ..0x80, 0x10, index @ ..] = prefix
+            && index.iter().position(|byte| *byte < 0x80).is_some_and(|last| last + 1 == index.len())
+        {
+            return Some(index.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)));
+        }
+        self.broker_metadata()?.index
+    }
+
     /// Returns the broker entry metadata, or `None` if it is absent or cannot be decoded.
     #[must_use]
     pub fn broker_metadata(&self) -> Option<BrokerEntryMetadata> {
         entry_metadata::peek(&self.data).ok().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use pulsar_proto::entry_metadata::EntryPrefix;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_index_is_read_as_it_was_written(time: u64, time_shift in 0..40u32, index: u64, shift in 1..64u32) {
+            let index = index >> shift;
+            let data = [EntryPrefix::new(time >> time_shift, index).as_bytes(), b"block"].concat();
+            prop_assert_eq!(Entry::new(Position::EARLIEST, data.into()).indexes(), Some(index..index + 1));
+        }
     }
 }

@@ -44,10 +44,20 @@ impl Span {
     }
 
     /// Returns the position of the entry with this number.
-    fn at(&self, number: u64) -> Position {
+    pub(crate) fn at(&self, number: u64) -> Position {
         let after = self.runs.partition_point(|part| part.number <= number);
         let part = self.runs[after - 1];
         Position { ledger: part.ledger, entry: EntryId(part.first + (number - part.number) as i64) }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns the number that follows the last entry of the ledger that holds entry `number`.
+    pub(crate) fn after_ledger_of(&self, number: u64) -> u64 {
+        let ledger = self.at(number).ledger;
+        self.runs.get(self.runs.partition_point(|part| part.ledger <= ledger)).map_or(self.len, |next| next.number)
     }
 
     pub(crate) fn ledgers(&self) -> impl Iterator<Item = LedgerId> {

@@ -20,7 +20,8 @@
 //! - An acknowledgement whose [`Effect::AckDone`] reported `Ok` is durable.
 //! - A ledger is listed in `ManagedLedgerInfo` before an add to it is confirmed, and is removed from there before it is
 //!   deleted.
-//! - The message index never decreases.
+//! - The message index never decreases. With [`ManagedLedgerConfig::max_messages_per_entry`], no value is given out
+//!   twice, even after entries were lost; see `next_index`.
 //! - An object in tiered storage is named in `ManagedLedgerInfo` before it exists, and a ledger leaves its bookies only
 //!   after its object was read back and compared. A ledger that has an object is never reported as lost.
 //!
@@ -37,7 +38,7 @@
 //! - To change when ledgers move to tiered storage, start in `managed_ledger::offloading`; `tests/offloading.rs` crashes
 //!   it at every step. To change which copy of a ledger is read, start in `source`.
 //! - To change what `hulse verify` checks, start in [`audit`].
-//! - To change the search by publish time, start in `find`.
+//! - To change the search by publish time, start in `find`; by index, in `snapshot`.
 //! - To change what is cached with an entry, start in `cache`.
 //! - To change how many bookies new ledgers use, start at [`ManagedLedgerConfig::quorums`].
 
@@ -62,8 +63,10 @@ mod ledger_list;
 mod limits;
 mod log_throttle;
 mod managed_ledger;
+mod next_index;
 mod offload;
 mod position;
+mod snapshot;
 mod source;
 mod task;
 
@@ -75,8 +78,8 @@ pub use entry::Entry;
 pub use find::Scanned;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
-    LedgerStats, ManagedLedger, OpenError, OpenOptions, Read, ReadCounts, ReadLimit, Stats, StoredCursor,
-    StoredManagedLedger, TrimKeeps, WriteState,
+    LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
+    StoredCursor, StoredManagedLedger, TrimKeeps, WriteState,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub use offload::deletions::{finish_deletions, has_deletions};
@@ -85,5 +88,6 @@ pub use offload::{
     Transfer, Verification,
 };
 pub use position::Position;
+pub use snapshot::{FirstIndex, LogSnapshot};
 pub use source::{LedgerLocations, LedgerSource};
 pub use task::{Context, Task, TaskResult};

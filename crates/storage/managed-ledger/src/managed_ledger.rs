@@ -38,7 +38,7 @@ mod searching;
 pub(crate) mod shadow;
 mod stuck;
 
-pub use info::TrimKeeps;
+pub use info::{RELEASED_BEFORE, TrimKeeps};
 pub use offloading::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub(crate) use opening::stored_ledgers;
 pub use opening::{OpenError, OpenOptions, StoredCursor, StoredManagedLedger};

@@ -11,11 +11,12 @@ use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use crate::appender::Appender;
 use crate::cache::CacheBudget;
 use crate::config::ManagedLedgerConfig;
-use crate::effect::{self, CursorId, ReadError};
+use crate::effect::{CursorId, ReadError};
 use crate::entry::Entry;
 use crate::find::{self, Scanned, Span};
 use crate::formats::LedgerInfo;
 use crate::managed_ledger::{OpenError, stored_ledgers};
+use crate::next_index::LedgerTail;
 use crate::offload::TieredStorage;
 use crate::offload::work::{OffloadOutcome, OffloadWork};
 use crate::position::Position;
@@ -194,8 +195,8 @@ pub(crate) enum PutError {
 pub(crate) struct Recovered {
     pub last: EntryId,
     pub length: u64,
-    /// The message index that follows the last entry. `None` if the ledger is empty or its entries carry no index.
-    pub next_index: Option<u64>,
+    /// Empty if the ledger is, or if its writer closed it.
+    pub tail: LedgerTail,
 }
 
 impl Task {
@@ -279,7 +280,7 @@ pub(crate) async fn recover(
 ) -> Result<Recovered, LedgerError> {
     if let Some((last, length)) = confirmed {
         match context.ledgers.close(ledger, last, length).await {
-            Ok(()) => return Ok(Recovered { last, length, next_index: None }),
+            Ok(()) => return Ok(Recovered { last, length, tail: LedgerTail::default() }),
             Err(LedgerError::ClosedElsewhere { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -288,42 +289,8 @@ pub(crate) async fn recover(
     let LedgerState::Closed { last_entry: last, length } = closed.metadata.state else {
         unreachable!("recovery returns a closed ledger");
     };
-    let next_index = if last.is_none() { None } else { next_index_at(context, ledger, last).await? };
-    Ok(Recovered { last, length, next_index })
-}
-
-/// Returns the message index that follows the last entry of a closed ledger, if that entry carries an index.
-///
-/// A lost or corrupt entry must not make the rest of the topic unavailable. In that case each entry of the lost tail
-/// counts as one message. If no entry is readable, the result is `None`, and the index continues from the value that
-/// the previous owner stored.
-pub(crate) async fn next_index_at(
-    context: &Context,
-    ledger: LedgerId,
-    last: EntryId,
-) -> Result<Option<u64>, LedgerError> {
-    match index_after(context, ledger, last).await {
-        Err(error) if effect::lost(&error).is_some() => {
-            tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read; the topic stays available");
-        }
-        result => return result,
-    }
-    let (mut first, mut lost, mut index) = (0, last.0, None);
-    while first < lost {
-        let middle = first + (lost - first) / 2;
-        match index_after(context, ledger, EntryId(middle)).await {
-            Ok(found) => (first, index) = (middle + 1, found),
-            Err(error) if effect::lost(&error).is_some() => lost = middle,
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(index.map(|index| index + (last.0 + 1 - lost) as u64))
-}
-
-async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {
-    let entries = read(context, ledger, entry, entry, 0).await?;
-    let metadata = entries.first().and_then(Entry::broker_metadata);
-    Ok(metadata.and_then(|metadata| metadata.index).map(|index| index + 1))
+    let tail = if last.is_none() { LedgerTail::default() } else { LedgerTail::read(context, ledger, last).await? };
+    Ok(Recovered { last, length, tail })
 }
 
 pub(crate) async fn read(

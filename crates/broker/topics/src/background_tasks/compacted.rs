@@ -112,7 +112,7 @@ pub(crate) async fn open(
 }
 
 /// Reads entries `first..=last` and returns them with their topic positions. An empty range returns nothing.
-pub(super) async fn read(
+pub(crate) async fn read(
     ledgers: &Ledgers,
     ledger: LedgerId,
     first: EntryId,

@@ -111,7 +111,7 @@ impl CompactionJob {
                     continue 'passes;
                 }
                 for entry in &entries {
-                    first.process(self.id_of(entry.position), &entry.payload())?;
+                    first.process(self.id_of(entry.position), &entry.data)?;
                 }
             }
             match first.finish()? {
@@ -174,7 +174,8 @@ impl CompactionJob {
         let mut unconfirmed_bytes = 0;
         while let Some(entries) = source.next().await? {
             for entry in &entries {
-                let Some(kept) = second.process(self.id_of(entry.position), &entry.payload())? else { continue };
+                // The broker entry metadata is kept, because it has the offsets.
+                let Some(kept) = second.process(self.id_of(entry.position), &entry.data)? else { continue };
                 unconfirmed_bytes += kept.len();
                 output.add(kept)?;
                 while unconfirmed_bytes > IO_WINDOW_BYTES && output.pending() > 0 {

@@ -163,6 +163,7 @@ mod tests {
         let message = crate::outbound::OutgoingMessage {
             consumer_id: 1,
             position: managed_ledger::Position::new(1, 1),
+            first_index: None,
             partition: -1,
             redelivery_count: 0,
             ack_set: None,
@@ -244,6 +245,7 @@ mod tests {
         let mut items = vec![Outgoing::Message(crate::outbound::OutgoingMessage {
             consumer_id: 1,
             position: managed_ledger::Position::new(1, 1),
+            first_index: None,
             partition: -1,
             redelivery_count: 0,
             ack_set: None,

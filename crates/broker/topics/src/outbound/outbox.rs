@@ -28,6 +28,9 @@ pub enum Outgoing {
         sequence_id: u64,
         highest_sequence_id: u64,
         position: Position,
+        /// The index of the first message, which is its offset. For a duplicate of an idempotent producer it is that of
+        /// the stored batch. `None` for other duplicates and on a non-persistent topic.
+        first_index: Option<u64>,
     },
     SendError {
         producer_id: u64,
@@ -96,6 +99,8 @@ pub enum ReconnectHint {
 pub struct OutgoingMessage {
     pub consumer_id: u64,
     pub position: Position,
+    /// The index of the entry's first message, which is its offset; `None` if the entry was stored without one.
+    pub first_index: Option<u64>,
     /// Index parsed from the topic's name, or -1.
     pub partition: i32,
     pub redelivery_count: u32,

@@ -124,6 +124,8 @@ struct FailedRead {
 #[derive(Clone, Debug)]
 pub(crate) struct Deliverable {
     pub position: Position,
+    /// The index of the first message, if the entry has one.
+    pub first_index: Option<u64>,
     /// Without broker entry metadata.
     pub payload: Bytes,
     /// The number of unacknowledged messages; at least 1.

@@ -152,6 +152,7 @@ impl Subscription {
             let message = OutgoingMessage {
                 consumer_id: consumer.consumer_id,
                 position: self.visible_position.unwrap_or(entry.position),
+                first_index: entry.first_index,
                 partition: self.partition,
                 redelivery_count,
                 ack_set: entry.ack_set,

@@ -182,7 +182,16 @@ impl Fixture {
             let key_hash = self.entries[entry as usize];
             let chunk = self.chunks.get(&entry).copied();
             let (payload, ack_set, deliver_at_ms) = (Bytes::new(), None, None);
-            let entry = Deliverable { position, payload, messages: 1, ack_set, key_hash, chunk, deliver_at_ms };
+            let entry = Deliverable {
+                position,
+                first_index: None,
+                payload,
+                messages: 1,
+                ack_set,
+                key_hash,
+                chunk,
+                deliver_at_ms,
+            };
             if !self.subscription.deliver(kind, entry, 0, &mut self.out) {
                 return false;
             }
@@ -399,6 +408,7 @@ fn an_overdue_message_does_not_overtake_one_in_the_index() {
     let is_kept = [(0, 10, 0), (1, 20, 30), (2, 5, 30)].map(|(entry, at_ms, now_ms)| {
         let entry = Deliverable {
             position: Position::new(1, entry),
+            first_index: None,
             payload: Bytes::new(),
             messages: 1,
             ack_set: None,

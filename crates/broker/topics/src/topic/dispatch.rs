@@ -47,6 +47,9 @@ impl Topic {
         if self.followers.are_tailing() {
             self.tell_followers(ctx, Follower::advance);
         }
+        if self.fetching.is_some() {
+            self.advance_fetching(ctx);
+        }
         if let TopicLog::NonPersistent(log) = &mut self.ledger {
             log.clear();
         }
@@ -291,6 +294,7 @@ pub(super) fn deliver_entry(
     };
     let entry = Deliverable {
         position,
+        first_index: entry.indexes().map(|indexes| indexes.start),
         messages: ack_set.as_deref().map_or(facts.messages, count_unacked).max(1),
         ack_set,
         key_hash: if subscription.needs_keys() || facts.deliver_at_ms.is_some() { ledger.key_hash(&entry) } else { 0 },

@@ -11,6 +11,7 @@
 
 pub(super) mod compaction;
 pub(super) mod deduplication;
+pub(super) mod idempotence;
 mod log_reader;
 pub(super) mod replication;
 mod system_cursor;
@@ -27,6 +28,7 @@ use tokio::sync::oneshot;
 
 use self::compaction::Compaction;
 use self::deduplication::Deduplication;
+use self::idempotence::Idempotence;
 use self::log_reader::{LogReader, ReadProgress};
 use self::replication::Replication;
 use self::system_cursor::SystemCursor;
@@ -146,6 +148,7 @@ pub(super) struct LastMessageQuery {
 #[derive(Default)]
 pub(super) struct Followers {
     pub deduplication: Deduplication,
+    pub idempotence: Idempotence,
     pub compaction: OnDemand<Compaction>,
     pub replication: Replication,
     pub transactions: TransactionBuffer,
@@ -155,12 +158,18 @@ pub(super) struct Followers {
 pub(super) type Selected<'a, F> = (&'a mut F, Option<&'a mut TransactionBuffer>);
 
 /// The order in which followers are called. The transaction buffer is last, because the others can give it work.
-const FOLLOWERS: &[TokenOwner] =
-    &[TokenOwner::Deduplication, TokenOwner::Compaction, TokenOwner::Replication, TokenOwner::Transactions];
+const FOLLOWERS: &[TokenOwner] = &[
+    TokenOwner::Deduplication,
+    TokenOwner::Idempotence,
+    TokenOwner::Compaction,
+    TokenOwner::Replication,
+    TokenOwner::Transactions,
+];
 
 /// Whether only the broker itself may use this cursor name.
 pub(super) fn is_reserved(cursor: &str) -> bool {
-    cursor == deduplication::CURSOR || cursor == compaction::CURSOR || cursor.starts_with("pulsar.repl")
+    [deduplication::CURSOR, idempotence::CURSOR, compaction::CURSOR].contains(&cursor)
+        || cursor.starts_with("pulsar.repl")
 }
 
 /// The follower that an effect of the log is addressed to, if any.
@@ -191,6 +200,10 @@ impl Followers {
         (&mut self.deduplication, Some(&mut self.transactions))
     }
 
+    pub(super) fn idempotence(&mut self) -> Selected<'_, Idempotence> {
+        (&mut self.idempotence, Some(&mut self.transactions))
+    }
+
     pub(super) fn compaction(&mut self) -> Selected<'_, OnDemand<Compaction>> {
         (&mut self.compaction, Some(&mut self.transactions))
     }
@@ -206,10 +219,15 @@ impl Followers {
     pub(super) fn by_owner(&mut self, owner: TokenOwner) -> Selected<'_, dyn Follower + 'static> {
         match owner {
             TokenOwner::Deduplication => (&mut self.deduplication, Some(&mut self.transactions)),
+            TokenOwner::Idempotence => (&mut self.idempotence, Some(&mut self.transactions)),
             TokenOwner::Compaction => (&mut self.compaction, Some(&mut self.transactions)),
             TokenOwner::Replication => (&mut self.replication, Some(&mut self.transactions)),
             TokenOwner::Transactions => (&mut self.transactions, None),
-            TokenOwner::Publishing | TokenOwner::Requests | TokenOwner::Dispatch | TokenOwner::Peeks => {
+            TokenOwner::Publishing
+            | TokenOwner::Requests
+            | TokenOwner::Dispatch
+            | TokenOwner::Peeks
+            | TokenOwner::Fetching => {
                 unreachable!("{owner:?} is not a follower")
             }
         }
@@ -217,7 +235,7 @@ impl Followers {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &dyn Follower> {
         let all: [&dyn Follower; FOLLOWERS.len()] =
-            [&self.deduplication, &self.compaction, &self.replication, &self.transactions];
+            [&self.deduplication, &self.idempotence, &self.compaction, &self.replication, &self.transactions];
         all.into_iter()
     }
 

@@ -85,6 +85,7 @@ impl Topic {
             && self.consuming.creating.is_empty()
             && self.waiting.is_empty()
             && self.peeks.is_empty()
+            && self.fetching.is_none()
             && self.property_changes.is_empty()
             && self.publishing.access.is_free()
             && !self.followers.all().any(Follower::is_busy)

@@ -10,6 +10,7 @@ mod consumers;
 mod delayed;
 mod dispatch;
 mod expiry;
+mod fetching;
 mod followers;
 mod idleness;
 mod log;
@@ -43,6 +44,7 @@ use rustc_hash::FxHashMap;
 use small_collections::OnDemand;
 use tokio::sync::{mpsc, oneshot};
 
+use self::fetching::Fetching;
 use self::followers::{Follower, Followers, is_reserved};
 use self::idleness::{Activity, Idleness};
 use self::peeks::Peek;
@@ -157,6 +159,8 @@ pub(crate) struct Topic {
 
     publishing: Publishing,
     consuming: Consuming,
+    /// `None` while nobody reads by offset.
+    fetching: Option<Box<Fetching>>,
     /// The components that read the log on behalf of the topic.
     followers: Followers,
     /// The operations in flight in the managed ledger, by token.
@@ -238,6 +242,7 @@ impl Topic {
             new_ack_logs: OnDemand::default(),
             publishing: Publishing::new(epoch),
             consuming: Consuming::default(),
+            fetching: None,
             followers: Followers::default(),
             waiting: OnDemand::default(),
             peeks: OnDemand::default(),
@@ -350,6 +355,7 @@ impl Topic {
                     subscription.and_then(|subscription| subscription.conflicting_consumer(sub_type, &keys));
                 drop(reply.send(Ok(conflicting.map(|consumer| ctx.out.outbox(consumer.slot).clone()))));
             }
+            TopicRequest::OpenLog { reply } => self.open_log(reply, ctx),
             TopicRequest::Close { reply } => self.close(reply, ctx),
             TopicRequest::Touch { reply } => drop(reply.send(Ok(()))),
             TopicRequest::IsIdle { reply } => drop(reply.send(Ok(self.is_idle()))),
@@ -419,25 +425,38 @@ impl Topic {
     pub(crate) fn on_effect(&mut self, effect: Effect, ctx: &mut ShardContext<'_>) {
         if let Some(owner) = followers::addressee(&effect) {
             self.follow(|all| all.by_owner(owner), ctx, |follower, topic, ctx| follower.on_effect(effect, topic, ctx));
+            self.release_held_publishes(ctx);
             return self.after_publish(ctx);
         }
         match effect {
-            Effect::Added { token, position, .. } => self.publish_added(token, position, ctx),
-            Effect::AddFailed { token, error } => self.publish_failed(token, &error, ctx),
+            Effect::Added { token, position, index } => {
+                self.followers.idempotence.stored(token, index, ctx.now.unix_ms);
+                self.publish_added(token, position, index, ctx);
+            }
+            Effect::AddFailed { token, error } => {
+                self.followers.idempotence.failed(token, &error);
+                self.publish_failed(token, &error, ctx);
+            }
             Effect::CursorCreated { token, result } => self.cursor_created(token, result, ctx),
             Effect::CursorDeleted { token, result } => self.cursor_deleted(token, result, ctx),
             Effect::AckDone { token, result } => self.ack_done(token, result, ctx),
             Effect::EntriesRead { reader, from, result } => match TokenOwner::of(reader) {
                 TokenOwner::Peeks => self.on_peek_read(reader, from, result, ctx),
+                TokenOwner::Fetching => self.on_log_read(reader, from, result, ctx),
                 _ => self.entries_read(reader, from, result, ctx),
             },
-            Effect::NewEntries => self.dirty = true,
+            // These come after the results of all adds that were confirmed or have failed together.
+            Effect::NewEntries => {
+                self.dirty = true;
+                self.release_held_publishes(ctx);
+            }
             Effect::WritesInterrupted { cause } => {
                 // The managed ledger has already logged the failure.
                 tracing::info!(topic = %self.name, error = %cause, "disconnecting producers until writes are possible again");
                 if matches!(self.state, State::Open | State::DisconnectingProducers) {
                     self.state = State::Interrupted(Box::new(cause));
                 }
+                self.release_held_publishes(ctx);
             }
             Effect::WritesResumed => {
                 tracing::info!(topic = %self.name, "writes resumed");
@@ -471,6 +490,8 @@ impl Topic {
             BackgroundTaskResult::Delays(done) => self.delay_done(*done, ctx),
             done => self.follow(Followers::compaction, ctx, |follower, topic, ctx| follower.on_task(done, topic, ctx)),
         }
+        // The compacted ledger may have been opened or replaced.
+        self.advance_fetching(ctx);
     }
 
     /// Ends the transactions older than `oldest`, which lists the oldest live transaction of each coordinator.
@@ -514,6 +535,8 @@ impl Topic {
         self.drop_abandoned(ctx);
         self.store_properties(ctx);
         self.tell_followers(ctx, Follower::tick);
+        self.release_held_publishes(ctx);
+        self.tick_fetching(ctx);
         self.tick_ack_logs(ctx.now);
         self.tick_delays();
         self.continue_migration(ctx);
@@ -607,6 +630,7 @@ impl Topic {
         match &mut self.state {
             State::Open | State::Interrupted(_) | State::DisconnectingProducers => {
                 self.state = State::Draining { replies: vec![reply], until_ms: ctx.now.monotonic_ms + DRAIN_MS };
+                self.fetching = None;
                 self.refuse_all_waiting_producers();
                 if self.publishing.pending.is_empty() {
                     self.disconnect_producers(ctx);
@@ -628,6 +652,7 @@ impl Topic {
         }
         // Callers still waiting for a cursor operation learn from the dropped reply that the topic is closed.
         self.waiting.clear();
+        self.fetching = None;
         self.followers.closed();
         self.consuming.waiting_for_reset.clear();
         self.peeks.clear();

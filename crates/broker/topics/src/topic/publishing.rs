@@ -23,6 +23,7 @@ use super::followers::replication::shadows;
 use super::stats::DropRate;
 use super::tokens::TokenOwner;
 use super::{Rates, ShardContext, State, Topic, answer};
+use crate::idempotence::Sequencing;
 use crate::moves::{MoveEnd, Moved};
 use crate::outbound::{OutSlot, Outgoing};
 use crate::producing::{
@@ -153,6 +154,11 @@ impl Publishing {
                 || EntryFacts::of(&publish.payload).is_marker)
     }
 
+    /// The token of the newest publish in flight.
+    pub(super) fn last_token(&self) -> Option<u64> {
+        self.pending.back().map(|publish| publish.token)
+    }
+
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
         self.queued_responses.shrink();
@@ -253,10 +259,15 @@ impl Topic {
         Ok(ProducerOutcome::Created(handle, created))
     }
 
+    /// False if the broker has closed the producers or is about to. Their clients resend after reconnecting.
+    #[inline]
+    pub(super) fn takes_publishes(&self) -> bool {
+        !self.terminating && matches!(self.state, State::Open | State::Interrupted(_))
+    }
+
     /// Hands a publish to the managed ledger.
-    pub(crate) fn publish(&mut self, key: u64, mut publish: Publish, ctx: &mut ShardContext<'_>) {
-        // The broker has closed the producer or is about to. The client resends the message after reconnecting.
-        if self.terminating || !matches!(self.state, State::Open | State::Interrupted(_)) {
+    pub(super) fn publish(&mut self, key: u64, mut publish: Publish, ctx: &mut ShardContext<'_>) {
+        if !self.takes_publishes() {
             return;
         }
         let max = self.policies.max_message_bytes.map_or(usize::MAX, |max| max as usize);
@@ -285,6 +296,7 @@ impl Topic {
             return self.answer_in_order(key, receipt, ctx);
         }
         if self.followers.deduplication.is_tracking()
+            && publish.sequencing == Sequencing::ByName
             && let Some(answer) = self.followers.deduplication.filter(producer, &mut publish, token, ctx)
         {
             return self.answer_in_order(key, answer, ctx);
@@ -340,11 +352,18 @@ impl Topic {
             sequence_id: publish.sequence_id,
             highest_sequence_id: publish.highest_sequence_id.unwrap_or(0),
             position: Position::EARLIEST,
+            first_index: None,
         };
         ctx.out.push(producer.slot, receipt);
     }
 
-    pub(super) fn publish_added(&mut self, token: u64, position: Position, ctx: &mut ShardContext<'_>) {
+    pub(super) fn publish_added(
+        &mut self,
+        token: u64,
+        position: Position,
+        last_index: u64,
+        ctx: &mut ShardContext<'_>,
+    ) {
         let publish = self.publishing.answered(token);
         self.meters.counters.entries_in += 1;
         self.meters.counters.messages_in += u64::from(publish.messages);
@@ -357,10 +376,12 @@ impl Topic {
             producer.messages_in += u64::from(publish.messages);
             producer.bytes_in += publish.bytes as u64;
             producer.chunks_in += u64::from(publish.is_chunk);
+            let has_index = publish.messages == publish.sent_messages && self.ledger.managed().is_some();
             let receipt = Outgoing::Receipt {
                 producer_id: producer.producer_id,
                 sequence_id: publish.sequence_id,
                 highest_sequence_id: publish.highest_sequence_id,
+                first_index: has_index.then(|| last_index + 1 - u64::from(publish.messages)),
                 // After deduplication removed messages, the client would derive wrong batch indexes from the real position.
                 position: if publish.messages < publish.sent_messages { Position::EARLIEST } else { position },
             };
@@ -406,7 +427,7 @@ impl Topic {
         let Some(producer) = self.publishing.producers.get_mut(&key) else { return };
         producer.pending += 1;
         producer.has_refused |= producer.is_replicator && matches!(answer, Outgoing::SendError { .. });
-        let after = self.publishing.pending.back().map_or(0, |publish| publish.token);
+        let after = self.publishing.last_token().unwrap_or(0);
         self.publishing.queued_responses.push_back(QueuedResponse { after, producer: key, answer });
         self.send_queued_responses(ctx);
     }

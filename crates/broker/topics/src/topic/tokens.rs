@@ -12,19 +12,24 @@ pub(super) enum TokenOwner {
     Dispatch,
     /// Reads for peeks.
     Peeks,
+    /// Reads by offset.
+    Fetching,
     /// This owner and all after it are followers.
     Deduplication,
+    Idempotence,
     Compaction,
     Replication,
     Transactions,
 }
 
-const OWNERS: [TokenOwner; 8] = [
+const OWNERS: [TokenOwner; 10] = [
     TokenOwner::Publishing,
     TokenOwner::Requests,
     TokenOwner::Dispatch,
     TokenOwner::Peeks,
+    TokenOwner::Fetching,
     TokenOwner::Deduplication,
+    TokenOwner::Idempotence,
     TokenOwner::Compaction,
     TokenOwner::Replication,
     TokenOwner::Transactions,

@@ -22,6 +22,9 @@ use crate::unknown::MANAGED_LEDGER_INFO;
 /// restarting when all entries are trimmed.
 pub(crate) const NEXT_INDEX: &str = "hulse.next-index";
 
+/// Hulse's property for a ledger id. The retention policy does not keep the ledgers before it.
+pub const RELEASED_BEFORE: &str = "hulse.released-before-ledger";
+
 /// A write of the node that is in flight or waiting for a retry.
 pub(super) struct InfoPut {
     /// A ledger to seal before the node is written, with its last entry and length.
@@ -123,7 +126,7 @@ impl ManagedLedger {
                 .fence(format!("ledger {ledger} lost confirmed entries: {} of {known} are left", part.entries), out);
         }
         // Adds with an unknown outcome may have been recovered, with the indexes that they were given.
-        self.confirmed_index = self.confirmed_index.max(found.next_index.unwrap_or(0));
+        self.confirmed_index = found.tail.continue_from(self.confirmed_index, &self.config);
         self.sent_index = self.confirmed_index;
         self.put_switched(ledger, part, next, None, out);
     }
@@ -184,6 +187,12 @@ impl ManagedLedger {
         let retention = if is_truncated { Retention::default() } else { self.config.retention };
         let slowest = self.slowest_durable();
         let mut ledgers = trimmable(&self.ledger_list, slowest, retention, now.unix_ms);
+        if let Some(kept) = self.property(RELEASED_BEFORE).and_then(|ledger| ledger.parse().ok()).map(LedgerId)
+            && self.start().ledger < kept
+        {
+            let consumed = trimmable(&self.ledger_list, slowest, Retention::default(), now.unix_ms);
+            ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
+        }
         ledgers.retain(|ledger| !self.borrows(*ledger));
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");

@@ -18,6 +18,7 @@ use crate::effect::{self, ReadError};
 use crate::entry::Entry;
 use crate::formats::{FormatError, LedgerInfo, ManagedCursorInfo, ManagedLedgerInfo, PositionInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
+use crate::next_index::{LedgerTail, after_unindexed};
 use crate::offload::deletions::{self, Deletion};
 use crate::offload::{StoreSettings, WRITTEN_BY};
 use crate::source::LedgerLocations;
@@ -26,6 +27,9 @@ use crate::unknown::{MANAGED_CURSOR_INFO, MANAGED_LEDGER_INFO};
 
 /// Number of cursors loaded, or ledgers deleted, concurrently.
 const MAX_CONCURRENCY: usize = 32;
+
+/// Pulsar's property for the index of the last message, which it stores if its entries carry an index.
+const PULSAR_LAST_INDEX: &str = "index";
 
 /// How to open a managed ledger.
 #[derive(Clone, Debug)]
@@ -172,14 +176,17 @@ impl ManagedLedger {
         let shadow = Shadow::open(context, name, &mut info, options.now).await?;
         check_offloaded(context, name, &info)?;
 
-        let stored_index = info.properties.iter().find(|property| property.key == NEXT_INDEX);
-        let mut next_index: u64 = stored_index.and_then(|property| property.value.parse().ok()).unwrap_or(0);
+        let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
+        let number = |key: &str| info.properties.iter().find(|property| property.key == key)?.value.parse::<u64>().ok();
+        let stored_index = number(NEXT_INDEX);
+        // Users can set this property too, and must not be able to make the index overflow.
+        let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
         // The property is regenerated whenever the node is written.
         info.properties.retain(|property| property.key != NEXT_INDEX);
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
-        let mut recovered_ledger = None;
+        let mut recovered = None;
         let count = info.ledger_info.len();
         let newest = info.ledger_info.iter().map(|ledger| LedgerId(ledger.ledger_id)).max();
         for (index, ledger_info) in info.ledger_info.drain(..).enumerate() {
@@ -196,8 +203,9 @@ impl ManagedLedger {
             } else {
                 // The node lists this ledger as open, so recovery determines its last entry.
                 let found = task::recover(context, ledger, None).await.map_err(ledger_error)?;
-                next_index = next_index.max(found.next_index.unwrap_or(0));
-                recovered_ledger = Some(ledger);
+                if !found.last.is_none() {
+                    recovered = Some((ledger, found.tail));
+                }
                 LedgerSummary {
                     entries: (found.last.0 + 1) as u64,
                     bytes: found.length,
@@ -212,24 +220,34 @@ impl ManagedLedger {
             }
         }
         let shadow = shadow.map(|shadow| shadow.owning(&ledger_list));
-        let config = options.config.unwrap_or_else(|| Arc::clone(&context.config));
         // The index continues after the last entry, even if the previous owner did not store it in the node.
         let last = ledger_list.last();
-        if !last.entry.is_none() && recovered_ledger != Some(last.ledger) {
-            let found = match ledger_list.get(last.ledger).and_then(LedgerSummary::offloaded) {
-                None => task::next_index_at(context, last.ledger, last.entry).await.map_err(ledger_error)?,
-                // Hulse stored the index when it offloaded the ledger, so the topic opens while its store is down.
-                Some(offload) if offload.driver_property(WRITTEN_BY).is_some() => None,
-                Some(offload) => {
-                    let offloaded = vec![(last.ledger, offload.clone())];
-                    let locations = LedgerLocations { name: name.into(), config: config.clone(), offloaded };
-                    let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
-                    let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
-                    entries.first().and_then(Entry::broker_metadata).and_then(|last| Some(last.index? + 1))
-                }
-            };
-            next_index = next_index.max(found.unwrap_or(0));
-        }
+        let recovered = recovered.filter(|(ledger, _)| *ledger == last.ledger).map(|(_, tail)| tail);
+        let tail = match (recovered, ledger_list.get(last.ledger).map(LedgerSummary::offloaded)) {
+            (Some(tail), _) => tail,
+            (None, None) => LedgerTail { next_index: Some(last_in_pulsar.map_or(0, |last| last + 1)), lost_entries: 0 },
+            (None, Some(None)) => LedgerTail::read(context, last.ledger, last.entry).await.map_err(ledger_error)?,
+            // Hulse stored the index when it offloaded the ledger, so the topic opens while its store is down.
+            (None, Some(Some(offload))) if offload.driver_property(WRITTEN_BY).is_some() => {
+                LedgerTail { next_index: Some(0), lost_entries: 0 }
+            }
+            (None, Some(Some(offload))) => {
+                let offloaded = vec![(last.ledger, offload.clone())];
+                let locations = LedgerLocations { name: name.into(), config: config.clone(), offloaded };
+                let read = Box::pin(locations.read(context, last.ledger, last.entry, last.entry, 0)).await;
+                let entries = read.map_err(|source| OpenError::LastEntry { name: name.to_owned(), source })?;
+                let next_index = entries.first().and_then(Entry::indexes).map(|indexes| indexes.end);
+                LedgerTail { next_index, lost_entries: 0 }
+            }
+        };
+        let is_unique = config.adds_entry_metadata && config.max_messages_per_entry.is_some();
+        let next_index = match stored_index {
+            Some(stored) if is_unique && tail == LedgerTail::default() => {
+                let after = after_unindexed(context, &ledger_list, &config, stored, recovered.is_some());
+                Box::pin(after).await.map_err(ledger_error)?
+            }
+            Some(_) | None => tail.continue_from(stored_index.unwrap_or(0), &config),
+        };
 
         let appender = match terminated {
             Some(_) => None,

@@ -3,6 +3,7 @@
 use super::*;
 use crate::effect::ReadError;
 use crate::find::{Scanned, Span};
+use crate::snapshot::LogSnapshot;
 use crate::task::Purpose;
 
 /// A search in progress.
@@ -33,6 +34,19 @@ impl ManagedLedger {
     /// [`Effect::Scanned`] follows.
     pub fn scan(&mut self, cursor: CursorId, from: Position, max_entries: u64, token: u64, out: &mut Effects) {
         self.search(SearchQuery::Contents { cursor, from, max_entries }, token, out);
+    }
+
+    /// Returns the confirmed entries as they are now, for searches by index.
+    #[must_use]
+    pub fn snapshot(&self) -> LogSnapshot {
+        let span = self.ledger_list.span(Position::EARLIEST);
+        LogSnapshot {
+            locations: self.locations(span.ledgers()),
+            span,
+            start: self.start(),
+            end: self.last_confirmed().next_entry(),
+            next_index: self.confirmed_index,
+        }
     }
 
     fn search(&mut self, query: SearchQuery, token: u64, out: &mut Effects) {

@@ -234,6 +234,22 @@ impl Compaction {
         }
     }
 
+    /// Whether there is a compacted ledger, even one that is not open yet.
+    #[inline]
+    pub(in crate::topic) fn has_ledger(&self) -> bool {
+        self.stored_ledger().is_some()
+    }
+
+    /// The compacted ledger if there is one, or why it cannot be read. Returns `None` while it is being opened.
+    pub(in crate::topic) fn readable_ledger(&self) -> Option<Result<Option<Arc<CompactedLedger>>, String>> {
+        match &self.latest {
+            CompactedLedgerState::Opening(_) => None,
+            CompactedLedgerState::Unreadable { error, .. } => Some(Err(error.clone())),
+            CompactedLedgerState::Open(compacted) if self.has_ledger() => Some(Ok(Some(compacted.clone()))),
+            CompactedLedgerState::Open(_) | CompactedLedgerState::None => Some(Ok(None)),
+        }
+    }
+
     fn latest_ledger(&self) -> Option<LedgerId> {
         match &self.latest {
             CompactedLedgerState::Open(compacted) => Some(compacted.ledger),

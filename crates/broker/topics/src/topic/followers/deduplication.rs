@@ -21,6 +21,7 @@ use pulsar_proto::message_metadata::MetadataPeek;
 use self::sequences::{SequenceIds, Sequences};
 use super::{FollowedTopic, Follower, LogReader, SystemCursor};
 use crate::backoff::Backoff;
+use crate::idempotence::ProducerSequence;
 use crate::stats::TopicStats;
 use crate::topic::rates::Window;
 use crate::topic::subscriptions::PendingJoin;
@@ -167,7 +168,7 @@ impl State {
 }
 
 /// Calls `what` with the entry's sequence ids. Returns `None` if the entry cannot be a duplicate: it has no readable
-/// ids or was published over REST.
+/// ids, was published over REST, or has an idempotent producer.
 fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T) -> Option<T> {
     let block = PayloadBlock::parse(payload).ok()?;
     let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
@@ -179,6 +180,7 @@ fn with_sequence_ids<T>(payload: Bytes, what: impl FnOnce(&SequenceIds<'_>) -> T
         return Some(what(&SequenceIds { producer: &name, first: entry, last: entry, is_continued: false }));
     }
     SequenceIds::of(&metadata)
+        .filter(|_| ProducerSequence::of(&metadata).is_none())
         .filter(|message| !message.producer.starts_with(broker_types::REST_PRODUCER))
         .as_ref()
         .map(what)

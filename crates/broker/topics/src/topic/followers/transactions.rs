@@ -160,6 +160,8 @@ impl Follower for TransactionBuffer {
                 let Some(scan) = state.scans().find(|scan| scan.reader == Some(reader)) else { return };
                 scan.on_read(topic.name, from, !topic.log.contains(from), result, ctx.now.monotonic_ms);
                 self.advance(topic, ctx);
+                // Readers by offset wait for the end of a scan.
+                *topic.dirty = true;
             }
             _ => unreachable!("the transaction buffer makes no other requests"),
         }
@@ -302,6 +304,18 @@ impl TransactionBuffer {
 
     fn first_open(&self) -> Option<Position> {
         self.state.as_ref()?.recent.buffer.first_open().map(from_txn_position)
+    }
+
+    /// The index of the first message of the oldest open transaction that is known.
+    #[inline]
+    pub(in crate::topic) fn first_open_index(&self) -> Option<u64> {
+        self.state.as_ref()?.recent.open_indexes.values().min().copied()
+    }
+
+    /// Whether a scan before the recent one has been requested and has not begun to read.
+    pub(in crate::topic) fn has_idle_earlier_scan(&self) -> bool {
+        let is_idle = |earlier: &BufferScan| earlier.is_at_end() && earlier.next == earlier.from;
+        self.state.as_ref().is_some_and(|known| is_idle(known.earlier.as_deref().unwrap_or(&known.recent)))
     }
 
     /// The last position before the first known open transaction, where reading of committed messages must stop.

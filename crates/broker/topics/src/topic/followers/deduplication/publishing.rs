@@ -51,6 +51,7 @@ impl Deduplication {
                 sequence_id,
                 highest_sequence_id: publish.highest_sequence_id.unwrap_or(0),
                 position: Position::EARLIEST,
+                first_index: None,
             }),
             Verdict::Undecided => Some(Outgoing::SendError {
                 producer_id,

@@ -59,6 +59,7 @@ pub(super) fn messages_after(stored: i64, publish: &Publish, max_bytes: usize) -
         payload_crc,
         is_chunk: publish.is_chunk,
         transaction: publish.transaction,
+        sequencing: publish.sequencing,
     })
 }
 
@@ -105,6 +106,7 @@ mod tests {
             payload: block.into_bytes(),
             is_chunk: false,
             transaction: None,
+            sequencing: Default::default(),
         }
     }
 

@@ -1,6 +1,8 @@
 //! A scan of a topic's log to find out which transactions are committed, aborted or open. A *marker* is the log entry
 //! that commits or aborts a transaction.
 
+use std::collections::BTreeMap;
+
 use ledger::ErrorChain;
 use managed_ledger::{Entry, Lost, Position, Read, ReadError, ReadLimit};
 use pulsar_proto::TopicName;
@@ -17,6 +19,8 @@ const READ_ENTRIES: usize = 1000;
 /// A transaction buffer, the range of the log it has seen, and the read that extends that range.
 pub(super) struct BufferScan {
     pub buffer: Buffer,
+    /// The index of the first message of each open transaction.
+    pub open_indexes: BTreeMap<TxnId, u64>,
     /// The first position that `buffer` has seen.
     pub from: Position,
     /// The next position to read.
@@ -45,6 +49,7 @@ impl BufferScan {
     pub(super) fn new(from: Position, buffer: Buffer) -> BufferScan {
         BufferScan {
             buffer,
+            open_indexes: BTreeMap::new(),
             from,
             next: from,
             has_gaps: false,
@@ -63,6 +68,7 @@ impl BufferScan {
     pub(super) fn restart(&mut self, from: Position) {
         (self.buffer, self.from, self.next) = (self.buffer.empty_for_replay(), from, from);
         (self.reading, self.has_gaps, self.last_visible) = (None, false, None);
+        self.open_indexes.clear();
     }
 
     /// The visibility of a message at or after the start of the scan.
@@ -154,6 +160,13 @@ impl BufferScan {
             if let Some(role) = role {
                 self.buffer.stored(role, to_txn_position(entry.position));
                 self.has_new_marker |= matches!(role, Role::Marker(..));
+                match (role, entry.indexes()) {
+                    (Role::Marker(id, _), _) => _ = self.open_indexes.remove(&id),
+                    (Role::Message(id), Some(indexes)) if self.buffer.is_open(id) => {
+                        self.open_indexes.entry(id).or_insert(indexes.start);
+                    }
+                    (Role::Message(_), _) => {}
+                }
             }
             if let None | Some(Role::Marker(_, Outcome::Committed)) = role {
                 self.last_visible = Some(entry.position);

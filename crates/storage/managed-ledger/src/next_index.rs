@@ -1,0 +1,87 @@
+//! Where the message index continues after a ledger that another owner wrote, or whose write failed.
+//!
+//! Readers use the index as an offset, so no value may be given out twice. If the last value cannot be read, the index
+//! continues at an upper bound of it and leaves a gap.
+
+use bookkeeper_proto::{EntryId, LedgerId};
+use ledger::LedgerError;
+
+use crate::config::ManagedLedgerConfig;
+use crate::effect;
+use crate::ledger_list::LedgerList;
+use crate::task::{self, Context};
+
+/// More messages than one ledger ever holds: ten million a second for a whole day.
+const MAX_MESSAGES_PER_LEDGER: u64 = 1 << 40;
+
+/// How many ledgers without an index are passed in the search for the last one that has it.
+const MAX_SEARCHED_LEDGERS: usize = 16;
+
+/// What the end of a closed ledger says about the index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LedgerTail {
+    /// The index that follows the last readable entry. `None` if no entry is readable or it carries no index.
+    pub next_index: Option<u64>,
+    /// The number of entries after that one, which are lost or corrupt.
+    pub lost_entries: u64,
+}
+
+impl LedgerTail {
+    /// Reads the end of a closed ledger. Lost entries do not make this fail, so that the topic stays available.
+    pub(crate) async fn read(context: &Context, ledger: LedgerId, last: EntryId) -> Result<LedgerTail, LedgerError> {
+        match index_after(context, ledger, last).await {
+            Err(error) if effect::lost(&error).is_some() => {
+                tracing::warn!(%ledger, entry = %last, %error, "the last entry cannot be read; the topic stays available");
+            }
+            result => return Ok(LedgerTail { next_index: result?, lost_entries: 0 }),
+        }
+        let (mut first, mut lost, mut next_index) = (0, last.0, None);
+        while first < lost {
+            let middle = first + (lost - first) / 2;
+            match index_after(context, ledger, EntryId(middle)).await {
+                Ok(found) => (first, next_index) = (middle + 1, found),
+                Err(error) if effect::lost(&error).is_some() => lost = middle,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(LedgerTail { next_index, lost_entries: (last.0 + 1 - lost) as u64 })
+    }
+
+    /// Returns the index of the next message. `known` is a value that the index had in this ledger or after it.
+    pub(crate) fn continue_from(self, known: u64, config: &ManagedLedgerConfig) -> u64 {
+        let per_entry = config.max_messages_per_entry.map(u64::from);
+        match self.next_index {
+            Some(next) => known.max(next.saturating_add(self.lost_entries * per_entry.unwrap_or(1))),
+            None => known + self.lost_entries * per_entry.unwrap_or(0),
+        }
+    }
+}
+
+/// Returns the index that follows entries without one, which a Pulsar broker added after Hulse had stored `stored`.
+///
+/// The last ledger that Hulse wrote may go beyond `stored`. If it is not found although the Pulsar broker was the
+/// previous owner (`is_taken_over`), the index skips as many values as that ledger can have used.
+pub(crate) async fn after_unindexed(
+    context: &Context,
+    ledgers: &LedgerList,
+    config: &ManagedLedgerConfig,
+    stored: u64,
+    is_taken_over: bool,
+) -> Result<u64, LedgerError> {
+    let earlier = ledgers.iter().rev().skip(1).take(MAX_SEARCHED_LEDGERS);
+    let earlier: Vec<(LedgerId, u64)> =
+        earlier.filter(|(_, part)| part.offloaded().is_none()).map(|(ledger, part)| (ledger, part.entries)).collect();
+    for (ledger, entries) in earlier {
+        let tail = LedgerTail::read(context, ledger, EntryId(entries as i64 - 1)).await?;
+        if tail.next_index.is_some() {
+            // One unused value stands for the entries without an index, so that no reader passes them unawares.
+            return Ok(stored.max(tail.continue_from(0, config) + 1));
+        }
+    }
+    Ok(if is_taken_over { stored + MAX_MESSAGES_PER_LEDGER } else { stored })
+}
+
+async fn index_after(context: &Context, ledger: LedgerId, entry: EntryId) -> Result<Option<u64>, LedgerError> {
+    let entries = task::read(context, ledger, entry, entry, 0).await?;
+    Ok(entries.first().and_then(|entry| entry.indexes()).map(|indexes| indexes.end))
+}

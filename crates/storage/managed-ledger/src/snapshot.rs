@@ -1,0 +1,111 @@
+//! Searches for an entry by its message index or by the time at which it was stored.
+
+use std::ops::Range;
+
+use crate::effect::{Lost, ReadError};
+use crate::find::Span;
+use crate::position::Position;
+use crate::source::LedgerLocations;
+use crate::task::Context;
+
+/// The confirmed entries of a managed ledger at one moment, for searches that run outside its driver. Entries that are
+/// trimmed afterwards look like lost ones.
+#[derive(Clone, Debug)]
+pub struct LogSnapshot {
+    pub(crate) locations: LedgerLocations,
+    pub(crate) span: Span,
+    /// The position before the first entry.
+    pub start: Position,
+    /// The position after the last entry.
+    pub end: Position,
+    /// The index of the next message.
+    pub next_index: u64,
+}
+
+/// Where the index of a log begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstIndex {
+    /// The lowest index that a readable entry has, or the index of the next message if there is none.
+    pub index: u64,
+    /// The first of the entries before it that were stored without an index, if there are any.
+    pub unindexed: Option<Position>,
+}
+
+/// The first entry with a readable index at or after a place in the log.
+struct Probe {
+    /// The entry's number in the span, or the length of the span if there is no such entry.
+    number: u64,
+    indexes: Range<u64>,
+    stored_ms: u64,
+    /// The first entry without an index that was passed.
+    unindexed: Option<Position>,
+}
+
+impl LogSnapshot {
+    /// Reads where the index begins.
+    pub async fn first_index(&self, context: &Context) -> Result<FirstIndex, ReadError> {
+        let probe = self.probe(context, 0).await?;
+        Ok(FirstIndex { index: probe.indexes.start, unindexed: probe.unindexed })
+    }
+
+    /// Returns the position of the entry that holds the message with this index, or else of the next entry.
+    ///
+    /// Entries that are lost or have no index count as holding all values that their neighbours leave out.
+    pub async fn find_index(&self, context: &Context, index: u64) -> Result<Position, ReadError> {
+        let (mut first, mut end) = (0, self.span.len());
+        while first < end {
+            let middle = first + (end - first) / 2;
+            let probe = self.probe(context, middle).await?;
+            if probe.indexes.end <= index {
+                first = (probe.number + 1).min(end);
+            } else if probe.indexes.start <= index {
+                return Ok(self.span.at(probe.number));
+            } else {
+                end = middle;
+            }
+        }
+        Ok(if first < self.span.len() { self.span.at(first) } else { self.end })
+    }
+
+    /// Returns the first index of the first entry that was stored at or after `unix_ms`, by the clocks of the brokers.
+    pub async fn find_time(&self, context: &Context, unix_ms: u64) -> Result<Option<u64>, ReadError> {
+        let (mut first, mut end, mut found) = (0, self.span.len(), None);
+        while first < end {
+            let middle = first + (end - first) / 2;
+            let probe = self.probe(context, middle).await?;
+            if probe.number == self.span.len() {
+                end = middle;
+            } else if probe.stored_ms < unix_ms {
+                first = probe.number + 1;
+            } else {
+                (end, found) = (middle, Some(probe.indexes.start));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn probe(&self, context: &Context, mut number: u64) -> Result<Probe, ReadError> {
+        let mut unindexed = None;
+        while number < self.span.len() {
+            let at = self.span.at(number);
+            number = match self.locations.read(context, at.ledger, at.entry, at.entry, 0).await {
+                Ok(entries) => {
+                    let entry = entries.first().ok_or(ReadError::Nothing { ledger: at.ledger })?;
+                    if let Some(indexes) = entry.indexes() {
+                        let stored_ms = entry.broker_metadata().and_then(|metadata| metadata.broker_timestamp);
+                        return Ok(Probe { number, indexes, stored_ms: stored_ms.unwrap_or(0), unindexed });
+                    }
+                    unindexed.get_or_insert(at);
+                    // A ledger has one writer, which gives an index to all of its entries or to none.
+                    self.span.after_ledger_of(number)
+                }
+                Err(error) => match error.lost() {
+                    Some(Lost::Entry) => number + 1,
+                    Some(Lost::Ledger) => self.span.after_ledger_of(number),
+                    None => return Err(error),
+                },
+            };
+        }
+        Ok(Probe { number, indexes: self.next_index..self.next_index, stored_ms: u64::MAX, unindexed })
+    }
+}
