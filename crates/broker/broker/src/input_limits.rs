@@ -7,8 +7,7 @@ use topics::RESERVED_PROPERTY_PREFIX;
 
 use crate::serving::Broker;
 
-/// The most messages in one batch. A batch of the default maximum size cannot hold more, even of empty messages.
-pub const MAX_BATCH_MESSAGES: u32 = 1 << 20;
+pub use topics::MAX_BATCH_MESSAGES;
 
 /// The most partitions of a topic while `maxNumPartitionsPerPartitionedTopic` is 0.
 const DEFAULT_MAX_PARTITIONS: u32 = 10_000;

@@ -44,7 +44,8 @@ impl Entry {
     #[inline]
     fn last_index(&self) -> Option<u64> {
         let prefix = self.data.get(..self.facts.block_at as usize)?;
-        if let [_, _, _, _, _, _, 0x08, 0x80.., 0x80.., 0x80.., 0x80.., 0x80.., ..0x80, 0x10, index @ ..] = prefix
+        if let [_, _, _, _, _, _, 0x08, a, b, c, d, e, 0..0x80, 0x10, index @ ..] = prefix
+            && a & b & c & d & e >= 0x80
             && index.iter().position(|byte| *byte < 0x80).is_some_and(|last| last + 1 == index.len())
         {
             return Some(index.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)));

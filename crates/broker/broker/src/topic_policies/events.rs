@@ -229,6 +229,7 @@ impl Broker {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
+            sequencing: Default::default(),
             transaction: None,
         });
         let mut items = Vec::new();

@@ -114,6 +114,7 @@ impl RecordLog {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
+            sequencing: Default::default(),
             transaction: None,
         });
     }

@@ -167,13 +167,10 @@ impl LogHandle {
     /// # Errors
     /// [`FetchError::Unindexed`] if the log begins with entries that have no offsets, unless a log start is stored.
     pub async fn earliest(&mut self) -> Result<u64, FetchError> {
-        let status = self.log.shared.status()?;
-        if !status.is_compacted {
-            let first = match self.log.shared.first_index(status.first) {
-                Some(first) => first,
-                None => self.first_index(&self.view().await?.log).await?,
-            };
-            if let (Some(position), None) = (first.unindexed, status.stored_start) {
+        let view = self.view().await?;
+        if view.compacted.is_none() {
+            let first = self.first_index(&view.log).await?;
+            if let (Some(position), None) = (first.unindexed, self.log.shared.status()?.stored_start) {
                 return Err(FetchError::Unindexed(position));
             }
         }

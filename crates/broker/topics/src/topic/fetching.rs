@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bookkeeper_proto::LedgerId;
+use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 use managed_ledger::{Entry, Lost, Position, RELEASED_BEFORE, Read, ReadError, ReadLimit};
 use rustc_hash::FxHashMap;
@@ -51,6 +52,10 @@ impl Drop for Fetching {
 
 impl Topic {
     pub(super) fn open_log(&mut self, reply: Reply<OpenedLog>, ctx: &mut ShardContext<'_>) {
+        if let Some(source) = self.ledger.shadow_source() {
+            let message = format!("topic {} is a shadow topic and has no offsets: read {source} instead", self.name);
+            return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
+        }
         let status = self.log_status(0);
         let fetching = self.fetching.get_or_insert_with(|| {
             Box::new(Fetching {

@@ -270,6 +270,7 @@ impl Message {
             payload_crc: crc32c::crc32c(&payload),
             payload,
             is_chunk: false,
+            sequencing: Default::default(),
             transaction: None,
         }
     }

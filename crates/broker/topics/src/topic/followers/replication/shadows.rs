@@ -47,7 +47,7 @@ pub(in crate::topic) fn take_announcement(
         log.announce(ctx.now, end, ctx.effects)
     });
     let (producer_id, sequence_id) = (producer.producer_id, publish.sequence_id);
-    Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id: 0, position }
+    Outgoing::Receipt { producer_id, sequence_id, highest_sequence_id: 0, position, first_index: None }
 }
 
 /// The shadows of the topic. Those of a partition are the partitions of the same index.
