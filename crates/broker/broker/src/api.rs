@@ -47,6 +47,10 @@ pub use topics::{
     PropertyChanges, Publish, ReconnectHint, Redeliver, SHADOW_SOURCE, SeekTo, SubscriptionStart, SubscriptionType,
     TransactionalAck, unpinned,
 };
+pub use topics::{
+    Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, ProducerSequence, ProducerState,
+    Sequencing,
+};
 pub use transactions::coordinator::{
     Caller as TransactionOwner, CoordinatorRefusal, DURATIONS_MS as TRANSACTION_DURATIONS_MS, Participant,
     Request as CoordinatorRequest,

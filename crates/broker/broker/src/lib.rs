@@ -25,6 +25,7 @@
 //! | connections to other clusters | `replication` |
 //! | namespace deletion | `namespace_deletion` |
 //! | offloading on request, and the checks of `hulse verify` | `tiered_storage` |
+//! | reading by offset | `fetching` |
 //! | partitioned topics | `partitioned` |
 //! | topic lists, patterns and watchers | `topic_list` |
 //! | statistics of all open topics | `stats_collection` |
@@ -38,6 +39,7 @@ mod admin;
 mod backlog_quotas;
 mod compaction;
 mod dynamic_settings;
+mod fetching;
 mod handover;
 mod input_limits;
 mod load_manager;

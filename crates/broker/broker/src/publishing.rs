@@ -224,6 +224,7 @@ impl Producer {
             payload_crc,
             is_chunk,
             transaction,
+            sequencing: Default::default(),
         }))
     }
 

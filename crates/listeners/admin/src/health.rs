@@ -48,6 +48,7 @@ async fn publish(broker: &Broker) -> Result<(), Refusal> {
         payload,
         payload_crc,
         is_chunk: false,
+        sequencing: Default::default(),
         transaction: None,
     });
     let mut answers = Vec::new();

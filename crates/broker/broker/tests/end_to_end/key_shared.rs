@@ -31,6 +31,7 @@ fn with_metadata(sequence_id: u64, payload: &str, set: impl FnOnce(&mut MessageM
         payload_crc,
         payload,
         is_chunk: false,
+        sequencing: Default::default(),
         transaction: None,
     }
 }

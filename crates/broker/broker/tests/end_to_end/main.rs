@@ -9,6 +9,8 @@ mod deduplication;
 mod delay_index;
 mod delayed;
 mod failover;
+mod fetching;
+mod idempotence;
 mod idleness;
 mod key_shared;
 mod many;

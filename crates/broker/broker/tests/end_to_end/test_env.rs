@@ -264,6 +264,7 @@ pub(crate) fn publish_with(metadata: MessageMetadata, payload: &[u8]) -> Publish
         payload_crc: crc32c::crc32c(&payload),
         payload,
         is_chunk: false,
+        sequencing: Default::default(),
         transaction: metadata
             .txnid_most_bits
             .zip(metadata.txnid_least_bits)
