@@ -10,6 +10,16 @@ pub fn is_system(topic: &TopicName) -> bool {
         || name.starts_with("__transaction_")
         || name.ends_with("__transaction_pending_ack")
         || is_coordinator(topic)
+        || is_system_log_name(name)
+}
+
+/// Whether the topic is a system log or a partition of one: a compacted topic that only its owner writes.
+pub fn is_system_log(topic: &TopicName) -> bool {
+    topic.is_persistent() && is_system_log_name(topic.partitioned_topic().local_name())
+}
+
+fn is_system_log_name(name: &str) -> bool {
+    matches!(name, "__consumer_offsets" | "__transaction_state") || name.starts_with("__system_log_")
 }
 
 /// Whether the topic is a transaction coordinator's log, whose entries are records rather than messages.

@@ -72,6 +72,8 @@ impl Broker {
     /// `InvalidArgument` for fewer partitions than now or more than allowed; `AlreadyExists` if the topic is not
     /// partitioned; `PreconditionFailed` if a topic has the name of a new partition and `force` is not set.
     pub async fn update_partitions(&self, topic: &TopicName, partitions: u32, force: bool) -> Result<(), BrokerError> {
+        // Keys are found by their hash modulo the number of partitions.
+        crate::system_log::check_not_system_log(topic, "repartitioned")?;
         let tenancy = &self.inner().tenancy;
         let Some(metadata) = tenancy.partitioned(topic).await? else {
             let message = format!("Topic {topic} is not the partitioned topic.");

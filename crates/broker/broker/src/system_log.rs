@@ -1,0 +1,332 @@
+//! System logs: compacted topics in which the owning broker keeps state, such as the offsets of Kafka's groups.
+//!
+//! The owner opens the log, which replays it, and then appends batches of keyed records. Compaction keeps the last
+//! record of each key, and only compacted entries are trimmed, whatever the policies of the namespace say.
+//!
+//! Invariants:
+//! - A log has one writer. The managed ledger fences writers on other brokers, and exclusive access those on this one.
+//! - A replay sees every record that an earlier writer got stored. Opening appends a record of its own and reads up to
+//!   it, so a write that was still on its way is either before that record or never stored.
+//! - What is stored is a prefix of the appended batches, each of them whole. A batch lies within one entry, and an
+//!   entry is sent only when its predecessor is durable. Batches that wait meanwhile share the next entry.
+
+mod entries;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use broker_types::{BrokerError, BrokerErrorKind, is_system_log};
+use bytes::Bytes;
+use managed_ledger::Position;
+use policies::PartitionedTopicMetadata;
+use pulsar_proto::TopicName;
+use topics::{
+    AccessMode, InitialPosition, NewConsumer, NewProducer, Outbox, Outgoing, Peer, ProducerHandle, ProducerOutcome,
+    SubscriptionType, TopicRequest,
+};
+
+use self::entries::NextEntry;
+use crate::serving::{Broker, Creation};
+
+/// The number of messages that may be on their way to a replay. A batch counts as its number of messages.
+const PERMITS: u32 = 1000;
+
+/// The bounds of a batch's size. The broker's maximum message size applies between them. The upper one is far below
+/// what compaction can take apart, so that lowering the maximum message size never makes a log unreadable.
+const MIN_BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 8 << 20;
+
+/// One record of a system log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogRecord {
+    pub key: Bytes,
+    /// `None` is a tombstone, which deletes the key. An empty value is replayed as a tombstone too.
+    pub value: Option<Bytes>,
+}
+
+/// The writer of a system log. Dropping it closes the writer.
+pub struct SystemLog {
+    topic: TopicName,
+    shard: usize,
+    max_batch_bytes: usize,
+    producer: ProducerHandle,
+    producer_name: String,
+    inbox: Inbox,
+    /// The number of the last batch that was appended.
+    appended: u64,
+    queued: VecDeque<NextEntry>,
+    in_flight: Option<InFlight>,
+    unconfirmed_bytes: usize,
+    failure: Option<BrokerError>,
+}
+
+/// The entry that is being written.
+struct InFlight {
+    last_batch: u64,
+    bytes: usize,
+}
+
+/// Receives what the topic sends to the log's producer or consumer.
+struct Inbox {
+    outbox: Arc<Outbox>,
+    arrived: VecDeque<Outgoing>,
+}
+
+impl Broker {
+    /// Creates a partitioned system log and its namespace, unless they exist, and returns the number of partitions that
+    /// the log really has. No partition is opened.
+    ///
+    /// # Errors
+    /// `NotFound` if the tenant does not exist; `InvalidTopicName` if the name is not that of a system log.
+    pub async fn create_system_log(&self, topic: &TopicName, partitions: u32) -> Result<u32, BrokerError> {
+        check_system_log(topic)?;
+        let tenancy = &self.inner().tenancy;
+        if let Some(metadata) = tenancy.partitioned(topic).await? {
+            return Ok(metadata.partitions);
+        }
+        if tenancy.namespace(&topic.namespace()).await?.is_none() {
+            match tenancy.create_namespace(&topic.namespace(), None).await {
+                Err(error) if error.kind != BrokerErrorKind::AlreadyExists => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        self.namespace_for_new_topic(topic).await?;
+        let metadata = PartitionedTopicMetadata { partitions: partitions.max(1), ..Default::default() };
+        if tenancy.create_partitioned(topic, &metadata).await? {
+            return Ok(metadata.partitions);
+        }
+        let is_deleted = || BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("{topic} is being deleted"));
+        Ok(tenancy.partitioned(topic).await?.ok_or_else(is_deleted)?.partitions)
+    }
+
+    /// Opens one partition of a system log, or a non-partitioned one, creating it if necessary. This fences every
+    /// earlier writer, and calls `replay` for each record in the order of the log.
+    ///
+    /// Compaction may have removed tombstones and any record that is not the last of its key.
+    ///
+    /// # Errors
+    /// An error with `redirect_to` if another broker owns the topic. `Metadata` if an entry is corrupt or `replay`
+    /// fails: no record is ever skipped.
+    pub async fn open_system_log(
+        &self,
+        topic: &TopicName,
+        mut replay: impl FnMut(LogRecord) -> Result<(), String> + Send,
+    ) -> Result<SystemLog, BrokerError> {
+        check_system_log(topic)?;
+        let outbox = self.new_outbox();
+        let request = Box::new(writer(topic, &outbox));
+        let inbox = Inbox { outbox, arrived: VecDeque::new() };
+        let ask = |reply| TopicRequest::CreateProducer { request, reply };
+        let (producer, created) = match self.ask_topic(topic, Creation::Always, ask).await? {
+            ProducerOutcome::Created(producer, created) => (producer, created),
+            ProducerOutcome::NameTaken { error, .. } => return Err(error),
+        };
+        let mut log = SystemLog {
+            topic: topic.clone(),
+            shard: self.shard_index(topic),
+            max_batch_bytes: self.config().max_message_bytes.clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES),
+            producer,
+            producer_name: created.name,
+            inbox,
+            appended: 0,
+            queued: VecDeque::new(),
+            in_flight: None,
+            unconfirmed_bytes: 0,
+            failure: None,
+        };
+        log.send(NextEntry::opening(&self.config().broker_id));
+        let end = log.receipt().await?;
+        log.in_flight = None;
+
+        let mut inbox = Inbox { outbox: self.new_outbox(), arrived: VecDeque::new() };
+        let consumer = self.subscribe(reader(topic, &inbox.outbox)).await?;
+        inbox.outbox.mark_reading();
+        consumer.flow(PERMITS);
+        loop {
+            match inbox.next().await {
+                Outgoing::Message(message) if message.position >= end => break,
+                Outgoing::Message(message) => {
+                    let position = message.position;
+                    let messages = entries::read(message.entry, &mut replay).map_err(|why| {
+                        let message = format!("cannot replay entry {position} of {topic}: {why}");
+                        BrokerError::new(BrokerErrorKind::Metadata, message)
+                    })?;
+                    consumer.flow(messages);
+                }
+                Outgoing::CloseConsumer { .. } => return Err(closed(topic)),
+                _ => {}
+            }
+        }
+        consumer.close().await;
+        Ok(log)
+    }
+}
+
+impl SystemLog {
+    /// Queues an atomic batch and returns its number, counted from 1. [`Self::durable`] must be polled to write it.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if the batch is empty or exceeds [`Self::max_batch_bytes`]; nothing is written then. Any other
+    /// error is the one with which the log has failed.
+    pub fn append(&mut self, records: &[LogRecord]) -> Result<u64, BrokerError> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        let (bytes, max) = (records.iter().map(entries::size_of).sum::<usize>(), self.max_batch_bytes);
+        if !(1..=max).contains(&bytes) {
+            let message = format!("cannot append {bytes} bytes to {}: a batch has 1 to {max} bytes", self.topic);
+            return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
+        }
+        self.appended += 1;
+        self.unconfirmed_bytes += bytes;
+        let mut entry = self.queued.pop_back_if(|last| last.bytes() + bytes <= max).unwrap_or_default();
+        entry.add(self.appended, records);
+        self.queued.push_back(entry);
+        Ok(self.appended)
+    }
+
+    /// Writes the queued batches, and returns the number of the last durable one when there are new ones. Cancel-safe.
+    ///
+    /// # Errors
+    /// The topic has been closed, usually because it has a new owner, or a write has failed. This is reported also while
+    /// nothing is being written. The outcome of the unconfirmed batches is unknown, and the log must be opened again.
+    pub async fn durable(&mut self) -> Result<u64, BrokerError> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        if self.in_flight.is_none()
+            && let Some(entry) = self.queued.pop_front()
+        {
+            self.send(entry);
+        }
+        self.receipt().await.inspect_err(|error| self.failure = Some(error.clone()))?;
+        let written = self.in_flight.take().expect("a receipt answers the entry that was sent");
+        self.unconfirmed_bytes -= written.bytes;
+        Ok(written.last_batch)
+    }
+
+    /// Returns the size of the batches that are not durable yet. The caller must bound it.
+    pub fn unconfirmed_bytes(&self) -> usize {
+        self.unconfirmed_bytes
+    }
+
+    /// Returns the size limit of a batch. A record counts as 32 bytes, its value, and 4/3 of its key.
+    pub fn max_batch_bytes(&self) -> usize {
+        self.max_batch_bytes
+    }
+
+    /// Returns the shard of the log's topic. A task that runs there wakes no other thread when it appends.
+    pub fn shard(&self) -> usize {
+        self.shard
+    }
+
+    fn send(&mut self, entry: NextEntry) {
+        #[expect(clippy::disallowed_methods, reason = "the publish time is wall-clock time")]
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.in_flight = Some(InFlight { last_batch: entry.last_batch(), bytes: entry.bytes() });
+        self.producer.send(entry.into_publish(&self.producer_name, now.as_millis() as u64));
+    }
+
+    async fn receipt(&mut self) -> Result<Position, BrokerError> {
+        loop {
+            match self.inbox.next().await {
+                Outgoing::Receipt { position, .. } => return Ok(position),
+                Outgoing::SendError { kind, message, .. } => return Err(BrokerError::new(kind, &*message)),
+                Outgoing::CloseProducer { .. } => return Err(closed(&self.topic)),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Inbox {
+    /// Cancel-safe.
+    async fn next(&mut self) -> Outgoing {
+        loop {
+            if let Some(item) = self.arrived.pop_front() {
+                self.outbox.written(item.weight());
+                return item;
+            }
+            let mut items = Vec::new();
+            self.outbox.take(&mut items);
+            if items.is_empty() {
+                self.outbox.ready().await;
+            }
+            self.arrived.extend(items);
+        }
+    }
+}
+
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        // Returns what is still queued to the broker's memory budget.
+        self.outbox.close();
+    }
+}
+
+/// Refuses what only the owner of a system log may do to it. `what` is a past participle, such as "written".
+pub(crate) fn check_not_system_log(topic: &TopicName, what: &str) -> Result<(), BrokerError> {
+    if !is_system_log(topic) {
+        return Ok(());
+    }
+    Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("{topic} holds the brokers' state and cannot be {what}")))
+}
+
+fn check_system_log(topic: &TopicName) -> Result<(), BrokerError> {
+    if is_system_log(topic) {
+        return Ok(());
+    }
+    let message = format!("{topic} is not a system log: its name must start with `__system_log_`");
+    Err(BrokerError::new(BrokerErrorKind::InvalidTopicName, message))
+}
+
+fn closed(topic: &TopicName) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("{topic} was closed"))
+}
+
+fn writer(topic: &TopicName, outbox: &Arc<Outbox>) -> NewProducer {
+    NewProducer {
+        topic: topic.clone(),
+        producer_id: 0,
+        name: None,
+        epoch: 0,
+        user_provided_name: false,
+        access_mode: AccessMode::ExclusiveWithFencing,
+        topic_epoch: None,
+        encrypted: false,
+        metadata: Default::default(),
+        schema: None,
+        initial_subscription: None,
+        supports_partial_producer: false,
+        queued: None,
+        peer: Peer::default(),
+        outbox: outbox.clone(),
+    }
+}
+
+fn reader(topic: &TopicName, outbox: &Arc<Outbox>) -> NewConsumer {
+    NewConsumer {
+        topic: topic.clone(),
+        subscription: format!("__system_reader-{}", outbox.id()),
+        sub_type: SubscriptionType::Exclusive,
+        consumer_id: 0,
+        name: "system-log".to_owned(),
+        priority_level: 0,
+        durable: false,
+        start_at: Some(Position::EARLIEST),
+        initial_position: InitialPosition::Earliest,
+        start_rollback: None,
+        read_compacted: true,
+        force_topic_creation: false,
+        consumer_epoch: None,
+        key_shared: Default::default(),
+        metadata: Default::default(),
+        schema: None,
+        takes_any_schema: true,
+        replicated: false,
+        subscription_properties: Default::default(),
+        peer: Peer::default(),
+        outbox: outbox.clone(),
+    }
+}

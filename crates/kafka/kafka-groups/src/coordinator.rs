@@ -1,0 +1,276 @@
+//! The groups of one partition of the offsets topic, and the rule that replies wait for the log.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::api::{Answer, Call, Config, GroupError, Now, Offset, Partition, Reply, Request, Resolved};
+use crate::format::{MAX_STRING_BYTES, Record};
+use crate::group::Group;
+use crate::step::{Output, Step, Stop};
+
+/// The number of transaction outcomes that are remembered to recognize offsets that arrive after their transaction.
+const REMEMBERED_OUTCOMES: usize = 4096;
+
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// Every request gets exactly one [`Effect::Reply`] with its token.
+    Request { token: u64, request: Request },
+    /// All batches up to this one are durable.
+    Durable { batch: u64 },
+    /// [`Coordinator::next_tick`] has come.
+    Tick,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// Append an atomic batch. Batches are numbered from 1. If it fails, drop the coordinator and replay the log.
+    Append {
+        batch: u64,
+        records: Vec<Record>,
+    },
+    Reply {
+        token: u64,
+        reply: Reply,
+    },
+}
+
+/// Decides everything about the groups of one partition of the offsets topic.
+///
+/// A change takes effect in memory at once, and every reply, also one that only reads, is held until all batches before
+/// it are durable. So no client ever learns of a state that a successor might not have.
+pub struct Coordinator {
+    config: Config,
+    groups: BTreeMap<String, Slot>,
+    timers: BTreeSet<(u64, String)>,
+    /// `None` while there are no groups.
+    next_expiry: Option<u64>,
+    /// The groups that have staged offsets.
+    staging: BTreeSet<String>,
+    /// The producers of the last outcomes, oldest first, and the number of all outcomes.
+    recent_outcomes: VecDeque<i64>,
+    outcomes: u64,
+    used_bytes: usize,
+    room_bytes: usize,
+    appended: u64,
+    durable: u64,
+    /// Replies with the batch that they wait for.
+    held: VecDeque<(u64, u64, Reply)>,
+}
+
+/// A group with what the coordinator has recorded about it.
+#[derive(Default)]
+struct Slot {
+    group: Group,
+    /// Its entry in `timers`.
+    wake_at: Option<u64>,
+    /// Its share of `used_bytes`.
+    bytes: usize,
+}
+
+impl Coordinator {
+    /// Starts the sessions of the replayed groups. `records` are written first.
+    pub(crate) fn start(
+        config: Config,
+        now: Now,
+        groups: BTreeMap<String, Group>,
+        records: Vec<Record>,
+        out: &mut Vec<Effect>,
+    ) -> Self {
+        let mut this = Self {
+            config,
+            groups: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            next_expiry: None,
+            staging: BTreeSet::new(),
+            recent_outcomes: VecDeque::new(),
+            outcomes: 0,
+            used_bytes: 0,
+            room_bytes: usize::MAX,
+            appended: 0,
+            durable: 0,
+            held: VecDeque::new(),
+        };
+        let mut output = Output { records, replies: Vec::new() };
+        for (id, group) in groups {
+            this.groups.insert(id.clone(), Slot { group, ..Slot::default() });
+            this.step(now, &id, &Resolved::default(), &mut output, |group, step| {
+                group.start(step);
+                group.expire(step);
+            });
+        }
+        this.emit(output, out);
+        this
+    }
+
+    pub fn on_event(&mut self, now: Now, event: Event, out: &mut Vec<Effect>) {
+        let mut output = Output::default();
+        match event {
+            Event::Request { token, request } => match self.on_request(now, token, request, &mut output) {
+                Ok(answer) => output.replies.push((token, Ok(answer))),
+                Err(Stop::Refused(error)) => output.replies.push((token, Err(error))),
+                Err(Stop::Resolve { names, regex }) => {
+                    output.replies.push((token, Ok(Answer::Resolve { names, regex })));
+                }
+                Err(Stop::Parked) => {}
+            },
+            Event::Durable { batch } => {
+                assert!(batch <= self.appended, "batch {batch} is durable, but was never appended");
+                self.durable = self.durable.max(batch);
+            }
+            Event::Tick => self.on_tick(now, &mut output),
+        }
+        self.emit(output, out);
+    }
+
+    /// Returns when the coordinator wants [`Event::Tick`], in monotonic milliseconds.
+    pub fn next_tick(&self) -> Option<u64> {
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.next_expiry).min()
+    }
+
+    /// Returns an estimate of the memory that the groups take.
+    pub fn used_bytes(&self) -> usize {
+        self.used_bytes
+    }
+
+    /// Sets by how much each of the following requests may raise [`Self::used_bytes`]. Without room, existing members
+    /// still rebalance and existing offsets still move.
+    pub fn set_room(&mut self, bytes: usize) {
+        self.room_bytes = bytes;
+    }
+
+    /// Returns all committed offsets with their groups, including those that are not durable yet.
+    pub fn offsets(&self) -> impl Iterator<Item = (&str, &Partition, &Offset)> {
+        self.groups.iter().flat_map(|(id, slot)| {
+            slot.group.offsets.committed().map(move |(partition, stored)| (id.as_str(), partition, &stored.offset))
+        })
+    }
+
+    fn on_request(&mut self, now: Now, token: u64, request: Request, output: &mut Output) -> Result<Answer, Stop> {
+        match request {
+            Request::Group { group, call, resolved } => {
+                // Old clients commit offsets without a group id, which Kafka still allows.
+                let needs_id = matches!(
+                    call,
+                    Call::Join(_) | Call::Sync(_) | Call::Heartbeat(_) | Call::Leave(_) | Call::ConsumerHeartbeat(_)
+                );
+                if (needs_id && group.is_empty()) || group.len() > MAX_STRING_BYTES {
+                    return Err(GroupError::InvalidGroupId.into());
+                }
+                match &call {
+                    Call::Commit(commit) => {
+                        if commit.staging.is_some_and(|staging| self.has_ended(staging.producer_id, staging.outcomes)) {
+                            return Err(GroupError::TransactionEnded.into());
+                        }
+                    }
+                    Call::Fetch { .. } if self.config.confirms_reads => output.records.push(Record::probe()),
+                    _ => {}
+                }
+                self.step(now, &group, &resolved, output, |group, step| group.on_call(token, call, step))
+            }
+            Request::List => Ok(Answer::Groups(self.groups.iter().map(|(id, slot)| slot.group.listing(id)).collect())),
+            Request::CountOutcomes => Ok(Answer::Outcomes(self.outcomes)),
+            Request::EndTransaction { producer_id, is_committed } => {
+                if self.recent_outcomes.len() == REMEMBERED_OUTCOMES {
+                    self.recent_outcomes.pop_front();
+                }
+                self.recent_outcomes.push_back(producer_id);
+                self.outcomes += 1;
+                for id in self.staging.clone() {
+                    self.step(now, &id, &Resolved::default(), output, |group, step| {
+                        group.offsets.end_transaction(producer_id, is_committed, step);
+                    });
+                }
+                // "Nothing is staged" is true only if no successor has taken the log and staged something.
+                if output.records.is_empty() && self.config.confirms_reads {
+                    output.records.push(Record::probe());
+                }
+                Ok(Answer::Done)
+            }
+        }
+    }
+
+    /// Returns whether an outcome for the producer may have arrived after the first `outcomes` ones.
+    fn has_ended(&self, producer_id: i64, outcomes: u64) -> bool {
+        let since = self.outcomes.checked_sub(outcomes).and_then(|since| usize::try_from(since).ok());
+        let Some(since) = since.filter(|since| *since <= self.recent_outcomes.len()) else { return true };
+        self.recent_outcomes.iter().rev().take(since).any(|ended| *ended == producer_id)
+    }
+
+    fn on_tick(&mut self, now: Now, output: &mut Output) {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= now.monotonic_ms);
+        for timer in due.cloned().collect::<Vec<_>>() {
+            self.timers.remove(&timer);
+            if let Some(slot) = self.groups.get_mut(&timer.1) {
+                slot.wake_at = None;
+            }
+            self.step(now, &timer.1, &Resolved::default(), output, Group::on_tick);
+        }
+        if self.next_expiry.take_if(|at| *at <= now.monotonic_ms).is_some() {
+            for id in self.groups.keys().cloned().collect::<Vec<_>>() {
+                self.step(now, &id, &Resolved::default(), output, Group::expire);
+            }
+        }
+    }
+
+    /// Lets a group act, and updates what the coordinator records about it. A group that does not exist acts as an
+    /// unused one, and is kept only if it is in use afterwards.
+    fn step<T>(
+        &mut self,
+        now: Now,
+        id: &str,
+        resolved: &Resolved,
+        output: &mut Output,
+        act: impl FnOnce(&mut Group, &mut Step<'_>) -> T,
+    ) -> T {
+        let slot = match self.groups.get_mut(id) {
+            Some(slot) => slot,
+            None => self.groups.entry(id.to_owned()).or_default(),
+        };
+        let (config, room_bytes) = (&self.config, self.room_bytes);
+        let mut step = Step { now, config, group: id, resolved, room_bytes, wake_at: slot.wake_at, output };
+        let result = act(&mut slot.group, &mut step);
+
+        let is_unused = slot.group.is_unused();
+        let wake_at = step.wake_at.filter(|_| !is_unused);
+        if wake_at != slot.wake_at {
+            if let Some(at) = std::mem::replace(&mut slot.wake_at, wake_at) {
+                self.timers.remove(&(at, id.to_owned()));
+            }
+            self.timers.extend(wake_at.map(|at| (at, id.to_owned())));
+        }
+        let bytes = if is_unused { 0 } else { slot.group.bytes(id) };
+        self.used_bytes = self.used_bytes - std::mem::replace(&mut slot.bytes, bytes) + bytes;
+        if !slot.group.offsets.has_staged() {
+            self.staging.remove(id);
+        } else if !self.staging.contains(id) {
+            self.staging.insert(id.to_owned());
+        }
+        if is_unused {
+            self.groups.remove(id);
+        } else if self.next_expiry.is_none() {
+            self.next_expiry = Some(now.monotonic_ms.saturating_add(self.config.retention_check_interval_ms.max(1)));
+        }
+        result
+    }
+
+    /// Appends the records, and sends the replies that wait for nothing more.
+    ///
+    /// The records of an event are one batch unless they exceed its size. The members of a group never do. Offsets may,
+    /// and their records are ordered so that any prefix is a valid state.
+    fn emit(&mut self, output: Output, out: &mut Vec<Effect>) {
+        let mut rest = output.records.into_iter().peekable();
+        while let Some(first) = rest.next() {
+            let mut bytes = first.stored_bytes();
+            let mut records = vec![first];
+            while let Some(next) = rest.next_if(|next| bytes + next.stored_bytes() <= self.config.max_batch_bytes) {
+                bytes += next.stored_bytes();
+                records.push(next);
+            }
+            self.appended += 1;
+            out.push(Effect::Append { batch: self.appended, records });
+        }
+        self.held.extend(output.replies.into_iter().map(|(token, reply)| (self.appended, token, reply)));
+        while let Some((_, token, reply)) = self.held.pop_front_if(|(batch, ..)| *batch <= self.durable) {
+            out.push(Effect::Reply { token, reply });
+        }
+    }
+}
