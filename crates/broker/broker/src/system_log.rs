@@ -149,6 +149,7 @@ impl Broker {
                 Outgoing::Message(message) => {
                     let position = message.position;
                     let messages = entries::read(message.entry, &mut replay).map_err(|why| {
+                        tracing::error!(%topic, %position, why, "cannot replay a system log: it stays unavailable");
                         let message = format!("cannot replay entry {position} of {topic}: {why}");
                         BrokerError::new(BrokerErrorKind::Metadata, message)
                     })?;

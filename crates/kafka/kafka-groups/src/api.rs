@@ -35,7 +35,7 @@ pub struct Config {
 pub enum Request {
     Group {
         group: String,
-        call: Call,
+        call: Box<Call>,
         /// Empty at first; see [`Answer::Resolve`].
         resolved: Resolved,
     },

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::api::{Answer, Call, Config, GroupError, Now, Offset, Partition, Reply, Request, Resolved};
+use crate::api::{Answer, Call, Commit, Config, GroupError, Now, Offset, Partition, Reply, Request, Resolved};
 use crate::format::{MAX_STRING_BYTES, Record};
 use crate::group::Group;
 use crate::step::{Output, Step, Stop};
@@ -149,22 +149,22 @@ impl Coordinator {
             Request::Group { group, call, resolved } => {
                 // Old clients commit offsets without a group id, which Kafka still allows.
                 let needs_id = matches!(
-                    call,
+                    *call,
                     Call::Join(_) | Call::Sync(_) | Call::Heartbeat(_) | Call::Leave(_) | Call::ConsumerHeartbeat(_)
                 );
                 if (needs_id && group.is_empty()) || group.len() > MAX_STRING_BYTES {
                     return Err(GroupError::InvalidGroupId.into());
                 }
-                match &call {
-                    Call::Commit(commit) => {
-                        if commit.staging.is_some_and(|staging| self.has_ended(staging.producer_id, staging.outcomes)) {
-                            return Err(GroupError::TransactionEnded.into());
-                        }
+                match &*call {
+                    Call::Commit(Commit { staging: Some(staging), .. })
+                        if self.has_ended(staging.producer_id, staging.outcomes) =>
+                    {
+                        return Err(GroupError::TransactionEnded.into());
                     }
                     Call::Fetch { .. } if self.config.confirms_reads => output.records.push(Record::probe()),
                     _ => {}
                 }
-                self.step(now, &group, &resolved, output, |group, step| group.on_call(token, call, step))
+                self.step(now, &group, &resolved, output, |group, step| group.on_call(token, *call, step))
             }
             Request::List => Ok(Answer::Groups(self.groups.iter().map(|(id, slot)| slot.group.listing(id)).collect())),
             Request::CountOutcomes => Ok(Answer::Outcomes(self.outcomes)),

@@ -8,7 +8,7 @@ use crate::format::{Key, Record};
 use crate::{Partition, Replay};
 
 /// Reads the input as a message of the offsets topic, as a key, as each kind of value, and as a consumer's bytes.
-pub fn records(input: &[u8]) {
+pub fn kafka_group_records(input: &[u8]) {
     if let Ok(subscription) = Subscription::decode(input) {
         assert_eq!(Subscription::decode(&subscription.encode()), Ok(subscription));
     }
@@ -37,7 +37,7 @@ pub fn records(input: &[u8]) {
     replay.finish(config, now, &mut Vec::new());
 }
 
-/// Returns valid inputs for [`records`].
+/// Returns valid inputs for [`kafka_group_records`].
 pub fn seeds() -> Vec<Vec<u8>> {
     let offset = b"\0\x04\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\x02m\0\0\0\0\0\0\0\x01\0";
     let classic = b"\0\x03\0\x01c\0\0\0\x01\0\x01p\0\x01m\0\0\0\0\0\0\0\x01\0\0\0\x01\

@@ -165,8 +165,8 @@ fn damaged_and_newer_records_are_refused() {
         for (at, bits) in (0..seed.len()).flat_map(|at| [(at, 0x01), (at, 0x7f), (at, 0xff)]) {
             let mut input = seed.clone();
             input[at] ^= bits;
-            fuzz::records(&input);
-            fuzz::records(&input[..at]);
+            fuzz::kafka_group_records(&input);
+            fuzz::kafka_group_records(&input[..at]);
         }
     }
 }

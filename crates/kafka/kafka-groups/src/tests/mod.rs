@@ -105,7 +105,7 @@ impl Harness {
     fn send(&mut self, call: Call) -> u64 {
         let mut resolved = Resolved::default();
         loop {
-            let token = self.request(Request::Group { group: "g".to_owned(), call: call.clone(), resolved });
+            let token = self.request(Request::Group { group: "g".to_owned(), call: Box::new(call.clone()), resolved });
             let Some(Ok(Answer::Resolve { names, regex })) = self.replies.get(&token).cloned() else { return token };
             let topic = Topic { name: "t".into(), full_name: TOPIC.into(), id: TOPIC_ID, partitions: self.partitions };
             resolved = Resolved {
