@@ -30,6 +30,7 @@
 //! | topic lists, patterns and watchers | `topic_list` |
 //! | statistics of all open topics | `stats_collection` |
 //! | admin operations on subscriptions and single messages | `subscriptions` |
+//! | state that one broker keeps in a compacted topic | `system_log` |
 //! | how topic-level policies are read and written | `topic_policies` |
 //! | how transaction coordinators are found and started, and reach topics | `transactions` |
 
@@ -62,6 +63,7 @@ mod splitting;
 mod stats_collection;
 mod stored_message;
 mod subscriptions;
+mod system_log;
 mod tiered_storage;
 mod topic_list;
 mod topic_policies;

@@ -557,6 +557,7 @@ impl Broker {
     ) -> Result<(ProducerHandle, ProducerCreated), BrokerError> {
         let topic = request.topic.clone();
         check_not_coordinator_log(&topic)?;
+        crate::system_log::check_not_system_log(&topic, "written")?;
         self.check_served_here(&topic, &*self.namespace_of(&topic).await?)?;
         let schema_version = self.schema_of_producer(&request).await?;
         let mut request = Box::new(request);

@@ -601,6 +601,11 @@ impl<G: ShardRuntime> Shard<G> {
             let retention = Retention::default();
             return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
         }
+        if broker_types::is_system_log(name) {
+            // Only what has been compacted is trimmed.
+            let (retention, required_cursor) = (Retention::default(), Some("__compaction"));
+            return Arc::new(ManagedLedgerConfig { retention, required_cursor, ..(*config).clone() });
+        }
         config
     }
 

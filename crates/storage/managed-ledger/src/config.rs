@@ -64,6 +64,8 @@ pub struct ManagedLedgerConfig {
     /// The most messages that the caller puts into one entry. The index skips this many values for each lost entry at
     /// the end of the log. With `None` the index is only a count, and may repeat values after a loss. Specific to Hulse.
     pub max_messages_per_entry: Option<u32>,
+    /// Nothing is trimmed while the cursor of this name does not exist. Specific to Hulse.
+    pub required_cursor: Option<&'static str>,
 }
 
 impl Default for ManagedLedgerConfig {
@@ -88,6 +90,7 @@ impl Default for ManagedLedgerConfig {
             read_bytes: 1 << 20,
             adds_entry_metadata: true,
             max_messages_per_entry: None,
+            required_cursor: None,
         }
     }
 }

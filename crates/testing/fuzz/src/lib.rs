@@ -76,6 +76,7 @@ pub fn targets() -> Vec<Target> {
         target!(compaction::topic_compaction, [vec![entry().len() as u8], entry()].concat().repeat(2)),
         target!(delayed_delivery::delayed_buckets,
             b"HDs\x01\xd0\x0f\x07\x04\0\0\0\0", b"HDb\x01\x02\x02\xe8\x07\xe8\x07\x07\x04\x02\x02\xac\x02\x01"),
+        Target { seeds: kafka_groups::fuzz::seeds(), ..target!(kafka_groups::kafka_group_records, b"") },
         target!(kafka_records::kafka_records, entry(), kafka_records::fuzz::seed(0), kafka_records::fuzz::seed(1),
             kafka_records::fuzz::seed(2), kafka_records::fuzz::seed(3), kafka_records::fuzz::seed(4)),
         target!(lenient_json::lenient_documents,

@@ -23,6 +23,7 @@ mod rates;
 mod retries;
 mod schemas;
 mod stats;
+mod system_log;
 mod test_env;
 mod time_to_live;
 mod topic_policies;

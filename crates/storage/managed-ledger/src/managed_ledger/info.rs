@@ -194,6 +194,9 @@ impl ManagedLedger {
             ledgers.extend(consumed.into_iter().skip(ledgers.len()).take_while(|ledger| *ledger < kept));
         }
         ledgers.retain(|ledger| !self.borrows(*ledger));
+        if self.config.required_cursor.is_some_and(|name| self.cursor_named(name).is_none()) {
+            ledgers.clear();
+        }
         if let (Some(newest), Some(slowest)) = (ledgers.last(), slowest) {
             assert!(*newest <= slowest.ledger, "ledger {newest} is trimmed while a durable cursor is at {slowest}");
         }
