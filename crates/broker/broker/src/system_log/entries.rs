@@ -82,6 +82,7 @@ impl NextEntry {
             payload,
             is_chunk: false,
             transaction: None,
+            sequencing: Default::default(),
         }
     }
 }
