@@ -16,6 +16,7 @@
 //! - Nothing is allocated per record, and no buffer grows beyond the limit that the caller gives.
 
 mod batch;
+mod buffers;
 mod chunks;
 mod codec;
 mod error;
@@ -29,6 +30,7 @@ mod varint;
 mod writer;
 
 pub use batch::{Batch, HEADER_BYTES, Header, Headers, Producer, Record, Records};
+pub use buffers::release_buffers;
 pub use chunks::{ChunkedMessage, join_chunks};
 pub use codec::Codec;
 pub use error::BatchError;

@@ -8,7 +8,7 @@ use pulsar_proto::proto::MarkerType;
 
 use crate::fields::{BASE64, BASE64_ENCODED, ENCODING_PREFIX, NULL_ENCODED, TEXT_ENCODED};
 use crate::stored::{self, Message, Metadata};
-use crate::{Batch, BatchWriter, ChunkedMessage, Codec, HEADER_BYTES, Header, Producer};
+use crate::{Batch, BatchWriter, ChunkedMessage, Codec, HEADER_BYTES, Header, Producer, buffers};
 
 /// The offsets of an entry's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +204,7 @@ pub(crate) fn undecoded(metadata: &Metadata<'_>, payload: &[u8], offsets: Offset
 
 /// Gives the Kafka batches in an entry their offsets. Returns `None` unless they fill exactly the entry's offsets.
 fn renumber(metadata: &Metadata<'_>, mut rest: &[u8], offsets: OffsetRange, options: &ReadOptions) -> Option<Bytes> {
-    let mut out = Vec::with_capacity(rest.len());
+    let mut out = buffers::take(rest.len());
     let (mut next, mut room) = (offsets.first, options.limit_bytes);
     while !rest.is_empty() {
         let batch;
@@ -226,7 +226,7 @@ fn renumber(metadata: &Metadata<'_>, mut rest: &[u8], offsets: OffsetRange, opti
         with_transaction(Header { base_offset: next as i64, codec, ..stored }, metadata).write(&mut out[start..]);
         next += u64::from(stored.count);
     }
-    (next == offsets.end()).then(|| out.into())
+    (next == offsets.end()).then(|| buffers::freeze(out))
 }
 
 /// Sets the producer of a batch by the transaction of its entry.

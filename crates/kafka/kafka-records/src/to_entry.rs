@@ -13,7 +13,7 @@ use crate::fields::{
     APPEND_TIME, BASE64, BASE64_ENCODED, ENCODING_PREFIX, KAFKA_FORMAT, NULL_ENCODED, TEXT_ENCODED, entry, property,
     single,
 };
-use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, varint};
+use crate::{Batch, BatchError, Codec, HEADER_BYTES, Header, Record, buffers, varint};
 
 /// How batches are stored: Kafka-on-Pulsar's key `entryFormat`. Readers understand both, whatever the key says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -165,7 +165,7 @@ fn start_block(
 ) -> Vec<u8> {
     const OTHER_FIELDS_BYTES: usize = 128;
     let capacity = OTHER_FIELDS_BYTES + options.producer_name.len() + options.more_metadata.len() + more_bytes;
-    let mut out = Vec::with_capacity(capacity);
+    let mut out = buffers::take(capacity);
     out.extend_from_slice(&CHECKSUM_MAGIC);
     out.resize(CHECKSUM_BYTES, 0);
     sized(&mut out, |out| {
@@ -186,7 +186,7 @@ fn start_block(
 fn finish_block(mut block: Vec<u8>) -> PayloadBlock {
     let checksum = crc32c::crc32c(&block[CHECKSUM_BYTES..]);
     block[CHECKSUM_MAGIC.len()..CHECKSUM_BYTES].copy_from_slice(&checksum.to_be_bytes());
-    PayloadBlock::parse(block.into()).expect("the block has its checksum")
+    PayloadBlock::parse(buffers::freeze(block)).expect("the block has its checksum")
 }
 
 /// Appends checked records as the messages of a Pulsar batch.

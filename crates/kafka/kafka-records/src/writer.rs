@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::varint::{self, nullable_len, put_nullable, zigzag};
-use crate::{Codec, HEADER_BYTES, Header};
+use crate::{Codec, HEADER_BYTES, Header, buffers};
 
 /// Builds one batch, a record at a time.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct BatchWriter {
 impl BatchWriter {
     /// Starts a batch. Its count and timestamps follow from the records, and its last offset delta is raised to theirs.
     pub fn new(header: Header, expected_bytes: usize) -> BatchWriter {
-        let mut out = Vec::with_capacity(HEADER_BYTES + expected_bytes);
+        let mut out = buffers::take(HEADER_BYTES + expected_bytes);
         out.resize(HEADER_BYTES, 0);
         BatchWriter { header: Header { count: 0, ..header }, out, headers: Vec::new(), header_count: 0 }
     }
@@ -72,9 +72,6 @@ impl BatchWriter {
             batch = compressed;
         }
         self.header.write(&mut batch);
-        if batch.capacity() > batch.len() + batch.len() / 4 + HEADER_BYTES {
-            batch.shrink_to_fit();
-        }
-        batch.into()
+        buffers::freeze(batch)
     }
 }
