@@ -165,6 +165,9 @@ impl Args {
                     add("Hulse", ServerSource::Hulse { binary: run::release_binary()? })
                 }
                 Kind::Hulse | Kind::Running => {}
+                Kind::HulseKafka => {
+                    add("Hulse, Kafka's protocol", ServerSource::HulseKafka { binary: run::release_binary()? })
+                }
                 Kind::Floor => add("floor", ServerSource::Floor),
                 Kind::Pulsar => add("Pulsar", ServerSource::Java(*kind)),
                 Kind::Kafka => add("Kafka", ServerSource::Java(*kind)),

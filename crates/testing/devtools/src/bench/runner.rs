@@ -26,6 +26,10 @@ pub(crate) enum ServerSource {
     Hulse {
         binary: String,
     },
+    /// Hulse, with the clients of Kafka.
+    HulseKafka {
+        binary: String,
+    },
     /// The baseline server, which only receives, fsyncs and sends.
     Floor,
     Java(Kind),
@@ -74,6 +78,7 @@ impl ServerSource {
     fn kind(&self) -> Kind {
         match self {
             ServerSource::Hulse { .. } => Kind::Hulse,
+            ServerSource::HulseKafka { .. } => Kind::HulseKafka,
             ServerSource::Floor => Kind::Floor,
             ServerSource::Java(kind) => *kind,
             ServerSource::Running(target) => target.kind,
@@ -103,11 +108,12 @@ fn can_run(kind: Kind, case: &Case) -> bool {
     match (kind, case.workload, case.disturbance) {
         (Kind::Hulse, _, _) | (Kind::Floor, Workload::Flow(_), None) => true,
         (Kind::Floor, _, _)
+        | (Kind::HulseKafka, Workload::Tools { .. }, _)
         | (_, Workload::Idle | Workload::Create { .. }, _)
         | (_, _, Some(Disturbance::Rollover { .. })) => false,
         (_, Workload::Tools { .. }, _) => kind.is_kafka(),
         (Kind::Pulsar, _, _) | (Kind::Running, _, None | Some(Disturbance::CatchUp { .. })) => true,
-        (Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => {
+        (Kind::HulseKafka | Kind::Kafka | Kind::KafkaNoSync, _, None | Some(Disturbance::CatchUp { .. })) => {
             case.topology.shared.is_none()
         }
         (_, _, Some(_)) => false,
@@ -145,13 +151,13 @@ fn run_once(args: &Args, &CaseRun { case, source, .. }: &CaseRun, java: Option<&
     // Flush the previous run's writes, so that they do not slow down this run.
     run::command("sync", &[], &[])?;
     match source {
-        ServerSource::Hulse { binary } => {
+        ServerSource::Hulse { binary } | ServerSource::HulseKafka { binary } => {
             let mut settings = args.settings.clone();
             if let Some(Disturbance::Rollover { entries }) = case.disturbance {
                 settings.push(format!("managedLedgerMaxEntriesPerLedger={entries}"));
                 settings.push("managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned());
             }
-            let mut server = Server::hulse(std::process::Command::new(binary), &settings)?;
+            let mut server = Server::hulse_as(source.kind(), std::process::Command::new(binary), &settings)?;
             let (healthy_after, plan) = (server.wait_until_healthy()?, args.plan(case, server.target()));
             match case.workload {
                 Workload::Idle => footprint::idle(&plan, healthy_after),

@@ -37,14 +37,21 @@ pub(crate) struct ScratchDir(PathBuf);
 impl Server {
     /// Starts `hulse standalone`. `command` is the binary or a wrapper that runs it, and `settings` are `key=value`
     /// pairs.
-    pub(crate) fn hulse(mut command: Command, settings: &[String]) -> Result<Self, Failed> {
+    pub(crate) fn hulse(command: Command, settings: &[String]) -> Result<Self, Failed> {
+        Server::hulse_as(Kind::Hulse, command, settings)
+    }
+
+    /// Like [`Self::hulse`]. The port for clients speaks the protocol of `kind`.
+    pub(crate) fn hulse_as(kind: Kind, mut command: Command, settings: &[String]) -> Result<Self, Failed> {
         let resources = ServerResources::new()?;
-        let ports =
-            [format!("brokerServicePort={}", resources.ports[0]), format!("webServicePort={}", resources.ports[1])];
+        let [clients, web, spare] = resources.ports;
+        let pulsar = if kind.is_kafka() { spare } else { clients };
+        let mut ports = vec![format!("brokerServicePort={pulsar}"), format!("webServicePort={web}")];
+        ports.extend(kind.is_kafka().then(|| format!("kafkaListeners=PLAINTEXT://127.0.0.1:{clients}")));
         command.args(["standalone", "--data-dir"]).arg(resources.folder.path());
         command.args(ports.iter().chain(settings).flat_map(|setting| ["--set", setting]));
         command.env("HULSE_LOG", "warn").stdout(Stdio::null());
-        Server::launch(Kind::Hulse, resources, command)
+        Server::launch(kind, resources, command)
     }
 
     pub(crate) fn baseline() -> Result<Self, Failed> {
@@ -77,7 +84,7 @@ impl Server {
 
     fn healthy(&self) -> bool {
         match self.kind {
-            Kind::Hulse => self.answers("brokers/health"),
+            Kind::Hulse | Kind::HulseKafka => self.answers("brokers/health"),
             // Pulsar creates the default namespace last.
             Kind::Pulsar => self.answers("namespaces/public/default") && self.answers("brokers/health"),
             _ => TcpStream::connect((Ipv4Addr::LOCALHOST, self.resources.ports[0])).is_ok(),

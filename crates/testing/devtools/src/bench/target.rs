@@ -12,6 +12,8 @@ use crate::run::{Failed, failed};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum Kind {
     Hulse,
+    /// Hulse, through Kafka's protocol
+    HulseKafka,
     /// The baseline server, which only receives, fsyncs and sends
     Floor,
     /// Apache Pulsar
@@ -41,7 +43,7 @@ pub(crate) struct Target {
 
 impl Kind {
     pub(crate) fn is_kafka(self) -> bool {
-        matches!(self, Kind::Kafka | Kind::KafkaNoSync)
+        matches!(self, Kind::HulseKafka | Kind::Kafka | Kind::KafkaNoSync)
     }
 }
 
