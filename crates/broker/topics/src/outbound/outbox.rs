@@ -218,6 +218,12 @@ impl Outbox {
         }
     }
 
+    /// Counts bytes that the connection has queued by itself, until it reports them as [`Self::written`].
+    pub fn charge(&self, weight: usize) {
+        self.budget.charge(weight);
+        self.bytes.fetch_add(weight, Ordering::SeqCst);
+    }
+
     /// Reports that `weight` of the taken bytes have been written to the socket or dropped.
     pub fn written(&self, weight: usize) {
         let queued = self.bytes.fetch_sub(weight, Ordering::SeqCst);
