@@ -1,0 +1,73 @@
+package hulse.function;
+
+import io.prometheus.client.CollectorRegistry;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import org.apache.pulsar.functions.instance.JavaInstanceRunnable;
+import org.apache.pulsar.functions.proto.InstanceCommunication.FunctionStatus;
+import org.apache.pulsar.functions.proto.InstanceCommunication.FunctionStatus.ExceptionInformation;
+
+/** Sends the counters of Pulsar's runtime to the worker. */
+final class Reporter {
+    private static final int MAX_METRICS = 1000;
+    private static final int MAX_METRIC_NAME_CHARS = 200;
+
+    private final JavaInstanceRunnable instance;
+    private final CollectorRegistry registry;
+    private FunctionStatus reported = FunctionStatus.getDefaultInstance();
+
+    Reporter(JavaInstanceRunnable instance, CollectorRegistry registry) {
+        this.instance = instance;
+        this.registry = registry;
+    }
+
+    synchronized void report() {
+        FunctionStatus status = instance.getFunctionStatus().build();
+        // An instance that has closed reports zeros.
+        if (status.equals(reported) || status.getNumReceived() < reported.getNumReceived()) {
+            return;
+        }
+        Map<String, Number> latency = new HashMap<>();
+        Map<String, Map<String, Number>> metrics = new HashMap<>();
+        for (var family : Collections.list(registry.metricFamilySamples())) {
+            for (var sample : family.samples) {
+                String part = sample.name.substring(sample.name.lastIndexOf('_') + 1);
+                if (!(part.equals("count") || part.equals("sum")) || !Double.isFinite(sample.value)) {
+                    continue;
+                }
+                Number value = part.equals("count") ? (Number) (long) sample.value : (Number) sample.value;
+                int label = sample.labelNames.indexOf("metric");
+                if (family.name.equals("pulsar_function_process_latency_ms")) {
+                    latency.put(part, value);
+                } else if (label >= 0 && sample.labelValues.get(label).length() <= MAX_METRIC_NAME_CHARS) {
+                    String name = sample.labelValues.get(label);
+                    if (metrics.size() < MAX_METRICS || metrics.containsKey(name)) {
+                        metrics.computeIfAbsent(name, unused -> new HashMap<>()).put(part, value);
+                    }
+                }
+            }
+        }
+        Control.send(Map.of(
+                "type", "stats",
+                "received", status.getNumReceived(),
+                "processed", status.getNumSuccessfullyProcessed(),
+                "userExceptions", status.getNumUserExceptions(),
+                "systemExceptions", status.getNumSystemExceptions(),
+                "latencyMs", latency,
+                "lastInvocationMs", status.getLastInvocationTime(),
+                "userMetrics", metrics,
+                "newUserExceptions", since(status.getLatestUserExceptionsList(), reported.getLatestUserExceptionsList()),
+                "newSystemExceptions",
+                since(status.getLatestSystemExceptionsList(), reported.getLatestSystemExceptionsList())));
+        reported = status;
+    }
+
+    private static List<?> since(List<ExceptionInformation> latest, List<ExceptionInformation> known) {
+        return latest.stream()
+                .filter(one -> !known.contains(one))
+                .map(one -> Map.of("text", Control.shortened(one.getExceptionString()), "timeMs", one.getMsSinceEpoch()))
+                .toList();
+    }
+}

@@ -1,0 +1,169 @@
+"""The `pulsar.Context` that a function is called with."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pulsar
+
+from . import codecs
+from .control import Control, StateError
+from .outputs import Pending
+from .stats import Stats
+
+
+class Context(pulsar.Context):  # type: ignore[misc]
+    def __init__(self, control: Control, stats: Stats, client: Any, producer_options: dict[str, Any]) -> None:
+        self._control, self._stats, self._client, self._options = control, stats, client, producer_options
+        self._start, self._details = control.start, control.start["details"]
+        self._config: dict[str, Any] = json.loads(self._details.get("userConfig") or "{}")
+        self._codecs: dict[str, codecs.Codec] = {}
+        self._caller = threading.get_ident()
+        self._opening = threading.Lock()
+        # The instance maintains these. `pending` exists once the current call has published something.
+        self.message: Any = None
+        self.pending: Pending | None = None
+        self.consumers: dict[str, Any] = {}
+        self.producers: dict[str, Any] = {}
+
+    def get_message_id(self) -> Any:
+        return self.message.message_id()
+
+    def get_message_key(self) -> Any:
+        return self.message.partition_key()
+
+    def get_partition_key(self) -> Any:
+        return self.message.partition_key()
+
+    def get_ordering_key(self) -> Any:
+        return self.message.ordering_key()
+
+    def get_message_eventtime(self) -> Any:
+        return self.message.event_timestamp()
+
+    def get_message_properties(self) -> Any:
+        return self.message.properties()
+
+    def get_current_message_topic_name(self) -> Any:
+        return self.message.topic_name()
+
+    def get_function_tenant(self) -> Any:
+        return self._details["tenant"]
+
+    def get_function_namespace(self) -> Any:
+        return self._details["namespace"]
+
+    def get_function_name(self) -> Any:
+        return self._details["name"]
+
+    def get_function_id(self) -> Any:
+        return self._start["functionId"]
+
+    def get_function_version(self) -> Any:
+        return self._start["functionVersion"]
+
+    def get_instance_id(self) -> str:
+        return str(self._start["instanceId"])
+
+    def get_logger(self) -> logging.Logger:
+        return logging.getLogger()
+
+    def get_user_config_value(self, key: str) -> Any:
+        return self._config.get(key)
+
+    def get_user_config_map(self) -> dict[str, Any]:
+        return self._config
+
+    def get_secret(self, secret_name: str) -> Any:
+        return self._start["secrets"].get(secret_name)
+
+    def get_input_topics(self) -> list[str]:
+        return list(self._details["source"]["inputSpecs"])
+
+    def get_output_topic(self) -> Any:
+        return self._details.get("sink", {}).get("topic", "")
+
+    def get_output_serde_class_name(self) -> Any:
+        return self._details.get("sink", {}).get("serDeClassName", "")
+
+    def record_metric(self, metric_name: str, metric_value: float) -> None:
+        self._stats.metric(str(metric_name), float(metric_value))
+
+    def publish(
+        self,
+        topic_name: str,
+        message: Any,
+        serde_class_name: str = "serde.IdentitySerDe",
+        properties: dict[str, str] | None = None,
+        compression_type: Any = None,
+        callback: Callable[[Any, Any], None] | None = None,
+        message_conf: dict[str, Any] | None = None,
+    ) -> None:
+        """Sends a message to any topic. The current input is acknowledged only when that message is stored."""
+        if serde_class_name not in self._codecs:
+            self._codecs[serde_class_name] = codecs.of_serde(serde_class_name)
+        data = bytes(self._codecs[serde_class_name].encode(message))
+        options = {**(message_conf or {})}
+        options["properties"] = {**options.get("properties", {}), **(properties or {})}
+        producer = self.producer(topic_name, compression_type)
+        pending = Pending()
+        if threading.get_ident() == self._caller:
+            pending = self.pending = self.pending or pending
+
+        def sent(result: Any, message_id: Any) -> None:
+            if result != pulsar.Result.Ok:
+                self._stats.system_exception(f"cannot publish to {topic_name}: {result}")
+            try:
+                if callback is not None:
+                    callback(result, message_id)
+            except Exception as error:
+                self._stats.user_exception(error)
+            pending.finish(result == pulsar.Result.Ok)
+
+        pending.add()
+        try:
+            producer.send_async(data, sent, **options)
+        except BaseException:
+            pending.finish(True)
+            raise
+
+    def producer(self, topic: str, compression_type: Any = None) -> Any:
+        with self._opening:
+            if topic not in self.producers:
+                compression = {} if compression_type is None else {"compression_type": compression_type}
+                self.producers[topic] = self._client.create_producer(topic, **{**self._options, **compression})
+            return self.producers[topic]
+
+    def ack(self, msgid: Any, topic: str) -> None:
+        self._consumer(topic).acknowledge(msgid)
+
+    def nack(self, msgid: Any, topic: str) -> None:
+        """Asks for the message to be delivered again. Pulsar's runtime lacks this call."""
+        self._consumer(topic).negative_acknowledge(msgid)
+
+    def incr_counter(self, key: str, amount: int) -> int:
+        return int.from_bytes(self._control.state("increment", key, amount=amount) or b"", "big", signed=True)
+
+    def get_counter(self, key: str) -> int:
+        value = self._control.state("get", key)
+        if value is not None and len(value) != 8:
+            raise StateError(f"the state key holds a value of {len(value)} bytes, which is not a counter")
+        return int.from_bytes(value or b"", "big", signed=True)
+
+    def del_counter(self, key: str) -> None:
+        self._control.state("delete", key)
+
+    def put_state(self, key: str, value: Any) -> None:
+        self._control.state("put", key, bytes(value) if isinstance(value, bytearray) else codecs.encode_identity(value))
+
+    def get_state(self, key: str) -> bytes | None:
+        return self._control.state("get", key)
+
+    def _consumer(self, topic: str) -> Any:
+        if topic not in self.consumers:
+            raise ValueError(f"{topic} is not an input of this function; use get_current_message_topic_name()")
+        return self.consumers[topic]

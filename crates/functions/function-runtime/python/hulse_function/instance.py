@@ -1,0 +1,303 @@
+"""Consumes the inputs, calls the function with one message at a time, and publishes its results.
+
+The path of every message uses the client's internal objects, because its wrappers cost as much as all other work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import logging
+import pathlib
+import queue
+import re
+import socket
+import sys
+import threading
+import time
+from binascii import b2a_base64
+from collections.abc import Iterator
+from typing import Any
+
+import _pulsar
+import pulsar
+
+from . import codecs
+from .context import Context
+from .control import Control
+from .loading import SetupError, load_function
+from .outputs import Deduplicated, LogTopic, Pending, PrintToLog, producer_options
+from .stats import Stats
+
+OK = pulsar.Result.Ok
+POLL_MS = 200
+SUBSCRIPTION_TYPES = {"SHARED": "Shared", "FAILOVER": "Failover", "KEY_SHARED": "KeyShared"}
+# The client collects acknowledgements for 100 ms, and has no option to change that.
+ACK_DELAY_SECONDS = 0.15
+AT_MOST_ONCE_MESSAGES = 500
+
+
+@dataclasses.dataclass(frozen=True)
+class Input:
+    consumer: Any
+    codec: codecs.Codec
+
+
+def connect(broker: dict[str, Any]) -> Any:
+    authentication = None
+    if broker["tokenFile"]:
+        authentication = pulsar.AuthenticationToken(pathlib.Path(broker["tokenFile"]).read_text)
+    elif broker["authPlugin"]:
+        authentication = pulsar.Authentication(broker["authPlugin"], broker["authParameters"])
+    return pulsar.Client(
+        broker["serviceUrl"],
+        authentication=authentication,
+        tls_trust_certs_file_path=broker["tlsTrustCertsFile"],
+        tls_allow_insecure_connection=broker["tlsAllowInsecure"],
+        tls_validate_hostname=broker["tlsVerifyHostname"],
+        logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Warn),
+    )
+
+
+@contextlib.contextmanager
+def opening(topic: str) -> Iterator[None]:
+    try:
+        yield
+    except pulsar.PulsarException as error:
+        raise SetupError(f"cannot open the topic {topic}: {error}") from error
+
+
+class Instance:
+    def __init__(self, control: Control, stats: Stats) -> None:
+        start, details = control.start, control.start["details"]
+        source, sink = details["source"], details.get("sink", {})
+        self._control, self._stats, self._is_stopping = control, stats, False
+        self._name = f"{details['tenant']}/{details['namespace']}/{details['name']}"
+        self._guarantee = details.get("processingGuarantees", "ATLEAST_ONCE")
+        self._settles = self._guarantee in ("ATLEAST_ONCE", "EFFECTIVELY_ONCE")
+        self._acknowledges = self._settles and (details.get("autoAck", False) or self._guarantee == "EFFECTIVELY_ONCE")
+        # A redelivery would come after later messages.
+        self._retries_in_place = self._settles and source.get("subscriptionType") == "FAILOVER"
+        self._retry: dict[str, Any] | None = details.get("retryDetails")
+        self._retry_delay_ms = int(source.get("negativeAckRedeliveryDelayMs", 0)) or 60_000
+        self._forwards_properties = sink.get("forwardSourceMessageProperty", False)
+        self._output = sink.get("topic", "")
+        self._function = load_function(details["className"])
+        self._codec = codecs.choose(
+            sink.get("schemaType", ""),
+            sink.get("serDeClassName", ""),
+            sink.get("typeClassName", ""),
+            sink.get("schemaProperties", {}),
+            "output",
+        )
+
+        self._client = client = connect(start["broker"])
+        labels = {"application": "pulsar-function", "id": self._name, "instance_hostname": socket.gethostname()}
+        labels["instance_id"] = str(start["instanceId"])
+        options = producer_options(sink.get("producerSpec", {}), labels)
+        self._context = Context(control, stats, client, options)
+        self._producers: list[Any] = []
+        self._deduplicated: Deduplicated | None = None
+        options = {**options, "schema": self._codec.schema}
+        with opening(self._output):
+            if self._output and self._guarantee == "EFFECTIVELY_ONCE":
+                self._deduplicated = Deduplicated(client, self._output, self._name, options)
+            elif self._output:
+                self._producers.append(client.create_producer(self._output, **options))
+        if details.get("logTopic"):
+            with opening(details["logTopic"]):
+                handler = LogTopic(client, details["logTopic"], self._name, start["instanceId"])
+            self._producers.append(handler.producer)
+            logging.getLogger().addHandler(handler)
+            sys.stdout = PrintToLog()
+        self._inputs = [self._subscribe(topic, source, labels) for topic in source["inputSpecs"]]
+
+    def stop(self) -> None:
+        self._is_stopping = True
+
+    def run(self) -> None:
+        """Processes messages until `stop` is called, and then finishes those that it has begun."""
+        messages = self._receive(self._inputs[0]) if len(self._inputs) == 1 else self._merge()
+        for source, message in self._acknowledge_first(messages) if self._guarantee == "ATMOST_ONCE" else messages:
+            if message is not None:
+                self._stats.received += 1
+                if not self._process(source, message):
+                    self._handle_failure(source, message)
+            elif self._deduplicated:
+                self._deduplicated.close_idle()
+        if self._deduplicated:
+            self._deduplicated.close()
+        for producer in [*self._context.producers.values(), *self._producers]:
+            producer.flush()
+        self._client.close()
+
+    def _subscribe(self, topic: str, source: dict[str, Any], labels: dict[str, str]) -> Input:
+        spec = source["inputSpecs"][topic]
+        codec = codecs.choose(
+            spec.get("schemaType", ""),
+            spec.get("serdeClassName", ""),
+            source.get("typeClassName", ""),
+            spec.get("schemaProperties", {}),
+            "input",
+        )
+        kind = SUBSCRIPTION_TYPES[source.get("subscriptionType", "SHARED")]
+        timeout_ms = int(source.get("timeoutMs", 0))
+        is_earliest = source.get("subscriptionPosition") == "EARLIEST"
+        with opening(topic):
+            consumer = self._client.subscribe(
+                re.compile(topic) if spec.get("isRegexPattern") else topic,
+                source.get("subscriptionName") or self._name,
+                consumer_type=getattr(pulsar.ConsumerType, kind),
+                schema=codec.schema,
+                # A queue of 0 cannot be polled.
+                receiver_queue_size=max(1, spec.get("receiverQueueSize", {"value": 1000}).get("value", 0)),
+                # The client refuses less than ten seconds.
+                unacked_messages_timeout_ms=max(timeout_ms, 10_000) if timeout_ms and kind != "Failover" else None,
+                negative_ack_redelivery_delay_ms=self._retry_delay_ms,
+                initial_position=pulsar.InitialPosition.Earliest if is_earliest else pulsar.InitialPosition.Latest,
+                properties={**spec.get("consumerProperties", {}), **labels},
+                batch_index_ack_enabled=True,
+            )
+            if source.get("skipToLatest"):
+                consumer.seek(pulsar.MessageId.latest)
+        self._context.consumers[topic] = consumer._consumer
+        return Input(consumer._consumer, codec)
+
+    def _receive(self, source: Input) -> Iterator[tuple[Input, Any]]:
+        """Yields the messages of one input, and `None` for a message whenever it has run dry."""
+        receive, wait_ms = source.consumer.receive, POLL_MS
+        while not self._is_stopping:
+            try:
+                message, wait_ms = receive(wait_ms), 10
+            except (pulsar.Timeout, pulsar.Interrupted):
+                message, wait_ms = None, POLL_MS
+            yield source, message
+
+    def _merge(self) -> Iterator[tuple[Input, Any]]:
+        """Like `_receive`, for several inputs."""
+        merged: queue.Queue[tuple[Input, Any]] = queue.Queue(64)
+
+        def forward(source: Input) -> None:
+            try:
+                for item in self._receive(source):
+                    merged.put(item)
+            except Exception as error:
+                if not self._is_stopping:
+                    self._control.fail(f"cannot receive from an input: {error}")
+
+        for source in self._inputs:
+            threading.Thread(target=forward, args=(source,), daemon=True).start()
+        while not self._is_stopping:
+            with contextlib.suppress(queue.Empty):
+                yield merged.get(timeout=POLL_MS / 1000)
+
+    def _acknowledge_first(self, messages: Iterator[tuple[Input, Any]]) -> Iterator[tuple[Input, Any]]:
+        """Holds messages back until their acknowledgements have left. A batch counts only when all of it does."""
+        held: list[tuple[Input, Any]] = []
+        held_since = 0.0
+        for source, message in messages:
+            is_due = len(held) >= AT_MOST_ONCE_MESSAGES or time.monotonic() - held_since > ACK_DELAY_SECONDS
+            if held and (message is None or (is_due and message.message_id().batch_index() <= 0)):
+                for earlier_source, earlier in held:
+                    earlier_source.consumer.acknowledge(earlier)
+                time.sleep(ACK_DELAY_SECONDS)
+                yield from held
+                held = []
+            if message is not None:
+                held_since = held_since if held else time.monotonic()
+                held.append((source, message))
+
+    def _process(self, source: Input, message: Any) -> bool:
+        """Calls the function and sends its result. Returns False if the function failed."""
+        context, stats, topic = self._context, self._stats, message.topic_name()
+        context.message, context.pending, context.consumers[topic] = message, None, source.consumer
+        stats.last_invocation = started = time.time()
+        try:
+            result = self._function(source.codec.decode(message), context)
+            stats.latency_seconds += time.time() - started
+            output = None
+            if result is not None and self._output:
+                output = _pulsar.MessageBuilder()
+                output.content(self._codec.encode(result))
+        except Exception as error:
+            stats.user_exception(error)
+            return False
+        stats.processed += 1
+        pending: Pending | None = context.pending
+        if output is not None:
+            if self._forwards_properties:
+                for name, value in message.properties().items():
+                    if not name.startswith("__pfn_input_"):
+                        output.property(name, value)
+            output.property("__pfn_input_topic__", topic)
+            output.property("__pfn_input_msg_id__", b2a_base64(message.message_id().serialize(), newline=False))
+            if self._deduplicated:
+                producer, sequence = self._deduplicated.route(message)
+                output.sequence_id(sequence)
+            else:
+                producer = self._producers[0]
+            if pending is not None:
+                pending.add()
+            producer._producer.send_async(output.build(), functools.partial(self._sent, source, message, pending))
+        if pending is not None:
+            pending.on_done = functools.partial(self._settle, source, message)
+            pending.finish(True)
+        elif output is None:
+            self._settle(source, message, True)
+        return True
+
+    def _sent(self, source: Input, message: Any, pending: Pending | None, result: Any, _: Any) -> None:
+        is_ok = result == OK
+        if not is_ok:
+            self._stats.system_exception(f"cannot publish to {self._output}: {result}")
+        if pending is None:
+            self._settle(source, message, is_ok)
+        elif is_ok or not self._retries_in_place:
+            pending.finish(is_ok)
+        else:
+            self._settle(source, message, False)
+
+    def _settle(self, source: Input, message: Any, is_stored: bool) -> None:
+        if is_stored:
+            if self._acknowledges:
+                source.consumer.acknowledge(message)
+        elif self._retries_in_place:
+            self._stats.report()
+            self._control.fail("a result could not be published; the instance restarts to keep the order of messages")
+        elif self._settles:
+            source.consumer.negative_acknowledge(message)
+
+    def _handle_failure(self, source: Input, message: Any) -> None:
+        retries, delay = message.redelivery_count(), 0.1
+        while self._guarantee != "ATMOST_ONCE" and not self._is_stopping:
+            if self._retry is not None and retries >= self._retry.get("maxMessageRetries", 0):
+                return self._send_dead_letter(source, message, self._retry["deadLetterTopic"])
+            if not self._retries_in_place:
+                if self._settles:
+                    source.consumer.negative_acknowledge(message)
+                return
+            time.sleep(delay)
+            retries, delay = retries + 1, min(delay * 2, 5, self._retry_delay_ms / 1000)
+            if self._process(source, message):
+                return
+
+    def _send_dead_letter(self, source: Input, message: Any, topic: str) -> None:
+        origin = {"REAL_TOPIC": message.topic_name(), "ORIGIN_MESSAGE_ID": str(message.message_id())}
+        with opening(topic):
+            producer = self._context.producer(topic)
+
+        def sent(result: Any, _: Any) -> None:
+            if result == OK:
+                source.consumer.acknowledge(message)
+            else:
+                self._stats.system_exception(f"cannot publish to {topic}: {result}")
+                source.consumer.negative_acknowledge(message)
+
+        producer.send_async(
+            message.data(),
+            sent,
+            properties={**message.properties(), **origin},
+            partition_key=message.partition_key(),
+            event_timestamp=message.event_timestamp(),
+        )

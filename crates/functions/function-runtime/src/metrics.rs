@@ -1,0 +1,84 @@
+//! The `pulsar_function_*` metrics, in Prometheus's text format.
+
+use std::fmt::Write as _;
+
+use crate::{Counters, Instance, InstanceStatus, Summary};
+
+type Count = fn(&Counters) -> u64;
+
+const COUNTS: [(&str, Count); 4] = [
+    ("received", |counters| counters.received),
+    ("processed_successfully", |counters| counters.processed),
+    ("system_exceptions", |counters| counters.system_exceptions),
+    ("user_exceptions", |counters| counters.user_exceptions),
+];
+
+/// Appends the metrics of `instances` to `out`. It appends nothing if there is no instance.
+pub fn write_metrics<'a>(out: &mut String, cluster: &str, instances: impl IntoIterator<Item = &'a Instance>) {
+    let labelled = |instance: &Instance| {
+        let spec = instance.spec();
+        let details = &spec.details;
+        let namespace = format!("{}/{}", details.tenant, details.namespace);
+        let labels = [
+            label("tenant", &details.tenant),
+            label("namespace", &namespace),
+            label("name", &details.name),
+            label("instance_id", &spec.instance_id.to_string()),
+            label("cluster", cluster),
+            label("fqfn", &format!("{namespace}/{}", details.name)),
+        ];
+        (labels.join(","), instance.status())
+    };
+    write_families(out, &instances.into_iter().map(labelled).collect::<Vec<_>>());
+}
+
+fn write_families(out: &mut String, instances: &[(String, InstanceStatus)]) {
+    if instances.is_empty() {
+        return;
+    }
+    let mut numbers = |name: &str, kind: &str, value: &dyn Fn(&InstanceStatus) -> u64| {
+        let _ = writeln!(out, "# TYPE pulsar_function_{name} {kind}");
+        for (labels, status) in instances {
+            let _ = writeln!(out, "pulsar_function_{name}{{{labels}}} {}", value(status));
+        }
+    };
+    for (name, count) in COUNTS {
+        numbers(&format!("{name}_total"), "counter", &|status| count(&status.total));
+        numbers(&format!("{name}_total_1min"), "gauge", &|status| count(&status.last_minute));
+    }
+    numbers("last_invocation", "gauge", &|status| status.last_invocation_ms);
+
+    let mut summaries = |name: &str, samples: Vec<(String, Summary)>| {
+        let _ = writeln!(out, "# TYPE pulsar_function_{name} summary");
+        for (labels, Summary { count, sum }) in samples {
+            let _ = writeln!(out, "pulsar_function_{name}_count{{{labels}}} {count}");
+            let _ = writeln!(out, "pulsar_function_{name}_sum{{{labels}}} {sum}");
+        }
+    };
+    let latencies = |of: fn(&InstanceStatus) -> Counters| {
+        instances.iter().map(|(labels, status)| (labels.clone(), of(status).latency_ms)).collect()
+    };
+    summaries("process_latency_ms", latencies(|status| status.total));
+    summaries("process_latency_ms_1min", latencies(|status| status.last_minute));
+    let user_metrics = instances.iter().flat_map(|(labels, status)| {
+        status.user_metrics.iter().map(move |(name, summary)| (format!("{labels},{}", label("metric", name)), *summary))
+    });
+    summaries("user_metric", user_metrics.collect());
+}
+
+fn label(name: &str, value: &str) -> String {
+    format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_user_metric_stays_text() {
+        let user_metrics = [("a\"}\n\\".to_owned(), Summary { count: 2, sum: 1.5 })].into();
+        let mut out = String::new();
+        write_families(&mut out, &[(label("name", "f"), InstanceStatus { user_metrics, ..InstanceStatus::default() })]);
+        assert!(out.ends_with("pulsar_function_user_metric_sum{name=\"f\",metric=\"a\\\"}\\n\\\\\"} 1.5\n"), "{out}");
+    }
+}

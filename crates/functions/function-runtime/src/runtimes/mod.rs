@@ -1,0 +1,129 @@
+//! What differs between the languages: what is checked when a function is created, and how an instance is launched.
+
+pub(crate) mod go;
+mod java;
+pub(crate) mod java_jars;
+mod layout;
+mod python;
+mod webassembly;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use function_model::Language;
+use function_model::proto::FunctionDetails;
+use serde_json::{Map, Value};
+use tokio::process::Command;
+
+pub(crate) use self::layout::Layout;
+use crate::archive::ArchiveError;
+use crate::{InstanceSpec, Settings, blocking};
+
+/// How long an interpreter or compiler may take. It is meant for hangs, not for speed.
+const TOOL_DEADLINE: Duration = Duration::from_secs(120);
+
+/// Why a function cannot run on this worker. The text is meant for its author, and names the way out.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CheckError(String);
+
+/// How the process of an instance is started.
+pub(crate) struct Launch {
+    pub program: PathBuf,
+    pub arguments: Vec<String>,
+    pub environment: Vec<(String, String)>,
+    /// The files of the runtime, outside the instance's directory.
+    pub readable: Vec<PathBuf>,
+    pub protocol: Protocol,
+}
+
+/// How the worker talks to an instance.
+pub(crate) enum Protocol {
+    /// See [`crate::control`]. The additions go into the start message.
+    Control { additions: Map<String, Value> },
+    /// Pulsar's `InstanceControl` service, on this port of the loopback interface.
+    Grpc { port: u16 },
+}
+
+pub(crate) async fn check(
+    settings: &Settings,
+    details: &FunctionDetails,
+    package: &Path,
+    file_name: &str,
+) -> Result<(), CheckError> {
+    let start = start_of(package).await?;
+    match Language::of(details.runtime(), &start) {
+        Language::Python => python::check(settings, package, &function_model::safe_file_name(file_name)).await,
+        Language::Java => java::check(settings, details, package).await,
+        Language::Go => refuse_flags(details).and_then(|()| go::check(details, &start)),
+        Language::WebAssembly => refuse_flags(details).and_then(|()| webassembly::program().map(drop)),
+    }
+}
+
+/// Adds the runtime's files to the instance's directory, and returns how to start the instance.
+pub(crate) async fn launch(settings: &Settings, spec: &InstanceSpec, layout: &Layout) -> Result<Launch, CheckError> {
+    match Language::of(spec.details.runtime(), &start_of(&layout.package()).await?) {
+        Language::Python => python::launch(settings, &spec.details, layout).await,
+        Language::Java => java::launch(settings, &spec.details, layout).await,
+        Language::Go => go::launch(settings, spec, layout),
+        Language::WebAssembly => webassembly::launch(),
+    }
+}
+
+/// The function's secrets by name. As with Pulsar's default provider, the configured value is the secret.
+pub(crate) fn secrets(details: &FunctionDetails) -> BTreeMap<String, String> {
+    let secrets: Map<String, Value> = serde_json::from_str(&details.secrets_map).unwrap_or_default();
+    let text = |value| if let Value::String(text) = value { text } else { value.to_string() };
+    secrets.into_iter().map(|(name, value)| (name, text(value))).collect()
+}
+
+fn refuse_flags(details: &FunctionDetails) -> Result<(), CheckError> {
+    if details.runtime_flags.trim().is_empty() {
+        return Ok(());
+    }
+    Err(CheckError("runtimeFlags are options for the JVM or the Python interpreter; leave them out".to_owned()))
+}
+
+fn flags(details: &FunctionDetails) -> impl Iterator<Item = String> {
+    details.runtime_flags.split_whitespace().map(str::to_owned)
+}
+
+async fn start_of(package: &Path) -> io::Result<Vec<u8>> {
+    let (package, mut start) = (package.to_owned(), Vec::new());
+    blocking(move || File::open(package)?.take(20).read_to_end(&mut start).map(|_| start)).await
+}
+
+/// Finds an executable file as a shell does, and returns its absolute path.
+fn find_program(name: &Path) -> Option<PathBuf> {
+    let is_executable =
+        |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
+    let found = if name.components().count() > 1 {
+        Some(name.to_owned()).filter(is_executable)
+    } else {
+        std::env::split_paths(&std::env::var_os("PATH")?).map(|directory| directory.join(name)).find(is_executable)
+    };
+    std::path::absolute(found?).ok()
+}
+
+/// Runs an interpreter or a compiler to its end.
+async fn run_tool(command: &mut Command) -> io::Result<Output> {
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
+    tokio::time::timeout(TOOL_DEADLINE, child.wait_with_output()).await?
+}
+
+impl From<io::Error> for CheckError {
+    fn from(error: io::Error) -> Self {
+        CheckError(format!("cannot prepare the function's files: {error}"))
+    }
+}
+
+impl From<ArchiveError> for CheckError {
+    fn from(error: ArchiveError) -> Self {
+        CheckError(error.to_string())
+    }
+}

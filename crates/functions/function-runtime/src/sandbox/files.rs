@@ -1,0 +1,81 @@
+//! Which files a function may read and write, enforced by Landlock.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landlock::{
+    ABI, Access as _, AccessFs, Ruleset, RulesetAttr as _, RulesetCreatedAttr as _, RulesetStatus, Scope,
+    path_beneath_rules,
+};
+
+use super::Plan;
+
+/// The newest rules that are asked for. An older kernel enforces those that it knows.
+const VERSION: ABI = ABI::V6;
+
+/// Programs, libraries, and what they read to resolve names, verify certificates and size themselves.
+const SYSTEM: &str = "/usr /bin /sbin /lib /lib32 /lib64 /nix/store /proc /sys/devices/system /sys/fs/cgroup \
+    /sys/kernel/mm /dev/random /dev/urandom /etc/alternatives /etc/ld.so.cache /etc/localtime /etc/timezone \
+    /etc/os-release /etc/passwd /etc/group /etc/hosts /etc/host.conf /etc/resolv.conf /etc/nsswitch.conf /etc/gai.conf \
+    /etc/services /etc/protocols /etc/mime.types /etc/ssl/certs /etc/ssl/cert.pem /etc/ssl/openssl.cnf \
+    /etc/ca-certificates /etc/crypto-policies /etc/pki/ca-trust /etc/pki/java /etc/pki/tls/certs /etc/fonts";
+
+const DEVICES: [&str; 3] = ["/dev/null", "/dev/zero", "/dev/full"];
+
+/// Restricts this process, and returns the means. It also loses access to the memory and environment of processes
+/// outside its instance and, from Linux 6.12, the right to send them signals.
+pub(super) fn restrict(plan: &Plan) -> Result<String, String> {
+    let hidden: Vec<PathBuf> = plan.hidden.iter().filter_map(|path| path.canonicalize().ok()).collect();
+    let mut readable = vec![plan.root.clone()];
+    for path in SYSTEM.split_whitespace().map(Path::new).chain(plan.readable.iter().map(|path| &**path)) {
+        if let Ok(path) = path.canonicalize() {
+            add_without(&hidden, path, &mut readable);
+        }
+    }
+    let writable = DEVICES.iter().map(Path::new).chain([&*plan.writable]);
+    let restrict = || {
+        Ruleset::default()
+            .handle_access(AccessFs::from_all(VERSION))?
+            .scope(Scope::from_all(VERSION))?
+            .create()?
+            .add_rules(path_beneath_rules(&readable, AccessFs::from_read(VERSION)))?
+            .add_rules(path_beneath_rules(writable, AccessFs::from_all(VERSION)))?
+            .restrict_self()
+    };
+    match restrict().map_err(|error| error.to_string())?.ruleset {
+        RulesetStatus::FullyEnforced => Ok("Landlock".to_owned()),
+        RulesetStatus::PartiallyEnforced => Ok("Landlock of an older kernel".to_owned()),
+        RulesetStatus::NotEnforced => Err("the kernel has no Landlock".to_owned()),
+    }
+}
+
+/// Adds `path` to `allowed`. Landlock cannot deny, so a directory with something hidden below it is replaced by its
+/// other entries. A path below a hidden directory is allowed: it was asked for by name.
+fn add_without(hidden: &[PathBuf], path: PathBuf, allowed: &mut Vec<PathBuf>) {
+    if !hidden.iter().any(|hidden| hidden.starts_with(&path)) {
+        allowed.push(path);
+    } else if !hidden.contains(&path) {
+        // A rule on a link would apply to its target, which may be hidden.
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink())) {
+            add_without(hidden, entry.path(), allowed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidden_files_are_cut_out_of_readable_directories() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |path: &str| root.path().join(path);
+        ["lib", "etc/other", "etc/hulse/keys"].iter().for_each(|path| fs::create_dir_all(at(path)).unwrap());
+        std::os::unix::fs::symlink(at("etc/hulse"), at("link")).unwrap();
+        let mut allowed = Vec::new();
+        add_without(&[at("etc/hulse")], root.path().to_owned(), &mut allowed);
+        allowed.sort();
+        assert_eq!(allowed, [at("etc/other"), at("lib")]);
+    }
+}

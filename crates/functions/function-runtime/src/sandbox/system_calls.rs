@@ -1,0 +1,58 @@
+//! The system calls that fail for a function, enforced by seccomp.
+
+use std::collections::BTreeMap;
+
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+};
+
+/// Calls that reach into other processes or the kernel, or that get around this filter, as `io_uring` would.
+const DENIED: &[libc::c_long] = &[
+    libc::SYS_add_key,
+    libc::SYS_bpf,
+    libc::SYS_chroot,
+    libc::SYS_delete_module,
+    libc::SYS_finit_module,
+    libc::SYS_fsopen,
+    libc::SYS_init_module,
+    libc::SYS_io_uring_setup,
+    libc::SYS_kexec_load,
+    libc::SYS_keyctl,
+    libc::SYS_mount,
+    libc::SYS_move_mount,
+    libc::SYS_open_by_handle_at,
+    libc::SYS_perf_event_open,
+    libc::SYS_pivot_root,
+    libc::SYS_process_vm_readv,
+    libc::SYS_process_vm_writev,
+    libc::SYS_ptrace,
+    libc::SYS_request_key,
+    libc::SYS_setns,
+    libc::SYS_umount2,
+    libc::SYS_unshare,
+    libc::SYS_userfaultfd,
+];
+
+/// On x86-64, a call with this bit is the same call in the x32 interface.
+const X32_BIT: i64 = 0x4000_0000;
+
+/// Restricts this process, and returns the means.
+pub(super) fn restrict() -> Result<String, String> {
+    let program = filter().map_err(|error| error.to_string())?;
+    seccompiler::apply_filter(&program).map_err(|error| error.to_string())?;
+    Ok("seccomp".to_owned())
+}
+
+fn filter() -> Result<BpfProgram, seccompiler::BackendError> {
+    let argument = |index, comparison, value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, comparison, value);
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = DENIED.iter().map(|call| (*call, Vec::new())).collect();
+    // Local sockets are how the server's control socket and the system's daemons take orders from the worker's user.
+    rules.insert(libc::SYS_socket, vec![SeccompRule::new(vec![argument(0, SeccompCmpOp::Eq, libc::AF_UNIX as u64)?])?]);
+    // A process may change the limits of all others of its user. With the id 0 it changes its own.
+    rules.insert(libc::SYS_prlimit64, vec![SeccompRule::new(vec![argument(0, SeccompCmpOp::Ne, 0)?])?]);
+    if cfg!(target_arch = "x86_64") {
+        rules.extend(rules.clone().into_iter().map(|(call, rule)| (call | X32_BIT, rule)));
+    }
+    let denied = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    SeccompFilter::new(rules, SeccompAction::Allow, denied, std::env::consts::ARCH.try_into()?)?.try_into()
+}

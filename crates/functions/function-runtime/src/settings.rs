@@ -1,0 +1,126 @@
+//! What the worker tells this crate: its settings, and the description of one instance.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use function_model::proto::FunctionDetails;
+use serde::{Deserialize, Serialize};
+
+/// The settings of one worker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settings {
+    /// Holds the files of running instances and the compiled Java launcher. It is created on first use.
+    pub directory: PathBuf,
+    /// Logs go to `TENANT/NAMESPACE/NAME/NAME-ID.log` below it, or without it to this process's standard output.
+    pub log_directory: Option<PathBuf>,
+    pub isolation: Isolation,
+    /// The Python interpreter. A bare name is searched on the `PATH`.
+    pub python: PathBuf,
+    /// The `java` program. The default is the one in `JAVA_HOME`, then the one on the `PATH`.
+    pub java: Option<PathBuf>,
+    /// A directory with Pulsar's runtime jars, or a Pulsar distribution. The default is [`crate::default_java_jars`].
+    pub java_jars: Option<PathBuf>,
+    /// What instances may read besides the system's libraries, their runtime and their own files.
+    pub readable: Vec<PathBuf>,
+    /// The server's data, configuration and keys. Instances cannot read them even below a readable directory.
+    pub hidden: Vec<PathBuf>,
+    pub cluster: String,
+}
+
+/// How far an instance is separated from the rest of the machine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Isolation {
+    /// A process with a clean environment and the worker's rights.
+    None,
+    /// Limits of files, system calls and resources, as far as the system allows them.
+    #[default]
+    Basic,
+    /// `Basic` with namespaces. An instance does not start unless everything is in force.
+    Strict,
+}
+
+/// One instance of one version of a function.
+#[derive(Clone)]
+pub struct InstanceSpec {
+    pub details: FunctionDetails,
+    pub instance_id: i32,
+    pub version: u64,
+    /// A local file with the code. It is copied at each start, so it must stay until the instance has stopped.
+    pub package: PathBuf,
+    /// The name under which the package was uploaded. A Python module is named after it.
+    pub file_name: String,
+    pub broker: BrokerAccess,
+}
+
+/// How an instance reaches the broker.
+#[derive(Debug, Clone, Default)]
+pub struct BrokerAccess {
+    pub service_url: String,
+    pub web_service_url: Option<String>,
+    pub authentication: Authentication,
+    pub tls_trust_certs: Option<PathBuf>,
+    pub tls_allow_insecure: bool,
+    pub tls_verify_hostname: bool,
+}
+
+/// The credentials of an instance. The `Debug` output omits them.
+#[derive(Clone, Default)]
+pub enum Authentication {
+    #[default]
+    None,
+    Token(String),
+    /// An authentication plugin of the Java client, by class name.
+    Plugin {
+        name: String,
+        parameters: String,
+    },
+}
+
+impl Settings {
+    pub fn new(directory: impl Into<PathBuf>) -> Self {
+        let directory = directory.into();
+        Settings {
+            log_directory: Some(directory.join("logs")),
+            directory,
+            isolation: Isolation::default(),
+            python: "python3".into(),
+            java: None,
+            java_jars: None,
+            readable: Vec::new(),
+            hidden: Vec::new(),
+            cluster: "standalone".to_owned(),
+        }
+    }
+}
+
+impl FromStr for Isolation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        [Self::None, Self::Basic, Self::Strict]
+            .into_iter()
+            .find(|level| level.to_string().eq_ignore_ascii_case(text))
+            .ok_or_else(|| "expected none, basic or strict".to_owned())
+    }
+}
+
+impl fmt::Display for Isolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "none",
+            Self::Basic => "basic",
+            Self::Strict => "strict",
+        })
+    }
+}
+
+impl fmt::Debug for Authentication {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "None",
+            Self::Token(_) => "Token",
+            Self::Plugin { name, .. } => name,
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! Starts instances, and starts them again when they end.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use function_model::FunctionName;
+use function_model::proto::FunctionDetails;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::info;
+
+use crate::backoff::Backoff;
+use crate::status::History;
+use crate::{Authentication, CheckError, InstanceSpec, InstanceStatus, Settings, StateStore, process, runtimes};
+
+/// Runs the instances of one worker. Cheap to clone. It has no task, thread or file until an instance starts.
+///
+/// Instances are started through the running program, which must pass [`crate::sandbox::COMMAND`] to
+/// [`crate::sandbox::run`].
+#[derive(Clone)]
+pub struct Supervisor {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) state: Option<StateStore>,
+}
+
+/// A supervised instance. Dropping it kills its processes without waiting for them.
+pub struct Instance {
+    shared: Arc<Shared>,
+    orders: watch::Sender<Orders>,
+    task: JoinHandle<()>,
+}
+
+/// What an [`Instance`] shares with its task.
+pub(crate) struct Shared {
+    pub spec: InstanceSpec,
+    pub history: Mutex<History>,
+}
+
+/// What the worker wants of an instance. A closed channel means that it is to be killed.
+#[derive(Clone)]
+pub(crate) struct Orders {
+    pub stop: bool,
+    pub token: Option<String>,
+}
+
+impl Supervisor {
+    /// Without `state`, every access of a function to its state fails with a reason.
+    pub fn new(mut settings: Settings, state: Option<StateStore>) -> Self {
+        // Instances have another working directory.
+        let paths = [&mut settings.directory].into_iter().chain(&mut settings.log_directory);
+        for path in paths.chain(&mut settings.java_jars).chain(&mut settings.readable).chain(&mut settings.hidden) {
+            if let Ok(absolute) = std::path::absolute(&*path) {
+                *path = absolute;
+            }
+        }
+        Supervisor { settings: Arc::new(settings), state }
+    }
+
+    /// Checks that this worker could run the function. No code of the package runs, and nothing of it is written.
+    ///
+    /// # Errors
+    /// The runtime is not installed, the package is invalid, or an option does not apply to the runtime.
+    pub async fn check(&self, details: &FunctionDetails, package: &Path, file_name: &str) -> Result<(), CheckError> {
+        runtimes::check(&self.settings, details, package, file_name).await
+    }
+
+    /// Starts an instance on the current tokio runtime. Failures are reported by [`Instance::status`].
+    pub fn start(&self, spec: InstanceSpec) -> Instance {
+        let token = match &spec.broker.authentication {
+            Authentication::Token(token) => Some(token.clone()),
+            Authentication::None | Authentication::Plugin { .. } => None,
+        };
+        let (orders, receiver) = watch::channel(Orders { stop: false, token });
+        let shared = Arc::new(Shared { spec, history: Mutex::new(History::new(crate::now())) });
+        let task = tokio::spawn(self.clone().supervise(shared.clone(), receiver));
+        Instance { shared, orders, task }
+    }
+
+    /// Removes the logs and directories of a function whose instances have stopped.
+    pub async fn remove_files(&self, tenant: &str, namespace: &str, name: &str) {
+        let Ok(function) = FunctionName::new(tenant, namespace, name) else { return };
+        let directories = [Some(self.instances_directory(&function)), self.log_directory(&function)];
+        crate::blocking(|| directories.into_iter().flatten().for_each(|path| drop(std::fs::remove_dir_all(path))))
+            .await;
+    }
+
+    pub(crate) fn instances_directory(&self, function: &FunctionName) -> PathBuf {
+        self.settings.directory.join("instances").join(function.to_string())
+    }
+
+    pub(crate) fn log_directory(&self, function: &FunctionName) -> Option<PathBuf> {
+        Some(self.settings.log_directory.as_ref()?.join(function.to_string()))
+    }
+
+    async fn supervise(self, shared: Arc<Shared>, mut orders: watch::Receiver<Orders>) {
+        let details = &shared.spec.details;
+        let function = format!("{}/{}/{}", details.tenant, details.namespace, details.name);
+        let mut backoff = Backoff::new();
+        loop {
+            let started = crate::now();
+            let error = process::run(&self, &shared, &mut orders).await;
+            let processed = shared.history.lock().end(error);
+            if orders.has_changed().is_err() || orders.borrow().stop {
+                return;
+            }
+            let delay = backoff.after(crate::now() - started, processed);
+            // The reason is in the status. It may quote the function's output, which does not belong in this log.
+            info!(function, instance = shared.spec.instance_id, ?delay, "function instance ended; restarting it");
+            if tokio::time::timeout(delay, stopped(&mut orders)).await.is_ok() {
+                return;
+            }
+            shared.history.lock().status.restarts += 1;
+        }
+    }
+}
+
+/// Waits until the instance is to be stopped or killed.
+pub(crate) async fn stopped(orders: &mut watch::Receiver<Orders>) {
+    let _ = orders.wait_for(|orders| orders.stop).await;
+}
+
+impl Instance {
+    /// Returns the status, which is at most a second old.
+    pub fn status(&self) -> InstanceStatus {
+        self.shared.history.lock().snapshot(crate::now())
+    }
+
+    /// Replaces the token, which the instance reads whenever it connects or is asked to authenticate again.
+    pub fn set_token(&self, token: String) {
+        self.orders.send_modify(|orders| orders.token = Some(token));
+    }
+
+    /// Sends SIGTERM, and SIGKILL after 10 seconds. On return, the processes and files of the instance are gone.
+    pub async fn stop(self) {
+        self.orders.send_modify(|orders| orders.stop = true);
+        let _ = self.task.await;
+    }
+
+    /// Sends SIGKILL. On return, the processes and files of the instance are gone.
+    pub async fn kill(self) {
+        drop(self.orders);
+        let _ = self.task.await;
+    }
+
+    pub(crate) fn spec(&self) -> &InstanceSpec {
+        &self.shared.spec
+    }
+}
