@@ -50,6 +50,7 @@ mod data_folder;
 mod frontend;
 mod garbage;
 mod host_usage;
+mod java_runtime;
 mod logging;
 mod offloading;
 mod outbound_tls;
@@ -109,6 +110,13 @@ enum Command {
     /// Administer bookies and ledgers with the commands of `bookkeeper shell` (see `hulse shell help`)
     #[command(disable_help_flag = true)]
     Shell(shell::Args),
+    /// Download the jars of Pulsar that Java functions run on
+    InstallJavaRuntime(java_runtime::Args),
+    /// Start and watch an instance of a function; only the functions worker runs this
+    #[command(name = function_runtime::sandbox::COMMAND, hide = true)]
+    FunctionSandbox {
+        stage: String,
+    },
     Completion(completion::Args),
     /// Show, check and explain a configuration without starting anything
     #[command(subcommand)]
@@ -162,6 +170,8 @@ fn main() -> ExitCode {
             logging::start_for_tool();
             shell::run(args)
         }
+        Command::InstallJavaRuntime(args) => exit_code(java_runtime::run(args)),
+        Command::FunctionSandbox { stage } => function_runtime::sandbox::run(&stage),
         Command::Completion(args) => {
             cli_tools::print_line(&completion::text::<Cli>(args));
             ExitCode::SUCCESS

@@ -154,7 +154,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("function-model", &["lenient-json", "pulsar-proto"]),
     ("function-scheduler", &[]),
-    ("function-runtime", &["tls", "http-client", "pulsar-proto", "client", "function-model"]),
+    ("function-runtime", &["tls", "http-client", "metadata", "function-model"]),
     (
         "functions-worker",
         &[
