@@ -12,7 +12,6 @@
 //! - To change topic-level policies or their events, start in [`topic`] and [`events`].
 //! - To change which value takes effect, start in [`effective`].
 
-pub mod avro;
 pub mod effective;
 pub mod events;
 #[doc(hidden)]
@@ -28,6 +27,7 @@ pub mod stored;
 pub mod topic;
 mod unknown;
 
+pub use avro;
 pub use effective::{Defaults, Effective};
 pub use grants::{AUTH_POLICIES, ByRole, Grants};
 pub use migration::{ClusterPolicies, ClusterUrl};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pulsar_proto::TopicName;
+use pulsar_proto::{Domain, TopicName};
 use rustc_hash::FxHashMap;
 use tls::ClientTls;
 use tokio::time::sleep;
@@ -14,11 +14,12 @@ use tokio::time::sleep;
 use crate::address::ServiceUrl;
 use crate::backoff::Backoff;
 use crate::connection::{Connection, Target, Transport};
-use crate::consumer::{Consumer, ConsumerOptions};
+use crate::consumer::{Consumer, ConsumerOptions, Topics};
 use crate::credentials::Credentials;
 use crate::embedded::Embedding;
 use crate::error::{ConnectError, OpenError, RequestError};
 use crate::memory::MemoryAccount;
+use crate::migration::Migration;
 use crate::producer::{Producer, ProducerOptions};
 use crate::reader::{Reader, ReaderOptions, StartPosition};
 use crate::time::now;
@@ -70,12 +71,15 @@ struct Inner {
     url: ServiceUrl,
     options: ClientOptions,
     embedding: Option<Embedding>,
-    pool: Mutex<ConnectionPool>,
+    /// The addresses of the broker in this process, if the client is embedded.
+    local_hosts: Vec<String>,
+    /// Shared with the clients for the clusters that topics are migrated to, so that closing ends their connections too.
+    pool: Arc<Mutex<ConnectionPool>>,
     /// The index of the service URL's host to try first: the last one that was reachable.
     next_host: AtomicUsize,
     /// A counter that distributes producers and consumers round-robin over a broker's connections.
     next_connection: AtomicUsize,
-    next_id: AtomicU64,
+    next_id: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -105,15 +109,34 @@ impl Client {
     fn create(url: ServiceUrl, options: ClientOptions, embedding: Option<Embedding>) -> Self {
         Client {
             inner: Arc::new(Inner {
+                local_hosts: if embedding.is_some() { url.hosts().to_vec() } else { Vec::new() },
                 url,
                 options,
                 embedding,
-                pool: Mutex::default(),
+                pool: Arc::default(),
                 next_host: AtomicUsize::new(0),
                 next_connection: AtomicUsize::new(0),
-                next_id: AtomicU64::new(0),
+                next_id: Arc::default(),
             }),
         }
+    }
+
+    /// Returns the client for a topic: this one, or one for the cluster to which the topic is migrated.
+    pub(crate) fn follow(&self, migration: Option<&Migration>) -> Result<Client, RequestError> {
+        let Some(migration) = migration else { return Ok(self.clone()) };
+        let inner = &*self.inner;
+        Ok(Client {
+            inner: Arc::new(Inner {
+                url: migration.url(&inner.url)?,
+                options: inner.options.clone(),
+                embedding: inner.embedding.clone(),
+                local_hosts: inner.local_hosts.clone(),
+                pool: inner.pool.clone(),
+                next_host: AtomicUsize::new(0),
+                next_connection: AtomicUsize::new(inner.next_connection.fetch_add(1, Ordering::Relaxed)),
+                next_id: inner.next_id.clone(),
+            }),
+        })
     }
 
     /// Opens a producer on every partition of `topic`. The call is retried while the server is still starting.
@@ -137,6 +160,20 @@ impl Client {
         Consumer::open(self, topics, subscription, options, None).await
     }
 
+    /// Subscribes to topics by name and by pattern, and keeps looking for new topics and partitions. It is no error if a
+    /// pattern matches nothing yet.
+    ///
+    /// # Errors
+    /// As [`subscribe`](Self::subscribe).
+    pub async fn subscribe_all(
+        &self,
+        topics: Topics,
+        subscription: &str,
+        options: ConsumerOptions,
+    ) -> Result<Consumer, OpenError> {
+        Consumer::open_all(self, topics, subscription, options).await
+    }
+
     /// Opens a reader, which uses a non-durable subscription that the server discards when the reader disconnects.
     ///
     /// # Errors
@@ -151,7 +188,7 @@ impl Client {
     /// # Errors
     /// [`OpenError`] if the request fails or returns an invalid topic name.
     pub async fn topics_of(&self, namespace: &str) -> Result<Vec<String>, OpenError> {
-        let found = self.retry("list the topics of", namespace, || self.topics(namespace)).await?;
+        let found = self.retry("list the topics of", namespace, || self.topics(namespace, Domain::Persistent)).await?;
         let mut topics = found
             .iter()
             .map(|name| TopicName::parse(name).map(|name| name.partitioned_topic().as_str().to_owned()))
@@ -189,6 +226,10 @@ impl Client {
 
     pub(crate) fn backoff(&self) -> Backoff {
         Backoff::new(FIRST_BACKOFF, self.inner.options.longest_backoff)
+    }
+
+    pub(crate) fn operation_timeout(&self) -> Duration {
+        self.inner.options.operation_timeout
     }
 
     pub(crate) fn is_tls(&self) -> bool {
@@ -242,7 +283,7 @@ impl Client {
         if let Some(connection) = slot.as_ref().filter(|connection| !connection.is_lost()) {
             return Ok(connection.clone());
         }
-        let local = self.inner.embedding.as_ref().filter(|_| self.inner.url.hosts().contains(&target.physical));
+        let local = self.inner.embedding.as_ref().filter(|_| self.inner.local_hosts.contains(&target.physical));
         let transport = match (local, self.inner.url.is_tls(), &options.tls) {
             (Some(embedding), ..) => Transport::Local(&embedding.connect),
             (None, false, _) => Transport::Tcp(None),

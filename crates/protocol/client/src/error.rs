@@ -108,9 +108,23 @@ pub enum AckError {
     Request(#[from] RequestError),
 }
 
+impl OpenError {
+    /// Returns the broker's error code, if it refused the request.
+    pub fn code(&self) -> Option<ServerError> {
+        match self {
+            OpenError::Request { source: RequestError::Refused { code, .. }, .. } => Some(*code),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_topic_not_found(&self) -> bool {
+        self.code() == Some(ServerError::TopicNotFound)
+    }
+}
+
 impl RequestError {
-    /// Returns whether a retry may succeed. Used when reconnecting a producer or consumer that was open before.
-    pub(crate) fn is_transient(&self) -> bool {
+    /// Returns whether a retry may succeed. A producer or consumer that was open before reconnects while this holds.
+    pub fn is_transient(&self) -> bool {
         match self {
             RequestError::Connect(ConnectError::Closed) => false,
             RequestError::Connect(ConnectError::Refused { code, .. }) | RequestError::Refused { code, .. } => {

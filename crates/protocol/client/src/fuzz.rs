@@ -1,5 +1,6 @@
 //! Fuzz targets of this crate, which `cargo xtask fuzz` runs. The server never calls them.
 
+use crate::schema::{Codec, Schema};
 use crate::{ClientConf, Credentials, ServiceUrl};
 
 /// Parses service URLs, `client.conf` and authentication parameters. The first byte selects the parser for the rest.
@@ -22,4 +23,12 @@ pub fn client_settings(input: &[u8]) {
             }
         }
     }
+}
+
+/// Decodes a payload with a schema. The first byte is the schema type, and a newline ends the schema's definition.
+pub fn typed_values(input: &[u8]) {
+    let Some((kind, bytes)) = input.split_first() else { return };
+    let (definition, payload) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len()));
+    let schema = Schema { r#type: i32::from(kind % 22), schema_data: definition.to_vec().into(), ..Default::default() };
+    drop(Codec::new(&schema).and_then(|codec| codec.decode(None, payload.get(1..))));
 }

@@ -1,8 +1,8 @@
 //! A small, fast Pulsar client: producers, consumers and readers over the binary protocol.
 //!
 //! This crate contains shared connections with automatic reconnection, topic lookup, TLS and authentication, batching,
-//! resending, receiver queues, acknowledgement grouping and `client.conf` parsing. It knows only the wire protocol and
-//! must not depend on broker internals.
+//! chunking, resending, receiver queues, acknowledgement grouping, pattern subscriptions, schemas, dead letters,
+//! transactions and `client.conf` parsing. It knows only the wire protocol and must not depend on broker internals.
 //!
 //! Read first: [`Client`], [`Producer`], [`Consumer`] and [`Reader`]. Unit tests are beside the state machines,
 //! `tests/` runs the client against scripted servers, and `tests/e2e/test_tools.py` runs it against a real one.
@@ -16,6 +16,7 @@
 //!
 //! - To change how the client authenticates, start in `credentials`; its integration tests are in `tests/secured.rs`.
 //! - To change the memory limit of clients that run inside a broker, start in `memory` and `consumer::demand`.
+//! - To change how a cluster migration is followed, start in `migration`.
 //! - To change how `client.conf` is interpreted, start in `conf`.
 
 mod address;
@@ -25,6 +26,7 @@ mod conf;
 mod connection;
 pub mod consumer;
 mod credentials;
+pub mod dead_letters;
 mod embedded;
 mod error;
 #[doc(hidden)]
@@ -32,24 +34,30 @@ pub mod fuzz;
 mod lookup;
 mod memory;
 mod message;
+mod migration;
 mod participants;
 pub mod producer;
 mod raw_producer;
 mod reader;
+pub mod schema;
 mod time;
+mod transaction;
 
 pub use address::{ServiceUrl, UrlError};
 pub use client::{Client, ClientOptions};
 pub use conf::{ClientConf, ConfError};
 pub use consumer::{
-    Acknowledged, Consumer, ConsumerOptions, Durability, InitialPosition, OnEncrypted, SubscriptionType,
+    Acknowledged, Consumer, ConsumerOptions, Durability, InitialPosition, OnEncrypted, PatternError, SeekTarget,
+    SubscriptionType, TopicPattern, Topics,
 };
 pub use credentials::{Credentials, CredentialsError, PluginError};
+pub use dead_letters::{DeadLetterError, DeadLetterPolicy, DeadLetters, Rejected};
 pub use embedded::{ConnectLocally, Embedding};
 pub use error::{AckError, ConnectError, OpenError, ReceiveError, RequestError, SendError};
 pub use memory::{Lease, MemoryAccount, MemoryPool, OWN_BYTES};
 pub use message::{Encryption, Message, MessageId, OutgoingMessage};
 pub use producer::{Batching, Hashing, OnReceipt, Producer, ProducerOptions, Receipt, Routing};
-pub use pulsar_proto::proto::CompressionType;
+pub use pulsar_proto::proto::{CompressionType, ProducerAccessMode};
 pub use raw_producer::{RawEvent, RawProducer};
 pub use reader::{Reader, ReaderOptions, StartPosition};
+pub use transaction::{Transaction, TransactionError};

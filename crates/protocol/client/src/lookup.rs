@@ -1,6 +1,5 @@
 //! Topic lookup: finds a topic's owner and partition count, and lists the topics of a namespace.
 
-use pulsar_proto::Command;
 use pulsar_proto::proto::command_get_topics_of_namespace::Mode;
 use pulsar_proto::proto::command_lookup_topic_response::LookupType;
 use pulsar_proto::proto::command_partitioned_topic_metadata_response::LookupType as Metadata;
@@ -8,6 +7,7 @@ use pulsar_proto::proto::{
     CommandGetTopicsOfNamespace, CommandLookupTopic, CommandLookupTopicResponse, CommandPartitionedTopicMetadata,
     ServerError,
 };
+use pulsar_proto::{Command, Domain};
 
 use crate::address::ServiceUrl;
 use crate::client::Client;
@@ -116,13 +116,14 @@ impl Client {
         }
     }
 
-    /// Lists the persistent topics of a namespace, with each partition listed separately.
-    pub(crate) async fn topics(&self, namespace: &str) -> Result<Vec<String>, RequestError> {
+    /// Lists the topics of a namespace, with each partition listed separately.
+    pub(crate) async fn topics(&self, namespace: &str, domain: Domain) -> Result<Vec<String>, RequestError> {
+        let mode = if domain == Domain::Persistent { Mode::Persistent } else { Mode::NonPersistent };
         let (_, connection) = self.any_broker().await?;
         let ask = |request_id| CommandGetTopicsOfNamespace {
             request_id,
             namespace: namespace.to_owned(),
-            mode: Some(Mode::Persistent as i32),
+            mode: Some(mode as i32),
             ..Default::default()
         };
         match connection.request(ask).await? {

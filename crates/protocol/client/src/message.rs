@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pulsar_proto::MessageId as Id;
-use pulsar_proto::proto::{CompressionType, EncryptionKeys};
+use pulsar_proto::proto::{CompressionType, EncryptionKeys, KeyValue};
+use pulsar_proto::{MessageId as Id, TxnId};
 
 /// A message to send. Keys and properties are sent unchanged, and the payload is copied only when necessary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,10 +28,12 @@ pub struct OutgoingMessage {
     /// The clusters to which the message may be replicated. If empty, the topic's policies apply; otherwise the message
     /// is never batched.
     pub replicate_to: Vec<String>,
-    /// The payload's schema version, as assigned by the server. A message that has one is never batched.
+    /// The payload's schema version, if it is not that of the producer's schema. Such a message is never batched.
     pub schema_version: Option<i64>,
     /// An arbitrary value that is not sent to the server but is returned with the receipt.
     pub tag: Option<u64>,
+    /// The transaction of the message. [`Transaction::queue`](crate::Transaction::queue) sets it.
+    pub transaction: Option<TxnId>,
 }
 
 impl OutgoingMessage {
@@ -59,12 +61,19 @@ pub struct MessageId {
     pub(crate) batch_size: u32,
     /// The index into the consumer's list of topics and partitions.
     pub(crate) part: u32,
+    /// The number of cluster migrations that the partition's consumer had followed. Ids of two clusters are unrelated.
+    pub(crate) migrations: u32,
 }
 
 impl MessageId {
     /// Returns the ledger id, entry id, partition and batch index.
     pub fn id(&self) -> Id {
         self.id
+    }
+
+    /// Returns whether the message comes from a cluster to which its topic has been migrated.
+    pub fn is_migrated(&self) -> bool {
+        self.migrations > 0
     }
 
     /// Serializes the id in the format that Pulsar clients in all languages use.
@@ -119,7 +128,7 @@ pub struct Message {
     pub sequence_id: u64,
     /// Whether the message is a tombstone: its value is null, which differs from an empty payload.
     pub is_null: bool,
-    /// The payload's schema version. It is always `None` for batched messages.
+    /// The version of the topic's schema with which the payload was written.
     pub schema_version: Option<i64>,
 }
 
@@ -152,4 +161,8 @@ impl Message {
     pub fn redelivery_count(&self) -> u32 {
         self.entry.redelivery_count
     }
+}
+
+pub(crate) fn key_values(properties: Vec<(String, String)>) -> Vec<KeyValue> {
+    properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect()
 }

@@ -46,7 +46,9 @@ impl<F: Fn(RawEvent) + Send + Sync> Route<ToProducer> for Callback<F> {
                 position: receipt.message_id.map(|id| (id.ledger_id as i64, id.entry_id as i64)),
             },
             ToProducer::Refused(error) => RawEvent::Refused { code: error.error(), message: error.message },
-            _ => RawEvent::Closed,
+            ToProducer::Gone | ToProducer::Moved => RawEvent::Closed,
+            // A replicator copies to the cluster that it was configured for.
+            ToProducer::Migrated(_) => return,
         });
     }
 }

@@ -4,7 +4,7 @@ use pulsar_proto::MessageId as Id;
 use rand::Rng;
 
 use crate::client::{Client, random};
-use crate::consumer::{Consumer, ConsumerOptions, Durability, OnEncrypted, Start};
+use crate::consumer::{Consumer, ConsumerOptions, Durability, OnEncrypted, SeekTarget, Start};
 use crate::error::{OpenError, ReceiveError, RequestError};
 use crate::message::Message;
 
@@ -97,6 +97,14 @@ impl Reader {
     /// [`RequestError`] if the request fails; it can be retried.
     pub async fn last_message_id(&self) -> Result<Id, RequestError> {
         self.consumer.last_message_id().await
+    }
+
+    /// Moves the reader.
+    ///
+    /// # Errors
+    /// As [`Consumer::seek`].
+    pub async fn seek(&self, target: SeekTarget) -> Result<(), RequestError> {
+        self.consumer.seek(target).await
     }
 
     /// Returns whether the topic is terminated and its last message has arrived.

@@ -4,7 +4,11 @@ use std::error::Error;
 use std::io::ErrorKind;
 
 use authentication::signing::BadKey;
-use client::{ConfError, ConnectError, OpenError, ReceiveError, RequestError, SendError, UrlError};
+use client::schema::SchemaError;
+use client::{
+    ConfError, ConnectError, DeadLetterError, OpenError, ReceiveError, RequestError, SendError, TransactionError,
+    UrlError,
+};
 use pulsar_proto::TopicName;
 use pulsar_proto::proto::ServerError;
 use thiserror::Error as ThisError;
@@ -26,6 +30,14 @@ pub(crate) enum Failure {
     Send(#[from] SendError),
     #[error("cannot receive a message")]
     Receive(#[from] ReceiveError),
+    #[error("cannot seek")]
+    Seek(#[source] RequestError),
+    #[error("cannot decode a message")]
+    Decode(#[from] SchemaError),
+    #[error(transparent)]
+    DeadLetter(#[from] DeadLetterError),
+    #[error(transparent)]
+    Transaction(#[from] TransactionError),
     #[error("cannot {doing} {path}")]
     File { doing: &'static str, path: String, source: std::io::Error },
     /// The arguments are invalid. The text describes the expected usage.
@@ -70,7 +82,7 @@ fn hint_for(failure: &Failure) -> Option<String> {
         Failure::Open(open) => open,
         Failure::Send(SendError::Ended(open)) | Failure::Receive(ReceiveError::Ended(open)) => open,
         Failure::Send(SendError::TooLarge { .. }) => {
-            return Some("Send it in smaller pieces, or raise maxMessageSize of the server.".to_owned());
+            return Some("Send it in smaller pieces, or raise maxMessageSize of the server. `hulse client produce` can split it with --chunking.".to_owned());
         }
         _ => return None,
     };

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
+use pulsar_proto::proto::command_topic_migrated::ResourceType;
 use pulsar_proto::proto::{CommandMessage, CommandPing, CommandPong, CommandSendError, CommandSendReceipt};
 use pulsar_proto::{Command, Frame, FrameDecoder, NO_REQUEST, PayloadBlock};
 use rustc_hash::FxHashMap;
@@ -30,6 +31,7 @@ use crate::credentials::Credentials;
 use crate::embedded::ConnectLocally;
 use crate::error::{ConnectError, RequestError};
 use crate::memory::MemoryAccount;
+use crate::migration::Migration;
 
 /// The address of a broker, reached either directly or through a proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -62,6 +64,8 @@ pub(crate) enum ToProducer {
     Gone,
     /// The broker closed the producer and reported that the topic already has a new owner.
     Moved,
+    /// The producer must be opened in another cluster from now on. The broker is about to close or refuse it.
+    Migrated(Migration),
 }
 
 /// An event that a connection delivers to a consumer.
@@ -69,6 +73,10 @@ pub(crate) enum ToProducer {
 pub(crate) enum ToConsumer {
     Message(CommandMessage, PayloadBlock),
     EndOfTopic,
+    /// Whether the consumer is the one of its failover subscription that gets the messages.
+    Active(bool),
+    /// The consumer must subscribe in another cluster from now on. The broker is about to close or refuse it.
+    Migrated(Migration),
     /// The broker closed the consumer or the connection was lost. The consumer must resubscribe.
     Gone,
 }
@@ -420,6 +428,15 @@ impl Inner {
                 }
             }
             (Command::ReachedEndOfTopic(end), _) => self.to_consumer(end.consumer_id, ToConsumer::EndOfTopic),
+            // The producer waits for exclusive access, and a second response follows.
+            (Command::ProducerSuccess(success), _) if !success.producer_ready() => {}
+            (Command::ActiveConsumerChange(change), _) => {
+                self.to_consumer(change.consumer_id, ToConsumer::Active(change.is_active()));
+            }
+            (Command::TopicMigrated(to), _) => match to.resource_type() {
+                ResourceType::Producer => self.to_producer(to.resource_id, ToProducer::Migrated(to.into())),
+                ResourceType::Consumer => self.to_consumer(to.resource_id, ToConsumer::Migrated(to.into())),
+            },
             (Command::Error(error), _) => {
                 let (code, message) = (error.error(), error.message.clone());
                 if error.request_id == NO_REQUEST {
@@ -472,6 +489,12 @@ fn request_id(command: &Command) -> Option<u64> {
         Command::GetLastMessageIdResponse(answer) => Some(answer.request_id),
         Command::EndTxnOnPartitionResponse(answer) => Some(answer.request_id),
         Command::EndTxnOnSubscriptionResponse(answer) => Some(answer.request_id),
+        Command::GetSchemaResponse(answer) => Some(answer.request_id),
+        Command::TcClientConnectResponse(answer) => Some(answer.request_id),
+        Command::NewTxnResponse(answer) => Some(answer.request_id),
+        Command::AddPartitionToTxnResponse(answer) => Some(answer.request_id),
+        Command::AddSubscriptionToTxnResponse(answer) => Some(answer.request_id),
+        Command::EndTxnResponse(answer) => Some(answer.request_id),
         Command::AckResponse(answer) => answer.request_id,
         _ => None,
     }

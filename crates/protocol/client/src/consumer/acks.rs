@@ -50,6 +50,8 @@ pub(super) type Entry = (i64, i64);
 #[derive(Debug)]
 struct Batch {
     unacked: BitSet,
+    /// The messages that no transaction has acknowledged, once one has. They stay in `unacked`, because it may abort.
+    outside_transactions: Option<BitSet>,
     partition: i32,
     /// The number of messages in the batch.
     size: u32,
@@ -74,10 +76,12 @@ impl Acks {
     pub(super) fn begin_batch(&mut self, id: Id, size: u32, server: &[i64]) {
         let batch = self.batches.entry((id.ledger_id, id.entry_id)).or_insert_with(|| Batch {
             unacked: BitSet::full(size),
+            outside_transactions: None,
             partition: id.partition,
             size,
             touched: false,
         });
+        batch.outside_transactions = None;
         if !server.is_empty() {
             batch.unacked.intersect(server);
         }
@@ -114,6 +118,24 @@ impl Acks {
             }
         }
         self.schedule_flush(now)
+    }
+
+    /// Returns the id with which a transaction acknowledges one message.
+    pub(super) fn in_transaction(&mut self, id: Id, batch_size: u32) -> MessageIdData {
+        let whole = MessageIdData::from(Id { batch_index: -1, ..id });
+        let Some(index) = u32::try_from(id.batch_index).ok().filter(|_| batch_size > 0) else { return whole };
+        let entry = (id.ledger_id, id.entry_id);
+        if let Some(batch) = self.batches.get_mut(&entry) {
+            let outside = batch.outside_transactions.get_or_insert_with(|| batch.unacked.clone());
+            outside.remove(index);
+            outside.intersect(&batch.unacked.words);
+            if outside.is_empty() && !batch.touched {
+                self.batches.remove(&entry);
+            }
+        }
+        let mut others = BitSet::full(batch_size);
+        others.remove(index);
+        MessageIdData { ack_set: others.words, batch_size: i32::try_from(batch_size).ok(), ..whole }
     }
 
     /// Queues acknowledgements for whole entries. They are sent with the next acknowledged message.

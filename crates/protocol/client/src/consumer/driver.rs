@@ -12,21 +12,22 @@ use pulsar_proto::proto::command_ack::AckType;
 use pulsar_proto::proto::command_subscribe;
 use pulsar_proto::proto::{
     CommandAck, CommandCloseConsumer, CommandFlow, CommandGetLastMessageId, CommandRedeliverUnacknowledgedMessages,
-    CommandSubscribe, CommandUnsubscribe,
+    CommandSeek, CommandSubscribe, CommandUnsubscribe, KeyValue, Schema,
 };
-use pulsar_proto::{Command, MessageId as Id};
+use pulsar_proto::{Command, MessageId as Id, TxnId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::acks::AckCommand;
 use super::state_machine::{ConsumerStateMachine, Effect, PartitionConfig, Start};
-use super::{Acknowledged, InitialPosition, SubscriptionType};
+use super::{Acknowledged, InitialPosition, SeekTarget, SubscriptionType};
 use crate::backoff::ReconnectSchedule;
 use crate::client::{Client, random};
 use crate::connection::{Connection, Route, ToConsumer};
 use crate::error::{AckError, OpenError, ReceiveError, RequestError};
 use crate::message::{Message, MessageId};
+use crate::migration::Migration;
 use crate::time::{earliest, now, wait_until};
 
 /// The parameters of a SUBSCRIBE command other than the topic.
@@ -38,11 +39,17 @@ pub(super) struct SubscribeParams {
     pub(super) consumer_name: String,
     pub(super) priority: i32,
     pub(super) read_compacted: bool,
+    pub(super) schema: Option<Schema>,
+    pub(super) properties: Vec<KeyValue>,
+    pub(super) creates_topic: bool,
 }
 
 /// A consumer of one topic or partition.
-pub(super) struct PartitionConsumer {
+pub(crate) struct PartitionConsumer {
     topic: Arc<str>,
+    /// The number by which message ids refer to this partition.
+    pub(super) part: u32,
+    opened_at: Instant,
     consumer_id: u64,
     subscribe_params: SubscribeParams,
     state: Mutex<State>,
@@ -50,6 +57,10 @@ pub(super) struct PartitionConsumer {
     arrived: Arc<Notify>,
     /// Wakes the background task that runs timers and resubscribes.
     wake_task: Notify,
+    /// Notified when the broker names another cluster.
+    migrated: Notify,
+    /// Notified when the consumer has subscribed or is closed.
+    settled: Notify,
     /// Whether the server has reported that the topic is terminated and has no more messages.
     ended: AtomicBool,
 }
@@ -64,6 +75,14 @@ struct State {
     wake_at: Option<Instant>,
     /// The latest epoch whose connection was lost.
     lost_epoch: Option<u64>,
+    /// Whether the server has disconnected the consumer for a seek, so that reconnecting needs no backoff.
+    has_moved: bool,
+    /// False while another consumer of a failover subscription gets the messages.
+    is_active: bool,
+    /// The cluster in which the consumer subscribes, if the topic is migrated.
+    migration: Option<Migration>,
+    /// The cluster that the broker has named, until the next attempt to subscribe goes there.
+    next_migration: Option<Migration>,
 }
 
 /// Routes the events of one connection to the consumer, tagged with that connection's epoch.
@@ -78,6 +97,12 @@ impl Route<ToConsumer> for EpochRoute {
         self.consumer.update(|state| match event {
             ToConsumer::Message(message, block) => state.machine.message(epoch, message, block, &mut state.effects),
             ToConsumer::EndOfTopic => self.consumer.ended.store(true, Ordering::Relaxed),
+            ToConsumer::Active(is_active) => state.is_active = is_active,
+            ToConsumer::Migrated(to) => {
+                info!(topic = %self.consumer.topic, "the topic is migrated to another cluster");
+                state.next_migration = Some(to);
+                self.consumer.migrated.notify_waiters();
+            }
             ToConsumer::Gone => {
                 state.lost_epoch = Some(epoch);
                 state.machine.disconnected(epoch, &mut state.effects);
@@ -97,6 +122,8 @@ impl PartitionConsumer {
     ) -> Result<Arc<Self>, OpenError> {
         let part = Arc::new(PartitionConsumer {
             topic: config.topic.clone(),
+            part: config.part,
+            opened_at: now().instant,
             consumer_id: client.new_id(),
             subscribe_params,
             state: Mutex::new(State {
@@ -105,9 +132,15 @@ impl PartitionConsumer {
                 effects: Vec::new(),
                 wake_at: None,
                 lost_epoch: None,
+                has_moved: false,
+                is_active: true,
+                migration: None,
+                next_migration: None,
             }),
             arrived,
             wake_task: Notify::new(),
+            migrated: Notify::new(),
+            settled: Notify::new(),
             ended: AtomicBool::new(false),
         });
         let epoch = AtomicU64::new(0);
@@ -121,8 +154,87 @@ impl PartitionConsumer {
         self.ended.load(Ordering::Relaxed)
     }
 
-    pub(super) fn topic(&self) -> &str {
+    pub(crate) fn topic(&self) -> &str {
         &self.topic
+    }
+
+    pub(crate) fn subscription(&self) -> &str {
+        &self.subscribe_params.subscription
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        let state = self.state.lock();
+        state.is_active && state.machine.is_connected()
+    }
+
+    /// Returns whether a pattern matched the topic, and it has been deleted since.
+    pub(super) fn is_deleted(&self) -> bool {
+        !self.subscribe_params.creates_topic && self.state.lock().machine.is_deleted()
+    }
+
+    pub(super) fn migrations(&self) -> u32 {
+        self.state.lock().machine.migrations()
+    }
+
+    /// Moves the subscription. The future must run to its end, because nothing is delivered until then.
+    pub(super) async fn seek(&self, target: SeekTarget, deadline: Instant) -> Result<(), RequestError> {
+        let connection = loop {
+            let settled = self.settled.notified();
+            let (is_closed, connection) = self.update(|state| {
+                let is_ready = state.machine.is_connected() && !state.machine.is_seeking();
+                let connection = state.connection.clone().filter(|_| is_ready);
+                if connection.is_some() {
+                    state.machine.begin_seek(&mut state.effects);
+                }
+                (state.machine.is_closed(), connection)
+            });
+            if let Some(connection) = connection {
+                break connection;
+            }
+            if is_closed || tokio::time::timeout_at(deadline, settled).await.is_err() {
+                return Err(RequestError::Lost { address: self.topic.to_string() });
+            }
+        };
+        let (id, message_publish_time) = match target {
+            SeekTarget::Earliest => (Id::EARLIEST, None),
+            SeekTarget::Latest => (Id::LATEST, None),
+            SeekTarget::Message(id) => (id, None),
+            // The server keeps the position for the consumer's return, so no message has to be skipped here.
+            SeekTarget::PublishTime(unix_ms) => (Id::EARLIEST, Some(unix_ms)),
+        };
+        let message_id = message_publish_time.is_none().then(|| Id { batch_index: -1, ..id }.into());
+        let consumer_id = self.consumer_id;
+        let ask = |request_id| CommandSeek { consumer_id, request_id, message_id, message_publish_time };
+        let answer = connection.request(ask).await;
+        self.update(|state| {
+            // Brokers close the consumers of a subscription that they move. This one must not keep its permits either.
+            if answer.is_ok() && state.machine.is_connected() {
+                connection.remove_consumer(consumer_id);
+                connection.send(CommandCloseConsumer { consumer_id, ..Default::default() });
+            }
+            state.has_moved = true;
+            state.machine.end_seek(answer.is_ok().then_some(Start { id, inclusive: true }), &mut state.effects);
+        });
+        if answer.is_ok() {
+            self.ended.store(false, Ordering::Relaxed);
+        }
+        self.settled.notify_waiters();
+        answer.map(drop)
+    }
+
+    pub(crate) async fn acknowledge_in(&self, transaction: TxnId, id: MessageId) -> Result<(), AckError> {
+        let taken = self.update(|state| state.machine.acknowledge_in_transaction(id).zip(state.connection.clone()));
+        let (ids, connection) = taken.ok_or_else(|| RequestError::Lost { address: self.topic.to_string() })?;
+        let command = CommandAck {
+            txnid_most_bits: Some(transaction.coordinator),
+            txnid_least_bits: Some(transaction.sequence),
+            ..self.ack_command(AckCommand::Individual(ids))
+        };
+        Ok(confirm(&connection, command).await?)
+    }
+
+    pub(super) fn next_entry(&self, messages: &mut Vec<Message>) -> Option<Result<(), ReceiveError>> {
+        self.update(|state| state.machine.next_entry(messages, &mut state.effects))
     }
 
     pub(super) async fn last_message_id(&self) -> Result<Id, RequestError> {
@@ -194,17 +306,7 @@ impl PartitionConsumer {
         });
         let ((outcome, commands), connection) = taken?;
         for command in commands {
-            let answer = connection
-                .request(|request_id| CommandAck { request_id: Some(request_id), ..self.ack_command(command) })
-                .await?;
-            match answer {
-                Command::AckResponse(answer) if answer.error.is_some() => {
-                    let (code, message) = (answer.error(), answer.message().to_owned());
-                    return Err(RequestError::Refused { code, message }.into());
-                }
-                Command::AckResponse(_) => {}
-                _ => return Err(connection.unexpected().into()),
-            }
+            confirm(&connection, self.ack_command(command)).await?;
         }
         Ok(outcome)
     }
@@ -242,6 +344,7 @@ impl PartitionConsumer {
     /// Closes the state machine and returns the connection on which the server still has the consumer registered.
     fn end(&self, why: ReceiveError) -> Option<Connection> {
         self.update(|state| state.machine.close(why, &mut state.effects));
+        self.settled.notify_waiters();
         let connection = self.state.lock().connection.take();
         if let Some(connection) = &connection {
             connection.remove_consumer(self.consumer_id);
@@ -310,7 +413,16 @@ impl PartitionConsumer {
     }
 
     async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
-        let connection = client.owner(&self.topic).await?;
+        let migration = self.update(|state| {
+            if let Some(next) = state.next_migration.take() {
+                state.migration = Some(next);
+                state.machine.migrate();
+                self.ended.store(false, Ordering::Relaxed);
+            }
+            state.is_active = true;
+            state.migration.clone()
+        });
+        let connection = client.follow(migration.as_ref())?.owner(&self.topic).await?;
         let route = Arc::new(EpochRoute { consumer: self.clone(), epoch });
         if !connection.add_consumer(self.consumer_id, route) {
             return Err(connection.lost());
@@ -323,6 +435,9 @@ impl PartitionConsumer {
             InitialPosition::Latest => command_subscribe::InitialPosition::Latest,
             InitialPosition::Earliest => command_subscribe::InitialPosition::Earliest,
         };
+        // A reader that has had no message yet must not miss those that producers have already sent to the new cluster.
+        let is_behind = migration.is_some() && start_message_id.as_ref().is_some_and(|id| Id::from(id) == Id::LATEST);
+        let rollback_seconds = is_behind.then(|| (now().instant - self.opened_at).as_secs() + 1);
         let ask = |request_id| CommandSubscribe {
             topic: self.topic.to_string(),
             subscription: self.subscribe_params.subscription.clone(),
@@ -336,9 +451,19 @@ impl PartitionConsumer {
             read_compacted: Some(self.subscribe_params.read_compacted),
             priority_level: Some(self.subscribe_params.priority),
             consumer_epoch,
+            schema: self.subscribe_params.schema.clone(),
+            metadata: self.subscribe_params.properties.clone(),
+            force_topic_creation: (!self.subscribe_params.creates_topic).then_some(false),
+            start_message_rollback_duration_sec: rollback_seconds,
             ..Default::default()
         };
-        match connection.request(ask).await {
+        // Pulsar does not answer a request that it sends on to another cluster, and closes the consumer in any case.
+        let answer = tokio::select! {
+            biased;
+            answer = connection.request(ask) => answer,
+            () = self.migrated.notified() => Err(connection.lost()),
+        };
+        match answer {
             Ok(Command::Success(_)) => {}
             other => {
                 connection.remove_consumer(self.consumer_id);
@@ -354,6 +479,7 @@ impl PartitionConsumer {
             true
         });
         if up {
+            self.settled.notify_waiters();
             return Ok(());
         }
         // The consumer was closed locally while subscribing, or the server has already closed it. A redundant
@@ -370,8 +496,12 @@ impl PartitionConsumer {
         loop {
             let current_time = now().instant;
             let (closed, up, wake_at) = {
-                let state = self.state.lock();
-                (state.machine.is_closed(), state.machine.is_connected(), state.wake_at)
+                let mut state = self.state.lock();
+                if std::mem::take(&mut state.has_moved) {
+                    reopening.skip_backoff();
+                }
+                // Subscribing before a seek has ended could deliver messages from the old position.
+                (state.machine.is_closed(), state.machine.is_connected() || state.machine.is_seeking(), state.wake_at)
             };
             if closed {
                 debug!(topic = %self.topic, "consumer closed");
@@ -414,5 +544,16 @@ impl PartitionConsumer {
                 self.end(ReceiveError::Ended(Arc::new(OpenError::Request { doing, topic, source })));
             }
         }
+    }
+}
+
+/// Sends an acknowledgement and waits until the server has stored it.
+async fn confirm(connection: &Connection, command: CommandAck) -> Result<(), RequestError> {
+    match connection.request(|request_id| CommandAck { request_id: Some(request_id), ..command }).await? {
+        Command::AckResponse(answer) if answer.error.is_some() => {
+            Err(RequestError::Refused { code: answer.error(), message: answer.message().to_owned() })
+        }
+        Command::AckResponse(_) => Ok(()),
+        _ => Err(connection.unexpected()),
     }
 }

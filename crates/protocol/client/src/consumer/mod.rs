@@ -3,29 +3,33 @@
 mod acks;
 mod chunks;
 mod demand;
+mod discovery;
 mod driver;
+mod opening;
 mod state_machine;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use prost::Message as _;
-use pulsar_proto::proto::MessageIdData;
 use pulsar_proto::proto::command_subscribe::SubType;
+use pulsar_proto::proto::{MessageIdData, Schema, ServerError};
 use pulsar_proto::{MessageId as Id, TopicName};
 use rand::Rng;
 use tokio::sync::Notify;
 
-use self::acks::Grouping;
-use self::demand::{Demand, TARGET_BYTES};
-use self::driver::{PartitionConsumer, SubscribeParams};
-use self::state_machine::PartitionConfig;
+use self::discovery::{Discovered, Discovery};
+use self::driver::PartitionConsumer;
+use self::opening::{Opener, Origin};
 use crate::client::{Client, random};
 use crate::error::{AckError, OpenError, ReceiveError, RequestError};
 use crate::memory::MemoryAccount;
 use crate::message::{Message, MessageId};
+use crate::time::now;
 
+pub use self::discovery::{PatternError, TopicPattern, Topics};
 pub(crate) use self::state_machine::Start;
 
 /// The subscription type, which determines how messages are distributed among consumers.
@@ -82,6 +86,19 @@ pub enum OnEncrypted {
     Deliver,
 }
 
+/// The position to which [`Consumer::seek`] moves a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeekTarget {
+    Earliest,
+    /// After the last existing message.
+    Latest,
+    /// At this message, in the partition that the id names. A durable subscription restarts at the beginning of the
+    /// message's batch.
+    Message(Id),
+    /// At the first message that was published at or after this time, in Unix milliseconds.
+    PublishTime(u64),
+}
+
 /// The settings of a [`Consumer`].
 #[derive(Debug, Clone)]
 pub struct ConsumerOptions {
@@ -106,6 +123,10 @@ pub struct ConsumerOptions {
     /// Whether to read only the latest message of each key from the compacted part of the topic.
     pub read_compacted: bool,
     pub on_encrypted: OnEncrypted,
+    /// The schema that the consumer expects, which the server may reject. `None` accepts any.
+    pub schema: Option<Schema>,
+    /// Metadata that the topic's statistics show for the consumer.
+    pub properties: Vec<(String, String)>,
 }
 
 impl Default for ConsumerOptions {
@@ -123,6 +144,8 @@ impl Default for ConsumerOptions {
             redelivery_delay: Duration::from_secs(60),
             read_compacted: false,
             on_encrypted: OnEncrypted::default(),
+            schema: None,
+            properties: Vec::new(),
         }
     }
 }
@@ -140,7 +163,11 @@ pub enum Acknowledged {
 /// Receives messages from one or more topics. Dropping a consumer closes it without waiting, so grouped
 /// acknowledgements may be lost and their messages redelivered.
 pub struct Consumer {
+    /// The topics and partitions that were opened by name. Each is at the index of its number.
     partitions: Vec<Arc<PartitionConsumer>>,
+    /// The others, if the consumer looks for them.
+    discovered: Option<Arc<Discovered>>,
+    operation_timeout: Duration,
     /// Notified when any partition has a message or an error to deliver.
     arrived: Arc<Notify>,
     /// The index of the partition that is polled first.
@@ -157,6 +184,37 @@ impl Consumer {
         options: ConsumerOptions,
         start: Option<Start>,
     ) -> Result<Self, OpenError> {
+        if topics.is_empty() {
+            return Err(OpenError::NoTopic);
+        }
+        Ok(Self::open_named(client, topics, subscription, options, start).await?.0)
+    }
+
+    pub(crate) async fn open_all(
+        client: &Client,
+        topics: Topics,
+        subscription: &str,
+        options: ConsumerOptions,
+    ) -> Result<Self, OpenError> {
+        if topics.names.is_empty() && topics.patterns.is_empty() {
+            return Err(OpenError::NoTopic);
+        }
+        let (mut consumer, opener, named) =
+            Self::open_named(client, &topics.names, subscription, options, None).await?;
+        let discovered = consumer.discovered.insert(Arc::default()).clone();
+        let mut discovery = Discovery { opener, topics, named, discovered };
+        discovery.round(true).await?;
+        tokio::spawn(discovery.run());
+        Ok(consumer)
+    }
+
+    async fn open_named(
+        client: &Client,
+        topics: &[String],
+        subscription: &str,
+        options: ConsumerOptions,
+        start: Option<Start>,
+    ) -> Result<(Self, Opener, Vec<TopicName>), OpenError> {
         let mut names = Vec::new();
         for topic in topics {
             let name = TopicName::parse(topic)?;
@@ -169,58 +227,55 @@ impl Consumer {
                 count => names.extend((0..count).map(|index| name.partition(index))),
             }
         }
-        let count = u32::try_from(names.len()).unwrap_or(u32::MAX);
-        if count == 0 {
-            return Err(OpenError::NoTopic);
-        }
-        let start = start.or(match (options.durability, options.initial_position) {
-            (Durability::Durable, _) => None,
-            (Durability::NonDurable, InitialPosition::Latest) => Some(Start { id: Id::LATEST, inclusive: false }),
-            (Durability::NonDurable, InitialPosition::Earliest) => Some(Start { id: Id::EARLIEST, inclusive: false }),
-        });
-        let subscribe_params = SubscribeParams {
-            subscription: subscription.to_owned(),
-            subscription_type: options.subscription_type,
-            initial_position: options.initial_position,
-            consumer_name: options.name.clone().unwrap_or_else(random_name),
-            priority: options.priority,
-            read_compacted: options.read_compacted,
-        };
-        let arrived = Arc::new(Notify::new());
         let is_shared = options.subscription_type.is_shared();
+        let mut opener = Opener::new(client, subscription, options, start);
         // From here on, a failure drops `consumer`, which closes the partitions that are already open.
         let mut consumer = Consumer {
             partitions: Vec::new(),
-            arrived: arrived.clone(),
+            discovered: None,
+            operation_timeout: client.operation_timeout(),
+            arrived: opener.arrived.clone(),
             next_partition: AtomicUsize::new(0),
             is_shared,
             memory: client.memory().cloned(),
         };
-        let share = (options.total_receiver_queue / count).max(1);
-        for (topic, part) in names.into_iter().zip(0..) {
-            let receiver_queue = options.receiver_queue.clamp(1, share);
-            // A non-persistent topic drops the messages for which a consumer has no permit.
-            let is_on_demand = client.memory().is_some() && topic.is_persistent();
-            let config = PartitionConfig {
-                topic: topic.as_str().into(),
-                part,
-                receiver_queue,
-                grouping: Grouping { delay: options.ack_delay, batch_index: options.batch_index_ack },
-                redelivery_delay: options.redelivery_delay,
-                is_shared,
-                max_message_bytes: client
-                    .memory()
-                    .map_or(usize::MAX, MemoryAccount::largest_message_bytes)
-                    .min(LARGEST_PAYLOAD_BYTES),
-                on_encrypted: options.on_encrypted,
-                memory: client.memory().cloned(),
-                demand: is_on_demand.then(|| Demand::new(TARGET_BYTES / count as usize, receiver_queue)),
-            };
-            consumer
-                .partitions
-                .push(PartitionConsumer::open(client, config, start, subscribe_params.clone(), arrived.clone()).await?);
+        for topic in &names {
+            consumer.partitions.push(opener.open(topic, names.len(), Origin::default()).await?);
         }
-        Ok(consumer)
+        Ok((consumer, opener, names))
+    }
+
+    /// Moves the subscription, for all its consumers. No message from before the call is delivered after it, and none of
+    /// those should be acknowledged afterwards.
+    ///
+    /// # Errors
+    /// [`RequestError`] if a request fails, in which case some partitions may have moved, or if a message id does not
+    /// name exactly one of the consumer's partitions.
+    pub async fn seek(&self, target: SeekTarget) -> Result<(), RequestError> {
+        let mut partitions = self.all();
+        if let SeekTarget::Message(id) = target
+            && partitions.len() > 1
+        {
+            let index = u32::try_from(id.partition).ok();
+            partitions.retain(|part| TopicName::parse(part.topic()).is_ok_and(|name| name.partition_index() == index));
+            if partitions.len() != 1 {
+                let message = format!("message id {id} does not name one of the consumer's partitions: seek by time");
+                return Err(RequestError::Refused { code: ServerError::NotAllowedError, message });
+            }
+        }
+        for part in partitions {
+            let (address, deadline) = (part.topic().to_owned(), now().instant + self.operation_timeout);
+            // The task goes on if the caller stops waiting.
+            let seeking = tokio::spawn(async move { part.seek(target, deadline).await });
+            seeking.await.unwrap_or(Err(RequestError::Lost { address }))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the server sends this consumer the messages of a topic or partition. That is not so while it is
+    /// disconnected, or another consumer of a failover subscription is the active one.
+    pub fn is_active(&self, topic: &str) -> bool {
+        self.all().iter().any(|part| part.topic() == topic && part.is_active())
     }
 
     /// Returns the id of the last message of this consumer's first topic that the server would currently deliver. The
@@ -235,9 +290,14 @@ impl Consumer {
         }
     }
 
-    /// Returns the full names of the subscribed topics, with each partition listed separately.
+    /// Returns the full names of the topics that were subscribed by name, with each partition listed separately.
     pub fn topics(&self) -> impl Iterator<Item = &str> {
         self.partitions.iter().map(|part| part.topic())
+    }
+
+    /// Like [`topics`](Self::topics), but includes those that patterns match and partitions that were added.
+    pub fn all_topics(&self) -> Vec<String> {
+        self.all().iter().map(|part| part.topic().to_owned()).collect()
     }
 
     /// Waits for the next message. This method is cancellation safe.
@@ -245,16 +305,29 @@ impl Consumer {
     /// # Errors
     /// [`ReceiveError::Unreadable`] affects a single message. After any other error, no more messages arrive.
     pub async fn receive(&self) -> Result<Message, ReceiveError> {
+        self.wait(|| self.try_receive()).await
+    }
+
+    /// Waits for the next message, and appends it and the rest of its batch to `messages`. This method is cancellation
+    /// safe.
+    ///
+    /// # Errors
+    /// As [`receive`](Self::receive). The messages before the corrupt part of a batch are appended nevertheless.
+    pub async fn receive_entry(&self, messages: &mut Vec<Message>) -> Result<(), ReceiveError> {
+        self.wait(|| self.try_receive_entry(messages)).await
+    }
+
+    async fn wait<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
         loop {
-            if let Some(received) = self.try_receive() {
+            if let Some(received) = attempt() {
                 return received;
             }
             // Register before checking again, so that a message that arrives in between is not missed.
             let arrived = self.arrived.notified();
-            if let Some(received) = self.try_receive() {
+            if let Some(received) = attempt() {
                 return received;
             }
-            let missing = |memory| Some((memory, self.partitions.iter().find_map(|part| part.missing_memory())?));
+            let missing = |memory| Some((memory, self.all().iter().find_map(|part| part.missing_memory())?));
             match self.memory.as_ref().and_then(missing) {
                 // Both branches only wake this loop. The next attempt takes the memory again.
                 Some((memory, bytes)) => tokio::select! {
@@ -268,16 +341,31 @@ impl Consumer {
 
     /// Returns the next message if one is already buffered.
     pub fn try_receive(&self) -> Option<Result<Message, ReceiveError>> {
-        let count = self.partitions.len();
+        self.poll(PartitionConsumer::next)
+    }
+
+    /// Like [`receive_entry`](Self::receive_entry), but returns `None` unless a message is already buffered.
+    pub fn try_receive_entry(&self, messages: &mut Vec<Message>) -> Option<Result<(), ReceiveError>> {
+        self.poll(|part| part.next_entry(messages))
+    }
+
+    /// Returns what `take` gets from the first partition that has something.
+    fn poll<T>(
+        &self,
+        mut take: impl FnMut(&PartitionConsumer) -> Option<Result<T, ReceiveError>>,
+    ) -> Option<Result<T, ReceiveError>> {
+        let discovered = self.discovered.as_ref().map(|discovered| discovered.partitions.read());
+        let discovered = discovered.as_ref().map_or(&[][..], |partitions| partitions.as_slice());
+        let (named, count) = (self.partitions.len(), self.partitions.len() + discovered.len());
         let first = self.next_partition.load(Ordering::Relaxed);
-        for index in first..first + count {
-            if let Some(received) = self.partitions[index % count].next() {
-                // The next call starts at the next partition, so that no partition starves. Under a memory limit, only
-                // one batch is unpacked at a time.
-                let stays = self.memory.is_some() && self.partitions[index % count].is_within_batch();
-                self.next_partition.store((index + usize::from(!stays)) % count, Ordering::Relaxed);
-                return Some(received);
-            }
+        for index in (first..first + count).map(|index| index % count) {
+            let part = self.partitions.get(index).unwrap_or_else(|| &discovered[index - named]);
+            let Some(received) = take(part).filter(|received| received.is_ok() || !part.is_deleted()) else { continue };
+            // The next call starts at the next partition, so that no partition starves. Under a memory limit, only one
+            // batch is unpacked at a time.
+            let stays = self.memory.is_some() && part.is_within_batch();
+            self.next_partition.store(index + usize::from(!stays), Ordering::Relaxed);
+            return Some(received);
         }
         None
     }
@@ -340,17 +428,19 @@ impl Consumer {
         let wanted = u32::try_from(id.partition).ok();
         let part = names.iter().position(|name| name.partition_index() == wanted).filter(|_| is_one_topic)?;
         let batch_size = u32::try_from(data.batch_size()).unwrap_or(0);
-        Some(MessageId { id, batch_size, part: u32::try_from(part).ok()? })
+        let migrations = self.partitions[part].migrations();
+        Some(MessageId { id, batch_size, part: u32::try_from(part).ok()?, migrations })
     }
 
     /// Returns whether all subscribed topics are terminated and their last messages have arrived.
     pub fn has_ended(&self) -> bool {
-        self.partitions.iter().all(|part| part.has_ended())
+        let partitions = self.all();
+        !partitions.is_empty() && partitions.iter().all(|part| part.has_ended())
     }
 
     /// Requests immediate redelivery of all unacknowledged messages.
     pub fn redeliver_unacknowledged(&self) {
-        self.partitions.iter().for_each(|part| part.redeliver_all());
+        self.all().iter().for_each(|part| part.redeliver_all());
     }
 
     /// Deletes the subscription and closes the consumer.
@@ -366,7 +456,7 @@ impl Consumer {
     /// # Errors
     /// As [`unsubscribe`](Self::unsubscribe).
     pub async fn unsubscribe_all(&self) -> Result<(), AckError> {
-        for part in &self.partitions {
+        for part in self.stop_discovery() {
             part.unsubscribe().await?;
         }
         Ok(())
@@ -374,24 +464,40 @@ impl Consumer {
 
     /// Sends the pending acknowledgements and closes the consumer.
     pub async fn close(self) {
-        for part in &self.partitions {
+        for part in self.stop_discovery() {
             part.close().await;
         }
     }
 
-    fn partition_of(&self, id: MessageId) -> Result<&Arc<PartitionConsumer>, AckError> {
-        self.partitions.get(id.part as usize).ok_or(AckError::OtherTopic)
+    pub(crate) fn partition_of(&self, id: MessageId) -> Result<Cow<'_, Arc<PartitionConsumer>>, AckError> {
+        if let Some(part) = self.partitions.get(id.part as usize) {
+            return Ok(Cow::Borrowed(part));
+        }
+        let partitions = self.discovered.as_ref().ok_or(AckError::OtherTopic)?.partitions.read();
+        let index = partitions.binary_search_by_key(&id.part, |part| part.part).map_err(|_| AckError::OtherTopic)?;
+        Ok(Cow::Owned(partitions[index].clone()))
+    }
+
+    fn all(&self) -> Vec<Arc<PartitionConsumer>> {
+        let mut all = self.partitions.clone();
+        if let Some(discovered) = &self.discovered {
+            all.extend_from_slice(&discovered.partitions.read());
+        }
+        all
+    }
+
+    /// Returns all partitions, to which none is added any more.
+    fn stop_discovery(&self) -> Vec<Arc<PartitionConsumer>> {
+        self.discovered.iter().for_each(|discovered| discovered.stop());
+        self.all()
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.partitions.iter().for_each(|part| part.abandon());
+        self.stop_discovery().iter().for_each(|part| part.abandon());
     }
 }
-
-/// The maximum size of a decompressed payload. A limit is needed because the size comes from an untrusted producer.
-const LARGEST_PAYLOAD_BYTES: usize = 128 << 20;
 
 pub(crate) fn random_name() -> String {
     let mut random = random();

@@ -133,6 +133,10 @@ pub(super) struct ConsumerStateMachine {
     consumer_epoch: u64,
     /// The position to resume from. Set only for readers and other non-durable consumers.
     start: Option<Start>,
+    /// Whether a seek is under way. Nothing is delivered until its outcome is known.
+    is_seeking: bool,
+    /// The number of cluster migrations that the consumer has followed.
+    migrations: u32,
     /// The earliest wake-up already requested from the driver.
     wake_at: Option<Instant>,
 }
@@ -146,6 +150,9 @@ struct CurrentBatch {
     next_index: u32,
     messages: BatchReader,
     first_sequence_id: u64,
+    schema_version: Option<i64>,
+    /// The value of `ConsumerStateMachine::migrations`.
+    migrations: u32,
     /// The server's bit set of unacknowledged messages; empty means all of them. Only these messages used up permits.
     ack_set: Vec<i64>,
     /// The number of permits used up by the messages that are not yet delivered.
@@ -171,6 +178,8 @@ impl ConsumerStateMachine {
             nacks: VecDeque::new(),
             consumer_epoch: 0,
             start,
+            is_seeking: false,
+            migrations: 0,
             wake_at: None,
         }
     }
@@ -208,6 +217,53 @@ impl ConsumerStateMachine {
             self.connection = ConnectionState::Down;
             out.push(Effect::Reconnect);
         }
+    }
+
+    /// Forgets everything about the messages so far, because the next connection is to another cluster, where their ids
+    /// mean other messages. Brokers send a consumer on when it has no backlog, so a reader continues at the beginning.
+    pub(super) fn migrate(&mut self) {
+        self.migrations += 1;
+        self.forget_messages();
+        if let Some(start) = self.start.as_mut().filter(|start| start.id != Id::LATEST) {
+            *start = Start { id: Id::EARLIEST, inclusive: false };
+        }
+    }
+
+    pub(super) fn migrations(&self) -> u32 {
+        self.migrations
+    }
+
+    /// Stops delivery, and sends the acknowledgements that must not arrive after the seek.
+    pub(super) fn begin_seek(&mut self, out: &mut Vec<Effect>) {
+        self.is_seeking = true;
+        self.send_acks(out);
+    }
+
+    pub(super) fn is_seeking(&self) -> bool {
+        self.is_seeking
+    }
+
+    /// Resumes after a seek. `moved_to` is the new position, or `None` if the seek failed.
+    pub(super) fn end_seek(&mut self, moved_to: Option<Start>, out: &mut Vec<Effect>) {
+        self.is_seeking = false;
+        if moved_to.is_some() && !self.is_closed() {
+            self.forget_messages();
+            self.start = self.start.and(moved_to);
+            self.connection = ConnectionState::Down;
+        }
+        out.extend([Effect::Arrived, Effect::Reconnect]);
+    }
+
+    fn forget_messages(&mut self) {
+        self.drop_queue();
+        self.acks = Acks::new(self.config.grouping);
+        self.chunks = Chunks::new(self.config.max_message_bytes);
+        self.nacks.clear();
+    }
+
+    /// Returns whether the consumer has ended because its topic no longer exists.
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(&self.connection, ConnectionState::Closed(ReceiveError::Ended(why)) if why.is_topic_not_found())
     }
 
     /// Discards all undelivered messages and returns their number.
@@ -265,25 +321,12 @@ impl ConsumerStateMachine {
 
     /// Returns the next message, if one is available.
     pub(super) fn next(&mut self, out: &mut Vec<Effect>) -> Option<Result<Message, ReceiveError>> {
+        if self.is_seeking && !self.is_closed() {
+            return None;
+        }
         loop {
-            if let Some(current) = &mut self.current {
-                match unpack(current, &self.acks, self.start, &self.config) {
-                    Unpacked::Message(message) => {
-                        if current.next_index == current.size {
-                            self.current = None;
-                        }
-                        self.record_delivery(message.id.id, out);
-                        return Some(Ok(message));
-                    }
-                    Unpacked::Skip { permits } => self.return_permits(permits, out),
-                    Unpacked::Done => self.current = None,
-                    Unpacked::Corrupt(reason) => {
-                        let (id, rest) = (current.id, current.permits_left);
-                        self.current = None;
-                        return Some(Err(self.discard(id, ValidationError::BatchDeSerializeError, reason, rest, out)));
-                    }
-                }
-                continue;
+            if let Some(received) = self.next_in_batch(out) {
+                return Some(received);
             }
             if let (Some(memory), Some(bytes)) = (&self.config.memory, self.missing_memory()) {
                 Lease::merge(&mut self.unpacking, memory.try_acquire(bytes)?);
@@ -328,6 +371,47 @@ impl ConsumerStateMachine {
                 Err(Unreadable::Unsupported(reason)) => {
                     self.return_permits(count, out);
                     return Some(Err(ReceiveError::Unreadable { topic: self.config.topic.clone(), id, reason }));
+                }
+            }
+        }
+    }
+
+    /// Appends the next message and the rest of its batch to `messages`.
+    pub(super) fn next_entry(
+        &mut self,
+        messages: &mut Vec<Message>,
+        out: &mut Vec<Effect>,
+    ) -> Option<Result<(), ReceiveError>> {
+        let mut received = self.next(out)?;
+        loop {
+            match received {
+                Ok(message) => messages.push(message),
+                Err(error) => return Some(Err(error)),
+            }
+            let Some(next) = self.next_in_batch(out) else { return Some(Ok(())) };
+            received = next;
+        }
+    }
+
+    /// Returns the next message of the batch that is being delivered.
+    #[inline]
+    fn next_in_batch(&mut self, out: &mut Vec<Effect>) -> Option<Result<Message, ReceiveError>> {
+        loop {
+            let current = self.current.as_mut()?;
+            match unpack(current, &self.acks, self.start, &self.config) {
+                Unpacked::Message(message) => {
+                    if current.next_index == current.size {
+                        self.current = None;
+                    }
+                    self.record_delivery(message.id.id, out);
+                    return Some(Ok(message));
+                }
+                Unpacked::Skip { permits } => self.return_permits(permits, out),
+                Unpacked::Done => self.current = None,
+                Unpacked::Corrupt(reason) => {
+                    let (id, rest) = (current.id, current.permits_left);
+                    self.current = None;
+                    return Some(Err(self.discard(id, ValidationError::BatchDeSerializeError, reason, rest, out)));
                 }
             }
         }
@@ -464,6 +548,8 @@ impl ConsumerStateMachine {
                 next_index: 0,
                 messages: BatchReader::new(payload, size),
                 first_sequence_id: peek.sequence_id,
+                schema_version: schema_version(peek.schema_version),
+                migrations: self.migrations,
                 ack_set: message.ack_set,
                 permits_left: permits,
                 nacked: None,
@@ -472,7 +558,7 @@ impl ConsumerStateMachine {
         let metadata = MessageMetadata::decode(bytes).map_err(|error| deserialize(error.to_string()))?;
         Ok(DecodedEntry::Single(Message {
             entry,
-            id: MessageId { id, batch_size: 0, part: self.config.part },
+            id: MessageId { id, batch_size: 0, part: self.config.part, migrations: self.migrations },
             payload,
             key_is_base64: metadata.partition_key_b64_encoded(),
             event_time_ms: metadata.event_time(),
@@ -494,10 +580,28 @@ impl ConsumerStateMachine {
 
     /// Records an acknowledgement and returns whether there is something to send to the server.
     fn record_ack(&mut self, id: MessageId, now: impl FnOnce() -> Instant) -> bool {
+        if self.is_foreign(id) {
+            return false;
+        }
         let chunks = self.chunks.take((id.id.ledger_id, id.id.entry_id));
         let chunked = !chunks.is_empty();
         self.acks.whole_entries(chunks);
         self.acks.individual(id.id, id.batch_size, now) || chunked
+    }
+
+    /// Returns whether a message came from the cluster that the consumer has left. That cluster had no backlog, so
+    /// nothing is to be done about the message.
+    fn is_foreign(&self, id: MessageId) -> bool {
+        id.migrations != self.migrations
+    }
+
+    /// Returns the ids with which a transaction acknowledges a message, or `None` if they cannot be sent.
+    pub(super) fn acknowledge_in_transaction(&mut self, id: MessageId) -> Option<Vec<MessageIdData>> {
+        if !self.is_connected() || self.is_foreign(id) {
+            return None;
+        }
+        let chunks = self.chunks.take((id.id.ledger_id, id.id.entry_id)).into_iter().map(MessageIdData::from);
+        Some(chunks.chain([self.acks.in_transaction(id.id, id.batch_size)]).collect())
     }
 
     /// Acknowledges one message for a caller that waits for confirmation. Returns all pending acknowledgements, which
@@ -517,6 +621,9 @@ impl ConsumerStateMachine {
         id: MessageId,
         now: impl FnOnce() -> Instant,
     ) -> Option<(Acknowledged, Vec<AckCommand>)> {
+        if self.is_foreign(id) {
+            return self.take_acks(Acknowledged::WithItsBatch);
+        }
         self.chunks.forget_through((id.id.ledger_id, id.id.entry_id));
         self.acks.cumulative(id.id, id.batch_size, now);
         let in_part = id.batch_size > 0 && !self.config.grouping.batch_index;
@@ -531,6 +638,9 @@ impl ConsumerStateMachine {
         now: impl FnOnce() -> Instant,
         out: &mut Vec<Effect>,
     ) {
+        if self.is_foreign(id) {
+            return;
+        }
         self.chunks.forget_through((id.id.ledger_id, id.id.entry_id));
         if self.acks.cumulative(id.id, id.batch_size, now) {
             self.group_acks(out);
@@ -567,7 +677,7 @@ impl ConsumerStateMachine {
     /// delay.
     pub(super) fn negative_acknowledge(&mut self, id: MessageId, now: Instant, out: &mut Vec<Effect>) {
         let entry = Id { batch_index: -1, ..id.id };
-        if self.nacks.iter().any(|(_, waiting)| *waiting == entry) {
+        if self.is_foreign(id) || self.nacks.iter().any(|(_, waiting)| *waiting == entry) {
             return;
         }
         let unacked = self.acks.forget((entry.ledger_id, entry.entry_id));
@@ -696,12 +806,12 @@ fn unpack(current: &mut CurrentBatch, acks: &Acks, start: Option<Start>, config:
     let metadata = batched.metadata;
     Unpacked::Message(Message {
         entry: current.entry.clone(),
-        id: MessageId { id, batch_size: current.size, part: config.part },
+        id: MessageId { id, batch_size: current.size, part: config.part, migrations: current.migrations },
         payload: batched.body,
         key_is_base64: metadata.partition_key_b64_encoded(),
         event_time_ms: metadata.event_time(),
         is_null: metadata.null_value(),
-        schema_version: None,
+        schema_version: current.schema_version,
         sequence_id: metadata.sequence_id.unwrap_or(current.first_sequence_id + u64::from(index)),
         key: metadata.partition_key,
         ordering_key: metadata.ordering_key,

@@ -127,6 +127,14 @@ impl Fixture {
                 let message = CommandMessage { message_id, consumer_epoch: Some(0), ..Default::default() };
                 self.machine.message(0, message, single(number()), &mut out);
             }
+            "G" => self.machine.migrate(),
+            // `S` begins a seek, `Y3` ends it at entry 3, and `N` ends it with a failure.
+            "S" => self.machine.begin_seek(&mut out),
+            "Y" => {
+                let start = Start { id: Id::new(5, number() as i64, -1), inclusive: true };
+                self.machine.end_seek(Some(start), &mut out);
+            }
+            "N" => self.machine.end_seek(None, &mut out),
             // Delivers only the next message.
             "1" => {
                 if let Some(Ok(message)) = self.machine.next(&mut out) {
@@ -444,4 +452,36 @@ fn decompression_waits_for_memory_and_an_oversize_entry_stays_unacknowledged() {
         assert!(!out.iter().any(|effect| matches!(effect, Effect::Discard { .. })));
         assert_eq!(account.working_bytes(), 0);
     }
+}
+
+#[test]
+fn nothing_about_the_old_cluster_reaches_the_new_one() {
+    // Entry 1 of the new cluster is another message than entry 1 of the old one.
+    check("^0 m1 ? a0 v0 G ^1 @500", "flow4 1 reconnect flow4");
+    check("^0 m1 ? v0 G ^1 a0 c0 n0 @90000", "flow4 1 reconnect flow4");
+    check("^0 m1 ? v0 G ^1 m1 ? a1 @500", "flow4 1 reconnect flow4 1 i1");
+    let from = Some(Start { id: Id::LATEST, inclusive: false });
+    check_with(rules(), from, "^0 m5 ? v0 G ^1 m1 ?", "flow4 5 reconnect flow4 1");
+}
+
+#[test]
+fn a_seek_separates_old_messages_from_new_ones() {
+    check("^0 m5 m6 1 a0 S ? v0 Y1 ? ^1 m1 ?", "flow4 5 i5 reconnect reconnect flow4 1");
+    check("^0 m5 S ? N ?", "flow4 reconnect 5");
+    let from = Some(Start { id: Id::EARLIEST, inclusive: false });
+    check_with(rules(), from, "^0 m5 ? S Y2 ^1 m2 ?", "flow4 5 reconnect flow4 2");
+}
+
+#[test]
+fn an_entry_is_taken_whole_and_a_transaction_acknowledges_single_messages() {
+    let mut fixture = Fixture::new(rules(), None);
+    "^0 b1=3/3 m2".split(' ').for_each(|event| fixture.event(event));
+    let mut messages = Vec::new();
+    fixture.machine.next_entry(&mut messages, &mut Vec::new()).unwrap().unwrap();
+    assert_eq!(messages.iter().map(|message| &message.payload).collect::<Vec<_>>(), ["1.0", "1.1"]);
+    let ids = fixture.machine.acknowledge_in_transaction(messages[1].id()).unwrap();
+    assert_eq!((ids.len(), &ids[0].ack_set[..], ids[0].batch_size()), (1, &[0b101][..], 3));
+    // The transaction is aborted, so the message comes again.
+    "? b1=3/2 ?".split(' ').for_each(|event| fixture.event(event));
+    assert!(fixture.seen.contains(&"1.1".to_owned()), "{:?}", fixture.seen);
 }

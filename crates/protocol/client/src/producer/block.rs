@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use pulsar_proto::frame::{CHECKSUM_MAGIC, encode_payload_command};
 use pulsar_proto::proto::{CommandSend, MessageMetadata};
+use pulsar_proto::{Command, FrameDecoder};
 
 /// Encodes the part of the frame that precedes `payload`, including the checksum over metadata and payload.
 pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]) -> Bytes {
@@ -20,8 +21,17 @@ pub(super) fn head(send: CommandSend, metadata: &MessageMetadata, payload: &[u8]
     out.freeze()
 }
 
+/// Returns the command and the metadata from which [`head`] made a frame.
+pub(super) fn parts(head: &[u8], payload: &[u8]) -> Option<(CommandSend, MessageMetadata)> {
+    let mut bytes = BytesMut::from(head);
+    bytes.extend_from_slice(payload);
+    let frame = FrameDecoder::new(bytes.len()).decode(&mut bytes).ok()??;
+    let Command::Send(send) = frame.command else { return None };
+    Some((send, MessageMetadata::decode(frame.payload?.metadata().ok()?).ok()?))
+}
+
 /// An upper bound on the size of a SEND command with its size fields, in bytes.
-const MAX_COMMAND_BYTES: usize = 64;
+const MAX_COMMAND_BYTES: usize = 96;
 
 /// The combined length of the magic, checksum and metadata size fields.
 const BLOCK_HEAD_LEN: usize = 2 + 4 + 4;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use pulsar_proto::proto::{CommandCloseProducer, CommandProducer, Schema};
+use pulsar_proto::proto::{CommandCloseProducer, CommandProducer, KeyValue, ProducerAccessMode, Schema};
 use pulsar_proto::{Command, MessageId as Id, TopicName};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
@@ -21,7 +21,8 @@ use crate::backoff::ReconnectSchedule;
 use crate::client::{Client, random};
 use crate::connection::{Connection, Route, ToProducer};
 use crate::error::{OpenError, RequestError, SendError};
-use crate::message::OutgoingMessage;
+use crate::message::{OutgoingMessage, key_values};
+use crate::migration::Migration;
 use crate::time::{earliest, now, wait_until};
 
 /// The channel on which the caller of `send` waits for its message's outcome.
@@ -35,13 +36,18 @@ pub(super) struct PartitionProducer {
     producer_id: u64,
     /// The name chosen by the application. A name assigned by the server is kept in the state machine.
     given_name: Option<String>,
+    access_mode: ProducerAccessMode,
     schema: Option<Schema>,
+    properties: Vec<KeyValue>,
+    initial_subscription: Option<String>,
     on_receipt: Option<Arc<OnReceipt>>,
     state: Mutex<State>,
     /// Notified when an entry completes, which may free queue capacity or finish a flush.
     progress: Notify,
     /// Wakes the background task that runs timers and reopens the producer.
     wake_task: Notify,
+    /// Notified when the broker names another cluster.
+    migrated: Notify,
 }
 
 /// The part of a [`PartitionProducer`] that is guarded by its lock.
@@ -56,6 +62,10 @@ struct State {
     lost_epoch: Option<u64>,
     /// Whether the topic already has a new owner, so that reconnecting needs no backoff.
     has_moved: bool,
+    /// The cluster to which the topic is migrated.
+    migration: Option<Migration>,
+    /// The topic's epoch when the producer got exclusive access. It changes when another producer gets that.
+    topic_epoch: Option<u64>,
     /// The number of bytes queued on the connection since the sending task last yielded.
     unwritten_bytes: usize,
 }
@@ -91,6 +101,11 @@ impl Route<ToProducer> for EpochRoute {
                 state.lost_epoch = Some(epoch);
                 state.machine.disconnected(epoch, &mut state.effects);
             }
+            ToProducer::Migrated(to) => {
+                info!(topic = %self.producer.topic, "the topic is migrated to another cluster");
+                (state.migration, state.topic_epoch) = (Some(to), None);
+                self.producer.migrated.notify_waiters();
+            }
         });
     }
 }
@@ -109,7 +124,10 @@ impl PartitionProducer {
             index,
             producer_id: config.producer_id,
             given_name: options.name.clone(),
+            access_mode: options.access_mode,
             schema: options.schema.clone(),
+            properties: key_values(options.properties.clone()),
+            initial_subscription: options.initial_subscription.clone(),
             on_receipt: options.on_receipt.clone(),
             state: Mutex::new(State {
                 machine: ProducerStateMachine::new(config),
@@ -118,10 +136,13 @@ impl PartitionProducer {
                 wake_at: None,
                 lost_epoch: None,
                 has_moved: false,
+                migration: None,
+                topic_epoch: None,
                 unwritten_bytes: 0,
             }),
             progress: Notify::new(),
             wake_task: Notify::new(),
+            migrated: Notify::new(),
         });
         let epoch = AtomicU64::new(0);
         let attempt = || part.connect(client, epoch.fetch_add(1, Ordering::Relaxed));
@@ -132,6 +153,18 @@ impl PartitionProducer {
 
     pub(super) fn name(&self) -> String {
         self.state.lock().machine.name().to_owned()
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        self.topic.as_str()
+    }
+
+    pub(super) fn next_sequence_id(&self) -> u64 {
+        self.state.lock().machine.next_sequence_id()
+    }
+
+    pub(super) fn push_entry(&self, sequence_id: u64, messages: Vec<OutgoingMessage>) -> Result<(), SendError> {
+        self.update(|state| state.machine.push_entry(sequence_id, messages, now(), &mut state.effects))
     }
 
     pub(super) fn push(&self, message: OutgoingMessage, waiter: Option<Waiter>) -> Result<Pushed, PushError<Waiter>> {
@@ -250,13 +283,20 @@ impl PartitionProducer {
     }
 
     async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
+        let client = client.follow(self.state.lock().migration.as_ref())?;
         let connection = client.owner(self.topic.as_str()).await?;
         let known = Some(self.name()).filter(|name| !name.is_empty());
         let route = Arc::new(EpochRoute { producer: self.clone(), epoch });
         if !connection.add_producer(self.producer_id, route) {
             return Err(connection.lost());
         }
+        let topic_epoch = self.state.lock().topic_epoch;
+        // A producer that reconnects must not fence the one that has fenced it.
+        let access_mode = if topic_epoch.is_some() { ProducerAccessMode::Exclusive } else { self.access_mode };
+        let is_exclusive = access_mode != ProducerAccessMode::Shared;
         let ask = |request_id| CommandProducer {
+            producer_access_mode: is_exclusive.then_some(access_mode as i32),
+            topic_epoch,
             topic: self.topic.as_str().to_owned(),
             producer_id: self.producer_id,
             request_id,
@@ -264,22 +304,37 @@ impl PartitionProducer {
             user_provided_producer_name: Some(self.given_name.is_some()),
             epoch: Some(epoch),
             schema: self.schema.clone(),
+            metadata: self.properties.clone(),
+            initial_subscription_name: self.initial_subscription.clone(),
             ..Default::default()
         };
-        let success = match connection.request(ask).await {
+        // Pulsar does not answer a request that it sends on to another cluster. An answer that is dropped is a refusal.
+        let answer = tokio::select! {
+            biased;
+            answer = connection.request(ask) => answer,
+            () = self.migrated.notified() => Err(connection.lost()),
+        };
+        let success = match answer {
             Ok(Command::ProducerSuccess(success)) => success,
             other => {
+                if matches!(other, Err(RequestError::NoAnswer { .. })) {
+                    // The server may still grant the request, and would then keep the name or the access.
+                    connection.send(CommandCloseProducer { producer_id: self.producer_id, ..Default::default() });
+                }
                 connection.remove_producer(self.producer_id);
                 return Err(other.err().unwrap_or_else(|| connection.unexpected()));
             }
         };
         let up = self.update(|state| {
+            state.topic_epoch = success.topic_epoch.filter(|_| is_exclusive);
             if state.lost_epoch == Some(epoch) || state.machine.is_closed() {
                 return false;
             }
             state.connection = Some(connection.clone());
             let last = success.last_sequence_id();
             let max = connection.max_message_bytes();
+            let version = success.schema_version.filter(|version| self.schema.is_some() && !version.is_empty());
+            state.machine.set_schema_version(version);
             state.machine.connected(epoch, success.producer_name, last, max, &mut state.effects);
             true
         });

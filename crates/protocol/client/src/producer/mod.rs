@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pulsar_proto::proto::{CompressionType, Schema};
+use pulsar_proto::proto::{CompressionType, ProducerAccessMode, Schema};
 use pulsar_proto::{MessageId as Id, TopicName};
 use rand::Rng;
 use tokio::sync::futures::Notified;
@@ -30,6 +30,9 @@ pub use self::state_machine::Batching;
 pub struct ProducerOptions {
     /// The producer name, which must be unique on a topic. If it is `None`, the server assigns one.
     pub name: Option<String>,
+    /// Whether other producers may use the topic. `WaitForExclusive` waits at most for the operation timeout. An
+    /// exclusive producer whose topic another one has taken in the meantime does not reconnect.
+    pub access_mode: ProducerAccessMode,
     /// The batching limits, or `None` to send every message as its own entry.
     pub batching: Option<Batching>,
     pub compression: CompressionType,
@@ -45,6 +48,15 @@ pub struct ProducerOptions {
     pub send_timeout: Option<Duration>,
     /// The schema to register with the topic, which the server may reject. `None` means raw bytes.
     pub schema: Option<Schema>,
+    /// If set, a message that is larger than this many bytes after compression, or than the server's limit, is split
+    /// into chunks. Non-persistent topics get no chunks.
+    pub chunk_bytes: Option<usize>,
+    /// Whether a batch ends when the key changes. Key_shared subscriptions route a batch by its first key.
+    pub one_key_per_batch: bool,
+    /// Metadata that the topic's statistics show for the producer.
+    pub properties: Vec<(String, String)>,
+    /// A subscription that is created with the producer unless it exists.
+    pub initial_subscription: Option<String>,
     /// A callback for every send outcome, in order for each partition. It runs on the task that learns the outcome, so
     /// it must not block and must not call the producer.
     pub on_receipt: Option<Arc<OnReceipt>>,
@@ -57,6 +69,7 @@ impl Default for ProducerOptions {
     fn default() -> Self {
         ProducerOptions {
             name: None,
+            access_mode: ProducerAccessMode::Shared,
             batching: Some(Batching::default()),
             compression: CompressionType::None,
             routing: Routing::default(),
@@ -65,6 +78,10 @@ impl Default for ProducerOptions {
             max_pending_bytes: 64 << 20,
             send_timeout: Some(Duration::from_secs(30)),
             schema: None,
+            chunk_bytes: None,
+            one_key_per_batch: false,
+            properties: Vec::new(),
+            initial_subscription: None,
             on_receipt: None,
         }
     }
@@ -119,6 +136,8 @@ impl Producer {
                 max_pending_messages: options.max_pending_messages.max(1),
                 max_pending_bytes,
                 send_timeout: options.send_timeout,
+                chunk_bytes: options.chunk_bytes.filter(|_| topic.is_persistent()),
+                one_key_per_batch: options.one_key_per_batch,
             };
             let part = PartitionProducer::open(client, topic, index as u32, config, &options).await?;
             producer.partitions.push(part);
@@ -142,7 +161,8 @@ impl Producer {
     /// # Errors
     /// [`SendError::Closed`], [`SendError::Ended`] or [`SendError::TooLarge`]; the message was not sent.
     pub async fn queue(&self, message: impl Into<OutgoingMessage>) -> Result<u64, SendError> {
-        self.push(message.into(), None).await
+        let message = message.into();
+        self.push(self.partition_for(message.key.as_deref()), message, None).await
     }
 
     /// Sends a message and waits for the server's receipt, which confirms that it is stored durably.
@@ -151,19 +171,50 @@ impl Producer {
     /// [`SendError`]. Only some variants mean that the message was not stored; for the others the outcome is unknown.
     pub async fn send(&self, message: impl Into<OutgoingMessage>) -> Result<Id, SendError> {
         let (waiter, outcome) = oneshot::channel();
-        self.push(message.into(), Some(waiter)).await?;
+        let message = message.into();
+        self.push(self.partition_for(message.key.as_deref()), message, Some(waiter)).await?;
         outcome.await.unwrap_or(Err(SendError::Closed))
     }
 
-    async fn push(
+    /// Returns the index of the partition for the next message with this key.
+    pub fn partition_for(&self, key: Option<&str>) -> usize {
+        if self.partitions.len() == 1 { 0 } else { self.router.lock().partition(key) as usize }
+    }
+
+    /// Returns the sequence id of a partition's next message. With deduplication, that of a new producer follows the
+    /// last one that the broker has stored under its name.
+    pub fn next_sequence_id(&self, partition: usize) -> u64 {
+        self.partitions[partition].next_sequence_id()
+    }
+
+    /// Sends `messages` as one entry with a sequence id of the caller's choice, so that a broker with deduplication
+    /// stores all of them once or none. The caller limits how much is pending. Of the settings that keep a message from
+    /// being batched, only null values and binary keys apply.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue).
+    /// # Panics
+    /// If there is no message, or `sequence_id` is below [`next_sequence_id`](Self::next_sequence_id).
+    pub fn queue_entry(
         &self,
+        partition: usize,
+        sequence_id: u64,
+        messages: Vec<OutgoingMessage>,
+    ) -> Result<(), SendError> {
+        self.partitions[partition].push_entry(sequence_id, messages)
+    }
+
+    pub(crate) fn topic_of(&self, partition: usize) -> &str {
+        self.partitions[partition].topic()
+    }
+
+    pub(crate) async fn push(
+        &self,
+        partition: usize,
         mut message: OutgoingMessage,
         mut waiter: Option<oneshot::Sender<Result<Id, SendError>>>,
     ) -> Result<u64, SendError> {
-        let part = match &self.partitions[..] {
-            [only] => only,
-            all => &all[self.router.lock().partition(message.key.as_deref()) as usize],
-        };
+        let part = &self.partitions[partition];
         let mut capacity_freed = None;
         loop {
             match part.push(message, waiter) {

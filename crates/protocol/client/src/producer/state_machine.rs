@@ -1,7 +1,7 @@
 //! The state machine of a producer of one topic or partition: batching, sending, resending and receipts. This module
 //! does no I/O.
 //!
-//! An *entry* is what one SEND frame carries: a batch or a single message. An `epoch` numbers the driver's attempts to
+//! An *entry* is what one SEND frame carries: a batch, a single message or a chunk of one. An `epoch` numbers the driver's attempts to
 //! open the producer, so that events from an earlier connection are ignored.
 //!
 //! **Invariant:** messages are sent in sequence id order, and their outcomes are reported in that order, exactly once.
@@ -14,17 +14,18 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use prost::Message as _;
 use pulsar_proto::MessageId as Id;
 use pulsar_proto::batch::BatchBuilder;
 use pulsar_proto::compression::compress;
 use pulsar_proto::proto::{
-    CommandSend, CommandSendReceipt, CompressionType, KeyValue, MessageMetadata, ServerError, SingleMessageMetadata,
+    CommandSend, CommandSendReceipt, CompressionType, MessageMetadata, ServerError, SingleMessageMetadata,
 };
 use tokio::time::Instant;
 
 use super::block;
 use crate::error::SendError;
-use crate::message::OutgoingMessage;
+use crate::message::{OutgoingMessage, key_values};
 use crate::time::Now;
 
 /// The limits at which a batch is sent. A message that cannot be batched is sent as its own entry, in order.
@@ -57,6 +58,9 @@ pub(super) struct PartitionConfig {
     pub(super) max_pending_bytes: usize,
     /// How long to wait for a receipt, or `None` for no timeout.
     pub(super) send_timeout: Option<Duration>,
+    /// The size above which a message is split, or `None` if messages are never split.
+    pub(super) chunk_bytes: Option<usize>,
+    pub(super) one_key_per_batch: bool,
 }
 
 /// An action for the driver. Effects must be performed in order.
@@ -130,6 +134,8 @@ pub(super) struct ProducerStateMachine<W> {
     connection: ConnectionState,
     /// The producer name that the server confirmed. It is empty until the first connection.
     name: String,
+    /// The version that the server has given the producer's schema.
+    schema_version: Option<Bytes>,
     max_message_bytes: usize,
     next_sequence_id: u64,
     open_batch: Option<OpenBatch<W>>,
@@ -158,6 +164,7 @@ struct OpenBatch<W> {
 /// An entry that is waiting for its receipt.
 struct PendingEntry<W> {
     first_sequence_id: u64,
+    /// The number of messages that end in this entry. It is 0 for all chunks of a message but the last.
     messages: u32,
     /// The total payload size of the messages, without metadata and before compression.
     body_bytes: usize,
@@ -179,6 +186,7 @@ impl<W> ProducerStateMachine<W> {
             config,
             connection: ConnectionState::Down,
             name: String::new(),
+            schema_version: None,
             max_message_bytes: pulsar_proto::frame::DEFAULT_MAX_MESSAGE_BYTES,
             next_sequence_id: 0,
             open_batch: None,
@@ -208,7 +216,8 @@ impl<W> ProducerStateMachine<W> {
         }
         let bytes = message.payload.len();
         let limit_bytes = self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES);
-        if bytes > limit_bytes && self.config.compression == CompressionType::None {
+        let may_be_split = self.config.chunk_bytes.is_some_and(|chunk_bytes| bytes > chunk_bytes.min(limit_bytes));
+        if bytes > limit_bytes && self.config.compression == CompressionType::None && !may_be_split {
             return Err(PushError::Error(SendError::TooLarge { bytes, limit_bytes }));
         }
         let is_full = self.held_messages >= self.config.max_pending_messages
@@ -221,7 +230,7 @@ impl<W> ProducerStateMachine<W> {
         let sequence_id = self.next_sequence_id;
         self.next_sequence_id += 1;
         match self.config.batching {
-            Some(batching) if !message.needs_own_entry() => {
+            Some(batching) if !message.needs_own_entry() && !may_be_split => {
                 self.push_to_batch(batching, limit_bytes, sequence_id, message, waiter, clock, out);
             }
             _ => {
@@ -246,18 +255,22 @@ impl<W> ProducerStateMachine<W> {
         let max_bytes = batching.max_bytes.min(limit_bytes);
         // Only the payload is counted here, because keys and properties are rare and small. Their size counts once the
         // message is in the batch.
-        if self.open_batch.as_ref().is_some_and(|open| open.batch.len_bytes() + message.payload.len() > max_bytes) {
+        let is_ended = |open: &OpenBatch<W>| {
+            let OpenBatch { batch, metadata, .. } = open;
+            batch.len_bytes() + message.payload.len() > max_bytes
+                || metadata.txnid_most_bits.zip(metadata.txnid_least_bits)
+                    != message.transaction.map(|id| (id.coordinator, id.sequence))
+                || (self.config.one_key_per_batch
+                    && (&metadata.partition_key, &metadata.ordering_key) != (&message.key, &message.ordering_key))
+        };
+        if self.open_batch.as_ref().is_some_and(is_ended) {
             self.seal(out);
         }
         if self.open_batch.is_none() {
             let now = clock();
             self.wake_by(now.instant + batching.max_delay, out);
             let batch = self.spare.pop().map_or_else(BatchBuilder::new, BatchBuilder::with_buffer);
-            let mut metadata = self.metadata(sequence_id, now);
-            // Brokers read only the entry's key and do not look into the batch. Like Java clients, use the key of the
-            // first message.
-            metadata.partition_key.clone_from(&message.key);
-            metadata.ordering_key = message.ordering_key.clone();
+            let metadata = self.batch_metadata(sequence_id, &message, now);
             self.open_batch = Some(OpenBatch {
                 batch,
                 first_sequence_id: sequence_id,
@@ -270,17 +283,7 @@ impl<W> ProducerStateMachine<W> {
         let Some(open) = &mut self.open_batch else { return };
         open.attachments.add(open.batch.count(), waiter, message.tag);
         open.body_bytes += message.payload.len();
-        open.batch.push(
-            SingleMessageMetadata {
-                properties: key_values(message.properties),
-                partition_key: message.key,
-                ordering_key: message.ordering_key,
-                event_time: message.event_time_ms,
-                sequence_id: Some(sequence_id),
-                ..Default::default()
-            },
-            &message.payload,
-        );
+        add_to_batch(&mut open.batch, sequence_id, message);
         if open.batch.count() >= batching.max_messages || open.batch.len_bytes() >= max_bytes {
             self.seal(out);
         }
@@ -294,6 +297,7 @@ impl<W> ProducerStateMachine<W> {
         now: Now,
         out: &mut Vec<Effect<W>>,
     ) {
+        let common = self.metadata(sequence_id, &message, now);
         let metadata = MessageMetadata {
             properties: key_values(message.properties),
             partition_key: message.key,
@@ -304,12 +308,49 @@ impl<W> ProducerStateMachine<W> {
             null_value: message.is_null.then_some(true),
             replicate_to: message.replicate_to,
             schema_version: message.schema_version.map(|version| version.to_be_bytes().to_vec().into()),
-            ..self.metadata(sequence_id, now)
+            ..common
         };
         let body_bytes = message.payload.len();
         let mut attachments = Attachments::new();
         attachments.add(0, waiter, message.tag);
         self.commit(metadata, None, message.payload, body_bytes, now, attachments, out);
+    }
+
+    /// Sends `messages` as one batch in which all have the same sequence id, whether or not the queue is full.
+    pub(super) fn push_entry(
+        &mut self,
+        sequence_id: u64,
+        messages: Vec<OutgoingMessage>,
+        now: Now,
+        out: &mut Vec<Effect<W>>,
+    ) -> Result<(), SendError> {
+        if let ConnectionState::Closed(why) = &self.connection {
+            return Err(why.clone());
+        }
+        assert!(sequence_id >= self.next_sequence_id, "receipts are matched by ascending sequence ids");
+        self.seal(out);
+        let mut metadata = self.batch_metadata(sequence_id, &messages[0], now);
+        let mut batch = self.spare.pop().map_or_else(BatchBuilder::new, BatchBuilder::with_buffer);
+        let (mut attachments, mut body_bytes) = (Attachments::new(), 0);
+        for message in messages {
+            attachments.add(batch.count(), None, message.tag);
+            body_bytes += message.payload.len();
+            add_to_batch(&mut batch, sequence_id, message);
+        }
+        let count = batch.count();
+        (metadata.num_messages_in_batch, metadata.highest_sequence_id) = (i32::try_from(count).ok(), Some(sequence_id));
+        self.held_messages += count as usize;
+        self.held_bytes += body_bytes;
+        let earlier_effects = out.len();
+        self.commit(metadata, Some(count), batch.finish(), body_bytes, now, attachments, out);
+        // The caller must learn at once that the entry is too large: a later one would make it a duplicate.
+        if let Some(Effect::Done(Completion { outcome: Err(error), .. })) = out.get(earlier_effects) {
+            let error = error.clone();
+            out.truncate(earlier_effects);
+            return Err(error);
+        }
+        self.next_sequence_id = sequence_id + 1;
+        Ok(())
     }
 
     /// Closes the open batch, if there is one, and sends it.
@@ -339,15 +380,21 @@ impl<W> ProducerStateMachine<W> {
     ) {
         let (messages, first_sequence_id) = (batch.unwrap_or(1), metadata.sequence_id);
         metadata.uncompressed_size = u32::try_from(uncompressed.len()).ok();
-        let payload = match self.config.compression {
+        let mut payload = match self.config.compression {
             CompressionType::None => uncompressed,
             codec => {
                 metadata.compression = Some(codec as i32);
                 compress(codec, &uncompressed)
             }
         };
-        if payload.len() > self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES) {
-            let limit_bytes = self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES);
+        if metadata.schema_version.is_none() {
+            metadata.schema_version.clone_from(&self.schema_version);
+        }
+        let limit_bytes = self.max_message_bytes.saturating_sub(METADATA_RESERVE_BYTES);
+        let chunk_bytes = self.config.chunk_bytes.filter(|_| batch.is_none());
+        let chunk_bytes = chunk_bytes.map(|bytes| bytes.min(limit_bytes.saturating_sub(metadata.encoded_len())));
+        let chunk_bytes = chunk_bytes.filter(|bytes| (1..payload.len()).contains(bytes));
+        if payload.len() > chunk_bytes.map_or(limit_bytes, |_| i32::MAX as usize) {
             let outcome = Err(SendError::TooLarge { bytes: payload.len(), limit_bytes });
             self.release(messages, body_bytes);
             out.push(Effect::Done(Completion { first_sequence_id, messages, bytes: body_bytes, outcome, attachments }));
@@ -358,32 +405,82 @@ impl<W> ProducerStateMachine<W> {
             sequence_id: first_sequence_id,
             num_messages: batch.and_then(|messages| i32::try_from(messages).ok()),
             highest_sequence_id: metadata.highest_sequence_id,
+            txnid_most_bits: metadata.txnid_most_bits,
+            txnid_least_bits: metadata.txnid_least_bits,
+            is_chunk: chunk_bytes.map(|_| true),
             ..Default::default()
         };
+        let accepted_at = now.instant;
+        if let Some(chunk_bytes) = chunk_bytes {
+            // The sizes fit, because the payload is below 2 GiB.
+            let count = payload.len().div_ceil(chunk_bytes) as i32;
+            // The time keeps the id apart from those of an earlier producer with the same name.
+            metadata.uuid = Some(format!("{}-{first_sequence_id}-{}", self.name, now.wall_ms));
+            (metadata.num_chunks_from_msg, metadata.total_chunk_msg_size) = (Some(count), Some(payload.len() as i32));
+            for index in 0..count - 1 {
+                metadata.chunk_id = Some(index);
+                let payload = payload.split_to(chunk_bytes);
+                let (head, attachments) = (block::head(send.clone(), &metadata, &payload), Attachments::new());
+                let (messages, body_bytes) = (0, 0);
+                let chunk =
+                    PendingEntry { first_sequence_id, messages, body_bytes, head, payload, accepted_at, attachments };
+                self.send(chunk, out);
+            }
+            metadata.chunk_id = Some(count - 1);
+        }
         let head = block::head(send, &metadata, &payload);
-        if matches!(self.connection, ConnectionState::Up { .. }) {
-            out.push(Effect::Send { head: head.clone(), payload: payload.clone() });
-        }
-        if let Some(after) = self.config.send_timeout {
-            self.wake_by(now.instant + after, out);
-        }
-        self.pending.push_back(PendingEntry {
-            first_sequence_id,
-            messages,
-            body_bytes,
-            head,
-            payload,
-            accepted_at: now.instant,
-            attachments,
-        });
+        self.send(
+            PendingEntry { first_sequence_id, messages, body_bytes, head, payload, accepted_at, attachments },
+            out,
+        );
     }
 
-    fn metadata(&self, sequence_id: u64, now: Now) -> MessageMetadata {
+    fn send(&mut self, entry: PendingEntry<W>, out: &mut Vec<Effect<W>>) {
+        if matches!(self.connection, ConnectionState::Up { .. }) {
+            out.push(Effect::Send { head: entry.head.clone(), payload: entry.payload.clone() });
+        }
+        if let Some(after) = self.config.send_timeout {
+            self.wake_by(entry.accepted_at + after, out);
+        }
+        self.pending.push_back(entry);
+    }
+
+    /// Returns the metadata that every entry has. `first` is its first message.
+    fn metadata(&self, sequence_id: u64, first: &OutgoingMessage, now: Now) -> MessageMetadata {
         MessageMetadata {
             producer_name: self.name.clone(),
             sequence_id,
             publish_time: now.wall_ms,
+            txnid_most_bits: first.transaction.map(|id| id.coordinator),
+            txnid_least_bits: first.transaction.map(|id| id.sequence),
             ..Default::default()
+        }
+    }
+
+    /// Brokers read only the entry's key and do not look into a batch. Like Java clients, use that of the first message.
+    fn batch_metadata(&self, sequence_id: u64, first: &OutgoingMessage, now: Now) -> MessageMetadata {
+        MessageMetadata {
+            partition_key: first.key.clone(),
+            partition_key_b64_encoded: first.key_is_base64.then_some(true),
+            ordering_key: first.ordering_key.clone(),
+            ..self.metadata(sequence_id, first, now)
+        }
+    }
+
+    /// Sets the version of the producer's schema, before a new connection is used. Another cluster may number it
+    /// differently, so pending entries get the new version too.
+    pub(super) fn set_schema_version(&mut self, version: Option<Bytes>) {
+        let old = std::mem::replace(&mut self.schema_version, version.clone());
+        if old == version {
+            return;
+        }
+        for entry in &mut self.pending {
+            if let Some((send, mut metadata)) = block::parts(&entry.head, &entry.payload)
+                && metadata.schema_version == old
+            {
+                metadata.schema_version.clone_from(&version);
+                entry.head = block::head(send, &metadata, &entry.payload);
+            }
         }
     }
 
@@ -476,9 +573,11 @@ impl<W> ProducerStateMachine<W> {
         }
     }
 
-    /// Completes the oldest pending entry with `outcome`.
+    /// Completes the oldest pending entry with `outcome`. A message fails with any of its chunks, and succeeds with the
+    /// last.
     fn finish(&mut self, outcome: Result<Id, SendError>, out: &mut Vec<Effect<W>>) {
-        let Some(entry) = self.pending.pop_front() else { return };
+        while outcome.is_err() && self.pending.pop_front_if(|entry| entry.messages == 0).is_some() {}
+        let Some(entry) = self.pending.pop_front().filter(|entry| entry.messages > 0) else { return };
         self.release(entry.messages, entry.body_bytes);
         // Reuse the buffer, unless the connection is still writing it or the application still holds it.
         if let (Ok(buffer), Some(batching)) = (entry.payload.try_into_mut(), self.config.batching)
@@ -558,8 +657,18 @@ impl<W> ProducerStateMachine<W> {
     }
 }
 
-fn key_values(properties: Vec<(String, String)>) -> Vec<KeyValue> {
-    properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect()
+fn add_to_batch(batch: &mut BatchBuilder, sequence_id: u64, message: OutgoingMessage) {
+    let metadata = SingleMessageMetadata {
+        properties: key_values(message.properties),
+        partition_key: message.key,
+        partition_key_b64_encoded: message.key_is_base64.then_some(true),
+        ordering_key: message.ordering_key,
+        event_time: message.event_time_ms,
+        sequence_id: Some(sequence_id),
+        null_value: message.is_null.then_some(true),
+        ..Default::default()
+    };
+    batch.push(metadata, &message.payload);
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ fn rules() -> PartitionConfig {
         max_pending_messages: 8,
         max_pending_bytes: 2000,
         send_timeout: Some(Duration::from_secs(1)),
+        chunk_bytes: None,
+        one_key_per_batch: false,
     }
 }
 
@@ -345,4 +347,62 @@ proptest! {
         prop_assert_eq!(acked, fixture.machine.next_sequence_id());
         prop_assert!(fixture.machine.is_done(acked));
     }
+}
+
+#[test]
+fn a_chunked_message_has_one_outcome() {
+    let chunked = || PartitionConfig { chunk_bytes: Some(40), ..rules() };
+    check_with(chunked(), "up0 big100 r00 r00", "S0 S0 S0");
+    check_with(chunked(), "up0 + big100 r00 r01 r01 r01", "S0 S1 S1 S1 D0*1 D1*1");
+    check_with(chunked(), "up0 big100 r00 down0 up1 r10 r10", "S0 S0 S0 R S0 S0 D0*1");
+    check_with(chunked(), "up0 big100 later forbidden00 forbidden00 r00 r01", "S0 S0 S0 S1 !0*1 D1*1");
+    check_with(chunked(), "up0 big100 r00 ms1000", "S0 S0 S0 !0*1");
+
+    let mut fixture = Fixture::new(chunked());
+    "up0 big100".split(' ').for_each(|event| fixture.event(event));
+    let chunks = fixture.frames.iter().map(|(head, payload)| {
+        let (send, metadata) = super::block::parts(head, payload).unwrap();
+        assert!(send.is_chunk() && metadata.uuid.is_some());
+        (metadata.chunk_id(), metadata.num_chunks_from_msg(), metadata.total_chunk_msg_size(), payload.len())
+    });
+    assert_eq!(chunks.collect::<Vec<_>>(), [(0, 3, 100, 40), (1, 3, 100, 40), (2, 3, 100, 20)]);
+}
+
+#[test]
+fn a_batch_has_one_transaction_and_may_have_one_key() {
+    let mut fixture = Fixture::new(PartitionConfig { one_key_per_batch: true, ..rules() });
+    fixture.event("up0");
+    for (key, transaction) in [("a", None), ("a", None), ("b", None), ("b", Some(1)), ("b", Some(1)), ("b", Some(2))] {
+        let transaction = transaction.map(|sequence| pulsar_proto::TxnId::new(0, sequence));
+        fixture.push(OutgoingMessage { key: Some(key.to_owned()), transaction, ..Default::default() });
+    }
+    fixture.event("flush");
+    assert_eq!(fixture.seen.join(" "), "S0 S2 S3 S5");
+    let sends = fixture.frames.iter().map(|(head, payload)| super::block::parts(head, payload).unwrap().0);
+    assert_eq!(sends.map(|send| send.txnid_least_bits).collect::<Vec<_>>(), [None, None, Some(1), Some(2)]);
+}
+
+#[test]
+fn resent_entries_get_the_schema_version_of_their_new_cluster() {
+    let mut fixture = Fixture::new(rules());
+    fixture.machine.set_schema_version(Some(Bytes::from_static(b"blue")));
+    "up0 + flush down0".split(' ').for_each(|event| fixture.event(event));
+    fixture.machine.set_schema_version(Some(Bytes::from_static(b"green")));
+    fixture.event("up1");
+    let metadata = fixture.frames.iter().map(|(head, payload)| super::block::parts(head, payload).unwrap().1);
+    assert_eq!(metadata.map(|metadata| metadata.schema_version.unwrap()).collect::<Vec<_>>(), ["blue", "green"]);
+}
+
+#[test]
+fn an_entry_that_is_too_large_does_not_use_its_sequence_id() {
+    let (mut fixture, mut out) = (Fixture::new(rules()), Vec::new());
+    fixture.event("up0");
+    let (now, large) = (fixture.now(), Bytes::from(vec![0; DEFAULT_MAX_MESSAGE_BYTES]));
+    fixture.machine.push_entry(7, vec![large.into()], now, &mut out).unwrap_err();
+    assert!(out.is_empty());
+    fixture.machine.push_entry(7, vec![OutgoingMessage::default(); 2], now, &mut out).unwrap();
+    let Effect::Send { head, payload } = &out[0] else { panic!("{out:?}") };
+    let (send, _) = super::block::parts(head, payload).unwrap();
+    assert_eq!((send.sequence_id, send.highest_sequence_id(), send.num_messages()), (7, 7, 2));
+    assert_eq!(fixture.machine.next_sequence_id(), 8);
 }

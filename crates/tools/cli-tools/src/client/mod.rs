@@ -4,8 +4,10 @@ pub(crate) mod consume;
 mod produce;
 pub(crate) mod read;
 mod show;
+mod value_schema;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
@@ -35,6 +37,9 @@ pub enum Command {
     /// Read messages from a topic, without a subscription
     Read(read::Arguments),
 }
+
+/// The time after which the coordinator aborts a transaction of `--transaction`. It is the Java client's default.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `hulse client`. The exit code is 0 on success, or 1 with the reason on standard error.
 pub fn run(arguments: Arguments) -> ExitCode {

@@ -4,9 +4,12 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use clap::Args;
+use client::schema::Schema;
 use client::{Batching, OutgoingMessage, ProducerOptions};
 use tokio::time::{Instant, sleep_until};
 
+use super::TRANSACTION_TIMEOUT;
+use super::value_schema::ValueSchema;
 use crate::connection_args::Cluster;
 use crate::failure::Failure;
 use crate::rate_schedule::RateSchedule;
@@ -19,7 +22,10 @@ Examples:
   hulse client produce my-topic -m 'hello,world'           two messages
   hulse client produce my-topic -m 'a, b' -s ''             one message that holds a comma
   hulse client produce my-topic -f data.json -k user-7      a file as one message, with a key
-  hulse client produce my-topic -m tick -n 100 -r 10        a hundred times, ten per second")]
+  hulse client produce my-topic -m tick -n 100 -r 10        a hundred times, ten per second
+  hulse client produce my-topic -f video.mp4 --chunking     a file above the server's size limit
+  hulse client produce my-topic -m a,b --transaction        both messages or none
+  hulse client produce my-topic -m 7 --value-schema 'avro:\"int\"'")]
 pub struct Arguments {
     /// Topic: NAME, or persistent://TENANT/NAMESPACE/NAME
     topic: String,
@@ -47,14 +53,25 @@ pub struct Arguments {
     /// Key of each message
     #[arg(short, long, value_name = "KEY")]
     key: Option<String>,
+    /// Split messages that are larger than the server's limit into chunks, which consumers put together again
+    #[arg(short, long)]
+    chunking: bool,
+    /// Schema to register: bytes, string, json:DEFINITION or avro:DEFINITION. A definition is an Avro schema. Avro
+    /// messages are given in Avro's JSON encoding
+    #[arg(long, value_name = "SCHEMA", default_value = "bytes")]
+    value_schema: String,
+    /// Send all messages in one transaction of at most a minute, so that consumers get all of them or none
+    #[arg(long)]
+    transaction: bool,
 }
 
 const MAX_MESSAGES: usize = 1000;
 
 pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failure> {
-    let messages = messages(arguments)?;
+    let schema = ValueSchema::parse(&arguments.value_schema)?;
+    let messages = messages(arguments, &schema)?;
     let produced = Cell::new(0);
-    let done = runtime::block_on(produce(cluster, arguments, &messages, &produced));
+    let done = runtime::block_on(produce(cluster, arguments, schema.schema, &messages, &produced));
     print_line(&format!("{} messages successfully produced", produced.get()));
     done
 }
@@ -62,36 +79,57 @@ pub(super) fn run(cluster: &Cluster, arguments: &Arguments) -> Result<(), Failur
 async fn produce(
     cluster: &Cluster,
     arguments: &Arguments,
+    schema: Option<Schema>,
     messages: &[OutgoingMessage],
     produced: &Cell<u64>,
 ) -> Result<(), Failure> {
     let mut stop = StopSignal::listen()?;
     let client = cluster.client();
     let batching = (!arguments.disable_batching).then(Batching::default);
-    let producer = client.producer(&arguments.topic, ProducerOptions { batching, ..Default::default() }).await?;
+    let chunk_bytes = arguments.chunking.then_some(usize::MAX);
+    let options = ProducerOptions { batching, chunk_bytes, schema, ..Default::default() };
+    let producer = client.producer(&arguments.topic, options).await?;
+    let mut transaction = match arguments.transaction {
+        true => Some(client.transaction(TRANSACTION_TIMEOUT).await?),
+        false => None,
+    };
     let schedule = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
-        for message in (0..arguments.num_produce).flat_map(|_| messages) {
+        for (message, index) in (0..arguments.num_produce).flat_map(|_| messages).zip(0..) {
             if let Some(schedule) = schedule {
-                sleep_until(schedule.due(produced.get())).await;
+                sleep_until(schedule.due(index)).await;
             }
-            producer.send(message.clone()).await?;
-            produced.set(produced.get() + 1);
+            match &mut transaction {
+                Some(transaction) => transaction.queue(&producer, message.clone()).await?,
+                None => {
+                    producer.send(message.clone()).await?;
+                    produced.set(index + 1);
+                }
+            }
         }
-        Ok::<(), Failure>(())
+        Ok::<bool, Failure>(true)
     };
     // An interruption is not a failure. Every counted message has a receipt.
-    let done = tokio::select! {
-        done = all => done,
-        () = stop.requested() => Ok(()),
+    let is_complete = tokio::select! {
+        is_complete = all => is_complete,
+        () = stop.requested() => Ok(false),
     };
-    done?;
+    match (transaction, &is_complete) {
+        (None, _) => {}
+        (Some(transaction), Ok(true)) => {
+            transaction.commit().await?;
+            produced.set(u64::from(arguments.num_produce) * messages.len() as u64);
+        }
+        // If this fails, the timeout aborts the transaction.
+        (Some(transaction), _) => drop(transaction.abort().await),
+    }
+    is_complete?;
     producer.close().await;
     client.close().await;
     Ok(())
 }
 
-fn messages(arguments: &Arguments) -> Result<Vec<OutgoingMessage>, Failure> {
+fn messages(arguments: &Arguments, schema: &ValueSchema) -> Result<Vec<OutgoingMessage>, Failure> {
     let Arguments { num_produce, key, .. } = arguments;
     if *num_produce == 0 {
         return Err(Failure::Usage("Number of times need to be positive number.".to_owned()));
@@ -126,7 +164,7 @@ fn messages(arguments: &Arguments) -> Result<Vec<OutgoingMessage>, Failure> {
     let key = key.clone().filter(|key| !key.is_empty());
     let message =
         |payload| OutgoingMessage { payload, key: key.clone(), properties: properties.clone(), ..Default::default() };
-    Ok(bodies.into_iter().map(message).collect())
+    bodies.into_iter().map(|body| schema.payload(body).map(message)).collect()
 }
 
 /// Returns whether the commas in `text` are probably part of the message: it is JSON, or has a space after a comma.

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 
 use clap::Args;
-use client::{ReaderOptions, StartPosition};
+use client::schema::Decoder;
+use client::{ReaderOptions, SeekTarget, StartPosition};
 use pulsar_proto::MessageId as Id;
 use tokio::time::{Instant, sleep_until};
 
@@ -28,6 +29,9 @@ pub struct Arguments {
     /// Include the message given by --start-message-id
     #[arg(short = 'i', long)]
     start_message_id_inclusive: bool,
+    /// Start at the first message that was published at or after this time, in Unix milliseconds
+    #[arg(long, value_name = "MILLISECONDS", conflicts_with = "start_message_id")]
+    start_timestamp: Option<u64>,
     /// Number of messages to read; 0: unlimited
     #[arg(short, long, value_name = "COUNT", default_value_t = 1)]
     num_messages: u64,
@@ -60,6 +64,10 @@ async fn read_messages(
     let defaults = ReaderOptions::default();
     let receiver_queue = if arguments.queue_size > 0 { arguments.queue_size } else { defaults.receiver_queue };
     let reader = client.reader(&arguments.topic, from, ReaderOptions { receiver_queue, ..Default::default() }).await?;
+    if let Some(unix_ms) = arguments.start_timestamp {
+        reader.seek(SeekTarget::PublishTime(unix_ms)).await.map_err(Failure::Seek)?;
+    }
+    let mut decoder = Decoder::new(client.clone());
     let schedule = RateSchedule::new(Instant::now(), arguments.rate);
     let all = async {
         while arguments.num_messages == 0 || read.get() < arguments.num_messages {
@@ -68,7 +76,7 @@ async fn read_messages(
             }
             let message = reader.next().await?;
             read.set(read.get() + 1);
-            if !arguments.style.print(&message, read.get()) {
+            if !arguments.style.print(&message, read.get(), &mut decoder).await? {
                 break;
             }
         }

@@ -4,7 +4,10 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use client::Message;
+use client::schema::Decoder;
+use serde_json::Value;
 
+use crate::failure::Failure;
 use crate::terminal::{ContentOutput, escape_value, print_line};
 
 /// Options that control how messages are printed.
@@ -16,32 +19,51 @@ pub(super) struct Style {
     /// Do not print messages, only a count after every 1000
     #[arg(long)]
     hide_content: bool,
+    /// How contents are read: as text, or with the schema that each message was written with, shown as JSON
+    #[arg(long, value_name = "TYPE", value_enum, ignore_case = true, default_value_t)]
+    schema_type: SchemaType,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+enum SchemaType {
+    #[default]
+    Bytes,
+    #[value(name = "auto_consume")]
+    AutoConsume,
 }
 
 impl Style {
     /// Prints a message. `count` is the number of messages so far, including this one. Returns `false` if standard
     /// output is closed.
-    pub(super) fn print(self, message: &Message, count: u64) -> bool {
-        match self {
+    pub(super) async fn print(self, message: &Message, count: u64, decoder: &mut Decoder) -> Result<bool, Failure> {
+        let value = match self.schema_type {
+            SchemaType::Bytes => None,
+            SchemaType::AutoConsume => decoder.decode(message).await?,
+        };
+        Ok(match self {
             Style { hide_content: true, .. } if count.is_multiple_of(1000) => {
                 print_line(&format!("Received {count} messages"))
             }
             Style { hide_content: true, .. } => true,
             Style { hex, .. } => {
                 let mut out = ContentOutput::lock();
-                writeln!(out, "----- got message -----\n{}", text(message, hex)).and_then(|()| out.flush()).is_ok()
+                writeln!(out, "----- got message -----\n{}", text(message, value, hex))
+                    .and_then(|()| out.flush())
+                    .is_ok()
             }
-        }
+        })
     }
 }
 
-fn text(message: &Message, hex: bool) -> String {
+fn text(message: &Message, value: Option<Value>, hex: bool) -> String {
     let mut properties: Vec<String> = message.properties.iter().map(|(key, value)| format!("{key}={value}")).collect();
     properties.sort();
-    let content = match message.is_null {
-        true => "null".to_owned(),
-        false if hex => hex_dump(&message.payload),
-        false => String::from_utf8_lossy(&message.payload).into_owned(),
+    let content = match value {
+        None if message.is_null => "null".to_owned(),
+        _ if hex => hex_dump(&message.payload),
+        Some(Value::String(text)) => text,
+        Some(value) => value.to_string(),
+        None => String::from_utf8_lossy(&message.payload).into_owned(),
     };
     format!(
         "publishTime:[{}], eventTime:[{}], key:[{}], properties:[{}], content:{content}",
