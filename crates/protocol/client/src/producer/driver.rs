@@ -64,6 +64,8 @@ struct State {
     has_moved: bool,
     /// The cluster to which the topic is migrated.
     migration: Option<Migration>,
+    /// Whether the producer's generated name comes from another cluster. This one may generate the same for others.
+    needs_new_name: bool,
     /// The topic's epoch when the producer got exclusive access. It changes when another producer gets that.
     topic_epoch: Option<u64>,
     /// The number of bytes queued on the connection since the sending task last yielded.
@@ -103,7 +105,7 @@ impl Route<ToProducer> for EpochRoute {
             }
             ToProducer::Migrated(to) => {
                 info!(topic = %self.producer.topic, "the topic is migrated to another cluster");
-                (state.migration, state.topic_epoch) = (Some(to), None);
+                (state.migration, state.needs_new_name, state.topic_epoch) = (Some(to), true, None);
                 self.producer.migrated.notify_waiters();
             }
         });
@@ -137,6 +139,7 @@ impl PartitionProducer {
                 lost_epoch: None,
                 has_moved: false,
                 migration: None,
+                needs_new_name: false,
                 topic_epoch: None,
                 unwritten_bytes: 0,
             }),
@@ -285,7 +288,7 @@ impl PartitionProducer {
     async fn connect(self: &Arc<Self>, client: &Client, epoch: u64) -> Result<(), RequestError> {
         let client = client.follow(self.state.lock().migration.as_ref())?;
         let connection = client.owner(self.topic.as_str()).await?;
-        let known = Some(self.name()).filter(|name| !name.is_empty());
+        let known = Some(self.name()).filter(|name| !name.is_empty() && !self.state.lock().needs_new_name);
         let route = Arc::new(EpochRoute { producer: self.clone(), epoch });
         if !connection.add_producer(self.producer_id, route) {
             return Err(connection.lost());
@@ -335,6 +338,9 @@ impl PartitionProducer {
             let max = connection.max_message_bytes();
             let version = success.schema_version.filter(|version| self.schema.is_some() && !version.is_empty());
             state.machine.set_schema_version(version);
+            if std::mem::take(&mut state.needs_new_name) {
+                state.machine.rename(&success.producer_name);
+            }
             state.machine.connected(epoch, success.producer_name, last, max, &mut state.effects);
             true
         });

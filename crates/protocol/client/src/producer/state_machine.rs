@@ -202,6 +202,13 @@ impl<W> ProducerStateMachine<W> {
         &self.name
     }
 
+    /// Changes the name of a producer that has been connected before. Its sequence ids go on.
+    pub(super) fn rename(&mut self, name: &str) {
+        if !self.name.is_empty() {
+            name.clone_into(&mut self.name);
+        }
+    }
+
     /// Accepts a message and returns its sequence id. If the pending queue is full, the message is returned in the
     /// error.
     pub(super) fn push(
