@@ -73,6 +73,7 @@ pub fn targets() -> Vec<Target> {
             b"\x0a\x06\x08\x03\x10\x02\x18\x04\x10\0\xaa\x06\x06\x08\0\x10\x01\x18\0", padded(b"\x02\x02", 20)),
         target!(client::client_settings,
             "\0pulsar+ssl://a:6651,[::1]:6651", "\x01brokerServiceUrl=pulsar://a:6650\n", "\x02token:a.b.c"),
+        target!(client::typed_values, "\x04\"long\"\n\x02", "\x0f\0\0\0\0\0\0\0\0\n\0\0\0\x01k\0\0\0\x01v", "\x02\n{}"),
         target!(compaction::topic_compaction, [vec![entry().len() as u8], entry()].concat().repeat(2)),
         target!(delayed_delivery::delayed_buckets,
             b"HDs\x01\xd0\x0f\x07\x04\0\0\0\0", b"HDb\x01\x02\x02\xe8\x07\xe8\x07\x07\x04\x02\x02\xac\x02\x01"),
