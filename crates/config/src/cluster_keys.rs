@@ -69,7 +69,7 @@ keys! {
     "bookkeeperEnableStickyReads" sticky_reads: bool = "true", "", "Keep reading a ledger from the same bookie for as long as that bookie responds.";
     "bookkeeper_delayEnsembleChange" delays_ensemble_changes: bool = "false", "", "Delay ensemble changes: replace a failed bookie only when an entry cannot reach its ack quorum without it, instead of immediately.";
     "bookkeeperExplicitLacIntervalInMills" explicit_lac_interval_ms: u32 = "0", "ms", "Interval at which the broker sends an explicit LAC (last add confirmed), so that other readers of an idle topic's ledgers see its last message. Sent at most once per second. 0 disables it.";
-    "bookkeeperNumberOfChannelsPerBookie" channels_per_bookie: AtLeastOne = "16", "connections", "Number of connections from the broker to each bookie. Each ledger uses one of them.";
+    "bookkeeperNumberOfChannelsPerBookie" channels_per_bookie: AtLeastOne = "16", "connections", "Number of connections from the broker to each bookie for reads; each ledger uses one of them. For adds, each I/O thread has one more.";
     "bookkeeperUseV2WireProtocol" use_v2_protocol: bool = "true", "", "Use BookKeeper's more compact V2 wire protocol to talk to bookies.";
     "bookkeeperClientRackawarePolicyEnabled" is_rack_aware: bool = "true", "", "Place the replicas of an entry on bookies in different racks, as far as the bookies have rack assignments.";
     "bookkeeperClientRegionawarePolicyEnabled" is_region_aware: bool = "false", "", "Place the replicas of an entry on bookies in different regions as well as different racks.";

@@ -328,6 +328,7 @@ async fn open_storage(
         // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
         // limit does.
         queue_bytes: budget.requests + keys.netty_max_frame_size_bytes.0 as usize,
+        allow_inline_commits: keys.commit_on_io_threads,
         accept_corruption: args.accept_log_loss,
         compaction: settings::compaction(keys, budget, tiers.on_separate_disks),
         ..bookie::BookieConfig::default()

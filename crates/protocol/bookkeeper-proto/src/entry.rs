@@ -138,7 +138,16 @@ impl EntryBuf {
         out.put_slice(&self.payload);
     }
 
-    /// Copies the whole entry into one buffer. Not for the hot path.
+    /// Returns the same entry in one buffer of its own, which all its replicas can share.
+    #[must_use]
+    pub fn into_contiguous(self) -> EntryBuf {
+        if self.head_len == 0 {
+            return self;
+        }
+        EntryBuf { head_len: 0, payload: self.to_bytes(), ..self }
+    }
+
+    /// Copies the whole entry into one buffer.
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.len());
         self.write_to(&mut bytes);

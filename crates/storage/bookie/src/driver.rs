@@ -116,6 +116,11 @@ impl Bookie {
         log::post_or_commit(&self.queue, adds(ops, sink));
     }
 
+    /// Like [`Bookie::add_all_maybe_inline`] for requests that are all adds.
+    pub(crate) fn post_or_commit(&self, adds: impl Iterator<Item = Request>) {
+        log::post_or_commit(&self.queue, adds);
+    }
+
     /// Posts any request; see [`Bookie::add`].
     pub fn post(&self, request: Request) {
         self.queue.post([request]);

@@ -200,6 +200,17 @@ impl Storage {
         posting.finish();
     }
 
+    /// Like [`Self::post_all`], for a caller that may block on the disk; see [`Bookie::add_all_maybe_inline`]. Only a
+    /// storage with one directory commits on the caller's thread.
+    pub fn post_all_maybe_inline(&self, requests: std::vec::Drain<'_, Request>) {
+        let are_adds = requests.as_slice().iter().all(|request| matches!(request, Request::Add { .. }));
+        if are_adds && self.shared.is_single_folder() {
+            self.shared.folders[0].bookie.post_or_commit(requests);
+        } else {
+            self.post_all(requests);
+        }
+    }
+
     /// See [`Bookie::fence`].
     ///
     /// # Errors

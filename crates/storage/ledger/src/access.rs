@@ -21,7 +21,8 @@ pub trait BookieAccess: Send + Sync {
     /// has failed. Adds to one ledger keep their order.
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>);
 
-    /// Like [`Self::add`], for several adds that should share a group commit if possible.
+    /// Like [`Self::add`], for several adds that should share a group commit if possible. Their order is kept only
+    /// among the calls of this method on one thread, and that thread's runtime must keep running until they are answered.
     fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
         ops.for_each(|op| self.add(op, sink));
     }

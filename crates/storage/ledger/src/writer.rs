@@ -383,6 +383,8 @@ impl LedgerWriter {
             length: self.sent_length,
         };
         let bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
+        // Each remote bookie would otherwise make its own copy.
+        let bytes = if self.quorums.write() > 1 { bytes.into_contiguous() } else { bytes };
         if self.pending.is_empty() {
             // There may be many ledgers, and most never have more than one add in flight.
             self.pending.reserve_exact(1);

@@ -267,11 +267,23 @@ impl Connection {
         self.storage_requests = self.thread.storage_requests.take();
         let served = self.serve_whole_frames();
         if !self.storage_requests.is_empty() {
-            self.shared.storage.post_all(self.storage_requests.drain(..));
+            self.post_storage_requests();
         }
         self.thread.storage_requests.replace(std::mem::take(&mut self.storage_requests));
         self.sync_budgets();
         served
+    }
+
+    /// An idle log may be borrowed for one small commit, which saves two wake-ups. The thread spends at most half of its
+    /// time that way, so that the adds of many connections share a commit instead of taking turns.
+    fn post_storage_requests(&mut self) {
+        let requests = self.storage_requests.drain(..);
+        if self.now < self.thread.commits_again_at.get() || !self.output.is_empty() {
+            return self.shared.storage.post_all(requests);
+        }
+        self.shared.storage.post_all_maybe_inline(requests);
+        let ended = Instant::now();
+        self.thread.commits_again_at.set(ended + (ended - self.now));
     }
 
     fn serve_whole_frames(&mut self) -> Result<(), CloseReason> {

@@ -14,7 +14,7 @@ use bookie::Storage;
 use rustc_hash::FxHashMap;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::budget::Budget;
@@ -79,6 +79,8 @@ pub(super) struct IoThread {
     pub(super) stats: Arc<ThreadStats>,
     /// Adds in progress.
     pub(super) adds: Cell<usize>,
+    /// The earliest time at which the thread may write a commit itself again.
+    pub(super) commits_again_at: Cell<tokio::time::Instant>,
     /// Scratch buffers that the connections of this thread reuse.
     pub(super) events: RefCell<Vec<OutboxEvent>>,
     pub(super) storage_requests: RefCell<Vec<bookie::Request>>,
@@ -218,7 +220,8 @@ fn run_thread(
     mut stopped: watch::Receiver<bool>,
     ready: oneshot::Sender<io::Result<()>>,
 ) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    // Tasks of this kind of runtime wake each other without a system call; those of a `LocalSet` do not.
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default()) {
         Ok(runtime) => runtime,
         Err(error) => {
             let _ = ready.send(Err(error));
@@ -229,11 +232,12 @@ fn run_thread(
         shared: shared.clone(),
         stats: stats.clone(),
         adds: Cell::new(0),
+        commits_again_at: Cell::new(tokio::time::Instant::now()),
         events: RefCell::default(),
         storage_requests: RefCell::default(),
         outboxes: RefCell::default(),
     });
-    LocalSet::new().block_on(&runtime, async {
+    runtime.block_on(async {
         let mut tasks = JoinSet::new();
         let accepting =
             listener.map(|(listener, senders)| TcpListener::from_std(listener).map(|found| (found, senders)));

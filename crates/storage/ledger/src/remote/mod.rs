@@ -10,6 +10,9 @@
 //! a connection accepts nothing else on it. Fences use version 3 because version 2 cannot distinguish the response to a
 //! fencing read from the response to a plain read of the same entry, and only the former guarantees a durable fence.
 //!
+//! A thread that adds in batches, which is a broker's shard, has a connection of its own that runs on its runtime. Its
+//! adds and their responses then wake no other thread, and those of all its ledgers share one write.
+//!
 //! Unlike most of this crate, this module needs a tokio runtime.
 
 mod answers;
@@ -23,6 +26,7 @@ mod tls;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -32,7 +36,7 @@ use bookkeeper_proto::wire::{
 };
 use bookkeeper_proto::{AddOp, AddSink, BookieError, EntryHeader, EntryId, Fenced, LedgerId, MasterKey};
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -64,6 +68,8 @@ pub struct RemoteBookie {
     config: RemoteConfig,
     /// Connections for ordinary requests. All requests of a ledger use the same one, so that adds keep their order.
     channels: Vec<Channel>,
+    /// The connection of each thread that has called [`BookieAccess::add_all`].
+    of_threads: RwLock<Vec<(ThreadId, Arc<Channel>)>>,
     /// The connection for requests that need version 3; `None` if the ordinary connections use version 3.
     v3: Option<Channel>,
     /// Limits the total response size of the reads in flight. One permit is one KiB.
@@ -102,6 +108,7 @@ impl RemoteBookie {
         let open = |protocol| Channel::new(source.clone(), protocol, config.clone(), health.clone(), runtime.clone());
         RemoteBookie {
             channels: (0..config.channels).map(|_| open(config.protocol)).collect(),
+            of_threads: RwLock::default(),
             v3: (config.protocol == Protocol::V2).then(|| open(Protocol::V3)),
             read_budget: Semaphore::new(kib(config.max_read_bytes) as usize),
             batch_reads: Mutex::new(match config.protocol {
@@ -283,6 +290,30 @@ impl RemoteBookie {
         &self.channels[ledger.0.rem_euclid(self.channels.len() as i64) as usize]
     }
 
+    /// Returns the calling thread's own connection, or `None` if the thread has no runtime to serve one.
+    fn channel_of_thread(&self) -> Option<Arc<Channel>> {
+        thread_local!(static CURRENT: ThreadId = thread::current().id());
+        let current = CURRENT.with(|id| *id);
+        if let Some((_, channel)) = self.of_threads.read().iter().find(|(thread, _)| *thread == current) {
+            return Some(channel.clone());
+        }
+        let (source, config, runtime) = (self.source.clone(), self.config.clone(), Handle::try_current().ok()?);
+        let channel = Arc::new(Channel::new(source, config.protocol, config, self.health.clone(), runtime));
+        self.of_threads.write().push((current, channel.clone()));
+        Some(channel)
+    }
+
+    fn add_on(&self, channel: &Channel, op: AddOp, sink: &Arc<dyn AddSink>) {
+        let AddOp { ledger, entry, key, recovery, bytes, owner, slot } = op;
+        // One contiguous buffer is both sent and returned to the sink.
+        let body = bytes.into_contiguous().payload().clone();
+        let priority = if recovery { HIGH_PRIORITY } else { 0 };
+        let request =
+            Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, body: body.clone() });
+        let add = AddInFlight { ledger, entry, owner, slot, body, sink: sink.clone() };
+        channel.add(priority, request, add, self.config.add_timeout);
+    }
+
     fn v3(&self, ledger: LedgerId) -> &Channel {
         self.v3.as_ref().unwrap_or_else(|| self.channel(ledger))
     }
@@ -307,15 +338,14 @@ fn kib(bytes: usize) -> u32 {
 impl BookieAccess for RemoteBookie {
     /// An add that exceeds [`RemoteConfig::max_add_bytes`] is not sent and fails with [`BookieError::TooManyRequests`].
     fn add(&self, op: AddOp, sink: &Arc<dyn AddSink>) {
-        let AddOp { ledger, entry, key, recovery, bytes, owner, slot } = op;
-        // One contiguous buffer is both sent and returned to the sink. An entry that is already contiguous is not
-        // copied.
-        let body = if bytes.head().is_empty() { bytes.payload().clone() } else { bytes.to_bytes() };
-        let priority = if recovery { HIGH_PRIORITY } else { 0 };
-        let request =
-            Request::Add(AddRequest { ledger, entry, key, recovery, deferred_sync: false, body: body.clone() });
-        let add = AddInFlight { ledger, entry, owner, slot, body, sink: sink.clone() };
-        self.channel(ledger).add(priority, request, add, self.config.add_timeout);
+        self.add_on(self.channel(op.ledger), op, sink);
+    }
+
+    fn add_all(&self, ops: std::vec::Drain<'_, AddOp>, sink: &Arc<dyn AddSink>) {
+        match self.channel_of_thread() {
+            Some(channel) => ops.for_each(|op| self.add_on(&channel, op, sink)),
+            None => ops.for_each(|op| self.add(op, sink)),
+        }
     }
 
     fn is_slow(&self) -> bool {
