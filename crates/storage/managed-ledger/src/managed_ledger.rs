@@ -48,7 +48,7 @@ use closing::Closing;
 use cursors::CursorSlot;
 use info::InfoPut;
 use offloading::Offloader;
-use reading::PendingRead;
+use reading::{LastRead, PendingRead};
 use searching::Search;
 use shadow::Shadow;
 
@@ -102,6 +102,7 @@ pub struct ManagedLedger {
     counts: ReadCounts,
     /// The reads from bookies that are in flight.
     reads: OnDemand<Vec<PendingRead>>,
+    last_read: Option<Box<LastRead>>,
     /// The position at which each reader last read, by reader id.
     readers: SmallMap<u64, Position>,
     /// The searches in progress, by token.

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use ::tls::LargeReads;
 use ::tls::tokio_rustls::client::TlsStream;
-use bookkeeper_proto::wire::{FrameSplitter, Output, Response, ResponseFrame, WireError, decode_response};
-use bytes::BytesMut;
+use bookkeeper_proto::wire::{
+    FRAME_LENGTH_LEN, FrameSplitter, Output, Response, ResponseFrame, WireError, decode_response,
+};
+use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::channel::{Activity, Shared};
+use super::frame_pool::{POOLED_BYTES, PooledFrame};
 use super::pending::Key;
 
 /// Bytes reserved in the read buffer when its free space runs low.
@@ -120,8 +123,38 @@ async fn receive(shared: &Shared, mut read: impl AsyncRead + Unpin) -> io::Error
         if let Some(error) = broken {
             return io::Error::new(ErrorKind::InvalidData, error);
         }
-        reserve_for_frame(&splitter, &mut buffer);
+        match splitter.front_len(&buffer) {
+            Ok(Some(frame_bytes)) if POOLED_BYTES.contains(&frame_bytes) => {
+                match receive_large(frame_bytes, &mut buffer, &mut read).await {
+                    Ok(answer) => shared.answered(answer.into_iter()),
+                    Err(error) => return error,
+                }
+            }
+            // The buffer then grows to the frame's size rather than to twice that.
+            Ok(Some(frame_bytes)) => buffer.reserve(frame_bytes.saturating_sub(buffer.len())),
+            Ok(None) | Err(_) => {}
+        }
     }
+}
+
+/// Receives the rest of the frame whose beginning is all that `buffer` holds.
+async fn receive_large(
+    frame_bytes: usize,
+    buffer: &mut BytesMut,
+    read: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Option<(Key, Response)>> {
+    let mut frame = PooledFrame::new(frame_bytes);
+    let (received, missing) = frame.as_mut().split_at_mut(buffer.len());
+    received.copy_from_slice(buffer);
+    buffer.clear();
+    read.read_exact(missing).await?;
+    decode(frame.freeze().slice(FRAME_LENGTH_LEN..)).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+}
+
+/// Returns `None` for a kind of response that this client never requests.
+fn decode(frame: Bytes) -> Result<Option<(Key, Response)>, WireError> {
+    let ResponseFrame { envelope, response } = decode_response(frame)?;
+    Ok(Key::of_response(envelope, &response).map(|key| (key, response)))
 }
 
 /// Decodes and removes all complete frames from the buffer.
@@ -131,19 +164,9 @@ fn take_frames(
     answers: &mut Vec<(Key, Response)>,
 ) -> Result<(), WireError> {
     while let Some(frame) = splitter.next_frame(buffer)? {
-        let ResponseFrame { envelope, response } = decode_response(frame)?;
-        // A response of a kind that this client never requests is ignored.
-        answers.extend(Key::of_response(envelope, &response).map(|key| (key, response)));
+        answers.extend(decode(frame)?);
     }
     Ok(())
-}
-
-/// Reserves the rest of a partly received frame, so that the buffer grows to the frame's size rather than to twice
-/// that.
-fn reserve_for_frame(splitter: &FrameSplitter, buffer: &mut BytesMut) {
-    if let Ok(Some(frame_bytes)) = splitter.front_len(buffer) {
-        buffer.reserve(frame_bytes.saturating_sub(buffer.len()));
-    }
 }
 
 async fn send(shared: &Shared, mut write: impl AsyncWrite + Unpin) -> io::Error {

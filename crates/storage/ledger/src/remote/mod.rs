@@ -19,6 +19,7 @@ mod answers;
 mod channel;
 mod config;
 mod connection;
+mod frame_pool;
 mod health;
 mod pending;
 mod resolve;

@@ -46,6 +46,17 @@ pub(super) struct PendingRead {
     waiting: Vec<WaitingReader>,
 }
 
+/// The last read from bookies, from which the next one is predicted.
+pub(super) struct LastRead {
+    first: Position,
+    /// The position after its last entry.
+    next: Position,
+    /// How many entries it asked for.
+    wanted: i64,
+    /// Whether it continued the read before it, and nothing has been read ahead from `next` yet.
+    is_sequential: bool,
+}
+
 /// A reader's request for entries from `from` up to at most `last`.
 struct WaitingReader {
     reader: u64,
@@ -84,6 +95,7 @@ impl ManagedLedger {
         let entries = self.cached(at, last, limit);
         if !entries.is_empty() {
             self.record_reader_position(reader, at);
+            self.read_ahead_of(at, out);
             return Read::Ready(entries);
         }
         self.readers.insert(reader, at);
@@ -106,6 +118,7 @@ impl ManagedLedger {
         self.readers.remove(&reader);
         if self.readers.is_empty() {
             self.cache.drop_read();
+            self.last_read = None;
         }
         for read in self.reads.if_used().into_iter().flatten() {
             read.waiting.retain(|waiting| waiting.reader != reader);
@@ -152,13 +165,36 @@ impl ManagedLedger {
             read.waiting.push(waiting);
             return;
         }
-        let entries = self.ledger_list.get(ledger).map_or(0, |part| part.entries as i64);
-        // Read a little ahead, because this reader or another one will continue from there.
+        // Read a little more, because this reader or another one will continue from there.
         let wanted = (waiting.limit.max_entries as i64).clamp(64, 4096);
+        self.start_read(waiting.from, wanted, vec![waiting], out);
+    }
+
+    /// Starts the next read when a sequential reader enters the last one, so that the disk works while it is sent.
+    #[inline]
+    fn read_ahead_of(&mut self, reader_at: Position, out: &mut Effects) {
+        let is_entered = |last: &&mut Box<LastRead>| last.is_sequential && (last.first..last.next).contains(&reader_at);
+        let Some(last) = self.last_read.as_mut().filter(is_entered) else { return };
+        last.is_sequential = false;
+        let (next, wanted) = (last.next, last.wanted);
+        let is_being_read =
+            |read: &PendingRead| read.ledger == next.ledger && (read.first..=read.last).contains(&next.entry);
+        // Tiered storage reads ahead by itself.
+        if self.contains(next)
+            && !self.is_offloaded(next.ledger)
+            && !self.reads.iter().any(is_being_read)
+            && self.cache.get(next).is_none()
+        {
+            self.start_read(next, wanted, Vec::new(), out);
+        }
+    }
+
+    fn start_read(&mut self, first: Position, wanted: i64, waiting: Vec<WaitingReader>, out: &mut Effects) {
+        let Position { ledger, entry } = first;
+        let entries = self.ledger_list.get(ledger).map_or(0, |part| part.entries as i64);
         let last = EntryId((entry.0 + wanted - 1).min(entries - 1));
         let max_bytes = self.config.read_bytes;
-        self.reads.push(PendingRead { ledger, first: entry, last, waiting: vec![waiting] });
-        let first = Position { ledger, entry };
+        self.reads.push(PendingRead { ledger, first: entry, last, waiting });
         let locations = self.locations([ledger]);
         run(out, Purpose::Read { first }, Work::Read { locations, ledger, first: entry, last, max_bytes });
     }
@@ -173,8 +209,15 @@ impl ManagedLedger {
             Ok(entries) if !entries.is_empty() => {
                 self.counts.fetched += entries.len() as u64;
                 self.counts.fetched_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+                let is_sequential = self.last_read.as_ref().is_some_and(|last| last.next == first);
+                let (next, wanted) = (entries[entries.len() - 1].position.next_entry(), read.last.0 - read.first.0 + 1);
+                self.last_read = Some(Box::new(LastRead { first, next, wanted, is_sequential }));
+                let is_awaited = !read.waiting.is_empty();
                 for waiting in read.waiting {
                     self.serve(waiting, &entries, out);
+                }
+                if is_awaited {
+                    self.read_ahead_of(first, out);
                 }
                 for entry in entries {
                     self.cache.push_read(entry, self.config.read_bytes * KEPT_READS, &self.budget);
