@@ -246,6 +246,8 @@ pub fn managed_ledger_config(keys: &ServingKeys) -> ManagedLedgerConfig {
         max_entries_per_cursor_ledger: u64::from(keys.managed_ledger_cursor_max_entries_per_ledger.0),
         cursor_rollover_time: Duration::from_secs(u64::from(keys.managed_ledger_cursor_rollover_time_in_seconds.0)),
         skips_lost_entries: keys.auto_skip_non_recoverable_data,
+        // No Java broker takes over from a standalone server.
+        repeats_cursor_state: false,
         ..ManagedLedgerConfig::default()
     }
 }

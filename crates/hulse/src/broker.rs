@@ -103,7 +103,11 @@ async fn serve(
         metadata: stores.all.clone(),
         ledgers: Arc::clone(&bookies.ledgers),
         digest: keys.digest_type.0,
-        config: Arc::new(ManagedLedgerConfig { explicit_lac_interval, ..hulse_config::managed_ledger_config(serving) }),
+        config: Arc::new(ManagedLedgerConfig {
+            explicit_lac_interval,
+            repeats_cursor_state: keys.cursors_for_java_brokers,
+            ..hulse_config::managed_ledger_config(serving)
+        }),
         cache: Arc::new(cache.without_blocks()),
         tiered: Some(offloading.storage()),
     };

@@ -56,6 +56,9 @@ pub struct ManagedLedgerConfig {
     /// (`managedLedgerMaxUnackedRangesToPersist`, default 10 000). A Pulsar broker that takes over the topic sees only
     /// that many; Hulse recovers all of them.
     pub max_ranges_per_cursor_entry: usize,
+    /// Whether every entry of a cursor ledger holds the state that a Pulsar broker would take over after a crash. Without
+    /// it, only the changes of a large state are written. Specific to Hulse.
+    pub repeats_cursor_state: bool,
     /// Maximum bytes of one read from a bookie. Specific to Hulse.
     pub read_bytes: usize,
     /// Whether entries are prefixed with broker entry metadata (timestamp and index). It is off for logs whose entries
@@ -87,6 +90,7 @@ impl Default for ManagedLedgerConfig {
             explicit_lac_interval: None,
             skips_lost_entries: false,
             max_ranges_per_cursor_entry: 10_000,
+            repeats_cursor_state: true,
             read_bytes: 1 << 20,
             adds_entry_metadata: true,
             max_messages_per_entry: None,

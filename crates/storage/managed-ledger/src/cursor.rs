@@ -543,7 +543,9 @@ impl Cursor {
         if matches!(store.next, Next::NotNeeded | Next::RetryAt(_))
             && store.current.as_ref().is_none_or(|current| current.in_flight.is_none())
         {
-            let unwritten = !self.changes.is_empty() || !self.waiting.is_empty() || store.needs_snapshot;
+            let ends_with_changes = store.current.as_ref().is_some_and(|current| current.ends_with_changes);
+            let unwritten =
+                !self.changes.is_empty() || !self.waiting.is_empty() || store.needs_snapshot || ends_with_changes;
             if !unwritten && store.ledger_in_node.is_none() {
                 return true;
             }

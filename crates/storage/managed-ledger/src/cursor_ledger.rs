@@ -30,6 +30,8 @@ pub(crate) struct CursorLedger {
     snapshot_bytes: usize,
     /// Encoded size of the deltas since the last snapshot.
     delta_bytes: usize,
+    /// Whether the last entry holds only changes, so that Pulsar would find no acknowledged ranges in it.
+    pub ends_with_changes: bool,
     pub in_flight: Option<InFlight>,
 }
 
@@ -69,6 +71,7 @@ impl CursorLedger {
             snapshot: 0,
             snapshot_bytes: 0,
             delta_bytes: 0,
+            ends_with_changes: false,
             in_flight: None,
         })
     }
@@ -85,7 +88,8 @@ impl CursorLedger {
 
     /// Appends the cursor's state. A state that fits into one entry is written there in full, because Pulsar reads only
     /// the last entry. A larger state is written as snapshots of several entries followed by deltas. In their last
-    /// entry Pulsar finds the oldest ranges, as many as it would have stored itself.
+    /// entry Pulsar finds the oldest ranges, as many as it would have stored itself. Without
+    /// [`ManagedLedgerConfig::repeats_cursor_state`], the deltas begin at a few ranges and hold nothing for Pulsar.
     pub(crate) fn append_state(
         &mut self,
         state: &State<'_>,
@@ -95,6 +99,18 @@ impl CursorLedger {
         out: &mut Effects,
     ) {
         let (State { acks, extras, .. }, is_first) = (state, self.entries == 0);
+        let small = SMALL_STATE_RANGES.min(config.max_ranges_per_cursor_entry);
+        self.ends_with_changes = !config.repeats_cursor_state
+            && state.reset.is_none()
+            && !self.needs_snapshot(state)
+            && acks.count_ranges(small + 1) + acks.partial().len() > small;
+        if self.ends_with_changes {
+            let delta = Some(state.changes.since(self.snapshot, acks));
+            let info = PositionInfo { delta, ..position_info(acks.mark_delete(), &extras.properties) };
+            self.delta_bytes += self.append(&info, extras, owner, out);
+            self.in_flight = Some(InFlight { last: EntryId(self.entries as i64 - 1), tokens });
+            return;
+        }
         let mut parts = parts(acks, &extras.properties, config.max_ranges_per_cursor_entry);
         let (oldest, is_all) = parts.next().expect("there is at least one");
         if is_all {
@@ -178,6 +194,9 @@ pub(crate) struct State<'a> {
     /// Whether the changes are incomplete, so that a full snapshot is needed.
     pub needs_snapshot: bool,
 }
+
+/// A state of up to this many ranges and partly acknowledged batches is always written in full.
+const SMALL_STATE_RANGES: usize = 64;
 
 /// A new snapshot is due when the deltas since the last one add up to this many times its size.
 const DELTA_TO_SNAPSHOT_RATIO: usize = 8;

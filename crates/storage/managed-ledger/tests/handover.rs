@@ -211,6 +211,40 @@ fn acknowledgements_with_receipts_are_visible_to_pulsar() {
 }
 
 #[test]
+fn without_pulsar_a_receipt_beside_many_holes_writes_little() {
+    for is_closed in [false, true] {
+        let config = ManagedLedgerConfig { repeats_cursor_state: false, ..ManagedLedgerConfig::default() };
+        let mut fixture = Fixture::new(1, config);
+        let (mut ml, mut driver) = (fixture.open(), Driver::default());
+        let id = durable_cursor(&mut fixture, &mut ml, &mut driver);
+        for batch in 0..200 {
+            (0..100).for_each(|token| driver.add(&fixture, &mut ml, batch * 100 + token, 1));
+            driver.settle(&mut fixture, &mut ml);
+        }
+        let all: Vec<Position> = (1..=20_000).filter_map(|n| ml.nth(n)).collect();
+        let acked: Vec<Position> = all.iter().copied().skip(1).step_by(2).collect();
+        for &at in &acked {
+            ack(&mut fixture, &mut ml, &mut driver, id, at);
+        }
+        let (ledger, last) = ml.cursor_stats(id, 0).unwrap().ledger.unwrap();
+        let written = block_on(fixture.context.ledgers.read(ledger, last, last, 0)).unwrap()[0].header.length;
+        assert_eq!(last.0, 9999);
+        assert!(written / 10_000 < 200, "{written} bytes for 10 000 receipts");
+        if is_closed {
+            let mut out = Effects::new();
+            ml.close(fixture.now, 9, &mut out);
+            driver.take(&mut out);
+            driver.settle(&mut fixture, &mut ml);
+            assert_eq!(as_pulsar_reads(&fixture, "s").len(), 10_000);
+        }
+        drop(ml);
+        let ml = fixture.open();
+        let id = ml.cursor_named("s").unwrap();
+        assert_eq!(all.into_iter().filter(|&at| ml.is_acked(id, at)).collect::<Vec<_>>(), acked);
+    }
+}
+
+#[test]
 fn cursor_ledgers_of_earlier_versions_open_whole() {
     let fixture = Fixture::new(1, ManagedLedgerConfig::default());
     let data = fixture.write_ledger(&vec![b"entry".to_vec(); 20]).0;

@@ -104,11 +104,12 @@ impl Model {
         let limit = ReadLimit { max_entries: 3, max_bytes: 150 };
         loop {
             let mut out = Effects::new();
-            let entries = match ml.read(99, at, limit, &mut out) {
+            let read = ml.read(99, at, limit, &mut out);
+            driver.take(&mut out);
+            let entries = match read {
                 Read::Ready(entries) => entries,
                 Read::AtEnd => break,
                 Read::Pending => {
-                    driver.take(&mut out);
                     driver.settle(fixture, ml);
                     let answer = driver.seen.iter().position(|effect| matches!(effect, Effect::EntriesRead { .. }));
                     let Effect::EntriesRead { result, .. } = driver.seen.remove(answer.expect("an answer")) else {
@@ -248,7 +249,8 @@ fn reopen(model: &mut Model, fixture: &mut Fixture) -> (ManagedLedger, Driver) {
 
 fn play(seed: u64) -> Model {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut fixture = Fixture::new(seed, config());
+    let mut fixture =
+        Fixture::new(seed, ManagedLedgerConfig { repeats_cursor_state: seed.is_multiple_of(2), ..config() });
     let mut model = Model {
         added: BTreeMap::new(),
         messages: BTreeMap::new(),

@@ -91,6 +91,24 @@ fn ledger_ids(fixture: &Fixture) -> Vec<i64> {
 }
 
 #[test]
+fn a_sequential_reader_finds_its_next_entries_read_ahead() {
+    let mut fixture = Fixture::new(1, ManagedLedgerConfig { read_bytes: 50, ..ManagedLedgerConfig::default() });
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    (0..10).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
+    driver.settle(&mut fixture, &mut ml);
+    let limit = ReadLimit { max_entries: 1, max_bytes: usize::MAX };
+    // `w`: the reader has to wait; `.`: the entry is there. Each read from the bookie returns one entry.
+    let outcome = |entry| {
+        let mut out = Effects::new();
+        let read = ml.read(1, Position::new(0, entry), limit, &mut out);
+        driver.take(&mut out);
+        driver.settle(&mut fixture, &mut ml);
+        if matches!(read, Read::Pending) { 'w' } else { '.' }
+    };
+    assert_eq!([0, 1, 2, 3, 4, 9, 7, 8].map(outcome).iter().collect::<String>(), "ww...www");
+}
+
+#[test]
 fn the_old_owner_is_fenced_and_confirms_nothing_more() {
     let mut fixture = Fixture::new(1, small());
     let (mut old, mut driver) = (fixture.open(), Driver::default());

@@ -208,8 +208,11 @@ impl ManagedLedger {
         match result {
             Ok(entries) if !entries.is_empty() => {
                 self.counts.fetched += entries.len() as u64;
-                self.counts.fetched_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
-                let is_sequential = self.last_read.as_ref().is_some_and(|last| last.next == first);
+                let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
+                self.counts.fetched_bytes += bytes as u64;
+                // The cache would drop very large entries before their reader arrives.
+                let is_sequential = self.last_read.as_ref().is_some_and(|last| last.next == first)
+                    && bytes <= self.config.read_bytes * KEPT_READS / 2;
                 let (next, wanted) = (entries[entries.len() - 1].position.next_entry(), read.last.0 - read.first.0 + 1);
                 self.last_read = Some(Box::new(LastRead { first, next, wanted, is_sequential }));
                 let is_awaited = !read.waiting.is_empty();
