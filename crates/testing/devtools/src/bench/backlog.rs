@@ -10,12 +10,15 @@ use super::pulsar::TOPICS_PATH;
 use super::{java_servers, kafka, now, with_timeout};
 use crate::run::{self, Failed, block_on};
 
-/// Writes a backlog of `megabytes`, then measures how fast and at what CPU cost it is consumed.
+/// Writes a backlog of `megabytes`, then measures how fast and at what CPU cost it is consumed from the disk.
 pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let messages = plan.messages_of(megabytes);
     block_on(with_timeout("filling", plan.fill(messages)))?;
     // Let background work from the writes finish, so that it is not counted as a cost of reading.
     std::thread::sleep(plan.warmup);
+    if let Some(folder) = &plan.target.folder {
+        super::disturbance::drop_from_page_cache(&folder.to_string_lossy())?;
+    }
     let meter = Meter::start(&plan.target.pids)?;
     block_on(with_timeout("draining", plan.drain(messages)))?;
     let (took, usage) = meter.read()?;

@@ -168,7 +168,7 @@ async fn connect(plan: &Plan, clients: u64) -> Result<Vec<RawConnection>, Failed
 
 /// Evicts the directory's large files from the page cache, so that a backlog is read from disk however much memory the
 /// machine has.
-fn drop_from_page_cache(folder: &str) -> Result<(), Failed> {
+pub(super) fn drop_from_page_cache(folder: &str) -> Result<(), Failed> {
     run::command("sync", &["--file-system", folder], &[])?;
     let each = "-ignore_readdir_race -type f -size +1M -exec dd if={} iflag=nocache count=0 status=none ;";
     run::command("find", &[folder].into_iter().chain(each.split(' ')).collect::<Vec<_>>(), &[])

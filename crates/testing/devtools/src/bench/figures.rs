@@ -46,6 +46,10 @@ impl Figures {
         self.values.push((Column { title, is_compared: true }, value));
     }
 
+    pub(crate) fn value(&self, title: &str) -> Option<f64> {
+        self.values.iter().find(|(column, _)| column.title == title).map(|(_, value)| *value)
+    }
+
     /// Formats a one-line progress summary.
     pub(crate) fn line(&self) -> String {
         let values = self.values.iter().map(|(column, value)| format!("{} {}", column.title, number(*value)));

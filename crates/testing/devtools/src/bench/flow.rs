@@ -156,7 +156,9 @@ async fn wait_until_delivered(load: &Load, messages: u64) -> Result<(), Failed> 
 fn show_last_window(load: &Load, figures: &mut Figures) {
     let publish = locked(&load.publish);
     if let Some((_, took)) = publish.all.last() {
-        for (title, share) in [("publish p50 ms", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)] {
+        for (title, share) in
+            [("publish p50 ms", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)]
+        {
             figures.show(title, ms(took.quantile(share)));
         }
     }

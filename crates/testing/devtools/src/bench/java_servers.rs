@@ -15,6 +15,12 @@ const JAVA: &str = "-Xms2g -Xmx2g -XX:MaxDirectMemorySize=2g -XX:+UseG1GC -XX:Ma
 const OPENED: [&str; 7] =
     ["java.io", "java.lang", "java.nio", "java.util.zip", "jdk.internal.misc", "sun.net", "sun.nio.ch"];
 
+/// The settings of every Kafka node.
+pub(super) const KAFKA: &str =
+    "offsets.topic.replication.factor=1 offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0
+    socket.send.buffer.bytes=-1 socket.receive.buffer.bytes=-1 replica.socket.receive.buffer.bytes=-1
+    message.max.bytes=8388608 log.segment.delete.delay.ms=200 log.initial.task.delay.ms=200";
+
 pub(crate) fn pulsar() -> Result<Server, Failed> {
     fetch("tests/e2e/broker", "broker")?;
     let resources = ServerResources::new()?;
@@ -27,7 +33,7 @@ pub(crate) fn pulsar() -> Result<Server, Failed> {
          ledgerStorageClass=org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage journalSyncData=true journalMaxGroupWaitMSec=1
          journalMaxBackups=0 gcWaitTime=20000 diskUsageThreshold=0.999 diskUsageWarnThreshold=0.999"
     );
-    let mut command = java(&resources, "broker", &settings)?;
+    let mut command = java(&resources, "broker", "settings", &settings)?;
     command.args(["org.apache.pulsar.PulsarStandaloneStarter", "--config", "settings", "-nfw", "-nss"]);
     command.args(["--bookkeeper-port", &bookie_port.to_string()]);
     Server::launch(Kind::Pulsar, resources, command)
@@ -41,16 +47,13 @@ pub(crate) fn kafka() -> Result<Server, Failed> {
     let settings = format!(
         "node.id=1 process.roles=broker,controller log.dirs=data
          listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
-         controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller}
-         offsets.topic.replication.factor=1 offsets.topic.num.partitions=1 group.initial.rebalance.delay.ms=0
-         socket.send.buffer.bytes=-1 socket.receive.buffer.bytes=-1 message.max.bytes=8388608
-         log.segment.delete.delay.ms=200 log.initial.task.delay.ms=200"
+         controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller} {KAFKA}"
     );
     let format = "kafka.tools.StorageTool format --config settings --cluster-id benchbenchbenchbenchAA";
-    if !java(&resources, "kafka", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
+    if !java(&resources, "kafka", "settings", &settings)?.args(format.split(' ')).status().map_err(failed)?.success() {
         return Err(Failed(format!("cannot format Kafka's data directory: see {}", log("kafka").display())));
     }
-    let mut command = java(&resources, "kafka", &settings)?;
+    let mut command = java(&resources, "kafka", "settings", &settings)?;
     command.args(["kafka.Kafka", "settings"]);
     Server::launch(Kind::Kafka, resources, command)
 }
@@ -63,8 +66,9 @@ pub(crate) fn kafka_tool(line: &str) -> Result<String, Failed> {
     Ok(String::from_utf8_lossy(&output).into_owned())
 }
 
-fn fetch(project: &str, name: &str) -> Result<(), Failed> {
+pub(super) fn fetch(project: &str, name: &str) -> Result<(), Failed> {
     eprintln!("starting {project}; what it prints goes to {}", log(name).display());
+    File::create(log(name)).map_err(failed)?;
     // Redirect Maven's standard output, which is reserved for the result tables.
     let mut maven = Command::new("mvn");
     maven
@@ -75,11 +79,12 @@ fn fetch(project: &str, name: &str) -> Result<(), Failed> {
     if status.success() { Ok(()) } else { Err(Failed(format!("cannot fetch the dependencies of {project}/pom.xml"))) }
 }
 
-/// Writes the file `settings` into the server's directory and returns a `java` command that runs there.
-fn java(resources: &ServerResources, name: &str, settings: &str) -> Result<Command, Failed> {
+/// Writes `settings` to `file` in the server's directory, and returns a `java` command that runs there with the jars of
+/// the project `name`.
+pub(super) fn java(resources: &ServerResources, name: &str, file: &str, settings: &str) -> Result<Command, Failed> {
     let lines: String = settings.split_whitespace().map(|setting| format!("{setting}\n")).collect();
-    fs::write(resources.folder.path().join("settings"), lines).map_err(failed)?;
-    let log = File::create(log(name)).map_err(failed)?;
+    fs::write(resources.folder.path().join(file), lines).map_err(failed)?;
+    let log = File::options().append(true).create(true).open(log(name)).map_err(failed)?;
     let mut java = Command::new("java");
     java.current_dir(resources.folder.path()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     java.args(JAVA.split(' ')).args(OPENED.map(|package| format!("--add-opens=java.base/{package}=ALL-UNNAMED")));

@@ -14,6 +14,7 @@ mod backlog;
 pub(crate) mod baseline;
 pub(crate) mod bookie;
 mod case;
+mod cluster;
 mod disturbance;
 mod figures;
 mod flow;
@@ -59,6 +60,9 @@ pub(crate) struct Args {
     /// Hulse binary; may be repeated to compare builds [default: a release build]
     #[arg(long, value_name = "[LABEL=]PATH")]
     hulse: Vec<String>,
+    /// Start each system with three replicas: a broker, three bookies and ZooKeeper, or three Kafka nodes
+    #[arg(long)]
+    replicated: bool,
     /// Configuration key for Hulse; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
@@ -76,7 +80,7 @@ pub(crate) struct Args {
     /// Directory in which to write a plot of latency over time for each case
     #[arg(long, value_name = "FOLDER")]
     plots: Option<PathBuf>,
-    /// Seconds of warm-up load on a Java server before its first case
+    /// Seconds of one round of warm-up load on a Java server. Rounds are repeated until its CPU cost is steady
     #[arg(long, default_value_t = 24)]
     java_warmup: u64,
     /// Length of the measured window in seconds
@@ -168,6 +172,7 @@ impl Args {
                 Kind::HulseKafka => {
                     add("Hulse, Kafka's protocol", ServerSource::HulseKafka { binary: run::release_binary()? })
                 }
+                Kind::Floor if self.replicated => {}
                 Kind::Floor => add("floor", ServerSource::Floor),
                 Kind::Pulsar => add("Pulsar", ServerSource::Java(*kind)),
                 Kind::Kafka => add("Kafka", ServerSource::Java(*kind)),

@@ -12,7 +12,7 @@ use super::load::Plan;
 use super::server::Server;
 use super::suites::Subject;
 use super::target::{Kind, Target};
-use super::{Args, backlog, flow, footprint, java_servers, now, plot};
+use super::{Args, backlog, cluster, flow, footprint, java_servers, now, plot};
 use crate::run::{self, Failed, block_on, failed};
 
 /// A server to benchmark, with its label in the result tables.
@@ -50,6 +50,10 @@ struct CaseRun<'a> {
 /// ones.
 const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single", "rate-20000"];
 
+/// A Java server is warm when the last warm-up case costs at least this share of what it cost in the round before.
+const STEADY_COST: f64 = 0.9;
+const MAX_WARMUP_ROUNDS: u32 = 8;
+
 /// Runs all cases and prints the tables. A failed run affects only its own row.
 pub(crate) fn run(args: &Args, subjects: &[Subject], servers_under_test: &[ServerUnderTest]) -> Result<(), Failed> {
     let mut case_runs = plan_case_runs(subjects, servers_under_test);
@@ -64,7 +68,12 @@ pub(crate) fn run(args: &Args, subjects: &[Subject], servers_under_test: &[Serve
     for kinds in [&[Kind::Pulsar][..], &[Kind::Kafka, Kind::KafkaNoSync]] {
         let own: Vec<_> = case_runs.iter_mut().filter(|case_run| kinds.contains(&case_run.source.kind())).collect();
         if !own.is_empty() {
-            let started = if kinds[0].is_kafka() { java_servers::kafka() } else { java_servers::pulsar() };
+            let started = match (kinds[0].is_kafka(), args.replicated) {
+                (true, true) => cluster::kafka(),
+                (true, false) => java_servers::kafka(),
+                (false, true) => cluster::pulsar(),
+                (false, false) => java_servers::pulsar(),
+            };
             match started.and_then(|server| warm_up(args, server)) {
                 Ok(server) => run_interleaved(args, own, Some(&server)),
                 Err(Failed(why)) => own.into_iter().for_each(|case_run| case_run.failure = Some(why.clone())),
@@ -123,10 +132,19 @@ fn can_run(kind: Kind, case: &Case) -> bool {
 fn warm_up(args: &Args, mut server: Server) -> Result<Server, Failed> {
     server.wait_until_healthy()?;
     let measured = Duration::from_secs(args.java_warmup) / JAVA_WARMUP.len() as u32;
-    for case in JAVA_WARMUP {
-        let case = case.parse().map_err(Failed)?;
-        let plan = args.plan(&case, server.target());
-        measure_and_remove(&case, &Plan { warmup: Duration::ZERO, measured, ..plan })?;
+    let mut previous_cost = f64::INFINITY;
+    for round in 1..=MAX_WARMUP_ROUNDS {
+        let mut cost = 0.0;
+        for case in JAVA_WARMUP {
+            let case = case.parse().map_err(Failed)?;
+            let plan = args.plan(&case, server.target());
+            let figures = measure_and_remove(&case, &Plan { warmup: Duration::ZERO, measured, ..plan })?;
+            cost = figures.value("CPU µs/msg").unwrap_or(0.0);
+        }
+        eprintln!("warm-up round {round}: {cost:.1} CPU µs/msg");
+        if cost > STEADY_COST * std::mem::replace(&mut previous_cost, cost) {
+            break;
+        }
     }
     Ok(server)
 }
@@ -157,7 +175,10 @@ fn run_once(args: &Args, &CaseRun { case, source, .. }: &CaseRun, java: Option<&
                 settings.push(format!("managedLedgerMaxEntriesPerLedger={entries}"));
                 settings.push("managedLedgerMinLedgerRolloverTimeMinutes=0".to_owned());
             }
-            let mut server = Server::hulse_as(source.kind(), std::process::Command::new(binary), &settings)?;
+            let mut server = match args.replicated {
+                true => cluster::hulse(source.kind(), binary, &settings)?,
+                false => Server::hulse_as(source.kind(), std::process::Command::new(binary), &settings)?,
+            };
             let (healthy_after, plan) = (server.wait_until_healthy()?, args.plan(case, server.target()));
             match case.workload {
                 Workload::Idle => footprint::idle(&plan, healthy_after),

@@ -1,5 +1,6 @@
 //! Starts and stops a benchmarked server on the loopback interface, with its own data directory.
 
+use std::cell::Cell;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -14,13 +15,24 @@ use super::now;
 use super::target::{Kind, Target};
 use crate::run::{self, Failed};
 
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// A running server process. Dropping it kills the process and removes its directory.
 pub(crate) struct Server {
     kind: Kind,
     command: Command,
     child: Child,
+    /// Declared before `resources`, so that they end before their directory is removed.
+    companions: Vec<Companion>,
     resources: ServerResources,
     started: Instant,
+}
+
+/// Another process of a server, such as a bookie. Dropping it kills the process.
+pub(crate) struct Companion {
+    child: Child,
+    /// Whether its resource use counts as the server's.
+    is_measured: bool,
 }
 
 /// The data directory and the ports reserved for one server.
@@ -28,6 +40,7 @@ pub(crate) struct ServerResources {
     pub(crate) folder: ScratchDir,
     /// Ports that were free when they were chosen. The first is for clients and the second for HTTP.
     pub(crate) ports: [u16; 3],
+    last_port: Cell<u16>,
 }
 
 /// An empty directory that is removed on drop. It is under the build directory, because the system's temporary
@@ -61,9 +74,22 @@ impl Server {
         Server::launch(Kind::Floor, resources, command)
     }
 
-    pub(crate) fn launch(kind: Kind, resources: ServerResources, mut command: Command) -> Result<Self, Failed> {
+    pub(crate) fn launch(kind: Kind, resources: ServerResources, command: Command) -> Result<Self, Failed> {
+        Server::launch_after(Vec::new(), kind, resources, command)
+    }
+
+    pub(crate) fn launch_after(
+        companions: Vec<Companion>,
+        kind: Kind,
+        resources: ServerResources,
+        mut command: Command,
+    ) -> Result<Self, Failed> {
         let (child, started) = spawn(&mut command)?;
-        Ok(Server { kind, command, child, resources, started })
+        Ok(Server { kind, command, child, companions, resources, started })
+    }
+
+    pub(crate) fn add(&mut self, companion: Companion) {
+        self.companions.push(companion);
     }
 
     /// Waits until the server is healthy and returns its startup time. The health check exercises a topic and the log.
@@ -75,7 +101,7 @@ impl Server {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Err(Failed(format!("the server ended early: {status}")));
             }
-            if now() - self.started > Duration::from_secs(120) {
+            if now() - self.started > STARTUP_TIMEOUT {
                 return Err(Failed("timed out waiting for the server to become healthy".to_owned()));
             }
             std::thread::sleep(((now() - self.started) / 50).max(Duration::from_millis(1)));
@@ -144,11 +170,13 @@ impl Server {
     }
 
     pub(crate) fn target(&self) -> Target {
+        let measured = self.companions.iter().filter(|other| other.is_measured).map(|other| &other.child);
         Target {
             kind: self.kind,
             label: String::new(),
             address: self.address(),
-            pids: vec![self.child.id()],
+            pids: [&self.child].into_iter().chain(measured).map(Child::id).collect(),
+            is_replicated: !self.companions.is_empty(),
             admin_url: matches!(self.kind, Kind::Hulse | Kind::Pulsar)
                 .then(|| format!("http://127.0.0.1:{}", self.resources.ports[1])),
             folder: Some(self.resources.folder.path().to_owned()),
@@ -172,14 +200,50 @@ impl Drop for Server {
     }
 }
 
+impl Companion {
+    /// Starts a process whose resource use counts, and waits until it listens on `port`.
+    pub(crate) fn measured(command: Command, port: u16) -> Result<Self, Failed> {
+        let mut companion = Companion::unmeasured(command, port)?;
+        companion.is_measured = true;
+        Ok(companion)
+    }
+
+    pub(crate) fn unmeasured(mut command: Command, port: u16) -> Result<Self, Failed> {
+        let (child, started) = spawn(&mut command)?;
+        let mut companion = Companion { child, is_measured: false };
+        while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
+            if now() - started > STARTUP_TIMEOUT || matches!(companion.child.try_wait(), Ok(Some(_))) {
+                return Err(Failed(format!("{command:?} does not listen on port {port}")));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(companion)
+    }
+}
+
+impl Drop for Companion {
+    fn drop(&mut self) {
+        // An error means that the process has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 impl ServerResources {
+    /// Returns a free port that is not one of [`Self::ports`], nor one that this has returned before.
+    pub(crate) fn other_port(&self) -> Result<u16, Failed> {
+        let mut free = (self.last_port.get() + 1..32_768).filter(|port| is_free(*port));
+        free.next().inspect(|port| self.last_port.set(*port)).ok_or_else(|| Failed("no free port".to_owned()))
+    }
+
     pub(crate) fn new() -> Result<Self, Failed> {
         // Use ports below the ephemeral range, because any outgoing connection could take an ephemeral port while the
         // server starts.
         let first = 10_000 + (std::process::id() % 2000) as u16 * 10;
-        let mut free = (first..32_768).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        let mut free = (first..32_768).filter(|port| is_free(*port));
         let mut port = || free.next().ok_or_else(|| Failed("no free port".to_owned()));
-        Ok(ServerResources { folder: ScratchDir::new()?, ports: [port()?, port()?, port()?] })
+        let ports = [port()?, port()?, port()?];
+        Ok(ServerResources { folder: ScratchDir::new()?, ports, last_port: Cell::new(ports[2]) })
     }
 }
 
@@ -202,6 +266,10 @@ impl Drop for ScratchDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
 fn spawn(command: &mut Command) -> Result<(Child, Instant), Failed> {

@@ -16,6 +16,8 @@ pub(crate) enum Suite {
     Workloads,
     /// Publish latency during disturbances such as unloads, compaction and reconnections
     Calm,
+    /// The three main tests of the OpenMessaging comparison; use it with --replicated
+    Headline,
 }
 
 /// A group of cases that run on the same servers and are printed as one result table.
@@ -68,6 +70,11 @@ impl Suite {
                 ),
                 subject("Workloads at full load", SYNCING, &(each("full", WORKLOAD_MODIFIERS) + "full+size-65536")),
                 catch_up(SYNCING),
+            ],
+            Suite::Headline => vec![
+                subject("Maximum throughput", ALL, "full full+partitions-100"),
+                subject("Publish latency", ALL, "rate-20000"),
+                subject("A cold backlog", ALL, "drain-1000 rate-10000+catch-up-1000"),
             ],
             Suite::Calm => vec![subject("Calm", &[Hulse], &each("rate-10000", DISTURBANCES))],
         }

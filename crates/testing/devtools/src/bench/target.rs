@@ -35,6 +35,8 @@ pub(crate) struct Target {
     /// The service URL (`pulsar://host:port` or `pulsar+ssl://host:port`), or `host:port` for Kafka.
     pub(crate) address: String,
     pub(crate) pids: Vec<u32>,
+    /// Whether the benchmark has started it as a [`cluster`](super::cluster).
+    pub(crate) is_replicated: bool,
     /// The admin URL (`http://host:port`), if it is known.
     pub(crate) admin_url: Option<String>,
     /// The server's data directory, if the benchmark started the server.

@@ -26,9 +26,14 @@ const REQUEST_BYTES: u64 = 900_000;
 /// Creates the topic and waits until every partition is served.
 pub(crate) async fn create(plan: &Plan) -> Result<(), Failed> {
     let sync_after = if plan.target.kind == Kind::Kafka { 1 } else { i64::MAX }.to_string();
+    // Hulse replicates by its quorums.
+    let is_assigned = plan.target.is_replicated && plan.target.kind != Kind::HulseKafka;
+    let replicas = if is_assigned { super::cluster::REPLICAS as i32 } else { 1 };
     wire::check_topic_response(
-        &request(plan, |out| wire::create(&plan.name, plan.topology.topics, ("flush.messages", &sync_after), out))
-            .await?,
+        &request(plan, |out| {
+            wire::create(&plan.name, plan.topology.topics, replicas, ("flush.messages", &sync_after), out)
+        })
+        .await?,
     )?;
     let mut offsets = vec![0; plan.topology.topics as usize];
     while wire::fetched(&request(plan, |out| wire::fetch(&plan.name, &offsets, 0, out)).await?, &mut offsets).is_err() {

@@ -18,12 +18,24 @@ const CREATE_TOPICS: Api = Api(19, 2);
 const DELETE_TOPICS: Api = Api(20, 1);
 const TIMEOUT_MS: i32 = 30_000;
 
-pub(super) fn create(topic: &str, partitions: u64, (key, value): (&str, &str), out: &mut Vec<u8>) {
+/// With `replicas` above 1, node 1 leads all partitions and the following nodes copy them.
+pub(super) fn create(topic: &str, partitions: u64, replicas: i32, (key, value): (&str, &str), out: &mut Vec<u8>) {
     request(CREATE_TOPICS, out, |out| {
         one_topic(topic, out);
-        out.put_u32(partitions as u32);
-        out.put_i16(1); // Replicas.
-        out.put_i32(0); // Assignments.
+        if replicas == 1 {
+            out.put_u32(partitions as u32);
+            out.put_i16(1); // Replicas.
+            out.put_i32(0); // Assignments.
+        } else {
+            out.put_i32(-1); // Partitions.
+            out.put_i16(-1); // Replicas.
+            out.put_u32(partitions as u32);
+            for partition in 0..partitions as u32 {
+                out.put_u32(partition);
+                out.put_i32(replicas);
+                (1..=replicas).for_each(|node| out.put_i32(node));
+            }
+        }
         out.put_i32(1); // Settings.
         string(key, out);
         string(value, out);

@@ -1,0 +1,145 @@
+//! Starts a system in its production shape on this machine: every message goes to three logs, and is confirmed when two
+//! have it. Hulse and Pulsar run one broker, three bookies and ZooKeeper. Kafka runs three nodes, of which the first
+//! leads all partitions.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::java_servers::{fetch, java};
+use super::server::{Companion, Server, ServerResources};
+use super::target::Kind;
+use crate::run::{Failed, failed};
+
+pub(crate) const REPLICAS: usize = 3;
+
+const QUORUMS: &str =
+    "managedLedgerDefaultEnsembleSize=3 managedLedgerDefaultWriteQuorum=3 managedLedgerDefaultAckQuorum=2";
+
+/// Starts Hulse. `settings` are `key=value` pairs for the broker.
+pub(crate) fn hulse(kind: Kind, binary: &str, settings: &[String]) -> Result<Server, Failed> {
+    let binary = std::path::absolute(binary).map_err(failed)?;
+    let resources = ServerResources::new()?;
+    let [clients, web, spare] = resources.ports;
+    let port = if kind.is_kafka() { spare } else { clients };
+    let hulse = |line: &str, settings: &str| {
+        let mut command = Command::new(&binary);
+        command.current_dir(resources.folder.path()).env("HULSE_LOG", "error").stdout(std::process::Stdio::null());
+        command.args(line.split_whitespace()).args(settings.split_whitespace().flat_map(|setting| ["--set", setting]));
+        command
+    };
+    let (zookeeper, store) = zookeeper(&resources)?;
+    succeed(hulse(&format!("initialize-cluster-metadata {}", cluster_options(&store, port, web)), ""))?;
+    let mut companions = vec![zookeeper];
+    for number in 0..REPLICAS {
+        let port = resources.other_port()?;
+        companions.push(Companion::measured(hulse("bookie", &bookie_settings(&store, number, port)), port)?);
+    }
+    let mut broker = broker_settings(&store, port, web);
+    if kind.is_kafka() {
+        broker += &format!(" kafkaListeners=PLAINTEXT://127.0.0.1:{clients}");
+    }
+    let mut command = hulse("broker", &broker);
+    command.args(settings.iter().flat_map(|setting| ["--set", setting]));
+    Server::launch_after(companions, kind, resources, command)
+}
+
+pub(crate) fn pulsar() -> Result<Server, Failed> {
+    let resources = ServerResources::new()?;
+    let [port, web, _] = resources.ports;
+    let (zookeeper, store) = zookeeper(&resources)?;
+    let mut setup = java(&resources, "broker", "setup", "")?;
+    setup.arg("org.apache.pulsar.PulsarClusterMetadataSetup").args(cluster_options(&store, port, web).split(' '));
+    succeed(setup)?;
+    let mut companions = vec![zookeeper];
+    for number in 0..REPLICAS {
+        let (name, port) = (format!("bookie-{number}.conf"), resources.other_port()?);
+        let settings = bookie_settings(&store, number, port)
+            + " ledgerStorageClass=org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage journalSyncData=true
+               journalMaxGroupWaitMSec=1 journalMaxBackups=0 gcWaitTime=20000";
+        let mut bookie = java(&resources, "broker", &name, &settings)?;
+        bookie.args(["org.apache.bookkeeper.server.Main", "--conf", &name]);
+        companions.push(Companion::measured(bookie, port)?);
+    }
+    let settings = broker_settings(&store, port, web) + " loadBalancerEnabled=false";
+    let mut broker = java(&resources, "broker", "broker.conf", &settings)?;
+    broker.args(["org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", "broker.conf"]);
+    Server::launch_after(companions, Kind::Pulsar, resources, broker)
+}
+
+pub(crate) fn kafka() -> Result<Server, Failed> {
+    fetch("crates/testing/devtools/kafka", "kafka")?;
+    let resources = ServerResources::new()?;
+    let controller = resources.ports[1];
+    let node = |id: usize, port: u16| {
+        let name = format!("node-{id}.properties");
+        let (roles, listener) = match id {
+            1 => ("broker,controller", format!(",CONTROLLER://127.0.0.1:{controller}")),
+            _ => ("broker", String::new()),
+        };
+        let settings = format!(
+            "node.id={id} process.roles={roles} log.dirs=data-{id} listeners=PLAINTEXT://127.0.0.1:{port}{listener}
+             controller.listener.names=CONTROLLER controller.quorum.voters=1@127.0.0.1:{controller}
+             min.insync.replicas=2 {}",
+            super::java_servers::KAFKA
+        );
+        let mut format = java(&resources, "kafka", &name, &settings)?;
+        format.args(["kafka.tools.StorageTool", "format", "--config", &name, "--cluster-id", "benchbenchbenchbenchAA"]);
+        succeed(format)?;
+        let mut command = java(&resources, "kafka", &name, &settings)?;
+        command.args(["kafka.Kafka", &name]);
+        Ok::<Command, Failed>(command)
+    };
+    let (first, ports) = (node(1, resources.ports[0])?, [resources.other_port()?, resources.other_port()?]);
+    let others = [node(2, ports[0])?, node(3, ports[1])?];
+    // The other nodes need the controller in the first one.
+    let mut server = Server::launch(Kind::Kafka, resources, first)?;
+    for (command, port) in others.into_iter().zip(ports) {
+        server.add(Companion::measured(command, port)?);
+    }
+    Ok(server)
+}
+
+/// Starts the ZooKeeper that comes with Pulsar, and returns it with its `host:port`.
+fn zookeeper(resources: &ServerResources) -> Result<(Companion, String), Failed> {
+    fetch("tests/e2e/broker", "broker")?;
+    let port = resources.other_port()?;
+    let data = directory(resources.folder.path(), "zookeeper")?;
+    let settings =
+        format!("dataDir={} clientPort={port} clientPortAddress=127.0.0.1 admin.enableServer=false", data.display());
+    let mut command = java(resources, "broker", "zookeeper.conf", &settings)?;
+    command.args(["org.apache.zookeeper.server.ZooKeeperServerMain", "zookeeper.conf"]);
+    Ok((Companion::unmeasured(command, port)?, format!("127.0.0.1:{port}")))
+}
+
+fn directory(parent: &Path, name: &str) -> Result<PathBuf, Failed> {
+    let path = std::path::absolute(parent.join(name)).map_err(failed)?;
+    fs::create_dir_all(&path).map_err(failed)?;
+    Ok(path)
+}
+
+fn cluster_options(store: &str, port: u16, web: u16) -> String {
+    format!("-c bench -md zk:{store} -cs zk:{store} -uw http://127.0.0.1:{web} -ub pulsar://127.0.0.1:{port}")
+}
+
+fn bookie_settings(store: &str, number: usize, port: u16) -> String {
+    format!(
+        "bookiePort={port} advertisedAddress=127.0.0.1 listeningInterface=lo allowLoopback=true
+         journalDirectories=bookie-{number} ledgerDirectories=bookie-{number}
+         metadataServiceUri=zk+hierarchical://{store}/ledgers diskUsageThreshold=0.999 diskUsageWarnThreshold=0.999"
+    )
+}
+
+fn broker_settings(store: &str, port: u16, web: u16) -> String {
+    format!(
+        "clusterName=bench metadataStoreUrl=zk:{store} configurationMetadataStoreUrl=zk:{store} {QUORUMS}
+         bindAddress=127.0.0.1 advertisedAddress=127.0.0.1 brokerServicePort={port} webServicePort={web}"
+    )
+}
+
+fn succeed(mut command: Command) -> Result<(), Failed> {
+    match command.status().map_err(failed)? {
+        status if status.success() => Ok(()),
+        status => Err(Failed(format!("{command:?} failed: {status}"))),
+    }
+}
