@@ -66,6 +66,11 @@ pub trait PeerBrokers: Send + Sync {
         Ok(())
     }
 
+    /// Sends a request to the broker's external transaction coordinator, and returns its answer.
+    async fn ask_external_coordinator(&self, url: &str, _request: Value) -> Result<Value, BrokerError> {
+        Err(unsupported(url))
+    }
+
     /// Asks the leader where the topic's bundle goes. `asked` is the id of the broker that has the client's lookup.
     async fn ask_leader(&self, url: &str, _topic: &TopicName, _asked: &str) -> Result<LeaderAnswer, BrokerError> {
         Err(unsupported(url))

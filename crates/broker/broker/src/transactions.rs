@@ -4,6 +4,7 @@
 //! that owns its log topic. The participants are the topics and subscriptions that a transaction has used.
 
 mod driver;
+mod external;
 mod issued_ids;
 mod participants;
 mod record_log;
@@ -12,7 +13,7 @@ mod snapshot_stub;
 mod stats;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
@@ -29,6 +30,7 @@ use self::driver::{CoordinatorCommand, CoordinatorDriver};
 use self::issued_ids::IssuedIds;
 use crate::serving::{Broker, served_elsewhere_error};
 
+pub use self::external::ExternalCoordinator;
 pub use self::stats::{ActiveTransaction, CoordinatorStats};
 
 /// How often open topics are told which transactions have ended, so that they abort messages that arrived after the
@@ -55,6 +57,7 @@ pub(crate) struct Coordinators {
     announced: Mutex<HashSet<TopicName>>,
     /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
     peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
+    external: OnceLock<Box<dyn ExternalCoordinator>>,
 }
 
 impl Coordinators {

@@ -114,6 +114,8 @@ pub(crate) enum LogRequest {
         ledger: LedgerId,
         reply: Reply<()>,
     },
+    /// Reports a read of the compacted ledger.
+    Count(Traffic),
     Producers(Reply<Vec<ProducerState>>),
     Close,
 }
@@ -133,6 +135,16 @@ pub(crate) enum ReadOutcome {
     },
     /// The log no longer has the position.
     Trimmed,
+}
+
+/// What one fetch has returned, for statistics and rate limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Traffic {
+    pub entries: u64,
+    pub messages: u64,
+    pub bytes: u64,
+    /// The reader has no backlog left.
+    pub is_tail: bool,
 }
 
 /// An offset, and a position before which the log has only lower offsets.
@@ -156,6 +168,20 @@ impl LogOffsets {
             IsolationLevel::ReadUncommitted => self.end,
             IsolationLevel::ReadCommitted => self.stable,
         }
+    }
+}
+
+impl Traffic {
+    /// Counts the entries other than markers and aborted ones. `limit` is the offset before which the reader stops.
+    pub(crate) fn of(entries: &[FetchedEntry], limit: u64) -> Self {
+        let is_tail = entries.last().is_none_or(|last| last.next_offset() >= limit);
+        let mut traffic = Traffic { entries: 0, messages: 0, bytes: 0, is_tail };
+        for entry in entries.iter().filter(|entry| !entry.facts.is_marker && !entry.is_aborted) {
+            traffic.entries += 1;
+            traffic.messages += u64::from(entry.facts.messages);
+            traffic.bytes += entry.payload.len() as u64;
+        }
+        traffic
     }
 }
 

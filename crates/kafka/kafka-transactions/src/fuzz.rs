@@ -3,7 +3,7 @@
 use crate::{Coordinator, Counter, Event, Record, Stored};
 
 /// Decodes a record whose key is the first four bytes, and recovers a coordinator from it.
-pub fn record(input: &[u8]) {
+pub fn kafka_transaction_records(input: &[u8]) {
     let Some((key, value)) = input.split_at_checked(4) else { return };
     let Ok(Some(record)) = Record::decode(key, Some(value)) else { return };
     let (key, value) = record.encode();

@@ -37,6 +37,7 @@ pub(crate) fn routes() -> Routes {
         .route("/coordinatorStats", get(SuperUser, coordinator_stats))
         .route("/coordinatorInternalStats/{coordinator}", get(SuperUser, coordinator_log))
         .route("/transactionCoordinator/replicas", post(SuperUser, scale))
+        .route("/externalCoordinator", post(SuperUser, external_coordinator))
         .route("/slowTransactions/{milliseconds}", get(SuperUser, slow))
         .route(&format!("/transactionMetadata/{id}"), get(Permission::Open, metadata))
         .route(&format!("/abortTransaction/{id}"), post(SuperUser, abort))
@@ -297,6 +298,11 @@ async fn abort(TransactionsEnabled(admin): TransactionsEnabled, Path(id): Path<I
         }
     };
     Err(Refusal::new(status, error.to_string()))
+}
+
+/// Serves another broker's request about a Kafka transaction. Pulsar has no such route.
+async fn external_coordinator(TransactionsEnabled(admin): TransactionsEnabled, body: Body) -> Answer {
+    reply::json(admin.broker.serve_external_coordinator(body.value().unwrap_or_default()).await?)
 }
 
 /// Responds with the statistics of a topic's transaction buffer, which tracks the transactions that published to it.

@@ -46,7 +46,7 @@ impl Broker {
 
     /// Writes the snapshot before a transaction marker unless that was done already, for producers that do not declare
     /// that they use transactions.
-    pub(super) async fn announce_once(&self, topic: &TopicName) -> Result<(), BrokerError> {
+    pub async fn announce_once(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let is_due = self.needs_snapshot(topic) && !self.inner().coordinators.announced.lock().contains(topic);
         if is_due && self.is_stored_or_open(topic).await? { self.announce_transactions(topic).await } else { Ok(()) }
     }

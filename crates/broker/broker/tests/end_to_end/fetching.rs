@@ -4,15 +4,16 @@
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use broker::BrokerErrorKind;
 use broker::api::IsolationLevel::{ReadCommitted, ReadUncommitted};
 use broker::api::{
     Broker, CompactionStatus, Fetch, FetchError, IsolationLevel, LogHandle, LogOffsets, Outcome, Outgoing, Position,
-    ProducerHandle, SubscriptionType, TxnId,
+    ProducerHandle, SubscriptionType, TopicsMode, TxnId,
 };
+use broker::{BrokerConfig, BrokerErrorKind, InactiveMode, InactiveTopics, RatesConfig};
 use managed_ledger::{ManagedLedgerConfig, Retention};
 use pulsar_proto::PayloadBlock;
 use pulsar_proto::proto::MessageMetadata;
+use rate_limit::{Rate, Rates};
 
 use crate::TOPIC;
 use crate::test_env::{Client, TestEnv, eventually, publish_with, topic};
@@ -303,4 +304,49 @@ async fn a_compacted_topic_keeps_its_offsets_and_its_log_start() {
         }
         broker.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn fetches_are_counted_and_wait_for_the_dispatch_rate_limit() {
+    // The first batch takes 15 minutes at the lower rate, and one second at the higher.
+    for (rate, is_resumed) in [(1, false), (450, true)] {
+        let dispatch_per_topic = Rates { messages: Rate::per_second(rate), bytes: None };
+        let rates = RatesConfig { dispatch_per_topic, ..RatesConfig::default() };
+        let env = TestEnv::new();
+        let broker = env.start_with(BrokerConfig { shards: Some(1), rates, ..BrokerConfig::default() }).await;
+        let mut client = Client::new(&broker);
+        let producer = client.produce_to(TOPIC).await.unwrap();
+        write(&mut client, &producer, "a*900 b").await;
+        let mut log = open(&broker).await;
+        let fetch = |offset| Fetch { offset, max_bytes: 0, isolation: ReadCommitted };
+        assert_eq!(log.fetch(fetch(0)).await.unwrap().next_offset, 900);
+        assert_eq!(broker.topic_stats(&topic(TOPIC)).await.unwrap().msg_out_counter, 900);
+        // The topic publishes its state before it answers this.
+        log.earliest().await.unwrap();
+        if is_resumed {
+            log.wait_beyond(900, ReadCommitted).await;
+        } else {
+            assert!(log.poll_beyond(900, ReadCommitted, &mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        assert_eq!(log.fetch(fetch(900)).await.unwrap().entries.len(), usize::from(is_resumed));
+        broker.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_topic_is_not_inactive_while_it_has_a_handle() {
+    let (mode, check_interval) = (InactiveMode::WithoutSubscriptions, Duration::from_secs(1));
+    let inactive_topics = Some(InactiveTopics { mode, check_interval, max_inactive_duration: Duration::ZERO });
+    let env = TestEnv::new();
+    let broker = env.start_with(BrokerConfig { shards: Some(1), inactive_topics, ..BrokerConfig::default() }).await;
+    let producer = Client::new(&broker).produce_to(TOPIC).await.unwrap();
+    let log = open(&broker).await;
+    producer.close().await;
+    broker.create_topic(&topic("persistent://public/default/unused")).await.unwrap();
+    let namespace = topic(TOPIC).namespace();
+    let list = async || broker.topics(&namespace, TopicsMode::All, false).await.unwrap();
+    eventually("the deletion of the other topic", async || (list().await == [TOPIC]).then_some(())).await;
+    assert!(log.offsets().is_ok());
+    drop(log);
+    eventually("the deletion", async || list().await.is_empty().then_some(())).await;
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogCommand, LogOffsets, LogRead, LogRequest, LogView,
-    Place, ReadOutcome, SharedLog,
+    Place, ReadOutcome, SharedLog, Traffic,
 };
 use crate::background_tasks::compacted::{self, CompactedLedger};
 use crate::idempotence::ProducerState;
@@ -117,7 +117,8 @@ impl LogHandle {
     }
 
     /// Reads from the entry that holds `fetch.offset`, or from the next one after a gap. It does not wait for new
-    /// entries, and may return less than `fetch.max_bytes` although there is more.
+    /// entries, and may return less than `fetch.max_bytes` although there is more. While a dispatch rate limit of
+    /// the topic is exceeded, it returns nothing and [`Self::poll_beyond`] is pending.
     ///
     /// A compacted topic is read from its compacted ledger if the fetch is at the log start or the log no longer has
     /// the offset. Other readers stay in the log, where they also see tombstones.
@@ -131,17 +132,19 @@ impl LogHandle {
             if !(offsets.start..=offsets.end).contains(&fetch.offset) {
                 return Err(FetchError::OutOfRange(offsets));
             }
-            if fetch.offset >= offsets.limit(fetch.isolation) {
+            let (limit, status) = (offsets.limit(fetch.isolation), self.log.shared.status()?);
+            if fetch.offset >= limit || status.is_throttled {
                 return Ok(Fetched { entries: Vec::new(), next_offset: fetch.offset, offsets });
             }
             let is_at_start = fetch.offset == offsets.start;
             let known = self.known_place(fetch.offset);
             let place = match known {
-                Some(place) if !(is_at_start && self.log.shared.status()?.is_compacted) => place,
+                Some(place) if !(is_at_start && status.is_compacted) => place,
                 // The future is boxed, so that it does not enlarge that of every fetch.
                 Some(_) | None => match Box::pin(self.locate(fetch, is_at_start)).await? {
                     Located::Log(place) => place,
                     Located::Compacted(entries) => {
+                        self.log.post(LogRequest::Count(Traffic::of(&entries, limit)));
                         let next_offset = entries.last().map_or(fetch.offset, FetchedEntry::next_offset);
                         return Ok(Fetched { entries, next_offset, offsets: self.offsets()? });
                     }

@@ -17,6 +17,8 @@ pub(crate) struct LogStatus {
     pub stored_start: Option<u64>,
     /// A compacted ledger has the messages that were trimmed, so trimming does not move the log start.
     pub is_compacted: bool,
+    /// A dispatch rate limit is exceeded, so readers get nothing for now.
+    pub is_throttled: bool,
     pub stable: u64,
     pub end: u64,
 }
@@ -67,7 +69,8 @@ impl SharedLog {
 
     pub(super) fn poll_beyond(&self, reader: u64, offset: u64, isolation: IsolationLevel, waker: &Waker) -> Poll<()> {
         let mut state = self.0.lock();
-        if !state.offsets().is_ok_and(|offsets| offsets.limit(isolation) <= offset) {
+        let is_throttled = state.status.is_some_and(|status| status.is_throttled);
+        if !state.offsets().is_ok_and(|offsets| is_throttled || offsets.limit(isolation) <= offset) {
             return Poll::Ready(());
         }
         state.wakers.entry(reader).and_modify(|known| known.clone_from(waker)).or_insert_with(|| waker.clone());

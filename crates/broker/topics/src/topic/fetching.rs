@@ -15,7 +15,7 @@ use super::tokens::TokenOwner;
 use super::{ShardContext, Topic};
 use crate::fetching::{
     FetchError, FetchedEntry, IsolationLevel, LogCommand, LogRead, LogRequest, LogStatus, LogView, OpenedLog, Place,
-    ReadOutcome, SharedLog,
+    ReadOutcome, SharedLog, Traffic,
 };
 use crate::mailbox::Reply;
 
@@ -56,7 +56,7 @@ impl Topic {
             let message = format!("topic {} is a shadow topic and has no offsets: read {source} instead", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
         }
-        let status = self.log_status(0);
+        let status = self.log_status(0, ctx);
         let fetching = self.fetching.get_or_insert_with(|| {
             Box::new(Fetching {
                 shared: Arc::new(SharedLog::new(status)),
@@ -90,6 +90,7 @@ impl Topic {
                 self.advance_fetching(ctx);
             }
             LogRequest::DeleteBefore { offset, ledger, reply } => self.delete_before(offset, ledger, reply, ctx),
+            LogRequest::Count(traffic) => self.count_fetch(traffic, ctx),
             LogRequest::Producers(reply) => self.followers.idempotence.list(reply),
             LogRequest::Close => {
                 fetching.handles -= 1;
@@ -106,7 +107,7 @@ impl Topic {
         if self.followers.transactions.is_tracking() {
             self.follow(Followers::transactions, ctx, Follower::advance);
         }
-        let status = self.log_status(stable_before);
+        let status = self.log_status(stable_before, ctx);
         let (Some(fetching), Some(log)) = (&mut self.fetching, self.ledger.managed()) else { return };
         if std::mem::replace(&mut fetching.status, status) != status {
             fetching.shared.publish(Some(status));
@@ -147,13 +148,15 @@ impl Topic {
     }
 
     /// `stable_before` stays the last stable offset while the transaction buffer is behind the end of the log.
-    fn log_status(&self, stable_before: u64) -> LogStatus {
+    fn log_status(&mut self, stable_before: u64, ctx: &ShardContext<'_>) -> LogStatus {
+        let is_throttled = self.are_fetches_throttled(ctx);
         let end = self.ledger.managed().map_or(0, |log| log.next_index());
         let transactions = &self.followers.transactions;
         LogStatus {
             first: self.ledger.start(),
             stored_start: self.stored_log_start(),
             is_compacted: self.followers.compaction.has_ledger(),
+            is_throttled,
             stable: if transactions.is_at_end() {
                 transactions.first_open_index().unwrap_or(end)
             } else {
@@ -161,6 +164,12 @@ impl Topic {
             },
             end,
         }
+    }
+
+    fn count_fetch(&mut self, traffic: Traffic, ctx: &ShardContext<'_>) {
+        self.meters.counters.messages_out_before += traffic.messages;
+        self.meters.counters.bytes_out_before += traffic.bytes;
+        self.charge_fetch(traffic, ctx);
     }
 
     fn stored_log_start(&self) -> Option<u64> {
@@ -179,7 +188,7 @@ impl Topic {
     }
 
     fn read_log(&mut self, reader: u64, mut read: LogRead, ctx: &mut ShardContext<'_>) {
-        let limit = ReadLimit { max_entries: MAX_ENTRIES, max_bytes: read.fetch.max_bytes };
+        let limit = self.cap_fetch(ReadLimit { max_entries: MAX_ENTRIES, max_bytes: read.fetch.max_bytes }, ctx);
         loop {
             if read.from < self.ledger.start() {
                 return drop(read.reply.send(Ok(ReadOutcome::Trimmed)));
@@ -194,7 +203,7 @@ impl Topic {
                     return;
                 }
             };
-            let Some(unanswered) = self.answer_read(reader, read, entries) else { return };
+            let Some(unanswered) = self.answer_read(reader, read, entries, ctx) else { return };
             read = unanswered;
         }
     }
@@ -212,7 +221,7 @@ impl Topic {
         };
         match result {
             Ok(entries) => {
-                let Some(unanswered) = self.answer_read(reader, read, entries) else { return };
+                let Some(unanswered) = self.answer_read(reader, read, entries, ctx) else { return };
                 read = unanswered;
             }
             Err(_) if !self.ledger.contains(from) => return drop(read.reply.send(Ok(ReadOutcome::Trimmed))),
@@ -234,7 +243,13 @@ impl Topic {
 
     /// Answers a read with the entries that it may see; none means the end of the log. Returns the read if they are all
     /// before its offset, so that it must continue.
-    fn answer_read(&mut self, reader: u64, mut read: LogRead, entries: Vec<Entry>) -> Option<LogRead> {
+    fn answer_read(
+        &mut self,
+        reader: u64,
+        mut read: LogRead,
+        entries: Vec<Entry>,
+        ctx: &ShardContext<'_>,
+    ) -> Option<LogRead> {
         let fetching = self.fetching.as_mut()?;
         let is_committed_only = read.fetch.isolation == IsolationLevel::ReadCommitted;
         let limit = if is_committed_only { fetching.status.stable } else { fetching.status.end };
@@ -280,6 +295,7 @@ impl Topic {
             None if is_at_limit => limit.max(read.fetch.offset),
             None => return Some(read),
         };
+        self.count_fetch(Traffic::of(&fetched, limit), ctx);
         let next = Place { offset, position: read.from };
         drop(read.reply.send(Ok(ReadOutcome::Entries { entries: fetched, next })));
         None

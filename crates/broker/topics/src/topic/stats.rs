@@ -66,7 +66,7 @@ pub(super) struct TopicCounters {
     pub messages_in: u64,
     pub bytes_in: u64,
     pub chunks_in: u64,
-    /// The totals of subscriptions that no longer exist.
+    /// The totals of subscriptions that no longer exist, and of readers by offset.
     pub messages_out_before: u64,
     pub bytes_out_before: u64,
 }

@@ -1,17 +1,19 @@
 //! Enforces a topic's rate limits.
 //!
 //! Publishing is throttled in the listeners, which can stop reading the socket; they are sent each producer's limits.
-//! Dispatch is throttled here, per subscription.
+//! Dispatch is throttled here, per subscription, and for all readers by offset together.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::rate_limit::{AttemptLimiter, Limit, Rate, Rates};
+use ::rate_limit::{AttemptLimiter, Limit, Rate, Rates, SenderThrottle};
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
+use managed_ledger::ReadLimit;
 use policies::{DispatchRate, Effective};
 
 use super::{ShardContext, Topic};
 use crate::consuming::NewConsumer;
+use crate::fetching::Traffic;
 use crate::outbound::Outgoing;
 use crate::subscription::Subscription;
 
@@ -22,12 +24,15 @@ pub(super) struct Throttling {
     subscribe_limiter: AttemptLimiter,
     /// The limits for the topic's producers, as last sent to their listeners.
     producer_limits: Arc<[Arc<Limit>]>,
+    /// Paces the readers by offset.
+    fetches: SenderThrottle,
 }
 
 impl Default for Throttling {
     fn default() -> Self {
         let [publish, dispatch] = [Rates::NONE; 2].map(|rates| Arc::new(Limit::new(rates)));
-        Self { publish, dispatch, subscribe_limiter: AttemptLimiter::new(None), producer_limits: [].into() }
+        let fetches = SenderThrottle::new([].into());
+        Self { publish, dispatch, subscribe_limiter: AttemptLimiter::new(None), producer_limits: [].into(), fetches }
     }
 }
 
@@ -152,7 +157,7 @@ impl Topic {
     /// Updates the dispatch rates of the subscription `only`, or of all if it is `None`.
     pub(super) fn set_dispatch_rates_of(&mut self, only: Option<&str>, ctx: &mut ShardContext<'_>) {
         // A non-persistent topic cannot hold messages back.
-        let Some(throttling) = self.throttling.as_ref().filter(|_| self.ledger.managed().is_some()) else { return };
+        let Some(throttling) = self.throttling.as_mut().filter(|_| self.ledger.managed().is_some()) else { return };
         let now = ctx.time();
         let effective = EffectiveRates::of(&self.policies, &ctx.env.config);
         let [messages, bytes, ..] = self.meters.rates.per_second();
@@ -161,6 +166,7 @@ impl Topic {
         let shared = [&ctx.env.limits.dispatch, &self.group.dispatch].into_iter().flatten();
         let shared: Vec<Arc<Limit>> =
             shared.chain(rates.is_limited().then_some(&throttling.dispatch)).cloned().collect();
+        throttling.fetches.set_limits(shared.iter().cloned().collect());
         let set = |subscription: &mut Box<Subscription>| {
             let own = DispatchRates::of_subscription(&subscription.name, &self.policies, &ctx.env.config)
                 .with((messages, bytes));
@@ -171,6 +177,34 @@ impl Topic {
             None => self.consuming.subscriptions.values_mut().for_each(set),
         }
         self.dirty = true;
+    }
+
+    /// Whether the readers by offset must wait. If so, a timer is requested for when they may continue.
+    pub(super) fn are_fetches_throttled(&mut self, ctx: &ShardContext<'_>) -> bool {
+        let until = self.throttling.as_ref().and_then(|throttling| throttling.fetches.throttled_until(ctx.time()));
+        self.request_timer(until.map(|until| until.as_millis() as u64 + 1));
+        until.is_some()
+    }
+
+    /// Caps a read by offset at what may be sent before the next pause.
+    pub(super) fn cap_fetch(&self, limit: ReadLimit, ctx: &ShardContext<'_>) -> ReadLimit {
+        let Some(throttling) = &self.throttling else { return limit };
+        let (messages, bytes) = throttling.fetches.capacity(ctx.time());
+        let least = |most: usize, allowance: u64| most.min(usize::try_from(allowance).unwrap_or(usize::MAX));
+        ReadLimit { max_entries: least(limit.max_entries, messages), max_bytes: least(limit.max_bytes, bytes) }
+    }
+
+    /// Charges what a reader by offset has got to the dispatch rate limits.
+    pub(super) fn charge_fetch(&mut self, traffic: Traffic, ctx: &ShardContext<'_>) {
+        let rates = &ctx.env.config.rates;
+        if let Some(throttling) =
+            self.throttling.as_mut().filter(|_| rates.dispatch_without_backlog || !traffic.is_tail)
+        {
+            let counted = if rates.dispatch_counts_batches { traffic.entries } else { traffic.messages };
+            throttling.fetches.charge(ctx.time(), ctx.env.shard, counted, traffic.bytes);
+            // The dispatch tells the readers if they must wait.
+            self.dirty = true;
+        }
     }
 
     /// Sends a new producer's rate limits to its listener.
