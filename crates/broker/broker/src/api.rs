@@ -19,7 +19,9 @@ pub use crate::subscriptions::ResetTo;
 pub use crate::system_log::{LogRecord, SystemLog};
 pub use crate::tiered_storage::Orphans;
 pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher, WatcherEnd};
-pub use crate::transactions::{ActiveTransaction, CoordinatorError, CoordinatorStats, coordinators_topic};
+pub use crate::transactions::{
+    ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, coordinators_topic,
+};
 pub use broker_types::{
     BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, Schema, SchemaCompatibility, SchemaLocation, SchemaType,
     SchemaVersion, WebAddress, is_coordinator, is_system, is_system_log, iso as iso_time, since_start,

@@ -80,6 +80,8 @@ pub fn targets() -> Vec<Target> {
         Target { seeds: kafka_groups::fuzz::seeds(), ..target!(kafka_groups::kafka_group_records, b"") },
         target!(kafka_records::kafka_records, entry(), kafka_records::fuzz::seed(0), kafka_records::fuzz::seed(1),
             kafka_records::fuzz::seed(2), kafka_records::fuzz::seed(3), kafka_records::fuzz::seed(4)),
+        target!(kafka_transactions::kafka_transaction_records, b"H\x01\0\0\x01\0\0\0\x03\0\0\0\0\0\0\x10\0",
+            [&b"H\x02id\x01"[..], &[0; 36], &[1], &[0; 27], b"\x01\0\0\0\0\x01t"].concat()),
         target!(lenient_json::lenient_documents,
             r#"{"small":"6","large":1.5,"ratio":"2","flag":1,"text":5,"list":[null,{}],"map":{"a":true},"any":[1]}"#, "eA"),
         target!(load_balancer::load_report, load_balancer::fuzz::PULSAR_REPORT),
