@@ -3,8 +3,15 @@
 use xtask::build;
 use xtask::run::{self, Failed};
 
-/// What the end-to-end tests need: the official client, the test runner, and its plug-in for parallel workers.
-const TEST_PACKAGES: [&str; 3] = ["pulsar-client==3.13.0", "pytest==8.4.2", "pytest-xdist==3.8.0"];
+/// What the end-to-end tests need: the official client, the test runner, its plug-in for parallel workers, and two Kafka
+/// clients.
+const TEST_PACKAGES: [&str; 5] = [
+    "pulsar-client==3.13.0",
+    "pytest==8.4.2",
+    "pytest-xdist==3.8.0",
+    "confluent-kafka==2.16.2",
+    "kafka-python==3.0.13",
+];
 
 /// The S3 server of the tests of tiered storage. It is large, so it has an environment that only pytest waits for.
 const MOTO_PACKAGES: [&str; 3] = ["moto==5.2.7", "flask==3.1.3", "flask-cors==6.0.5"];

@@ -1,1 +1,88 @@
-//! Kafka's protocol on Pulsar topics.
+//! The listener for Kafka's protocol. It serves Kafka clients from Pulsar topics.
+//!
+//! This crate is the only part of the broker that knows Kafka's requests and error codes. It must not depend on topic
+//! internals or ledgers. The APIs are divided into *areas*, each a module with its own state and its own rows in the
+//! table of APIs.
+//!
+//! Read first: [`KafkaListener`] (start and stop), `area` (what a handler looks like) and `connection` (the event loop
+//! of one connection). Unit tests are next to the code; `tests/e2e/test_kafka*.py` use real clients.
+//!
+//! # Invariants
+//!
+//! - The requests of a connection take effect, and are answered, in the order in which they were sent.
+//! - With authentication enabled, only ApiVersions and the SASL requests are served before a client has a role.
+//! - No length in a request causes an allocation before it has been checked (`decode`).
+//! - Until a client connects, the listener has no timer, no topic and, on a standalone, no task but the accept loop.
+//!
+//! | To change | start in |
+//! |---|---|
+//! | how Kafka's topic names map to Pulsar's | `names` |
+//! | topic ids, and the creation and deletion of topics | `catalog` |
+//! | what a topic config means | `topic_config` |
+//! | the addresses that clients are given | `nodes`, `discovery` |
+//! | authentication | `sasl` |
+//! | requests of admin clients | `admin` |
+//! | which error code a broker error becomes | `refusal` |
+
+#![allow(dead_code, unused_imports)]
+
+mod admin;
+mod area;
+mod catalog;
+mod connection;
+mod context;
+mod decode;
+mod discovery;
+#[doc(hidden)]
+pub mod fuzz;
+mod listener;
+mod metrics;
+mod names;
+mod nodes;
+mod refusal;
+mod sasl;
+mod settings;
+mod stored;
+mod topic_config;
+
+use std::sync::Arc;
+
+use broker::api::Broker;
+use kafka_protocol::protocol::StrBytes;
+use metadata::MetadataStore;
+
+pub use self::listener::{Endpoint, KafkaListener};
+pub use self::metrics::Sample;
+pub use self::sasl::Mechanism;
+pub use self::settings::{GroupSettings, RecordSettings, Settings, TransactionSettings};
+
+pub(crate) use self::area::{Api, Area, Body, Call, FindCoordinator, Reply, api};
+pub(crate) use self::catalog::Topic;
+pub(crate) use self::connection::ConnectionState;
+pub(crate) use self::context::{Client, Cx};
+pub(crate) use self::nodes::Node;
+pub(crate) use self::refusal::Refusal;
+pub(crate) use kafka_protocol::ResponseError as Code;
+
+area::areas! {
+    discovery: discovery::Discovery,
+    sasl: sasl::Sasl,
+    admin: admin::Admin,
+}
+
+/// The state that all connections of all Kafka ports share.
+pub(crate) struct Shared {
+    pub(crate) broker: Broker,
+    pub(crate) store: Arc<dyn MetadataStore>,
+    pub(crate) settings: Settings,
+    pub(crate) areas: Areas,
+    offered: area::Offered,
+    catalog: catalog::Catalog,
+    nodes: nodes::Nodes,
+    requests: metrics::Requests,
+}
+
+/// Converts text to the string type of responses.
+pub(crate) fn text(text: impl Into<String>) -> StrBytes {
+    StrBytes::from_string(text.into())
+}

@@ -221,6 +221,33 @@ impl Broker {
         change: impl FnOnce(&mut TopicPolicies) -> Result<(), E>,
     ) -> Result<(), E> {
         let followed = self.policy_state_as_owner(topic).await?;
+        self.write_topic_policies(topic, scope, &followed, change).await
+    }
+
+    /// Like [`Self::change_topic_policies`] for the local scope, for protocols that cannot redirect a client: any broker
+    /// takes the change, also before the topic exists. Of two changes that different brokers make at the same moment,
+    /// one may be lost.
+    pub async fn change_topic_policies_here(
+        &self,
+        topic: &TopicName,
+        change: impl FnOnce(&mut TopicPolicies),
+    ) -> Result<(), BrokerError> {
+        self.check_topic_policies_enabled()?;
+        let followed = self.loaded_policy_state(topic, &*self.namespace_of(topic).await?).await?;
+        let change = |policies: &mut TopicPolicies| {
+            change(policies);
+            Ok(())
+        };
+        self.write_topic_policies(topic, Scope::Local, &followed, change).await
+    }
+
+    async fn write_topic_policies<E: From<BrokerError>>(
+        &self,
+        topic: &TopicName,
+        scope: Scope,
+        followed: &FollowedNamespace,
+        change: impl FnOnce(&mut TopicPolicies) -> Result<(), E>,
+    ) -> Result<(), E> {
         let _write_guard = followed.write_lock.lock().await;
         let own = followed.effective.topic_policies(topic, scope);
         let own = own.as_deref().cloned().unwrap_or_else(|| TopicPolicies::of(scope));
@@ -231,10 +258,10 @@ impl Broker {
                 Event::set(topic, &changed, &self.config().cluster, policies::events::schema()).map_err(|error| {
                     BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::ErrorChain(&error).to_string())
                 })?;
-            self.write_event(&topic.namespace(), event, &followed).await?;
+            self.write_event(&topic.namespace(), event, followed).await?;
             // The first event of a namespace is loaded by the initial read, which notifies open topics slightly later.
             // Notify this one now.
-            self.push_topic_policies(&topic.partitioned_topic(), &followed);
+            self.push_topic_policies(&topic.partitioned_topic(), followed);
         }
         Ok(())
     }
@@ -272,13 +299,18 @@ impl Broker {
         }
     }
 
-    /// Returns the policy state of the topic's namespace, provided that this broker owns the topic and has read all
-    /// stored policies.
-    async fn policy_state_as_owner(&self, topic: &TopicName) -> Result<Arc<FollowedNamespace>, BrokerError> {
+    fn check_topic_policies_enabled(&self) -> Result<(), BrokerError> {
         if !self.config().topic_policies {
             let message = "Topic level policies is disabled, to enable the topic level policy and retry.";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
+        Ok(())
+    }
+
+    /// Returns the policy state of the topic's namespace, provided that this broker owns the topic and has read all
+    /// stored policies.
+    async fn policy_state_as_owner(&self, topic: &TopicName) -> Result<Arc<FollowedNamespace>, BrokerError> {
+        self.check_topic_policies_enabled()?;
         // Pulsar's brokers also send all requests to the topic's owner, so that concurrent changes do not overwrite
         // each other.
         let (namespace, owner) = self.owner(topic).await?;

@@ -1,0 +1,92 @@
+//! The requests of admin clients, other than those about groups, records and transactions.
+
+mod acls;
+mod configs;
+mod replicas;
+mod topics;
+mod users;
+
+use std::collections::HashSet;
+use std::hash::Hash;
+
+use crate::{Api, Area, Code, Refusal, Settings, api};
+
+/// Kafka's numbers for the operations that an ACL allows.
+pub(crate) mod operation {
+    pub(crate) const ANY: i8 = 1;
+    pub(crate) const ALL: i8 = 2;
+    pub(crate) const READ: i8 = 3;
+    pub(crate) const WRITE: i8 = 4;
+    pub(crate) const CREATE: i8 = 5;
+    pub(crate) const DELETE: i8 = 6;
+    pub(crate) const ALTER: i8 = 7;
+    pub(crate) const DESCRIBE: i8 = 8;
+    pub(crate) const DESCRIBE_CONFIGS: i8 = 10;
+    pub(crate) const ALTER_CONFIGS: i8 = 11;
+    pub(crate) const IDEMPOTENT_WRITE: i8 = 12;
+}
+
+pub(crate) struct Admin;
+
+impl Area for Admin {
+    type Connection = ();
+
+    const APIS: &'static [Api] = &[
+        api!(CreateTopics, 2..=7, topics::create),
+        api!(DeleteTopics, 1..=6, topics::delete),
+        api!(CreatePartitions, 0..=3, topics::add_partitions),
+        api!(DescribeConfigs, 1..=4, configs::describe),
+        api!(AlterConfigs, 0..=2, configs::replace),
+        api!(IncrementalAlterConfigs, 0..=1, configs::alter),
+        api!(DescribeAcls, 1..=3, acls::describe),
+        api!(CreateAcls, 1..=3, acls::create),
+        api!(DeleteAcls, 1..=3, acls::delete),
+        api!(DescribeLogDirs, 1..=4, replicas::describe_log_dirs),
+        api!(ElectLeaders, 0..=2, replicas::elect_leaders),
+        api!(AlterPartitionReassignments, 0..=1, replicas::reassign),
+        api!(ListPartitionReassignments, 0..=0, replicas::list_reassignments),
+        api!(DescribeClientQuotas, 0..=1, users::describe_quotas),
+        api!(AlterClientQuotas, 0..=1, users::alter_quotas),
+        api!(DescribeUserScramCredentials, 0..=0, users::describe_credentials),
+        api!(AlterUserScramCredentials, 0..=0, users::alter_credentials),
+    ];
+
+    fn new(_: &Settings) -> Admin {
+        Admin
+    }
+}
+
+/// Returns the error code and message for `result`. What may pass is reported as a timeout, which applications retry.
+fn outcome<T>(result: Result<T, Refusal>) -> (i16, Option<kafka_protocol::protocol::StrBytes>) {
+    match result {
+        Ok(_) => (0, None),
+        Err(refusal) => {
+            let refusal = refusal.retried_as(Code::RequestTimedOut);
+            (refusal.code(), refusal.text())
+        }
+    }
+}
+
+/// Keeps only the first of the items with the same key, and returns the keys that occurred more than once.
+fn remove_repeated<T, K: Clone + Eq + Hash>(items: &mut Vec<T>, key: impl Fn(&T) -> K) -> HashSet<K> {
+    let (mut seen, mut repeated) = (HashSet::new(), HashSet::new());
+    items.retain(|item| {
+        let is_first = seen.insert(key(item));
+        if !is_first {
+            repeated.insert(key(item));
+        }
+        is_first
+    });
+    repeated
+}
+
+fn invalid_request(message: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidRequest, message)
+}
+
+/// Runs a change in a task of its own, so that it is not cut short when the client disconnects.
+async fn to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Refusal>> + Send + 'static,
+) -> Result<T, Refusal> {
+    tokio::spawn(change).await.unwrap_or_else(|_| Err(broker::BrokerError::stopping().into()))
+}

@@ -1,0 +1,347 @@
+//! Describes and alters the configs of topics, groups and brokers.
+//!
+//! The configs of a group are in the node `/kafka/group-configs/<tenant>/group-<id>`.
+
+use std::sync::Arc;
+
+use authorization::{Access, Permission, PolicyName};
+use broker::api::{Resource, RetentionPolicies, TopicName};
+use kafka_protocol::messages::describe_configs_response::{
+    DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
+};
+use kafka_protocol::messages::{
+    AlterConfigsRequest, AlterConfigsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
+    incremental_alter_configs_response,
+};
+use kafka_protocol::protocol::StrBytes;
+use pulsar_proto::topic_name::encode_form;
+use serde::{Deserialize, Serialize};
+
+use super::topics::{check_not_internal, current_topic};
+use super::{invalid_request, outcome, remove_repeated, to_completion};
+use crate::topic_config::{
+    self, CLEANUP_POLICY, Configs, DEFAULT_RETENTION_MINUTES, Definition, Kind, MAX_MESSAGE_BYTES, MIN_INSYNC_REPLICAS,
+    RETENTION_BYTES, RETENTION_MS, Storage, TOPIC_CONFIGS, define, items, keeps_messages,
+};
+use crate::{Code, Cx, Refusal, stored, text};
+
+// Kafka's numbers for the types of resources.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+const BROKER_LOGGER: i8 = 8;
+const GROUP: i8 = 32;
+
+// Kafka's numbers for the sources of a value.
+const SET_ON_TOPIC: i8 = 1;
+const SET_ON_BROKER: i8 = 4;
+const DEFAULT: i8 = 5;
+const SET_ON_GROUP: i8 = 8;
+
+// Kafka's numbers for the operations of IncrementalAlterConfigs.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// The most resources of one DescribeConfigs request. Each takes a few kilobytes of the response.
+const MAX_DESCRIBED_RESOURCES: usize = 10_000;
+
+const GROUP_CONFIGS: &[Definition] = &[
+    define("consumer.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
+    define("consumer.session.timeout.ms", "45000", Kind::Int { min: 1 }),
+    define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
+    define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
+    define("share.isolation.level", "read_uncommitted", Kind::OneOf(&["read_uncommitted", "read_committed"])),
+    define("share.record.lock.duration.ms", "30000", Kind::Int { min: 1000 }),
+    define("share.session.timeout.ms", "45000", Kind::Int { min: 1 }),
+];
+
+/// A config with the value that is in effect.
+pub(super) struct Described {
+    pub(super) name: &'static str,
+    pub(super) value: String,
+    pub(super) source: i8,
+    kind: Kind,
+}
+
+/// The value of a group's node.
+#[derive(Default, Serialize, Deserialize)]
+struct GroupRecord {
+    configs: Configs,
+}
+
+/// The changes that a request makes to the configs of one resource.
+struct Changes {
+    /// Whether the configs that are not named return to their defaults.
+    replaces_all: bool,
+    /// The operation, the name and the value.
+    operations: Vec<(i8, StrBytes, Option<StrBytes>)>,
+}
+
+impl Cx {
+    /// Returns the configs that have been set on a group.
+    pub(crate) async fn group_config(&self, group: &str) -> Result<Configs, Refusal> {
+        let (record, _) = stored::read::<GroupRecord>(&*self.shared.store, &group_path(self, group)).await?;
+        Ok(record.unwrap_or_default().configs)
+    }
+}
+
+impl Changes {
+    fn apply(&self, configs: &mut Configs, table: &[Definition]) -> Result<(), Refusal> {
+        if self.replaces_all {
+            configs.clear();
+        }
+        for (operation, name, value) in &self.operations {
+            let (definition, value) = (topic_config::definition(table, name)?, value.as_deref());
+            match (*operation, definition.kind) {
+                (SET, _) => topic_config::set(configs, table, name, value)?,
+                (DELETE, _) => drop(configs.remove(definition.name)),
+                (APPEND | SUBTRACT, Kind::List(_)) => {
+                    let (old, given) =
+                        (configs.get(definition.name).map_or(definition.default, String::as_str), value.unwrap_or(""));
+                    let list: Vec<&str> = match *operation {
+                        APPEND => {
+                            items(old).chain(items(given).filter(|new| items(old).all(|item| item != *new))).collect()
+                        }
+                        _ => items(old).filter(|item| items(given).all(|removed| removed != *item)).collect(),
+                    };
+                    let list = list.join(",");
+                    topic_config::set(configs, table, name, Some(&list))?;
+                }
+                (APPEND | SUBTRACT, _) => {
+                    return Err(Refusal::new(Code::InvalidConfig, format!("{name} is not a list")));
+                }
+                (unknown, _) => return Err(invalid_request(format!("there is no operation {unknown} on configs"))),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn describe(cx: Cx, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
+    remove_repeated(&mut request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    let mut response = DescribeConfigsResponse::default();
+    for (index, resource) in request.resources.into_iter().enumerate() {
+        let described = match index {
+            ..MAX_DESCRIBED_RESOURCES => describe_resource(&cx, resource.resource_type, &resource.resource_name).await,
+            _ => Err(invalid_request(format!("a request may name at most {MAX_DESCRIBED_RESOURCES} resources"))),
+        };
+        let mut result = DescribeConfigsResult::default().with_resource_type(resource.resource_type);
+        let keys = resource.configuration_keys.unwrap_or_default();
+        let is_wanted = |config: &&Described| keys.is_empty() || keys.iter().any(|key| *key == *config.name);
+        for Described { name, value, source, kind } in described.iter().flatten().filter(is_wanted) {
+            let (name, value) = (StrBytes::from_static_str(name), Some(text(value)));
+            let mut config = DescribeConfigsResourceResult::default().with_name(name.clone()).with_value(value.clone());
+            (config.config_source, config.config_type, config.documentation) = (*source, kind.type_id(), None);
+            config.read_only = resource.resource_type == BROKER;
+            if request.include_synonyms {
+                config
+                    .synonyms
+                    .push(DescribeConfigsSynonym::default().with_name(name).with_value(value).with_source(*source));
+            }
+            result.configs.push(config);
+        }
+        (result.error_code, result.error_message) = outcome(described);
+        response.results.push(result.with_resource_name(resource.resource_name));
+    }
+    response
+}
+
+async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec<Described>, Refusal> {
+    match resource_type {
+        TOPIC => {
+            let topic = current_topic(cx, name).await?;
+            let policies = cx.broker().effective_policies(&topic.name).await?;
+            let retention = policies.retention.as_ref().unwrap_or(&cx.shared.settings.default_retention);
+            let mut described = of_topic(cx, &topic.name, &topic.configs, retention).await?;
+            if topic.is_internal() {
+                override_value(&mut described, CLEANUP_POLICY, "compact".to_owned());
+            }
+            if let Some(persistence) = &policies.persistence {
+                override_value(&mut described, MIN_INSYNC_REPLICAS, persistence.bookkeeper_ack_quorum.to_string());
+            }
+            Ok(described)
+        }
+        // An empty name asks for the defaults that have been set at run time.
+        BROKER if name.is_empty() => Ok(Vec::new()),
+        BROKER if name.parse() == Ok(cx.shared.nodes.own_id()) => Ok(of_broker(cx)),
+        BROKER => Err(invalid_request(format!("this is broker {}, not {name}", cx.shared.nodes.own_id()))),
+        BROKER_LOGGER => Ok(Vec::new()),
+        GROUP => Ok(with_defaults(GROUP_CONFIGS, &cx.group_config(name).await?, SET_ON_GROUP)),
+        other => Err(invalid_request(format!("resources of type {other} have no configs"))),
+    }
+}
+
+/// Describes the configs that a topic will have once it has been created.
+pub(super) async fn of_new_topic(cx: &Cx, name: &TopicName, configs: &Configs) -> Result<Vec<Described>, Refusal> {
+    let inherited = cx.shared.inherited_retention(name).await?;
+    of_topic(cx, name, configs, &Storage::new(configs, &inherited).retention.unwrap_or(inherited)).await
+}
+
+/// Describes the configs of a topic whose retention is `retention`. A config reads as it was written, unless Pulsar's
+/// admin API has changed the policy since.
+async fn of_topic(
+    cx: &Cx,
+    name: &TopicName,
+    configs: &Configs,
+    retention: &RetentionPolicies,
+) -> Result<Vec<Described>, Refusal> {
+    let mut described = with_defaults(TOPIC_CONFIGS, configs, SET_ON_TOPIC);
+    let written = Storage::new(configs, &cx.shared.inherited_retention(name).await?).retention;
+    let is_as_written = written.as_ref() == Some(retention);
+    let is_compact_only = configs.get(CLEANUP_POLICY).is_some_and(|policy| items(policy).all(|item| item != "delete"));
+    let (time_ms, size_bytes) = retention_limits(retention);
+    for (name, limit) in [(RETENTION_MS, time_ms), (RETENTION_BYTES, size_bytes)] {
+        if !is_as_written || !configs.contains_key(name) && !is_compact_only {
+            override_value(&mut described, name, limit.to_string());
+        }
+    }
+    if !configs.contains_key(MAX_MESSAGE_BYTES) {
+        override_value(&mut described, MAX_MESSAGE_BYTES, cx.broker().config().max_message_bytes.to_string());
+    }
+    override_value(&mut described, MIN_INSYNC_REPLICAS, cx.shared.settings.ack_quorum.to_string());
+    Ok(described)
+}
+
+/// Returns `retention.ms` and `retention.bytes` for a policy.
+fn retention_limits(retention: &RetentionPolicies) -> (i64, i64) {
+    let limit = |units: i64, unit: i64| if units < 0 { -1 } else { units.saturating_mul(unit) };
+    match keeps_messages(retention) {
+        true => (limit(retention.retention_time_in_minutes, 60_000), limit(retention.retention_size_in_mb, 1 << 20)),
+        false => (0, -1),
+    }
+}
+
+fn with_defaults(table: &[Definition], configs: &Configs, source_if_set: i8) -> Vec<Described> {
+    let describe = |&Definition { name, default, kind }: &Definition| match configs.get(name) {
+        Some(value) => Described { name, value: value.clone(), source: source_if_set, kind },
+        None => Described { name, value: default.to_owned(), source: DEFAULT, kind },
+    };
+    table.iter().map(describe).collect()
+}
+
+/// Replaces a value with the one that Pulsar's policies or the broker's settings put in effect.
+fn override_value(described: &mut [Described], name: &str, value: String) {
+    if let Some(config) = described.iter_mut().find(|config| config.name == name && config.value != value) {
+        (config.value, config.source) = (value, SET_ON_BROKER);
+    }
+}
+
+/// Describes the settings that have a counterpart in Kafka, under Kafka's names.
+fn of_broker(cx: &Cx) -> Vec<Described> {
+    let (settings, broker) = (&cx.shared.settings, cx.broker().settings());
+    let (groups, id) = (&settings.groups, cx.shared.nodes.own_id());
+    let (retention_ms, retention_bytes) = match keeps_messages(&settings.default_retention) {
+        true => retention_limits(&settings.default_retention),
+        false => (DEFAULT_RETENTION_MINUTES * 60_000, -1),
+    };
+    let (int, long) = (Kind::Int { min: 0 }, Kind::Long { min: -1 });
+    let configs = [
+        ("auto.create.topics.enable", Kind::Boolean, broker.allow_auto_topic_creation.to_string()),
+        ("broker.id", int, id.to_string()),
+        ("default.replication.factor", int, "1".to_owned()),
+        ("delete.topic.enable", Kind::Boolean, "true".to_owned()),
+        ("group.initial.rebalance.delay.ms", int, groups.initial_rebalance_delay.as_millis().to_string()),
+        ("group.max.session.timeout.ms", int, groups.max_session_timeout.as_millis().to_string()),
+        ("group.min.session.timeout.ms", int, groups.min_session_timeout.as_millis().to_string()),
+        ("log.cleanup.policy", Kind::List(&[]), "delete".to_owned()),
+        ("log.message.timestamp.type", Kind::Text, "CreateTime".to_owned()),
+        ("log.retention.bytes", long, retention_bytes.to_string()),
+        ("log.retention.ms", long, retention_ms.to_string()),
+        ("message.max.bytes", int, broker.max_message_bytes.to_string()),
+        (MIN_INSYNC_REPLICAS, int, settings.ack_quorum.to_string()),
+        ("node.id", int, id.to_string()),
+        ("num.partitions", int, broker.default_num_partitions.max(1).to_string()),
+        ("offset.metadata.max.bytes", int, groups.max_metadata_bytes.to_string()),
+        ("offsets.retention.minutes", int, (groups.offsets_retention.as_secs() / 60).to_string()),
+        ("offsets.topic.num.partitions", int, groups.offsets_partitions.to_string()),
+        ("transaction.state.log.num.partitions", int, settings.transactions.log_partitions.to_string()),
+    ];
+    configs.into_iter().map(|(name, kind, value)| Described { name, value, source: SET_ON_BROKER, kind }).collect()
+}
+
+pub(super) async fn replace(cx: Cx, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    let mut response = AlterConfigsResponse::default();
+    for resource in request.resources {
+        let operations = resource.configs.into_iter().map(|config| (SET, config.name, config.value)).collect();
+        let changes = Changes { replaces_all: true, operations };
+        let changed =
+            change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
+        let mut result = alter_configs_response::AlterConfigsResourceResponse::default();
+        (result.error_code, result.error_message) = outcome(changed);
+        response
+            .responses
+            .push(result.with_resource_type(resource.resource_type).with_resource_name(resource.resource_name));
+    }
+    response
+}
+
+pub(super) async fn alter(cx: Cx, request: IncrementalAlterConfigsRequest) -> IncrementalAlterConfigsResponse {
+    let mut response = IncrementalAlterConfigsResponse::default();
+    for resource in request.resources {
+        let operations =
+            resource.configs.into_iter().map(|config| (config.config_operation, config.name, config.value)).collect();
+        let changes = Changes { replaces_all: false, operations };
+        let changed =
+            change(&cx, resource.resource_type, &resource.resource_name, changes, request.validate_only).await;
+        let mut result = incremental_alter_configs_response::AlterConfigsResourceResponse::default();
+        (result.error_code, result.error_message) = outcome(changed);
+        response
+            .responses
+            .push(result.with_resource_type(resource.resource_type).with_resource_name(resource.resource_name));
+    }
+    response
+}
+
+async fn change(cx: &Cx, resource_type: i8, name: &str, changes: Changes, validates_only: bool) -> Result<(), Refusal> {
+    match resource_type {
+        TOPIC => {
+            let topic = current_topic(cx, name).await?;
+            let permission = Permission::TopicPolicy(PolicyName::All, Access::Write);
+            cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+            check_not_internal(&topic)?;
+            if validates_only {
+                return changes.apply(&mut topic.configs.clone(), TOPIC_CONFIGS);
+            }
+            let (shared, change) =
+                (Arc::clone(&cx.shared), move |configs: &mut Configs| changes.apply(configs, TOPIC_CONFIGS));
+            to_completion(async move { shared.change_configs(&topic, change).await }).await
+        }
+        GROUP if name.is_empty() => Err(invalid_request("the group id must not be empty")),
+        GROUP => {
+            let tenant = Resource::Tenant(cx.client.metadata_namespace.tenant());
+            cx.authorize(Permission::TenantAdmin, tenant, Code::GroupAuthorizationFailed).await?;
+            if validates_only {
+                return changes.apply(&mut cx.group_config(name).await?, GROUP_CONFIGS);
+            }
+            let change = |record: Option<GroupRecord>| {
+                let mut record = record.unwrap_or_default();
+                changes.apply(&mut record.configs, GROUP_CONFIGS)?;
+                Ok(Some(record).filter(|record| !record.configs.is_empty()))
+            };
+            stored::update(&*cx.shared.store, &group_path(cx, name), change).await
+        }
+        BROKER | BROKER_LOGGER => Err(invalid_request(
+            "brokers have Pulsar's configuration keys: change them with `hulse admin brokers update-dynamic-config`",
+        )),
+        other => Err(invalid_request(format!("resources of type {other} have no configs"))),
+    }
+}
+
+fn group_path(cx: &Cx, group: &str) -> String {
+    format!("/kafka/group-configs/{}/group-{}", cx.client.metadata_namespace.tenant(), encode_form(group))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_group_record() {
+        let golden = r#"{"version":1,"configs":{"share.auto.offset.reset":"earliest"}}"#;
+        let record: GroupRecord = stored::decode("", golden.as_bytes()).unwrap();
+        assert_eq!(record.configs["share.auto.offset.reset"], "earliest");
+        assert_eq!(stored::encode(&record), golden);
+    }
+}

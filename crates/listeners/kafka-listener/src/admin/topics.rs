@@ -1,0 +1,170 @@
+//! Creates, grows and deletes topics.
+
+use std::sync::Arc;
+
+use authorization::{Access, NamespaceOperation, Permission, PolicyName};
+use broker::api::{BrokerErrorKind, Resource};
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
+use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
+use kafka_protocol::messages::{
+    self, CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse,
+};
+
+use super::configs::{self, Described};
+use super::{invalid_request, outcome, remove_repeated, to_completion};
+use crate::topic_config::{self, Configs, TOPIC_CONFIGS};
+use crate::{Code, Cx, Refusal, Topic, names, text};
+
+const DENIED: Code = Code::TopicAuthorizationFailed;
+const REPEATED: &str = "the request names the topic more than once";
+
+pub(super) async fn create(cx: Cx, mut request: CreateTopicsRequest) -> CreateTopicsResponse {
+    let repeated = remove_repeated(&mut request.topics, |topic| topic.name.clone());
+    let mut response = CreateTopicsResponse::default();
+    for wanted in request.topics {
+        let mut result = CreatableTopicResult::default().with_name(wanted.name.clone());
+        let created = match repeated.contains(&wanted.name) {
+            true => Err(invalid_request(REPEATED)),
+            false => create_one(&cx, &wanted, request.validate_only, &mut result).await,
+        };
+        (result.error_code, result.error_message) = outcome(created);
+        response.topics.push(result);
+    }
+    response
+}
+
+async fn create_one(
+    cx: &Cx,
+    wanted: &CreatableTopic,
+    validates_only: bool,
+    result: &mut CreatableTopicResult,
+) -> Result<(), Refusal> {
+    let name = cx.topic_name(&wanted.name)?;
+    names::check_creatable(&name)?;
+    let (permission, namespace) = (Permission::Namespace(NamespaceOperation::CreateTopic), name.namespace());
+    cx.authorize(permission, Resource::Namespace(&namespace), DENIED).await?;
+    cx.shared.check_topic_missing(&name).await?;
+    let (default_partitions, _) = cx.broker().default_partitions(&name).await.map_err(|error| match error.kind {
+        // Admin clients would retry UNKNOWN_TOPIC_OR_PARTITION.
+        BrokerErrorKind::TopicNotFound => Refusal::new(
+            Code::InvalidTopicException,
+            format!("the namespace {namespace} does not exist: create it first"),
+        ),
+        _ => error.into(),
+    })?;
+    let partitions = match (wanted.num_partitions, wanted.replication_factor, wanted.assignments.len()) {
+        (-1, -1, assigned @ 1..) => assigned as u32,
+        (_, _, 1..) => {
+            return Err(invalid_request("an assignment excludes a partition count and a replication factor"));
+        }
+        // Bookies replicate as the persistence policy says, so any factor is accepted.
+        (_, ..-1 | 0, 0) => {
+            return Err(Refusal::new(Code::InvalidReplicationFactor, "the replication factor must be positive or -1"));
+        }
+        (-1, _, 0) => default_partitions,
+        (count, _, 0) => u32::try_from(count).unwrap_or(0),
+    };
+    check_partitions(cx, partitions)?;
+    let mut configs = Configs::new();
+    for config in &wanted.configs {
+        topic_config::set(&mut configs, TOPIC_CONFIGS, &config.name, config.value.as_deref())?;
+    }
+    let described = configs::of_new_topic(cx, &name, &configs).await?;
+    if !validates_only {
+        let shared = Arc::clone(&cx.shared);
+        result.topic_id = to_completion(async move { shared.create_topic(&name, partitions, configs).await }).await?.id;
+    }
+    let config = |Described { name, value, source, .. }| {
+        CreatableTopicConfigs::default().with_name(text(name)).with_value(Some(text(value))).with_config_source(source)
+    };
+    (result.num_partitions, result.replication_factor) = (partitions as i32, 1);
+    result.configs = Some(described.into_iter().map(config).collect());
+    Ok(())
+}
+
+fn check_partitions(cx: &Cx, partitions: u32) -> Result<(), Refusal> {
+    cx.broker().check_partitions(partitions).map_err(|error| Refusal::new(Code::InvalidPartitions, error.message))
+}
+
+pub(super) async fn delete(cx: Cx, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let by_name = |name| DeleteTopicState::default().with_name(Some(name));
+    let mut wanted: Vec<_> = request.topic_names.into_iter().map(by_name).chain(request.topics).collect();
+    remove_repeated(&mut wanted, |topic| (topic.name.clone(), topic.topic_id));
+    let mut response = DeleteTopicsResponse::default();
+    for DeleteTopicState { name, topic_id, .. } in wanted {
+        let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(topic_id);
+        let deleted = async {
+            let topic = match &name {
+                Some(name) => current_topic(&cx, name).await?,
+                None => cx.topic_by_id(topic_id).await?,
+            };
+            result.name.get_or_insert_with(|| messages::TopicName(text(cx.kafka_name(&topic.name))));
+            result.topic_id = topic.id;
+            let permission = Permission::Namespace(NamespaceOperation::DeleteTopic);
+            cx.authorize(permission, Resource::Namespace(&topic.name.namespace()), DENIED).await?;
+            check_not_internal(&topic)?;
+            let shared = Arc::clone(&cx.shared);
+            to_completion(async move { shared.delete_topic(&topic).await }).await
+        };
+        (result.error_code, result.error_message) = outcome(deleted.await);
+        response.responses.push(result);
+    }
+    response
+}
+
+pub(super) async fn add_partitions(cx: Cx, mut request: CreatePartitionsRequest) -> CreatePartitionsResponse {
+    let repeated = remove_repeated(&mut request.topics, |topic| topic.name.clone());
+    let mut response = CreatePartitionsResponse::default();
+    for wanted in request.topics {
+        let grown = match repeated.contains(&wanted.name) {
+            true => Err(invalid_request(REPEATED)),
+            false => grow(&cx, &wanted, request.validate_only).await,
+        };
+        let mut result = CreatePartitionsTopicResult::default().with_name(wanted.name);
+        (result.error_code, result.error_message) = outcome(grown);
+        response.results.push(result);
+    }
+    response
+}
+
+async fn grow(cx: &Cx, wanted: &CreatePartitionsTopic, validates_only: bool) -> Result<(), Refusal> {
+    let topic = current_topic(cx, &wanted.name).await?;
+    let permission = Permission::TopicPolicy(PolicyName::Partition, Access::Write);
+    cx.authorize(permission, Resource::Topic(&topic.name), DENIED).await?;
+    check_not_internal(&topic)?;
+    let (now, count) = (topic.partitions, u32::try_from(wanted.count).unwrap_or(0));
+    let refuse = |message: String| Err(Refusal::new(Code::InvalidPartitions, message));
+    if count <= now {
+        return refuse(format!("the topic has {now} partitions, and {} would not be an increase", wanted.count));
+    }
+    if !topic.is_partitioned {
+        return refuse(format!("{} is not a partitioned topic, so it cannot grow", topic.name));
+    }
+    check_partitions(cx, count)?;
+    if validates_only {
+        return Ok(());
+    }
+    let shared = Arc::clone(&cx.shared);
+    to_completion(async move {
+        let grown = shared.broker.update_partitions(&topic.name, count, false).await;
+        shared.catalog.forget(&topic.name);
+        Ok(grown?)
+    })
+    .await
+}
+
+pub(super) async fn current_topic(cx: &Cx, name: &str) -> Result<Arc<Topic>, Refusal> {
+    cx.shared.current_topic(&cx.visible_topic_name(name).await?).await
+}
+
+pub(super) fn check_not_internal(topic: &Topic) -> Result<(), Refusal> {
+    if topic.is_internal() {
+        return Err(Refusal::new(Code::InvalidTopicException, format!("{} is managed by the broker", topic.name)));
+    }
+    Ok(())
+}

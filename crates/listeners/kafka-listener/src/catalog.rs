@@ -1,0 +1,457 @@
+//! Topics as Kafka clients see them: with an id, at least one partition, and configs.
+//!
+//! A topic id is a hash of the topic's name and of something that changes when the topic is deleted and created again.
+//! For a partitioned topic that is the property `kafkaTopicUUID`, which is set at first use. For any other it is the
+//! creation time of its managed ledger. The node `/kafka/topics/<id>` leads back to the name and holds the configs, so
+//! a new topic never inherits those of an old one.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+
+use broker::api::{
+    BrokerErrorKind, Domain, InactiveTopicPolicies, NamespaceName, PartitionedTopicMetadata, RetentionPolicies,
+    TopicName, TopicsMode, is_system,
+};
+use metadata::{Event, Expected, Watch};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tracing::{debug, info, warn};
+use uuid::Uuid;
+
+use crate::topic_config::{Configs, Storage, TopicConfig};
+use crate::{Code, Refusal, Shared, names, stored};
+
+const RECORDS: &str = "/kafka/topics";
+const PARTITIONED_TOPICS: &str = "/admin/partitioned-topics";
+
+/// The property in which Kafka-on-Pulsar keeps the id of a partitioned topic.
+const UUID_PROPERTY: &str = "kafkaTopicUUID";
+
+const NEEDS_TOPIC_POLICIES: &str = "the topic needs a retention or compaction policy of its own: set \
+                                    topicLevelPoliciesEnabled=true, or give its namespace a retention policy";
+
+/// The number of cached topics at which those that nobody holds are dropped.
+const MAX_CACHED: usize = 50_000;
+
+/// The number of changed topics whose ids are remembered in case the change is the start of their deletion.
+const MAX_RECENTLY_CHANGED: usize = 256;
+
+/// An existing topic, as it was when it was read.
+#[derive(Debug)]
+pub(crate) struct Topic {
+    /// The name without a partition suffix.
+    pub(crate) name: TopicName,
+    pub(crate) id: Uuid,
+    /// 1 if the topic is not partitioned.
+    pub(crate) partitions: u32,
+    pub(crate) is_partitioned: bool,
+    pub(crate) config: TopicConfig,
+    /// The configs that have been set on the topic.
+    pub(crate) configs: Configs,
+    is_stale: AtomicBool,
+}
+
+/// The value of `/kafka/topics/<id>`.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Record {
+    topic: String,
+    configs: Configs,
+}
+
+/// The cache of topics.
+#[derive(Default)]
+pub(crate) struct Catalog(Mutex<Cache>);
+
+#[derive(Default)]
+struct Cache {
+    by_name: HashMap<TopicName, Arc<Topic>>,
+    by_id: HashMap<Uuid, Arc<Topic>>,
+    /// Counts the changes of the store. What was read across a change is not cached.
+    changes: u64,
+    /// Dropping this ends the task that watches the store. The task starts with the first use.
+    watcher: Option<oneshot::Sender<()>>,
+}
+
+impl Topic {
+    /// Returns the Pulsar topic that stores a partition.
+    pub(crate) fn partition(&self, index: i32) -> Result<TopicName, Refusal> {
+        match u32::try_from(index).ok().filter(|index| *index < self.partitions) {
+            Some(index) if self.is_partitioned => Ok(self.name.partition(index)),
+            Some(_) => Ok(self.name.clone()),
+            None => Err(Refusal::new(Code::UnknownTopicOrPartition, format!("{} has no partition {index}", self.name))),
+        }
+    }
+
+    /// Returns whether the topic may have been changed or deleted since it was read.
+    #[inline]
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale.load(Relaxed)
+    }
+
+    /// Returns whether a coordinator writes this topic.
+    pub(crate) fn is_internal(&self) -> bool {
+        names::is_internal(&self.name)
+    }
+}
+
+impl Catalog {
+    pub(crate) fn stop(&self) {
+        self.0.lock().watcher = None;
+    }
+
+    /// Drops a topic that has changed.
+    pub(crate) fn forget(&self, name: &TopicName) {
+        let mut cache = self.0.lock();
+        cache.changes += 1;
+        cache.remove(name);
+    }
+
+    fn on_event(&self, event: &Event) {
+        let path = match event {
+            // Missing topics are not cached.
+            Event::Created { .. } | Event::ChildrenChanged { .. } => return,
+            Event::Modified { path } | Event::Deleted { path } => Some(path),
+            Event::Resync => None,
+        };
+        let mut cache = self.0.lock();
+        cache.changes += 1;
+        let changed: Vec<TopicName> = match path {
+            None => cache.by_name.keys().cloned().collect(),
+            Some(path) => {
+                let by_id = || Some(cache.by_id.get(&path.rsplit('/').next()?.parse().ok()?)?.name.clone());
+                partitioned_topic_at(path).or_else(by_id).into_iter().collect()
+            }
+        };
+        changed.iter().for_each(|name| cache.remove(name));
+    }
+}
+
+impl Cache {
+    fn remove(&mut self, name: &TopicName) {
+        if let Some(topic) = self.by_name.remove(name) {
+            self.by_id.remove(&topic.id);
+            topic.is_stale.store(true, Relaxed);
+        }
+    }
+
+    fn insert(&mut self, topic: &Arc<Topic>) {
+        self.remove(&topic.name);
+        if self.by_name.len() >= MAX_CACHED && self.by_name.len().is_multiple_of(MAX_CACHED) {
+            // The two maps hold one reference each.
+            self.by_name.retain(|_, topic| Arc::strong_count(topic) > 2);
+            self.by_id.retain(|_, topic| self.by_name.contains_key(&topic.name));
+        }
+        self.by_name.insert(topic.name.clone(), Arc::clone(topic));
+        self.by_id.insert(topic.id, Arc::clone(topic));
+    }
+}
+
+impl Shared {
+    /// Returns a topic, from the cache if it is partitioned. The deletion of other topics is not watched.
+    pub(crate) async fn topic(self: &Arc<Self>, name: &TopicName) -> Result<Arc<Topic>, Refusal> {
+        let cached = self.catalog.0.lock().by_name.get(name).filter(|topic| topic.is_partitioned).cloned();
+        match cached {
+            Some(topic) => Ok(topic),
+            None => Box::pin(self.current_topic(name)).await,
+        }
+    }
+
+    /// Fails with UNKNOWN_TOPIC_ID.
+    pub(crate) async fn topic_by_id(self: &Arc<Self>, id: Uuid) -> Result<Arc<Topic>, Refusal> {
+        let unknown = || Refusal::new(Code::UnknownTopicId, format!("no topic has the id {id}"));
+        let cached = self.catalog.0.lock().by_id.get(&id).map(|topic| topic.name.clone());
+        let name = match cached {
+            Some(name) => name,
+            None => {
+                let (record, _) = stored::read::<Record>(&*self.store, &record_path(id)).await?;
+                record.and_then(|record| TopicName::parse(&record.topic).ok()).ok_or_else(unknown)?
+            }
+        };
+        let found = match self.topic(&name).await {
+            // The cache may be behind the broker that gave the client the id.
+            Ok(topic) if topic.id != id => Box::pin(self.current_topic(&name)).await,
+            found => found,
+        };
+        match found {
+            Ok(topic) if topic.id == id => Ok(topic),
+            Err(refusal) if refusal.code != Code::UnknownTopicOrPartition => Err(refusal),
+            Ok(_) | Err(_) => Err(unknown()),
+        }
+    }
+
+    /// Like [`Self::topic`], but checks the existence and the number of partitions in the metadata store.
+    pub(crate) async fn current_topic(self: &Arc<Self>, name: &TopicName) -> Result<Arc<Topic>, Refusal> {
+        let changes = self.watch_topics();
+        let identity = self.identity(name).await?;
+        let cached = self.catalog.0.lock().by_name.get(name).cloned();
+        let Some((id, partitions)) = identity else {
+            if cached.is_some() {
+                self.catalog.forget(name);
+            }
+            return Err(Refusal::new(Code::UnknownTopicOrPartition, format!("the topic {name} does not exist")));
+        };
+        if let Some(cached) = cached.filter(|cached| cached.id == id && cached.partitions == partitions.max(1)) {
+            return Ok(cached);
+        }
+        let configs = self.ensure_record(id, name, Configs::new()).await?;
+        let config = TopicConfig::new(&configs, self.broker.config().max_message_bytes);
+        let (partitions, is_partitioned) = (partitions.max(1), partitions > 0);
+        let mut cache = self.catalog.0.lock();
+        let is_stale = AtomicBool::new(cache.changes != changes);
+        let topic = Arc::new(Topic { name: name.clone(), id, partitions, is_partitioned, config, configs, is_stale });
+        if !topic.is_stale() {
+            cache.insert(&topic);
+        }
+        Ok(topic)
+    }
+
+    /// Returns the id of a topic, and its number of partitions, which is 0 if it is not partitioned.
+    async fn identity(&self, name: &TopicName) -> Result<Option<(Uuid, u32)>, Refusal> {
+        let of = |metadata: &PartitionedTopicMetadata| {
+            Some((topic_id(name, metadata.properties.as_ref()?.get(UUID_PROPERTY)?), metadata.partitions))
+        };
+        if let Some(metadata) = self.broker.partitioned_metadata(name).await?.filter(|topic| topic.partitions > 0) {
+            if let Some(identity) = of(&metadata) {
+                return Ok(Some(identity));
+            }
+            let uuid = Uuid::new_v4().to_string();
+            return Ok(self.broker.init_partitioned_property(name, UUID_PROPERTY, &uuid).await?.as_ref().and_then(of));
+        }
+        let ledger = self.store.get(&format!("/managed-ledgers/{}", name.managed_ledger_name())).await?;
+        let ledger = ledger.filter(|node| !node.value.is_empty());
+        Ok(ledger.map(|node| (topic_id(name, &node.stat.created_ms.to_string()), 0)))
+    }
+
+    /// Creates the record of a topic unless it exists, and returns its configs.
+    async fn ensure_record(&self, id: Uuid, name: &TopicName, configs: Configs) -> Result<Configs, Refusal> {
+        let (path, new) = (record_path(id), Record { topic: name.to_string(), configs });
+        loop {
+            if let (Some(record), _) = stored::read::<Record>(&*self.store, &path).await? {
+                return Ok(record.configs);
+            }
+            match self.store.put(&path, stored::encode(&new), Expected::Absent).await {
+                Ok(_) => return Ok(new.configs),
+                Err(error) if error.is_bad_version() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Starts watching the store unless that has happened, and returns the count of its changes.
+    fn watch_topics(self: &Arc<Self>) -> u64 {
+        let mut cache = self.catalog.0.lock();
+        if cache.watcher.is_none() {
+            let (stop, stopped) = oneshot::channel();
+            cache.watcher = Some(stop);
+            let watches = (self.store.watch(RECORDS), self.store.watch(PARTITIONED_TOPICS));
+            let shared = Arc::downgrade(self);
+            self.broker.spawn_on(0, move || follow_changes(shared, watches, stopped));
+        }
+        cache.changes
+    }
+
+    /// Lists the topics of a namespace, without partitions and without those of the broker.
+    pub(crate) async fn topics_of(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, Refusal> {
+        let mut all = match self.broker.topics(namespace, TopicsMode::Persistent, false).await {
+            Err(error) if error.kind == BrokerErrorKind::NotFound => return Ok(Vec::new()),
+            stored => stored?,
+        };
+        all.extend(self.broker.partitioned_topics(Domain::Persistent, namespace).await?);
+        let all = all.into_iter().collect::<BTreeSet<_>>().into_iter().filter_map(|name| TopicName::parse(&name).ok());
+        Ok(all.filter(|topic| !topic.is_partition() && !is_system(topic) && !names::is_internal(topic)).collect())
+    }
+
+    /// Creates a partitioned topic. Its policies and configs are stored first, so that no crash leaves a topic that
+    /// keeps its messages for a shorter time than its creator asked for.
+    pub(crate) async fn create_topic(
+        self: &Arc<Self>,
+        name: &TopicName,
+        partitions: u32,
+        configs: Configs,
+    ) -> Result<Arc<Topic>, Refusal> {
+        self.check_topic_missing(name).await?;
+        self.store_policies_of_new_topic(name, &configs).await?;
+        let uuid = Uuid::new_v4().to_string();
+        let id = topic_id(name, &uuid);
+        self.ensure_record(id, name, configs).await?;
+        let properties = Some([(UUID_PROPERTY.to_owned(), uuid)].into());
+        let metadata = PartitionedTopicMetadata { partitions, properties, ..PartitionedTopicMetadata::default() };
+        let created = self.broker.create_partitioned_topic(name, metadata).await;
+        match (self.current_topic(name).await, created) {
+            // Partitions that could not be opened yet are created by their first client.
+            (Ok(topic), _) if topic.id == id => {
+                info!(topic = %name, partitions, "topic created by a Kafka client");
+                Ok(topic)
+            }
+            (Ok(winner), _) => {
+                self.delete_record(id).await;
+                self.store_policies_of_new_topic(name, &winner.configs).await?;
+                Err(already_exists(name))
+            }
+            (Err(missing), Err(error)) if missing.code == Code::UnknownTopicOrPartition => {
+                self.delete_record(id).await;
+                let is_limit = error.kind == BrokerErrorKind::TooManyRequests;
+                Err(if is_limit { Refusal::new(Code::PolicyViolation, error.message) } else { error.into() })
+            }
+            (Err(refusal), _) => Err(refusal),
+        }
+    }
+
+    pub(crate) async fn check_topic_missing(&self, name: &TopicName) -> Result<(), Refusal> {
+        if self.broker.topic_exists(name).await? { Err(already_exists(name)) } else { Ok(()) }
+    }
+
+    async fn store_policies_of_new_topic(&self, name: &TopicName, configs: &Configs) -> Result<(), Refusal> {
+        let storage = Storage::new(configs, &self.inherited_retention(name).await?);
+        if !self.broker.config().topic_policies && storage == Storage::default() {
+            warn!(topic = %name, "topic-level policies are disabled, so the topic may be deleted when it is inactive");
+            return Ok(());
+        }
+        let stored = self.broker.change_topic_policies_here(name, |policies| {
+            policies.retention_policies = storage.retention;
+            policies.compaction_threshold = storage.compaction_threshold;
+            // The offsets of a partition would start again at 0.
+            policies.inactive_topic_policies =
+                Some(InactiveTopicPolicies { delete_while_inactive: false, ..InactiveTopicPolicies::default() });
+        });
+        stored.await.map_err(|error| match error.kind {
+            BrokerErrorKind::NotAllowed => Refusal::new(Code::PolicyViolation, NEEDS_TOPIC_POLICIES),
+            _ => error.into(),
+        })
+    }
+
+    /// Returns the retention that a topic has without a policy of its own.
+    pub(crate) async fn inherited_retention(&self, name: &TopicName) -> Result<RetentionPolicies, Refusal> {
+        let inherited = self.broker.inherited_policies(name).await?.retention;
+        Ok(inherited.unwrap_or_else(|| self.settings.default_retention.clone()))
+    }
+
+    /// Changes the configs of a topic, and then the policies that follow from those that have changed. Policies that
+    /// were set through Pulsar's admin API stay in effect otherwise.
+    pub(crate) async fn change_configs(
+        &self,
+        topic: &Topic,
+        change: impl Fn(&mut Configs) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let (path, inherited) = (record_path(topic.id), self.inherited_retention(&topic.name).await?);
+        loop {
+            let (record, expected) = stored::read::<Record>(&*self.store, &path).await?;
+            let before = record.map(|record| record.configs).unwrap_or_default();
+            let mut configs = before.clone();
+            change(&mut configs)?;
+            // The policies come first: a request that is repeated after a failure must still find a difference.
+            let (old, new) = (Storage::new(&before, &inherited), Storage::new(&configs, &inherited));
+            let sets_retention =
+                |name: &String| name.starts_with("retention.") && before.get(name) != configs.get(name);
+            let is_retention_changed = old.retention != new.retention || configs.keys().any(sets_retention);
+            if is_retention_changed || old != new {
+                let changed = self.broker.change_topic_policies_here(&topic.name, |policies| {
+                    if is_retention_changed {
+                        policies.retention_policies = new.retention;
+                    }
+                    if old.compaction_threshold != new.compaction_threshold {
+                        policies.compaction_threshold = new.compaction_threshold;
+                    }
+                });
+                changed.await?;
+            }
+            let record = Record { topic: topic.name.to_string(), configs };
+            let written = self.store.put(&path, stored::encode(&record), expected).await;
+            self.catalog.forget(&topic.name);
+            match written {
+                Err(error) if error.is_bad_version() => {}
+                written => return Ok(written.map(drop)?),
+            }
+        }
+    }
+
+    /// Deletes a topic, even if it has clients.
+    pub(crate) async fn delete_topic(&self, topic: &Topic) -> Result<(), Refusal> {
+        let deleted = match topic.is_partitioned {
+            true => self.broker.delete_partitioned_topic(&topic.name, true).await,
+            false => self.broker.delete_topic(&topic.name, true).await,
+        };
+        self.catalog.forget(&topic.name);
+        deleted?;
+        self.delete_record(topic.id).await;
+        info!(topic = %topic.name, "topic deleted by a Kafka client");
+        Ok(())
+    }
+
+    async fn delete_record(&self, id: Uuid) {
+        if let Err(error) = self.store.delete(&record_path(id), Expected::Any).await {
+            debug!(%id, %error, "the record of a deleted topic is not removed");
+        }
+    }
+}
+
+/// Keeps the cache up to date, and removes the records of topics that are deleted through Pulsar's admin API.
+async fn follow_changes(shared: Weak<Shared>, watches: (Watch, Watch), mut stopped: oneshot::Receiver<()>) {
+    let (mut records, mut partitioned) = watches;
+    let mut recently_changed = VecDeque::new();
+    loop {
+        // All branches are cancel-safe, and their order does not matter.
+        let event = tokio::select! {
+            _ = &mut stopped => None,
+            event = records.next() => event,
+            event = partitioned.next() => event,
+        };
+        let Some((event, shared)) = event.zip(shared.upgrade()) else { return };
+        let name = event.path().and_then(partitioned_topic_at);
+        let cached = name.as_ref().and_then(|name| shared.catalog.0.lock().by_name.get(name).cloned());
+        shared.catalog.on_event(&event);
+        // A deletion first marks the topic, which is a modification and drops it from the cache.
+        if let Some(topic) = cached {
+            recently_changed.truncate(MAX_RECENTLY_CHANGED - 1);
+            recently_changed.push_front(topic);
+        }
+        if let (Event::Deleted { .. }, Some(name)) = (&event, name)
+            && let Some(id) = recently_changed.iter().find(|topic| topic.name == name).map(|topic| topic.id)
+            && shared.identity(&name).await.is_ok_and(|now| now.is_none_or(|(current, _)| current != id))
+        {
+            shared.delete_record(id).await;
+        }
+    }
+}
+
+/// Returns the topic whose partitioned-topic metadata is at this path.
+fn partitioned_topic_at(path: &str) -> Option<TopicName> {
+    TopicName::from_managed_ledger_name(path.strip_prefix(PARTITIONED_TOPICS)?.strip_prefix('/')?).ok()
+}
+
+fn record_path(id: Uuid) -> String {
+    format!("{RECORDS}/{id}")
+}
+
+/// The name is part of the hash because users can copy a property from one topic to another.
+fn topic_id(name: &TopicName, incarnation: &str) -> Uuid {
+    let hash = ring::digest::digest(&ring::digest::SHA256, format!("{name}\0{incarnation}").as_bytes());
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&hash.as_ref()[..16]);
+    // Kafka's tools print ids in Base64, and would take one that begins with `-` for an option.
+    bytes[0] &= 0x7f;
+    Uuid::from_bytes(bytes)
+}
+
+fn already_exists(name: &TopicName) -> Refusal {
+    Refusal::new(Code::TopicAlreadyExists, format!("Topic '{}' already exists.", name.local_name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_record_and_id() {
+        let golden = r#"{"version":1,"topic":"persistent://a/b/t","configs":{"cleanup.policy":"compact"}}"#;
+        let configs = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
+        let record = Record { topic: "persistent://a/b/t".to_owned(), configs };
+        assert_eq!(stored::encode(&record), golden);
+        assert_eq!(stored::decode::<Record>("", golden.as_bytes()).unwrap(), record);
+        let id = topic_id(&record.topic.parse().unwrap(), "1");
+        assert_eq!(record_path(id), "/kafka/topics/47b977b0-a929-abc7-459c-ba14e2540389");
+    }
+}

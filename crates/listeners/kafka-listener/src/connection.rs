@@ -1,0 +1,405 @@
+//! One client connection: it reads requests, starts them in order, and writes their responses in order.
+//!
+//! As in Kafka, a request starts when all earlier ones have been answered. The exception is a run of requests of a
+//! pipelined API such as Produce, which start at once so that they can share a group commit.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use authorization::Caller;
+use bytes::{Buf, BufMut, Bytes};
+use kafka_protocol::messages::{ApiKey, RequestHeader};
+use network::{Closed, FrameTooLarge, Intake, Lease, OUTPUT_HIGH_WATERMARK, SMALL_FRAME, Transport};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use tracing::{Instrument as _, debug, info, info_span, warn};
+
+use crate::listener::KafkaPort;
+use crate::sasl::{self, Admission};
+use crate::{Api, Areas, Body, Call, Client, ConnectionAreas, Cx, Reply, Shared, discovery};
+
+/// Kafka's default for `socket.request.max.bytes`. The memory limit may allow less.
+const MAX_REQUEST_BYTES: usize = 100 << 20;
+
+/// The length of the size field before a frame.
+const SIZE_FIELD: usize = 4;
+
+/// The interval of the checks for idleness. A client has two of them to authenticate.
+const TICK: Duration = Duration::from_secs(30);
+
+/// How long a close waits for the peer to read the last responses and disconnect.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a closing connection waits for the outcome of the pipelined requests that have started.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The part of a connection that handlers use.
+pub(crate) struct ConnectionState {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) client: Arc<Client>,
+    pub(crate) areas: ConnectionAreas,
+    /// Set while no request may start because the client exceeds a rate limit.
+    throttle: Option<Pin<Box<Sleep>>>,
+    shard_votes: ShardVotes,
+}
+
+/// The shard that leads among those that a connection has worked with, by the Boyer-Moore majority vote.
+#[derive(Default)]
+struct ShardVotes {
+    shard: usize,
+    lead: u32,
+    total: u32,
+}
+
+/// The state of one connection, owned by the task that serves it.
+pub(crate) struct Connection {
+    state: ConnectionState,
+    /// The requests that have started and are not answered yet, oldest first.
+    started: VecDeque<Started>,
+    /// A frame, without its size field, that waits for the requests before it.
+    waiting: Option<(Bytes, Lease)>,
+    /// Whether the last request was a Produce, so that reading depends on the memory budget.
+    is_producing: bool,
+    is_established: bool,
+    opened: Instant,
+    last_active: Instant,
+    tick: Pin<Box<Sleep>>,
+    transport: Transport,
+}
+
+/// A request whose handler has been called.
+struct Started {
+    key: ApiKey,
+    header: ResponseHeader,
+    reply: Reply,
+    since: Instant,
+    _memory: Lease,
+}
+
+/// What precedes the body of a response, after its size.
+#[derive(Clone, Copy)]
+enum ResponseHeader {
+    /// The tokens that follow a SaslHandshake of version 0 have no header.
+    Absent,
+    Plain {
+        correlation_id: i32,
+    },
+    Flexible {
+        correlation_id: i32,
+    },
+}
+
+/// Why a connection is closed.
+#[derive(Debug, thiserror::Error)]
+enum CloseReason {
+    #[error(transparent)]
+    Transport(#[from] Closed),
+    #[error("a request has {} bytes, and the limit is {}", .0.bytes, .0.max_bytes)]
+    TooLarge(FrameTooLarge),
+    #[error("version {version} of the API with key {key} is not supported")]
+    Unsupported { key: i16, version: i16 },
+    #[error("{0}")]
+    Other(&'static str),
+}
+
+impl ConnectionState {
+    pub(crate) fn cx(&self, call: &Call) -> Cx {
+        Cx {
+            shared: Arc::clone(&self.shared),
+            client: Arc::clone(&self.client),
+            version: call.version,
+            client_id: call.client_id.clone(),
+        }
+    }
+
+    /// Starts no further request for this long.
+    pub(crate) fn throttle(&mut self, time: Duration) {
+        let until = Instant::now() + time;
+        if self.throttle.as_ref().is_none_or(|throttle| throttle.deadline() < until) {
+            self.throttle = Some(Box::pin(sleep_until(until)));
+        }
+    }
+
+    /// Records work on a topic of this shard. The connection moves to the shard that has most of its work.
+    #[inline]
+    pub(crate) fn worked_on_shard(&mut self, shard: usize) {
+        let votes = &mut self.shard_votes;
+        if votes.lead == 0 {
+            votes.shard = shard;
+        }
+        votes.lead = if votes.shard == shard { votes.lead.saturating_add(1) } else { votes.lead - 1 };
+        votes.total = votes.total.saturating_add(1);
+    }
+}
+
+impl ShardVotes {
+    /// Returns the shard that had a clear majority, and starts a new vote.
+    fn take(&mut self) -> Option<usize> {
+        let ShardVotes { shard, lead, total } = std::mem::take(self);
+        (lead > total / 2).then_some(shard)
+    }
+}
+
+impl Connection {
+    pub(crate) fn new(port: &KafkaPort, transport: Transport) -> Connection {
+        let (shared, address, now) = (Arc::clone(&port.shared), transport.remote(), Instant::now());
+        let caller = Caller::new(None, None, Some(address));
+        let client = Arc::new(Client::new(&shared, caller, address, Arc::clone(&port.name), None));
+        let mut areas = ConnectionAreas::default();
+        areas.sasl.certificate = transport.certificate().filter(|_| port.accepts_certificates).map(<[u8]>::to_vec);
+        Connection {
+            tick: Box::pin(sleep(tick_interval(&shared))),
+            state: ConnectionState { shared, client, areas, throttle: None, shard_votes: ShardVotes::default() },
+            started: VecDeque::new(),
+            waiting: None,
+            is_producing: false,
+            is_established: false,
+            opened: now,
+            last_active: now,
+            transport,
+        }
+    }
+
+    /// Serves the connection until it closes or moves to another shard's thread.
+    pub(crate) async fn run(mut self: Box<Self>) {
+        let span = info_span!("kafka", cnx = %self.transport.remote());
+        match poll_fn(|cx| self.poll_serve(cx)).instrument(span.clone()).await {
+            Ok(shard) => self.move_to(shard),
+            Err(reason) => self.close(reason).instrument(span).await,
+        }
+    }
+
+    fn move_to(mut self: Box<Self>, shard: usize) {
+        self.state.shared.broker.clone().spawn_on(shard, move || async move {
+            self.transport.arrive();
+            self.tick = Box::pin(sleep_until(self.tick.deadline()));
+            self.run().await;
+        });
+    }
+
+    async fn close(&mut self, reason: CloseReason) {
+        match &reason {
+            CloseReason::Transport(Closed::NotReading | Closed::NotSending) => warn!(%reason, "connection closed"),
+            CloseReason::TooLarge(_) if self.is_established => info!(%reason, "connection closed"),
+            _ => debug!(%reason, "connection closed"),
+        }
+        match reason {
+            // A producer that waits for no acknowledgement may disconnect right after its last request.
+            CloseReason::Transport(Closed::ByPeer) => self.drain(self.state.shared.settings.request_timeout).await,
+            CloseReason::Transport(Closed::Stopping) => {
+                self.drain(DRAIN_TIMEOUT).await;
+                self.transport.close_gracefully(CLOSE_TIMEOUT).await;
+            }
+            CloseReason::Transport(_) => {}
+            CloseReason::TooLarge(_) | CloseReason::Unsupported { .. } | CloseReason::Other(_) => {
+                self.transport.close_gracefully(CLOSE_TIMEOUT).await;
+            }
+        }
+    }
+
+    /// Waits for the outcome of the Produce requests that have started.
+    async fn drain(&mut self, within: Duration) {
+        let drained = poll_fn(|cx| {
+            let is_over = self.collect_replies(cx).is_err()
+                || self.started.front().is_none_or(|oldest| oldest.key != ApiKey::Produce);
+            if is_over { Poll::Ready(()) } else { Poll::Pending }
+        });
+        // Clients repeat what has not been answered.
+        let _ = timeout(within, drained).await;
+    }
+
+    /// The event loop. `Ok` holds the shard to whose thread the connection should move.
+    fn poll_serve(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, CloseReason>> {
+        loop {
+            self.collect_replies(cx)?;
+            while self.start_requests(cx)? {
+                self.collect_replies(cx)?;
+            }
+            let votes = &mut self.state.shard_votes;
+            if let Some(shard) = self.transport.better_shard(|| votes.take()) {
+                return Poll::Ready(Ok(shard));
+            }
+            while self.tick.as_mut().poll(cx).is_ready() {
+                self.on_tick()?;
+            }
+            let intake = match self.is_producing {
+                _ if self.waiting.is_some() || !self.has_room() => Intake::Paused,
+                true => Intake::Publishes,
+                false => Intake::Requests,
+            };
+            std::task::ready!(self.transport.poll_io(intake, cx))?;
+        }
+    }
+
+    fn on_tick(&mut self) -> Result<(), CloseReason> {
+        let (now, shared) = (Instant::now(), &self.state.shared);
+        self.tick.as_mut().reset(now + tick_interval(shared));
+        self.transport.tick();
+        if !self.is_established && shared.settings.authenticator.is_some() && now - self.opened >= 2 * TICK {
+            return Err(CloseReason::Other("the client has not authenticated in time"));
+        }
+        if self.started.is_empty() {
+            self.started.shrink_to_fit();
+            if shared.settings.max_idle.is_some_and(|max_idle| now - self.last_active >= max_idle) {
+                return Err(CloseReason::Other("it has been idle for connectionMaxIdleMs"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether no back-pressure applies.
+    fn has_room(&self) -> bool {
+        self.state.throttle.is_none()
+            && self.started.len() < self.state.shared.settings.max_queued_requests
+            && self.transport.output_len() <= OUTPUT_HIGH_WATERMARK
+    }
+
+    /// Starts the requests that may start now, and returns whether there were any.
+    fn start_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        if self.state.throttle.as_mut().is_some_and(|throttle| throttle.as_mut().poll(cx).is_ready()) {
+            self.state.throttle = None;
+        }
+        let mut has_started = false;
+        while self.has_room() {
+            if self.waiting.is_none() {
+                self.waiting = self.next_frame()?;
+            }
+            let Some((frame, _)) = &self.waiting else { break };
+            let api = frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)));
+            let may_follow = |last: &Started| api.is_some_and(|api| api.is_pipelined && api.key == last.key);
+            if !self.started.back().is_none_or(may_follow) {
+                break;
+            }
+            let admission = sasl::admit(&mut self.state, api.map(|api| api.key), cx);
+            let Poll::Ready(admission) = admission.map_err(CloseReason::Other)? else { break };
+            let Some((frame, memory)) = self.waiting.take() else { break };
+            let (key, header, reply) = match admission {
+                Admission::Token => {
+                    (ApiKey::SaslAuthenticate, ResponseHeader::Absent, sasl::serve_token(&mut self.state, frame))
+                }
+                Admission::Request => match self.start(api, frame) {
+                    Ok(started) => started,
+                    // The responses to the earlier requests are written first.
+                    Err(_) if !self.started.is_empty() => {
+                        (ApiKey::ApiVersions, ResponseHeader::Absent, Reply::Close("a request cannot be served"))
+                    }
+                    Err(reason) => return Err(reason),
+                },
+            };
+            self.state.shared.requests.started(key);
+            self.is_producing = key == ApiKey::Produce;
+            self.started.push_back(Started { key, header, reply, since: Instant::now(), _memory: memory });
+            has_started = true;
+        }
+        Ok(has_started)
+    }
+
+    fn next_frame(&mut self) -> Result<Option<(Bytes, Lease)>, CloseReason> {
+        // A stranger must not send large frames, because they use the memory that is reserved for messages.
+        let max_bytes = if sasl::is_admitted(&self.state) { MAX_REQUEST_BYTES } else { SMALL_FRAME };
+        let frame = self.transport.next_frame(max_bytes).map_err(CloseReason::TooLarge)?;
+        Ok(frame.map(|mut frame| {
+            let memory = self.transport.network().lease(frame.len());
+            frame.advance(SIZE_FIELD);
+            (frame, memory)
+        }))
+    }
+
+    /// Parses the header of a request and calls its handler.
+    fn start(&mut self, api: Option<Api>, mut frame: Bytes) -> Result<(ApiKey, ResponseHeader, Reply), CloseReason> {
+        let mut start = frame.get(..8).ok_or(CloseReason::Other("a request is shorter than its header"))?;
+        let (key, version, correlation_id) = (start.get_i16(), start.get_i16(), start.get_i32());
+        let api = match api {
+            Some(api) if api.has_version(version) => api,
+            Some(Api { key: key @ ApiKey::ApiVersions, .. }) => {
+                let reply = discovery::unsupported_api_versions(&self.state.shared);
+                return Ok((key, ResponseHeader::Plain { correlation_id }, reply));
+            }
+            _ => return Err(CloseReason::Unsupported { key, version }),
+        };
+        let header: RequestHeader = crate::decode::decode(&mut frame, api.key.request_header_version(version))
+            .map_err(|_| CloseReason::Other("the header of a request is malformed"))?;
+        let call = Call { key: api.key, version, client_id: header.client_id.unwrap_or_default() };
+        let header = match api.key.response_header_version(version) {
+            0 => ResponseHeader::Plain { correlation_id },
+            _ => ResponseHeader::Flexible { correlation_id },
+        };
+        Ok((api.key, header, (api.serve)(&mut self.state, call, frame)))
+    }
+
+    /// Moves the responses that are ready, and have no unanswered request before them, to the output.
+    fn collect_replies(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        Areas::poll_connection(&mut self.state, cx).map_err(CloseReason::Other)?;
+        while let Some(oldest) = self.started.front_mut() {
+            let next = match &mut oldest.reply {
+                Reply::Later(future) => future.as_mut().poll(cx),
+                Reply::Poll(poll) => poll(&mut self.state, cx),
+                Reply::Close(why) => return Err(CloseReason::Other(why)),
+                Reply::Now(_) | Reply::None => {
+                    self.answer_oldest()?;
+                    continue;
+                }
+            };
+            match next {
+                Poll::Ready(reply) => oldest.reply = reply,
+                Poll::Pending => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn answer_oldest(&mut self) -> Result<(), CloseReason> {
+        let Some(Started { key, header, reply, since, .. }) = self.started.pop_front() else { return Ok(()) };
+        self.last_active = Instant::now();
+        self.state.shared.requests.ended(key, self.last_active - since);
+        if !self.is_established && sasl::is_admitted(&self.state) {
+            self.is_established = true;
+            self.transport.mark_established();
+        }
+        match reply {
+            Reply::Now(Body::One(body)) => {
+                self.write_header(header, body.len())?;
+                self.transport.payload(body);
+            }
+            Reply::Now(Body::Many(parts)) => {
+                self.write_header(header, parts.iter().map(Bytes::len).sum())?;
+                parts.into_iter().for_each(|part| self.transport.payload(part));
+            }
+            Reply::None | Reply::Later(_) | Reply::Poll(_) | Reply::Close(_) => {}
+        }
+        Ok(())
+    }
+
+    fn write_header(&mut self, header: ResponseHeader, body_bytes: usize) -> Result<(), CloseReason> {
+        let (correlation_id, tagged_fields): (_, &[u8]) = match header {
+            ResponseHeader::Absent => (None, &[]),
+            ResponseHeader::Plain { correlation_id } => (Some(correlation_id), &[]),
+            ResponseHeader::Flexible { correlation_id } => (Some(correlation_id), &[0]),
+        };
+        let size = correlation_id.map_or(0, |id| size_of_val(&id)) + tagged_fields.len() + body_bytes;
+        let size = i32::try_from(size).map_err(|_| CloseReason::Other("a response is too large"))?;
+        self.transport.encode(|out| {
+            out.put_i32(size);
+            if let Some(correlation_id) = correlation_id {
+                out.put_i32(correlation_id);
+            }
+            out.put_slice(tagged_fields);
+        });
+        Ok(())
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        for request in &self.started {
+            self.state.shared.requests.ended(request.key, request.since.elapsed());
+        }
+    }
+}
+
+fn tick_interval(shared: &Shared) -> Duration {
+    shared.settings.max_idle.map_or(TICK, |max_idle| (max_idle / 2).clamp(Duration::from_millis(100), TICK))
+}

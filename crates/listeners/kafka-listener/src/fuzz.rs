@@ -1,0 +1,48 @@
+//! Fuzz targets: no input may cause a panic or an allocation out of proportion.
+
+use bytes::Bytes;
+use kafka_protocol::messages::{self, ApiKey, RequestHeader};
+
+use crate::decode::decode;
+use crate::sasl::scram::{Challenged, ClientFirst, Credential, Hash};
+use crate::{names, sasl};
+
+/// Decodes a request without its size field.
+pub fn request(bytes: &[u8]) {
+    let Some(&[key_high, key_low, version_high, version_low]) = bytes.first_chunk() else { return };
+    let Ok(key) = ApiKey::try_from(i16::from_be_bytes([key_high, key_low])) else { return };
+    let (version, mut bytes) = (i16::from_be_bytes([version_high, version_low]), Bytes::copy_from_slice(bytes));
+    if decode::<RequestHeader>(&mut bytes, key.request_header_version(version)).is_err() {
+        return;
+    }
+    macro_rules! decode_body {
+        ($($key:ident $request:ident),*) => {
+            match key {
+                $(ApiKey::$key => drop(decode::<messages::$request>(&mut bytes, version)),)*
+                _ => {}
+            }
+        };
+    }
+    // These have all kinds of fields between them: nested arrays, bytes, booleans, ids and tagged structs.
+    decode_body!(
+        Produce ProduceRequest, Fetch FetchRequest, Metadata MetadataRequest, JoinGroup JoinGroupRequest,
+        OffsetFetch OffsetFetchRequest, ApiVersions ApiVersionsRequest, CreateTopics CreateTopicsRequest,
+        SaslAuthenticate SaslAuthenticateRequest, AlterClientQuotas AlterClientQuotasRequest,
+        ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest
+    );
+}
+
+/// Parses the bytes as each SASL token, and as a topic name.
+pub fn text(bytes: &[u8]) {
+    let _ = (sasl::messages::plain(bytes), sasl::messages::oauth_bearer(bytes), ClientFirst::parse(bytes));
+    if let Ok(first) = ClientFirst::parse(b"n,,n=user,r=a") {
+        let challenged = Challenged::new(Hash::Sha256, first, Credential::new(Hash::Sha256, 1, b"salt", b"key"), "b");
+        assert!(challenged.verify(bytes).is_err(), "a proof was guessed");
+    }
+    if let (Ok(name), Ok(namespace)) = (str::from_utf8(bytes), "a/b".parse()) {
+        let namespaces = names::Namespaces { default: &namespace, metadata: &namespace };
+        if let Ok(topic) = names::to_pulsar(name, namespaces) {
+            assert_eq!(names::to_pulsar(&names::to_kafka(&topic, namespaces), namespaces).ok(), Some(topic));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Starts and stops the Kafka ports.
+
+use std::io;
+use std::sync::Arc;
+
+use metadata::MetadataStore;
+use network::{Listener, ListenerStats, Network, Port, Protocol, SizePrefixed, Transport};
+use tokio::task::JoinHandle;
+
+use crate::catalog::Catalog;
+use crate::connection::Connection;
+use crate::metrics::{self, Requests};
+use crate::nodes::{Address, Nodes};
+use crate::{Areas, Sample, Settings, Shared};
+
+/// A bound port, with the name and the address under which clients know it.
+pub struct Endpoint {
+    /// The listener name. A client is given the other brokers' addresses of the same name.
+    pub name: String,
+    pub port: Port,
+    /// A host name or an IP address, without brackets.
+    pub advertised_host: String,
+    pub advertised_port: u16,
+    /// Whether a client certificate alone may authenticate a client. Otherwise it has to use SASL.
+    pub accepts_certificates: bool,
+}
+
+/// A running listener for Kafka's protocol. Call [`Self::stop`] before shutting down the broker.
+pub struct KafkaListener {
+    shared: Arc<Shared>,
+    listeners: Vec<Listener>,
+    /// The task that keeps this broker's addresses registered. A standalone has none.
+    registration: Option<JoinHandle<()>>,
+}
+
+/// What the connections of one port share.
+pub(crate) struct KafkaPort {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) name: Arc<str>,
+    pub(crate) accepts_certificates: bool,
+}
+
+impl KafkaListener {
+    /// Registers this broker's addresses for the other brokers, and starts serving connections on the shard threads.
+    pub async fn serve(
+        network: &Network,
+        store: Arc<dyn MetadataStore>,
+        settings: Settings,
+        endpoints: Vec<Endpoint>,
+    ) -> io::Result<KafkaListener> {
+        let broker = network.broker().clone();
+        let address = |endpoint: &Endpoint| {
+            (endpoint.name.clone(), Address { host: endpoint.advertised_host.clone(), port: endpoint.advertised_port })
+        };
+        let nodes = Nodes::new(&broker, &store, endpoints.iter().map(address).collect());
+        let (areas, offered) = Areas::new(&settings);
+        let (requests, catalog) = (Requests::new(&offered), Catalog::default());
+        let shared = Arc::new(Shared { broker, store, settings, areas, offered, catalog, nodes, requests });
+        let serve = |Endpoint { name, port, accepts_certificates, .. }| {
+            let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
+            Listener::serve(network, Arc::new(protocol), vec![port])
+        };
+        let registration = shared.nodes.register().await.map(tokio::spawn);
+        let listeners = endpoints.into_iter().map(serve).collect::<io::Result<_>>()?;
+        Areas::start(&shared);
+        Ok(KafkaListener { shared, listeners, registration })
+    }
+
+    /// Returns a function that reads the metrics. Samples of the same name are adjacent.
+    pub fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + 'static + use<> {
+        let shared = Arc::clone(&self.shared);
+        let ports: Vec<_> = self.listeners.iter().map(Listener::stats_source).collect();
+        move || {
+            let mut samples = Vec::new();
+            metrics::connections(&ports.iter().map(|stats| stats()).collect::<Vec<ListenerStats>>(), &mut samples);
+            shared.requests.samples(&shared.offered, &mut samples);
+            shared.areas.samples(&mut samples);
+            samples.sort_by_key(|sample| sample.name);
+            samples
+        }
+    }
+
+    /// Withdraws this broker's addresses, closes the connections gracefully, and ends the listener's tasks.
+    pub async fn stop(self) {
+        if let Some(registration) = self.registration {
+            registration.abort();
+            // The task ends only by this abort or by a panic, which its thread has already reported.
+            let _ = registration.await;
+            self.shared.nodes.unregister().await;
+        }
+        futures_util::future::join_all(self.listeners.into_iter().map(Listener::stop)).await;
+        self.shared.areas.stop().await;
+        self.shared.catalog.stop();
+    }
+}
+
+impl Protocol for KafkaPort {
+    type Framing = SizePrefixed;
+
+    fn serve(self: Arc<Self>, transport: Transport) -> impl Future<Output = ()> + 'static {
+        Box::new(Connection::new(&self, transport)).run()
+    }
+}

@@ -1,0 +1,275 @@
+//! Kafka's topic configs: which exist, which values they take, and the Pulsar policies that they become. No I/O.
+
+use std::collections::BTreeMap;
+
+use broker::api::RetentionPolicies;
+
+use crate::{Code, Refusal};
+
+/// The configs that have been set on a topic, by name.
+pub(crate) type Configs = BTreeMap<String, String>;
+
+pub(crate) const CLEANUP_POLICY: &str = "cleanup.policy";
+pub(crate) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
+pub(crate) const RETENTION_MS: &str = "retention.ms";
+const COMPRESSION_TYPE: &str = "compression.type";
+const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+/// Kafka's default retention, which a topic gets if it inherits none.
+pub(crate) const DEFAULT_RETENTION_MINUTES: i64 = 7 * 24 * 60;
+
+/// The size of new messages at which a partition of a compacted topic is compacted.
+const COMPACTION_THRESHOLD_BYTES: i64 = 64 << 20;
+
+const MAX_VALUE_BYTES: usize = 4096;
+const LONG_MAX: &str = "9223372036854775807";
+const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
+
+/// A config with its default and its valid values.
+pub(crate) struct Definition {
+    pub(crate) name: &'static str,
+    pub(crate) default: &'static str,
+    pub(crate) kind: Kind,
+}
+
+/// The valid values of a config.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Boolean,
+    Int {
+        min: i32,
+    },
+    Long {
+        min: i64,
+    },
+    Ratio,
+    Text,
+    OneOf(&'static [&'static str]),
+    /// A comma-separated list of these words, or of any if there are none.
+    List(&'static [&'static str]),
+}
+
+pub(crate) const fn define(name: &'static str, default: &'static str, kind: Kind) -> Definition {
+    Definition { name, default, kind }
+}
+
+/// The topic configs of Kafka 2.8 to 4.1. Those without a constant above describe Kafka's storage. They are stored and
+/// returned, because Kafka Streams, Connect and MirrorMaker set them.
+pub(crate) const TOPIC_CONFIGS: &[Definition] = &[
+    define(CLEANUP_POLICY, "delete", Kind::List(&["compact", "delete"])),
+    define("compression.gzip.level", "-1", Kind::Int { min: -1 }),
+    define("compression.lz4.level", "9", Kind::Int { min: 1 }),
+    define(COMPRESSION_TYPE, "producer", Kind::OneOf(CODECS)),
+    define("compression.zstd.level", "3", Kind::Int { min: -131_072 }),
+    define("delete.retention.ms", "86400000", Kind::Long { min: 0 }),
+    define("file.delete.delay.ms", "60000", Kind::Long { min: 0 }),
+    define("flush.messages", LONG_MAX, Kind::Long { min: 1 }),
+    define("flush.ms", LONG_MAX, Kind::Long { min: 0 }),
+    define("follower.replication.throttled.replicas", "", Kind::List(&[])),
+    define("index.interval.bytes", "4096", Kind::Int { min: 0 }),
+    define("leader.replication.throttled.replicas", "", Kind::List(&[])),
+    define("local.retention.bytes", "-2", Kind::Long { min: -2 }),
+    define("local.retention.ms", "-2", Kind::Long { min: -2 }),
+    define("max.compaction.lag.ms", LONG_MAX, Kind::Long { min: 1 }),
+    define(MAX_MESSAGE_BYTES, "1048588", Kind::Int { min: 0 }),
+    define("message.downconversion.enable", "true", Kind::Boolean),
+    define("message.format.version", "3.0-IV1", Kind::Text),
+    define("message.timestamp.after.max.ms", LONG_MAX, Kind::Long { min: 0 }),
+    define("message.timestamp.before.max.ms", LONG_MAX, Kind::Long { min: 0 }),
+    define("message.timestamp.difference.max.ms", LONG_MAX, Kind::Long { min: 0 }),
+    define(TIMESTAMP_TYPE, "CreateTime", Kind::OneOf(&["CreateTime", "LogAppendTime"])),
+    define("min.cleanable.dirty.ratio", "0.5", Kind::Ratio),
+    define("min.compaction.lag.ms", "0", Kind::Long { min: 0 }),
+    define(MIN_INSYNC_REPLICAS, "1", Kind::Int { min: 1 }),
+    define("preallocate", "false", Kind::Boolean),
+    define("remote.log.copy.disable", "false", Kind::Boolean),
+    define("remote.log.delete.on.disable", "false", Kind::Boolean),
+    define("remote.storage.enable", "false", Kind::Boolean),
+    define(RETENTION_BYTES, "-1", Kind::Long { min: i64::MIN }),
+    define(RETENTION_MS, "604800000", Kind::Long { min: -1 }),
+    define("segment.bytes", "1073741824", Kind::Int { min: 14 }),
+    define("segment.index.bytes", "10485760", Kind::Int { min: 4 }),
+    define("segment.jitter.ms", "0", Kind::Long { min: 0 }),
+    define("segment.ms", "604800000", Kind::Long { min: 1 }),
+    define("unclean.leader.election.enable", "false", Kind::Boolean),
+];
+
+/// The configs of a topic that Produce and Fetch apply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TopicConfig {
+    /// The largest record batch.
+    pub(crate) max_message_bytes: usize,
+    pub(crate) is_compacted: bool,
+    pub(crate) uses_log_append_time: bool,
+    /// `None` keeps the producer's codec.
+    pub(crate) compression: Option<&'static str>,
+}
+
+/// The topic-level policies that stand for a topic's configs. `None` leaves the inherited policy in effect.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Storage {
+    pub(crate) retention: Option<RetentionPolicies>,
+    pub(crate) compaction_threshold: Option<i64>,
+}
+
+impl TopicConfig {
+    pub(crate) fn new(configs: &Configs, broker_max_message_bytes: usize) -> TopicConfig {
+        let own_max = configs.get(MAX_MESSAGE_BYTES).and_then(|bytes| bytes.parse().ok());
+        let codec = configs.get(COMPRESSION_TYPE);
+        TopicConfig {
+            max_message_bytes: broker_max_message_bytes.min(own_max.unwrap_or(usize::MAX)),
+            is_compacted: has_cleanup_policy(configs, "compact"),
+            uses_log_append_time: configs.get(TIMESTAMP_TYPE).is_some_and(|kind| kind == "LogAppendTime"),
+            compression: CODECS[1..].iter().copied().find(|known| codec.is_some_and(|codec| codec == known)),
+        }
+    }
+}
+
+impl Storage {
+    /// `inherited` is the retention of the namespace or the broker.
+    pub(crate) fn new(configs: &Configs, inherited: &RetentionPolicies) -> Storage {
+        // Pulsar has no limit between 0, which keeps nothing, and one unit, so limits are rounded up.
+        let limit = |name: &str, unit: u64| {
+            let value: i64 = configs.get(name)?.parse().ok()?;
+            let units = u64::try_from(value).map(|value| value.div_ceil(unit).max(1));
+            Some(units.ok().and_then(|units| i32::try_from(units).ok()).map_or(-1, i64::from))
+        };
+        let retention = |minutes, megabytes| {
+            Some(RetentionPolicies { retention_time_in_minutes: minutes, retention_size_in_mb: megabytes })
+        };
+        let (inherited_minutes, inherited_megabytes) = match keeps_messages(inherited) {
+            true => (inherited.retention_time_in_minutes, inherited.retention_size_in_mb),
+            false => (DEFAULT_RETENTION_MINUTES, -1),
+        };
+        Storage {
+            retention: match (limit(RETENTION_MS, 60_000), limit(RETENTION_BYTES, 1 << 20)) {
+                _ if !has_cleanup_policy(configs, "delete") => retention(-1, -1),
+                (None, None) if keeps_messages(inherited) => None,
+                (minutes, megabytes) => {
+                    retention(minutes.unwrap_or(inherited_minutes), megabytes.unwrap_or(inherited_megabytes))
+                }
+            },
+            compaction_threshold: has_cleanup_policy(configs, "compact").then_some(COMPACTION_THRESHOLD_BYTES),
+        }
+    }
+}
+
+impl Kind {
+    /// Returns Kafka's number for the type of the config.
+    pub(crate) fn type_id(self) -> i8 {
+        match self {
+            Kind::Boolean => 1,
+            Kind::Text | Kind::OneOf(_) => 2,
+            Kind::Int { .. } => 3,
+            Kind::Long { .. } => 5,
+            Kind::Ratio => 6,
+            Kind::List(_) => 7,
+        }
+    }
+
+    /// Returns a description of the valid values if `value` is not one of them.
+    fn expected_instead_of(self, value: &str) -> Option<String> {
+        let (is_valid, expected) = match self {
+            _ if value.len() > MAX_VALUE_BYTES => (false, format!("at most {MAX_VALUE_BYTES} bytes")),
+            Kind::Boolean => (value.to_ascii_lowercase().parse::<bool>().is_ok(), "true or false".to_owned()),
+            Kind::Int { min } => {
+                (value.parse().is_ok_and(|n: i32| n >= min), format!("a whole number from {min} to {}", i32::MAX))
+            }
+            Kind::Long { min } => (value.parse().is_ok_and(|n: i64| n >= min), format!("a whole number from {min}")),
+            Kind::Ratio => (value.parse().is_ok_and(|n: f64| (0.0..=1.0).contains(&n)), "0 to 1".to_owned()),
+            Kind::Text | Kind::List([]) => return None,
+            Kind::OneOf(words) => (words.contains(&value), format!("one of {}", words.join(", "))),
+            Kind::List(words) => {
+                (items(value).all(|item| words.contains(&item)), format!("a list of {}", words.join(", ")))
+            }
+        };
+        (!is_valid).then_some(expected)
+    }
+}
+
+/// Returns whether a retention policy keeps messages that no subscription needs.
+pub(crate) fn keeps_messages(retention: &RetentionPolicies) -> bool {
+    retention.retention_time_in_minutes != 0 && retention.retention_size_in_mb != 0
+}
+
+/// Returns the items of a comma-separated list.
+pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+pub(crate) fn definition<'a>(table: &'a [Definition], name: &str) -> Result<&'a Definition, Refusal> {
+    let unknown = || Refusal::new(Code::InvalidConfig, format!("Unknown config name: {name}"));
+    table.iter().find(|known| known.name == name).ok_or_else(unknown)
+}
+
+/// Sets a config, or fails with INVALID_CONFIG.
+pub(crate) fn set(configs: &mut Configs, table: &[Definition], name: &str, value: Option<&str>) -> Result<(), Refusal> {
+    let invalid = |message: String| Refusal::new(Code::InvalidConfig, message);
+    let kind = definition(table, name)?.kind;
+    let value = value.ok_or_else(|| invalid(format!("the value of {name} must not be null")))?.trim();
+    if let Some(expected) = kind.expected_instead_of(value) {
+        return Err(invalid(format!("Invalid value {value:.100} for configuration {name}: expected {expected}")));
+    }
+    configs.insert(name.to_owned(), value.to_owned());
+    Ok(())
+}
+
+fn has_cleanup_policy(configs: &Configs, policy: &str) -> bool {
+    items(configs.get(CLEANUP_POLICY).map_or("delete", String::as_str)).any(|item| item == policy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn configs(text: &str) -> Result<Configs, Refusal> {
+        let mut configs = Configs::new();
+        for (name, value) in text.split_whitespace().filter_map(|pair| pair.split_once('=')) {
+            set(&mut configs, TOPIC_CONFIGS, name, Some(value))?;
+        }
+        Ok(configs)
+    }
+
+    #[test]
+    fn configs_become_retention_and_compaction() {
+        for (text, inherited, retention, is_compacted) in [
+            ("", (0, 0), Some((10_080, -1)), false),
+            ("", (60, 5), None, false),
+            ("retention.ms=60001", (0, 0), Some((2, -1)), false),
+            ("retention.ms=0", (0, 0), Some((1, -1)), false),
+            ("retention.ms=-1", (60, 5), Some((-1, 5)), false),
+            ("retention.ms=9223372036854775807", (0, 0), Some((-1, -1)), false),
+            ("retention.bytes=1", (0, 0), Some((10_080, 1)), false),
+            ("retention.bytes=-5 retention.ms=60000", (60, 5), Some((1, -1)), false),
+            ("cleanup.policy=compact retention.ms=60000", (60, 5), Some((-1, -1)), true),
+            ("cleanup.policy=compact,delete retention.ms=60000", (0, 0), Some((1, -1)), true),
+        ] {
+            let inherited =
+                RetentionPolicies { retention_time_in_minutes: inherited.0, retention_size_in_mb: inherited.1 };
+            let storage = Storage::new(&configs(text).unwrap(), &inherited);
+            let found = storage.retention.map(|set| (set.retention_time_in_minutes, set.retention_size_in_mb));
+            assert_eq!((found, storage.compaction_threshold.is_some()), (retention, is_compacted), "{text}");
+        }
+    }
+
+    #[test]
+    fn defaults_are_valid_and_nonsense_is_not() {
+        for Definition { name, default, .. } in TOPIC_CONFIGS {
+            configs(&format!("{name}={default}")).unwrap();
+        }
+        for text in ["x=1", "retention.ms=-2", "retention.ms=1d", "cleanup.policy=keep", "compression.type=brotli"] {
+            assert_eq!(configs(text).unwrap_err().code, Code::InvalidConfig, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_limit_of_the_broker_caps_that_of_a_topic() {
+        let config = |text| TopicConfig::new(&configs(text).unwrap(), 100);
+        assert_eq!(config("max.message.bytes=50").max_message_bytes, 50);
+        assert_eq!(config("max.message.bytes=500").max_message_bytes, 100);
+        assert_eq!(config("compression.type=producer").compression, None);
+        assert_eq!(config("compression.type=lz4").compression, Some("lz4"));
+    }
+}
