@@ -95,6 +95,8 @@ pub(crate) enum Body {
     One(Bytes),
     /// Large parts are written without being copied.
     Many(Vec<Bytes>),
+    /// Like `Many`, with the weight that the response has in the connection's outbox until it is written.
+    Charged(Vec<Bytes>, usize),
 }
 
 /// The APIs, coordinators and features of the enabled areas.

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use authorization::Caller;
+use broker::api::Outbox;
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::{ApiKey, RequestHeader};
 use network::{Closed, FrameTooLarge, Intake, Lease, OUTPUT_HIGH_WATERMARK, SMALL_FRAME, Transport};
@@ -41,6 +42,7 @@ pub(crate) struct ConnectionState {
     pub(crate) shared: Arc<Shared>,
     pub(crate) client: Arc<Client>,
     pub(crate) areas: ConnectionAreas,
+    pub(crate) outbox: Arc<Outbox>,
     /// Set while no request may start because the client exceeds a rate limit.
     throttle: Option<Pin<Box<Sleep>>>,
     shard_votes: ShardVotes,
@@ -152,7 +154,14 @@ impl Connection {
         areas.sasl.certificate = transport.certificate().filter(|_| port.accepts_certificates).map(<[u8]>::to_vec);
         Connection {
             tick: Box::pin(sleep(tick_interval(&shared))),
-            state: ConnectionState { shared, client, areas, throttle: None, shard_votes: ShardVotes::default() },
+            state: ConnectionState {
+                shared,
+                client,
+                areas,
+                outbox: Arc::clone(transport.outbox()),
+                throttle: None,
+                shard_votes: ShardVotes::default(),
+            },
             started: VecDeque::new(),
             waiting: None,
             is_producing: false,
@@ -364,12 +373,19 @@ impl Connection {
                 self.write_header(header, body.len())?;
                 self.transport.payload(body);
             }
-            Reply::Now(Body::Many(parts)) => {
-                self.write_header(header, parts.iter().map(Bytes::len).sum())?;
-                parts.into_iter().for_each(|part| self.transport.payload(part));
+            Reply::Now(Body::Many(parts)) => self.write_parts(header, parts)?,
+            Reply::Now(Body::Charged(parts, weight)) => {
+                self.write_parts(header, parts)?;
+                self.transport.release_when_written(weight);
             }
             Reply::None | Reply::Later(_) | Reply::Poll(_) | Reply::Close(_) => {}
         }
+        Ok(())
+    }
+
+    fn write_parts(&mut self, header: ResponseHeader, parts: Vec<Bytes>) -> Result<(), CloseReason> {
+        self.write_header(header, parts.iter().map(Bytes::len).sum())?;
+        parts.into_iter().for_each(|part| self.transport.payload(part));
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use crate::sasl::scram::{Challenged, ClientFirst, Credential, Hash};
 use crate::{names, sasl};
 
 /// Decodes a request without its size field.
-pub fn request(bytes: &[u8]) {
+pub fn kafka_request(bytes: &[u8]) {
     let Some(&[key_high, key_low, version_high, version_low]) = bytes.first_chunk() else { return };
     let Ok(key) = ApiKey::try_from(i16::from_be_bytes([key_high, key_low])) else { return };
     let (version, mut bytes) = (i16::from_be_bytes([version_high, version_low]), Bytes::copy_from_slice(bytes));
@@ -33,7 +33,7 @@ pub fn request(bytes: &[u8]) {
 }
 
 /// Parses the bytes as each SASL token, and as a topic name.
-pub fn text(bytes: &[u8]) {
+pub fn kafka_text(bytes: &[u8]) {
     let _ = (sasl::messages::plain(bytes), sasl::messages::oauth_bearer(bytes), ClientFirst::parse(bytes));
     if let Ok(first) = ClientFirst::parse(b"n,,n=user,r=a") {
         let challenged = Challenged::new(Hash::Sha256, first, Credential::new(Hash::Sha256, 1, b"salt", b"key"), "b");

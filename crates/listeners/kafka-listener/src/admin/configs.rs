@@ -52,7 +52,7 @@ const GROUP_CONFIGS: &[Definition] = &[
     define("consumer.session.timeout.ms", "45000", Kind::Int { min: 1 }),
     define("share.auto.offset.reset", "latest", Kind::OneOf(&["latest", "earliest"])),
     define("share.heartbeat.interval.ms", "5000", Kind::Int { min: 1 }),
-    define("share.isolation.level", "read_uncommitted", Kind::OneOf(&["read_uncommitted", "read_committed"])),
+    define("share.isolation.level", "read_committed", Kind::OneOf(&["read_committed"])),
     define("share.record.lock.duration.ms", "30000", Kind::Int { min: 1000 }),
     define("share.session.timeout.ms", "45000", Kind::Int { min: 1 }),
 ];

@@ -63,7 +63,7 @@ async fn create_one(
             return Err(invalid_request("an assignment excludes a partition count and a replication factor"));
         }
         // Bookies replicate as the persistence policy says, so any factor is accepted.
-        (_, ..-1 | 0, 0) => {
+        (_, ..=-2 | 0, 0) => {
             return Err(Refusal::new(Code::InvalidReplicationFactor, "the replication factor must be positive or -1"));
         }
         (-1, _, 0) => default_partitions,
