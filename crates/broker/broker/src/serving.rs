@@ -754,7 +754,7 @@ impl Broker {
     }
 
     /// Returns whether topics are auto-created on first use, and with how many partitions.
-    fn auto_creation(&self, namespace: &Namespace) -> (bool, Option<u32>) {
+    pub(crate) fn auto_creation(&self, namespace: &Namespace) -> (bool, Option<u32>) {
         let config = self.settings();
         let (mut allowed, mut topic_type) = (config.allow_auto_topic_creation, config.auto_topic_creation_type);
         let mut partitions = config.default_num_partitions;
