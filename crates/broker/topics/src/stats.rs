@@ -247,6 +247,9 @@ pub struct TopicInternalStats {
     pub cursors: BTreeMap<String, CursorStats>,
     pub schema_ledgers: Vec<LedgerStats>,
     pub compacted_ledger: CompactedLedgerStats,
+    /// The offset of the next message. Pulsar has no such field, so a response has it only when a broker asks for it.
+    #[serde(skip_serializing)]
+    pub end_offset: Option<u64>,
 }
 
 /// One ledger in [`TopicInternalStats`].

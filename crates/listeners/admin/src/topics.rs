@@ -367,6 +367,9 @@ struct InternalQuery {
     /// Whether to include the metadata of each ledger.
     #[serde(default, deserialize_with = "flag")]
     metadata: Option<bool>,
+    /// Whether to include the offset of the next message, from which brokers compute the lag of Kafka's groups.
+    #[serde(default, deserialize_with = "flag", rename = "endOffset")]
+    end_offset: Option<bool>,
 }
 
 async fn internal_stats(
@@ -377,6 +380,11 @@ async fn internal_stats(
     let mut stats = admin.broker.topic_internal_stats(&topic).await?;
     if query.metadata == Some(true) {
         admin.broker.add_ledger_metadata(&mut stats).await?;
+    }
+    if query.end_offset == Some(true) {
+        let mut body = serde_json::json!(stats);
+        body["endOffset"] = stats.end_offset.into();
+        return reply::json(body);
     }
     reply::json(stats)
 }
