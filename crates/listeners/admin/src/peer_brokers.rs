@@ -134,7 +134,7 @@ fn request(forwarded: &ForwardedRequest) -> (Method, String, Value) {
             );
             (Method::GET, format!("/stats?{query}"))
         }
-        ForwardedRequest::InternalStats => (Method::GET, "/internalStats".to_owned()),
+        ForwardedRequest::InternalStats => (Method::GET, "/internalStats?endOffset=true".to_owned()),
         ForwardedRequest::Delete { force } => (Method::DELETE, format!("?force={force}")),
         ForwardedRequest::Unload => (Method::PUT, "/unload".to_owned()),
         ForwardedRequest::Compact => (Method::PUT, "/compaction".to_owned()),

@@ -31,11 +31,13 @@
 //! - To change the histories of large clusters under the load balancer, start in [`balancing`].
 //! - To change how backups are checked, start at [`CopiedHistory`].
 //! - To change the histories of geo-replication, start in [`geo`].
+//! - To change the histories of Kafka's consumer groups, start in [`groups`].
 
 pub mod balancing;
 pub mod cluster;
 mod executor;
 pub mod geo;
+pub mod groups;
 mod harness;
 mod invariant;
 mod machine;

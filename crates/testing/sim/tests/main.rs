@@ -4,6 +4,7 @@ mod balancing;
 mod brokers;
 mod cluster;
 mod geo;
+mod groups;
 mod metadata;
 mod node;
 mod transactions;

@@ -540,6 +540,7 @@ fn storage_stats(ledger: Option<&ManagedLedger>) -> TopicInternalStats {
         .collect();
     let open = storage.ledgers.last().filter(|part| part.closed_ms.is_none());
     TopicInternalStats {
+        end_offset: ledger.map(ManagedLedger::next_index),
         number_of_entries: storage.entries,
         total_size: storage.bytes,
         current_ledger_entries: open.map_or(0, |part| part.entries),
