@@ -4,6 +4,8 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
+use super::kafka_keys::{self, KafkaKeys};
+
 /// One line per key, separated by tabs: the name, then the neutral values, at which the key requests nothing. These are
 /// its default and the values in Pulsar's stock configuration files.
 const TABLE: &str = include_str!("original.tsv");
@@ -17,9 +19,12 @@ static VALUES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     rows.collect()
 });
 
-/// Returns whether Pulsar or BookKeeper has this key. Any key with a pass-through prefix counts.
+/// Returns whether Pulsar, BookKeeper or Kafka-on-Pulsar has this key. Any key with a pass-through prefix counts.
 pub(crate) fn contains(key: &str) -> bool {
-    VALUES.contains_key(key) || PREFIXES.iter().any(|beginning| key.starts_with(beginning))
+    VALUES.contains_key(key)
+        || PREFIXES.iter().any(|beginning| key.starts_with(beginning))
+        || KafkaKeys::is_known(key)
+        || kafka_keys::ignored(key).is_some()
 }
 
 /// Returns whether `value` is empty, the key's default, or its value in Pulsar's stock configuration files.

@@ -4,7 +4,7 @@
 use super::authentication_keys::AuthenticationConfig;
 use super::limit_keys::ClientLimits;
 use super::table::{Parse, keys};
-use super::{ConfigError, Values};
+use super::{ConfigError, KafkaConfig, Values};
 
 /// A port, or `None` if the value is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +93,7 @@ pub struct ListenerConfig {
     pub limits: ClientLimits,
     pub authentication: AuthenticationConfig,
     pub broker_client_tls: BrokerClientTls,
+    pub kafka: KafkaConfig,
     /// Whether the plaintext binary-protocol port is open. As in Pulsar, `brokerServicePort=` leaves only the TLS port
     /// open.
     pub has_plaintext_port: bool,
@@ -112,6 +113,7 @@ impl ListenerConfig {
             limits,
             authentication: AuthenticationConfig::parse(values)?,
             broker_client_tls: BrokerClientTls::parse(values)?,
+            kafka: KafkaConfig::parse(values)?,
         })
     }
 }
