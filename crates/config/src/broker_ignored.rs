@@ -76,5 +76,6 @@ const REASONS: &[(&[&str], &str)] = &[
 /// Returns the reason why `key` has no effect, or `None` if no specific reason is known.
 pub(crate) fn reason(key: &str) -> Option<&'static str> {
     let name = key.to_lowercase();
-    REASONS.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part))).map(|(_, why)| *why)
+    let general = REASONS.iter().find(|(parts, _)| parts.iter().any(|part| name.contains(part)));
+    super::kafka_keys::ignored(key).or(general.map(|(_, why)| *why))
 }

@@ -34,6 +34,7 @@ mod broker_ignored;
 mod cluster_keys;
 mod crate_settings;
 mod dynamic_keys;
+mod kafka_keys;
 mod keys;
 mod limit_keys;
 mod load_balancer_keys;
@@ -60,6 +61,7 @@ pub use bookie_keys::{Bookie, PolicyClass};
 pub use cluster_keys::Cluster;
 pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
 pub use dynamic_keys::DYNAMIC_KEYS;
+pub use kafka_keys::{KafkaAddress, KafkaConfig, KafkaKeys, KafkaPort, KafkaSurroundings, SecurityProtocol};
 pub use keys::{ServingKeys, Standalone};
 pub use limit_keys::ClientLimits;
 pub use load_balancer_keys::{CLUSTER_DYNAMIC_KEYS, LoadBalancerKeys};
@@ -101,6 +103,7 @@ impl ProcessKind {
             BrokerClientTls::rows(),
             ClientLimits::rows(),
             AuthenticationKeys::rows(),
+            KafkaKeys::rows(),
         ]
         .concat();
         match self {
@@ -141,6 +144,7 @@ fn is_common_broker_key(key: &str) -> bool {
         || BrokerClientTls::is_known(key)
         || ClientLimits::is_known(key)
         || AuthenticationKeys::is_known(key)
+        || KafkaKeys::is_known(key)
 }
 
 /// Raw values by key, with the source of each for error messages.
@@ -452,14 +456,14 @@ mod tests {
 
     #[test]
     fn keys_without_effect_are_distinguished_from_unknown_keys() {
-        let variables = [("loadBalancerSheddingEnabled", "true"), ("PULSAR_PREFIX_kafkaListeners", "x")];
+        let variables = [("loadBalancerSheddingEnabled", "true"), ("PULSAR_PREFIX_noSuchListeners", "x")];
         let sets = ["zooKeeperServers=x", "brokerServicePort=6650", "brokerServicPort=1", "webSocketNumIoThreads=9"];
         let values = collect(&variables, &sets).unwrap();
         let expected = UnusedKeys {
             known: vec!["loadBalancerSheddingEnabled", "webSocketNumIoThreads"],
             unknown: vec![
                 ("brokerServicPort", Some("brokerServicePort")),
-                ("kafkaListeners", None),
+                ("noSuchListeners", None),
                 ("zooKeeperServers", Some("zookeeperServers")),
             ],
         };

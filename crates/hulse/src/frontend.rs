@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 use websocket::WebSockets;
 
+use crate::kafka::{self, Kafka, KafkaPortError, KafkaPorts};
 use crate::offloading::Offloading;
 use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
@@ -49,6 +50,7 @@ pub(crate) struct Ports {
     named: BTreeMap<String, Vec<Port>>,
     /// The additional HTTP and HTTPS ports of `bindAddresses`.
     extra_web: Vec<(TcpListener, Option<ServerTls>)>,
+    kafka: KafkaPorts,
     web_limits: admin::Limits,
     /// The limit on binary-protocol connections that have not completed their handshake. `None` means no limit.
     max_half_open: Option<usize>,
@@ -75,6 +77,8 @@ pub(crate) enum PortError {
     NotAdvertised { listener: String },
     #[error(transparent)]
     Tls(#[from] TlsPortError),
+    #[error(transparent)]
+    Kafka(#[from] KafkaPortError),
     #[error("cannot set up client authentication")]
     Authentication(#[from] BadSettings),
     #[error("cannot load the credentials with which this broker authenticates to other brokers")]
@@ -111,6 +115,7 @@ pub(crate) struct Frontend {
     unauthenticated_address: Option<IpAddr>,
     pub(crate) broker: Broker,
     listeners: Vec<PulsarListener>,
+    kafka: Kafka,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -134,8 +139,10 @@ impl PortSecurity {
             return Err(PortError::NotAdvertised { listener: port.listener.clone() });
         }
         let additional_tls = || additional.iter().filter(|port| port.is_tls);
-        let for_pulsar =
-            listener_config.tls.broker_service_port_tls.0.is_some() || additional_tls().any(|port| !port.is_web);
+        kafka::check(listener_config)?;
+        let for_pulsar = kafka::needs_tls(listener_config)
+            || listener_config.tls.broker_service_port_tls.0.is_some()
+            || additional_tls().any(|port| !port.is_web);
         let for_web =
             listener_config.limits.web_service_port_tls.0.is_some() || additional_tls().any(|port| port.is_web);
         tls_ports::check_tls_port_exists(&listener_config.tls, for_pulsar || for_web)?;
@@ -177,6 +184,7 @@ impl Ports {
             web_tls: bind_tls(listener_config.limits.web_service_port_tls.0, "webServicePortTls", &web_tls)?,
             named: BTreeMap::new(),
             extra_web: Vec::new(),
+            kafka: KafkaPorts::bind(keys, listener_config, pulsar_tls.as_ref())?,
             web_limits: listener_config.limits.http_limits(max_files),
             max_half_open: listener_config.limits.half_open(max_files),
             text_limits: listener_config.limits.text_limits(),
@@ -207,7 +215,7 @@ pub(crate) fn listen(address: IpAddr, port: u16, key: &'static str) -> Result<Tc
     bind(address).map_err(|source| PortError::Listen { key, address, source })
 }
 
-fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
     // A restart must not wait for the last run's connections to leave TIME_WAIT.
     socket.set_reuse_address(true)?;
@@ -254,9 +262,12 @@ impl Frontend {
     ) -> Result<Frontend, AnyError> {
         let Deployment { host, is_standalone, transactions, web_sockets, offloading, load_balancer, .. } = deployment;
         let (offload, has_topic_metrics) = (offloading.defaults.clone(), keys.expose_topic_level_metrics);
-        let mut addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
-        let unauthenticated_address =
-            addresses.rfind(|address| ports.authentication.is_none() && !address.is_loopback());
+        let addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
+        let unauthenticated_address = ports
+            .kafka
+            .addresses()
+            .chain(addresses)
+            .rfind(|address| ports.authentication.is_none() && !address.is_loopback());
         let url = |scheme: &str, listener: Option<&TcpListener>| {
             let port = listener.map(TcpListener::local_addr).transpose()?.map(|address| address.port());
             Ok::<_, std::io::Error>(port.map(|port| format!("{scheme}://{host}:{port}")))
@@ -293,7 +304,7 @@ impl Frontend {
         };
         let broker = Broker::start(configure(keys, load_balancer.as_ref()), storage.clone()).await?;
         on_initialized();
-        offloading.start(storage);
+        offloading.start(storage.clone());
         let at_start = keys.clone();
         let dynamic_keys = if is_standalone { DYNAMIC_KEYS } else { CLUSTER_DYNAMIC_KEYS.as_slice() };
         let configure = move |changes: &SettingOverrides| {
@@ -309,6 +320,9 @@ impl Frontend {
         };
         let network = Network::new(broker.clone(), limits);
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
+        let authenticator = pulsar_authentication.as_ref().map(|pulsar| pulsar.authenticator.clone());
+        let kafka = ports.kafka.serve(&network, &storage, &host, keys, &budget, authenticator).await?;
+        let kafka_samples = kafka.samples_source();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
             authentication: pulsar_authentication,
@@ -353,6 +367,7 @@ impl Frontend {
             let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections
                 .into_iter()
+                .chain(kafka_samples())
                 .chain(more_samples())
                 .chain(offloading.samples(has_topic_metrics))
                 .chain(samples::process())
@@ -376,7 +391,7 @@ impl Frontend {
             })
             .await
         });
-        Ok(Frontend { unauthenticated_address, broker, listeners, web, stop_web, sockets })
+        Ok(Frontend { unauthenticated_address, broker, listeners, kafka, web, stop_web, sockets })
     }
 
     /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
@@ -388,6 +403,7 @@ impl Frontend {
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
         cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
+        self.kafka.announce();
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
         }
@@ -403,7 +419,7 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, web, stop_web, sockets, .. } = self;
+        let Frontend { broker, listeners, kafka, web, stop_web, sockets, .. } = self;
         let within: Duration = broker.settings().shutdown_timeout;
         let clean = tokio::time::timeout(within, async {
             if let Some(sockets) = sockets {
@@ -413,6 +429,7 @@ impl Frontend {
             for listener in listeners {
                 listener.stop().await;
             }
+            kafka.stop().await;
             let _ = stop_web.send(());
             broker.shutdown().await;
         })

@@ -51,6 +51,7 @@ mod frontend;
 mod garbage;
 mod host_usage;
 mod java_runtime;
+mod kafka;
 mod logging;
 mod offloading;
 mod outbound_tls;
