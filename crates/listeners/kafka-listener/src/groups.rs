@@ -1,0 +1,271 @@
+//! Consumer groups: finds and runs their coordinators, and translates the requests about them.
+//!
+//! A group belongs to one partition of `__consumer_offsets` in its client's metadata namespace, and the owner of that
+//! partition is its coordinator. The decisions are made by `kafka-groups`. A partition is created and replayed when the
+//! first request needs it, and then has a task (`driver`) until the broker loses it.
+
+mod access;
+mod admin;
+mod classic;
+mod consumer;
+mod driver;
+mod lag;
+mod memory;
+mod offsets;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use broker::api::{BrokerError, Domain, NamespaceName, TopicName};
+use futures_util::future::BoxFuture;
+use kafka_groups::{Answer, Call, ClientInfo, GroupError, Identity, MAX_STRING_BYTES, Request, Resolved, partition_of};
+use kafka_protocol::protocol::StrBytes;
+use parking_lot::Mutex;
+use tracing::debug;
+
+pub(crate) use self::access::check_group_id;
+pub(crate) use self::driver::Tenure;
+use self::memory::Memory;
+use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Sample, Settings, Shared, api};
+
+const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
+/// How often a call is repeated with the topics that it asks for. More than two rounds take a concurrent change.
+const MAX_ROUNDS: usize = 5;
+
+/// The group coordinators of this broker.
+pub(crate) struct Groups {
+    /// The coordinators that run or are being replayed, by their partition.
+    running: Mutex<HashMap<TopicName, Tenure>>,
+    /// The offsets topic and its number of partitions, for the namespaces in which a coordinator has run since this was
+    /// last read. An entry is dropped whenever a coordinator ends, because the topic may have been deleted.
+    topics: Mutex<HashMap<NamespaceName, (TopicName, u32)>>,
+    memory: Arc<Memory>,
+}
+
+impl Area for Groups {
+    type Connection = ();
+
+    const APIS: &'static [Api] = &[
+        api!(OffsetCommit, 2..=9, offsets::commit),
+        api!(OffsetFetch, 1..=9, offsets::fetch),
+        api!(JoinGroup, 0..=9, classic::join),
+        api!(Heartbeat, 0..=4, classic::heartbeat),
+        api!(LeaveGroup, 0..=5, classic::leave),
+        api!(SyncGroup, 0..=5, classic::sync),
+        api!(DescribeGroups, 0..=6, admin::describe),
+        api!(ListGroups, 0..=5, admin::list),
+        // Version 5 would add the group to the transaction by itself (KIP-890).
+        api!(TxnOffsetCommit, 0..=4, offsets::commit_in_transaction),
+        api!(DeleteGroups, 0..=2, admin::delete),
+        api!(OffsetDelete, 0..=0, offsets::delete),
+        api!(ConsumerGroupHeartbeat, 0..=1, consumer::heartbeat),
+        api!(ConsumerGroupDescribe, 0..=1, consumer::describe),
+    ];
+
+    const COORDINATORS: &'static [(i8, FindCoordinator)] = &[(0, find_coordinator)];
+
+    const FEATURES: &'static [(&'static str, i16)] = &[("group.version", 1)];
+
+    fn new(settings: &Settings) -> Self {
+        let memory = Arc::new(Memory::new(settings.groups.memory_bytes));
+        Self { running: Mutex::default(), topics: Mutex::default(), memory }
+    }
+
+    fn samples(&self, out: &mut Vec<Sample>) {
+        let running: Vec<Tenure> = self.running.lock().values().cloned().collect();
+        running.iter().for_each(|tenure| tenure.lag().samples(out));
+        self.memory.samples(out);
+    }
+}
+
+impl Groups {
+    /// Returns the partition whose owner coordinates the group. The offsets topic is created if it is missing.
+    pub(crate) async fn log_of(
+        &self,
+        shared: &Arc<Shared>,
+        namespace: &NamespaceName,
+        group: &str,
+    ) -> Result<TopicName, GroupError> {
+        if group.len() > MAX_STRING_BYTES {
+            return Err(GroupError::InvalidGroupId);
+        }
+        if let Some((topic, partitions)) = self.topics.lock().get(namespace) {
+            return Ok(topic.partition(partition_of(group, *partitions)));
+        }
+        let topic = offsets_topic(namespace)?;
+        let (broker, settings) = (&shared.broker, &shared.settings);
+        let partitions =
+            broker.create_system_log(&topic, settings.groups.offsets_partitions).await.map_err(unavailable)?;
+        let log = topic.partition(partition_of(group, partitions));
+        let running = self.running.lock();
+        if running.contains_key(&log) {
+            self.topics.lock().insert(namespace.clone(), (topic, partitions));
+        }
+        Ok(log)
+    }
+
+    /// Commits or discards the offsets that a producer has staged in the groups of one partition. Returns when that is
+    /// durable, and may be repeated. Fails with `NotCoordinator` unless this broker owns the partition.
+    pub(crate) async fn end_transaction(
+        &self,
+        shared: &Arc<Shared>,
+        log: &TopicName,
+        producer_id: i64,
+        is_committed: bool,
+    ) -> Result<(), GroupError> {
+        self.coordinator(shared, log).ask(Request::EndTransaction { producer_id, is_committed }).await.map(drop)
+    }
+
+    /// Succeeds if this broker coordinates the group id, and no consumer group has it.
+    pub(crate) async fn coordinate_share_group(
+        &self,
+        shared: &Arc<Shared>,
+        namespace: &NamespaceName,
+        group: &str,
+    ) -> Result<Tenure, GroupError> {
+        let tenure = self.coordinator(shared, &self.log_of(shared, namespace, group).await?);
+        match tenure.ask(to_group(group, Call::Describe, Resolved::default())).await {
+            Ok(_) => Err(GroupError::GroupIdNotFound("the group is not a share group")),
+            Err(GroupError::GroupIdNotFound(_)) => Ok(tenure),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the coordinator of a partition, and starts it if it does not run. Its requests wait for the replay, and
+    /// fail if another broker owns the partition.
+    fn coordinator(&self, shared: &Arc<Shared>, log: &TopicName) -> Tenure {
+        let mut running = self.running.lock();
+        match running.get(log) {
+            Some(tenure) => tenure.clone(),
+            None => running.entry(log.clone()).or_insert(driver::start(shared, log)).clone(),
+        }
+    }
+
+    /// Called by a coordinator that has ended.
+    fn forget(&self, log: &TopicName) {
+        let mut running = self.running.lock();
+        running.remove(log);
+        self.topics.lock().remove(&log.namespace());
+    }
+}
+
+/// A group that a client has named, with its coordinator on this broker.
+struct Group<'a> {
+    cx: &'a Cx,
+    id: &'a str,
+    log: TopicName,
+    tenure: Tenure,
+}
+
+impl<'a> Group<'a> {
+    async fn find(cx: &'a Cx, id: &'a str) -> Result<Self, Refusal> {
+        check_group_id(cx, id).await?;
+        let groups = &cx.shared.areas.groups;
+        let log = groups.log_of(&cx.shared, &cx.client.metadata_namespace, id).await?;
+        Ok(Self { cx, id, tenure: groups.coordinator(&cx.shared, &log), log })
+    }
+
+    /// Makes a call that needs no topics.
+    async fn ask(&self, call: Call) -> Result<Answer, Refusal> {
+        Ok(self.tenure.ask(to_group(self.id, call, Resolved::default())).await?)
+    }
+
+    /// Makes a call, and looks up the topics that it turns out to need.
+    async fn ask_with_topics(&self, call: Call) -> Result<Answer, Refusal> {
+        let mut resolved = Resolved::default();
+        for _ in 0..MAX_ROUNDS {
+            match self.tenure.ask(to_group(self.id, call.clone(), resolved)).await? {
+                Answer::Resolve { names, regex } => resolved = self.resolve(names, regex).await.map_err(retriable)?,
+                answer => return Ok(answer),
+            }
+        }
+        Err(Refusal::new(Code::CoordinatorLoadInProgress, "the subscriptions of the group keep changing"))
+    }
+}
+
+impl From<GroupError> for Refusal {
+    fn from(error: GroupError) -> Refusal {
+        Refusal::new(code(error), error.to_string())
+    }
+}
+
+pub(crate) fn code(error: GroupError) -> Code {
+    match error {
+        GroupError::NotCoordinator => Code::NotCoordinator,
+        GroupError::CoordinatorNotAvailable => Code::CoordinatorNotAvailable,
+        GroupError::InvalidGroupId => Code::InvalidGroupId,
+        GroupError::InvalidRequest(_) => Code::InvalidRequest,
+        GroupError::InvalidSessionTimeout => Code::InvalidSessionTimeout,
+        GroupError::InconsistentProtocol => Code::InconsistentGroupProtocol,
+        GroupError::UnknownMember => Code::UnknownMemberId,
+        GroupError::IllegalGeneration => Code::IllegalGeneration,
+        GroupError::RebalanceInProgress => Code::RebalanceInProgress,
+        GroupError::FencedInstance => Code::FencedInstanceId,
+        GroupError::UnreleasedInstance => Code::UnreleasedInstanceId,
+        GroupError::FencedMemberEpoch => Code::FencedMemberEpoch,
+        GroupError::StaleMemberEpoch => Code::StaleMemberEpoch,
+        GroupError::GroupTooLarge => Code::GroupMaxSizeReached,
+        GroupError::TooManyOffsets => Code::InvalidCommitOffsetSize,
+        GroupError::GroupIdNotFound(_) => Code::GroupIdNotFound,
+        GroupError::NonEmptyGroup => Code::NonEmptyGroup,
+        GroupError::SubscribedToTopic => Code::GroupSubscribedToTopic,
+        // The client repeats the request, and then learns from its transaction's coordinator what has happened.
+        GroupError::TransactionEnded => Code::CoordinatorLoadInProgress,
+    }
+}
+
+fn find_coordinator(cx: Cx, group: StrBytes) -> BoxFuture<'static, Result<TopicName, Refusal>> {
+    Box::pin(async move {
+        check_group_id(&cx, &group).await?;
+        Ok(cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &group).await?)
+    })
+}
+
+fn offsets_topic(namespace: &NamespaceName) -> Result<TopicName, GroupError> {
+    TopicName::of(Domain::Persistent, namespace, OFFSETS_TOPIC).map_err(|_| GroupError::CoordinatorNotAvailable)
+}
+
+fn to_group(group: &str, call: Call, resolved: Resolved) -> Request {
+    Request::Group { group: group.to_owned(), call: Box::new(call), resolved }
+}
+
+fn unavailable(error: BrokerError) -> GroupError {
+    debug!(%error, "cannot find a group's coordinator");
+    GroupError::CoordinatorNotAvailable
+}
+
+/// Gives a passing failure of the metadata store the code that clients retry in requests about groups.
+fn retriable(refusal: Refusal) -> Refusal {
+    match refusal.code {
+        Code::NotLeaderOrFollower | Code::RequestTimedOut => {
+            Refusal { code: Code::CoordinatorLoadInProgress, ..refusal }
+        }
+        _ => refusal,
+    }
+}
+
+/// Reports an answer that does not belong to its call, which only a bug can cause.
+fn mismatch() -> Refusal {
+    Refusal::new(Code::UnknownServerError, "the coordinator's answer does not fit the request")
+}
+
+fn error_code<T>(result: &Result<T, Refusal>) -> i16 {
+    result.as_ref().err().map_or(0, Refusal::code)
+}
+
+/// Copies a string out of a request. Flexible versions can carry longer strings than can be stored.
+fn owned(text: &StrBytes) -> Result<String, Refusal> {
+    if text.len() > MAX_STRING_BYTES {
+        return Err(Refusal::new(Code::InvalidRequest, format!("a string is longer than {MAX_STRING_BYTES} bytes")));
+    }
+    Ok(text.as_str().to_owned())
+}
+
+fn identity(member_id: &StrBytes, instance_id: Option<&StrBytes>) -> Result<Identity, Refusal> {
+    Ok(Identity { member_id: owned(member_id)?, instance_id: instance_id.map(owned).transpose()? })
+}
+
+fn client_info(cx: &Cx) -> Result<ClientInfo, Refusal> {
+    Ok(ClientInfo { id: owned(&cx.client_id)?, host: format!("/{}", cx.client.address.ip()) })
+}
