@@ -22,6 +22,7 @@
 //! | the addresses that clients are given | `nodes`, `discovery` |
 //! | authentication | `sasl` |
 //! | requests of admin clients | `admin` |
+//! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
 //! | which error code a broker error becomes | `refusal` |
 
 #![allow(dead_code, unused_imports)]
@@ -35,6 +36,7 @@ mod decode;
 mod discovery;
 #[doc(hidden)]
 pub mod fuzz;
+mod groups;
 mod listener;
 mod metrics;
 mod names;
@@ -68,6 +70,7 @@ area::areas! {
     discovery: discovery::Discovery,
     sasl: sasl::Sasl,
     admin: admin::Admin,
+    groups: groups::Groups,
 }
 
 /// The state that all connections of all Kafka ports share.
