@@ -1,0 +1,90 @@
+//! The APIs that write and read messages: Produce, Fetch, and the questions about offsets.
+//!
+//! A connection keeps a producer or a log handle for each partition that it uses, so a request for known partitions
+//! costs no lookup and no task. `kafka-records` converts the messages.
+//!
+//! | To change | start in |
+//! |---|---|
+//! | the order and the answers of Produce | `produce` |
+//! | what is checked before a batch is stored | `appending` |
+//! | when Fetch answers, and how much | `fetch` |
+//! | what a consumer sees of a log | `reading` |
+//! | which converted batches are kept | `cache` |
+//! | ListOffsets, DeleteRecords and the like | `queries`, `time_search` |
+
+mod appending;
+mod background;
+mod cache;
+mod fetch;
+mod fetch_response;
+mod memory;
+mod partition;
+mod produce;
+mod producer_ids;
+mod queries;
+mod reading;
+mod time_search;
+mod transactional;
+
+use kafka_protocol::messages::ApiKey;
+use kafka_records::{Codec, EntryFormat};
+
+use self::partition::Partitions;
+use self::producer_ids::ProducerIds;
+use crate::{Api, Area, Sample, Settings, api};
+
+pub(crate) use self::background::in_background;
+pub(crate) use self::reading::{joined_batch, read_options};
+
+/// The state of this area that all connections share.
+pub(crate) struct Records {
+    pub(crate) producer_ids: ProducerIds,
+    partitions: Partitions,
+    entry_format: EntryFormat,
+    /// The codec of all batches that consumers get. `None` keeps the codec of each entry.
+    fetch_codec: Option<Codec>,
+}
+
+/// The state of this area for one connection. Each part is created by its first request.
+#[derive(Default)]
+pub(crate) struct RecordsConnection {
+    producing: Option<Box<produce::Producing>>,
+    fetching: Option<Box<fetch::Fetching>>,
+}
+
+impl Area for Records {
+    type Connection = RecordsConnection;
+
+    const APIS: &'static [Api] = &[
+        // Versions 0 to 2 are refused, but old versions of librdkafka do not compress unless they are offered.
+        Api::raw(ApiKey::Produce, 0..=13, produce::serve).pipelined(),
+        Api::raw(ApiKey::Fetch, 4..=18, fetch::serve),
+        api!(ListOffsets, 1..=10, queries::list_offsets),
+        api!(DeleteRecords, 0..=2, queries::delete_records),
+        api!(InitProducerId, 0..=5, producer_ids::init_producer_id),
+        api!(OffsetForLeaderEpoch, 2..=4, queries::offset_for_leader_epoch),
+        api!(DescribeProducers, 0..=0, queries::describe_producers),
+    ];
+
+    fn new(settings: &Settings) -> Records {
+        let codec = settings.records.compression.parse().expect("the configuration has checked the codec");
+        Records {
+            producer_ids: ProducerIds::default(),
+            partitions: Partitions::default(),
+            entry_format: settings.records.entry_format.parse().expect("the configuration has checked the format"),
+            fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
+        }
+    }
+
+    fn samples(&self, out: &mut Vec<Sample>) {
+        self.partitions.samples(out);
+    }
+}
+
+impl Drop for RecordsConnection {
+    fn drop(&mut self) {
+        if self.producing.take().is_some() | self.fetching.take().is_some() {
+            kafka_records::release_buffers();
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! Prepares the batches of a Produce request for their topics: opens producers, checks the batches and converts them.
+//!
+//! [`prepare_now`] does what needs no waiting, which for most requests is everything. [`prepare`] does the rest.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, SystemTime};
+
+use broker::api::{
+    BrokerError, BrokerErrorKind, NewProducer, Outbox, Peer, Producer, ProducerSequence, PublishHeader, PublishRefusal,
+    Sequencing, TxnId, ValidPublish, shared_producer,
+};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use kafka_protocol::protocol::StrBytes;
+use kafka_records::{Batch, BatchError, Codec, EntryFormat, EntryOptions, HEADER_BYTES, Header, to_entry};
+
+use super::partition::{Failure, MAX_OPENING, Partition, PartitionKey};
+use super::{in_background, transactional};
+use crate::{Code, Cx, Refusal, Topic};
+
+/// A batch may decompress to this many times `maxMessageSize`.
+const MAX_EXPANSION: usize = 4;
+
+/// The compressed batches of a larger request are converted in the background.
+const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
+
+/// The code with which a producer is told to wait until the backlog is within its quota. Every client retries it.
+pub(super) const HELD_BY_QUOTA: Code = Code::KafkaStorageError;
+
+/// A connection's producer for one partition.
+pub(super) struct Target {
+    /// The producer's id in the connection's outbox.
+    pub(super) id: u64,
+    pub(super) key: PartitionKey,
+    pub(super) producer: Producer,
+    pub(super) partition: Arc<Partition>,
+    pub(super) topic: Arc<Topic>,
+    pub(super) shard: usize,
+    /// The broker has closed the producer, and would not answer it any more.
+    pub(super) is_closed: AtomicBool,
+    name: String,
+    /// The sequence id of the next message that has none from an idempotent producer.
+    next_sequence: AtomicU64,
+    format: EntryFormat,
+    codec: Option<Codec>,
+}
+
+/// The batch that a request has for one partition.
+pub(super) struct Part {
+    pub(super) key: PartitionKey,
+    /// Counts the parts of a connection. The topic's answer repeats it.
+    pub(super) ticket: u64,
+    pub(super) target: Option<Arc<Target>>,
+    /// `None` if the batch is malformed.
+    pub(super) header: Option<Header>,
+    pub(super) bytes: usize,
+    /// The timestamp that the topic gives the records in place of their own.
+    pub(super) append_time_ms: Option<u64>,
+    pub(super) stage: Stage,
+}
+
+/// How far a part has come.
+pub(super) enum Stage {
+    /// The header is checked. These are the records after it.
+    Received {
+        body: Bytes,
+        transaction: Option<TxnId>,
+    },
+    Ready(ValidPublish),
+    Sent,
+    Stored {
+        base_offset: i64,
+    },
+    Failed(Box<Failure>),
+}
+
+/// What [`prepare`] needs to know about the request.
+pub(super) struct Preparation {
+    pub(super) cx: Cx,
+    pub(super) outbox: Arc<Outbox>,
+    pub(super) transactional_id: Option<StrBytes>,
+    /// How long the client waits for the partitions to open.
+    pub(super) timeout: Duration,
+}
+
+impl Part {
+    pub(super) fn new(key: PartitionKey, ticket: u64, records: Bytes, version: i16) -> Part {
+        let parsed = Batch::parse_produced(&records).map(|batch| batch.header);
+        let (header, bytes) = (parsed.as_ref().ok().copied(), records.len());
+        let stage = match parsed {
+            Ok(header) if header.codec == Codec::Zstd && version < 7 => {
+                Stage::failed(Failure::new(Code::UnsupportedCompressionType, "zstd needs version 7 of Produce"))
+            }
+            Ok(_) => Stage::Received { body: records.slice(HEADER_BYTES..), transaction: None },
+            Err(error) => Stage::failed(batch_refusal(&error)),
+        };
+        Part { key, ticket, target: None, header, bytes, append_time_ms: None, stage }
+    }
+
+    pub(super) fn is_received(&self) -> bool {
+        matches!(self.stage, Stage::Received { .. })
+    }
+
+    /// Converts the batch, unless it needs more than `limit_bytes` for that.
+    fn convert(&mut self, limit_bytes: usize) -> Result<(), BatchError> {
+        let (Some(target), Some(header), Stage::Received { body, transaction }) =
+            (&self.target, self.header, &self.stage)
+        else {
+            return Ok(());
+        };
+        let config = &target.topic.config;
+        if self.bytes > config.max_message_bytes {
+            let message = format!("the batch has {} bytes, and the limit is {}", self.bytes, config.max_message_bytes);
+            self.stage = Stage::failed(Failure::new(Code::MessageTooLarge, message));
+            return Ok(());
+        }
+        let sequence = header.producer.map(|producer| ProducerSequence {
+            producer: producer.id as u64,
+            epoch: producer.epoch as u16,
+            first: producer.sequence as u32,
+        });
+        let idempotent_name = sequence.map(|sequence| sequence.producer_name());
+        let now_ms = unix_ms();
+        let options = EntryOptions {
+            producer_name: idempotent_name.as_deref().unwrap_or(&target.name),
+            sequence_id: sequence.map_or(target.next_sequence.load(Relaxed), |sequence| sequence.first.into()),
+            publish_time_ms: now_ms,
+            transaction: *transaction,
+            more_metadata: &[],
+            format: target.format,
+            codec: target.codec,
+            has_append_time: config.uses_log_append_time,
+            is_compacted: config.is_compacted,
+            limit_bytes,
+        };
+        let block = match to_entry(&Batch { header, body }, &options) {
+            Ok(block) => block,
+            Err(error @ BatchError::TooLarge { .. }) => return Err(error),
+            Err(error) => {
+                self.stage = Stage::failed(batch_refusal(&error));
+                return Ok(());
+            }
+        };
+        target.next_sequence.fetch_add(header.count.into(), Relaxed);
+        if target.format == EntryFormat::Pulsar {
+            target.partition.counters.converted_in.fetch_add(header.count.into(), Relaxed);
+        }
+        self.append_time_ms = config.uses_log_append_time.then_some(now_ms);
+        let (sequence_id, messages, transaction) = (self.ticket, header.count, *transaction);
+        let announced = PublishHeader { sequence_id, messages, transaction, ..PublishHeader::default() };
+        self.stage = match target.producer.validate_built(announced, block) {
+            Ok(publish) => {
+                Stage::Ready(publish.with_sequencing(sequence.map_or(Sequencing::Unchecked, Sequencing::Idempotent)))
+            }
+            Err(refusal) => Stage::failed(publish_refusal(refusal)),
+        };
+        Ok(())
+    }
+
+    /// Opens the producer and finds the transaction, as far as the part needs them.
+    async fn connect(&mut self, request: &Preparation) -> Result<(), Failure> {
+        let target = match &self.target {
+            Some(target) => target,
+            None => self.target.insert(Arc::new(Target::open(request, &self.key, self.ticket).await?)),
+        };
+        if let (Some(header), Stage::Received { transaction, .. }) = (self.header, &mut self.stage)
+            && let Some(producer) = header.producer.filter(|_| header.is_transactional)
+        {
+            let no_id = || Refusal::new(Code::InvalidRecord, "a transactional batch needs a transactional id");
+            let id = request.transactional_id.as_ref().ok_or_else(no_id)?;
+            *transaction =
+                Some(transactional::transaction_of(&request.cx, id, producer, &target.partition.name).await?);
+        }
+        Ok(())
+    }
+}
+
+impl Stage {
+    pub(super) fn failed(failure: impl Into<Failure>) -> Stage {
+        Stage::Failed(Box::new(failure.into()))
+    }
+}
+
+impl Target {
+    async fn open(request: &Preparation, key: &PartitionKey, id: u64) -> Result<Target, Failure> {
+        let cx = &request.cx;
+        let (topic, name) = key.resolve(cx).await?;
+        if topic.is_internal() {
+            return Err(Failure::new(Code::InvalidTopicException, "only brokers write to an internal topic"));
+        }
+        let new = NewProducer {
+            producer_id: id,
+            // A topic that requires encryption then refuses each batch for good. It would refuse the producer with an
+            // error that clients retry.
+            encrypted: true,
+            peer: Peer {
+                address: format!("/{}", cx.client.address).into(),
+                client_version: Some(format!("Kafka {:.100}", cx.client_id.as_str().escape_debug().to_string()).into()),
+                role: cx.client.caller.role().map(Arc::from),
+            },
+            ..shared_producer(name.clone(), Arc::clone(&request.outbox))
+        };
+        let (producer, created) = match cx.client.session.create_producer(new).await {
+            Ok(opened) => opened,
+            Err(BrokerError { kind: BrokerErrorKind::ProducerBlockedQuotaExceeded, message, .. }) => {
+                return Err(Failure::new(HELD_BY_QUOTA, message));
+            }
+            // Nothing has been written, so the outcome is not in doubt.
+            Err(BrokerError { kind: BrokerErrorKind::Persistence, message, .. }) => {
+                return Err(Failure::new(Code::NotLeaderOrFollower, message));
+            }
+            Err(error) => return Err(Failure::with_leader(error.into(), cx, &name).await),
+        };
+        let records = &cx.shared.areas.records;
+        Ok(Target {
+            id,
+            key: key.detached(),
+            shard: cx.broker().shard_with(producer.mailbox()).unwrap_or_default(),
+            producer,
+            partition: records.partitions.get(cx, &topic, name, key.index),
+            is_closed: AtomicBool::new(false),
+            name: created.name,
+            next_sequence: AtomicU64::new(0),
+            format: if topic.config.is_compacted { EntryFormat::Pulsar } else { records.entry_format },
+            codec: topic.config.compression.and_then(|codec| codec.parse().ok()),
+            topic,
+        })
+    }
+}
+
+/// Converts the batches that have all they need and take little time. Returns whether none is left.
+pub(super) fn prepare_now(parts: &mut [Part], max_message_bytes: usize) -> bool {
+    let request_bytes: usize = parts.iter().map(|part| part.bytes).sum();
+    for part in parts.iter_mut() {
+        let (Some(target), Some(header), Stage::Received { transaction, .. }) =
+            (&part.target, part.header, &part.stage)
+        else {
+            continue;
+        };
+        let uses_codec = header.codec != Codec::None || target.codec.is_some_and(|codec| codec != Codec::None);
+        let lacks_transaction = header.is_transactional && transaction.is_none();
+        if lacks_transaction || (uses_codec && request_bytes > INLINE_COMPRESSED_BYTES) {
+            continue;
+        }
+        // The time that the shard spends stays in proportion to the request. A batch that grows more is left.
+        let limit_bytes = part.bytes * if uses_codec { 32 } else { 4 };
+        let _ = part.convert(limit_bytes.min(MAX_EXPANSION * max_message_bytes));
+    }
+    !parts.iter().any(Part::is_received)
+}
+
+/// Brings every part to [`Stage::Ready`] or [`Stage::Failed`]. Returns `None` if the broker is stopping.
+pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Option<Vec<Part>> {
+    let mut named = HashSet::new();
+    for part in &mut parts {
+        if !named.insert(part.key.clone()) {
+            part.stage = Stage::failed(Failure::new(Code::InvalidRequest, "the request names the partition twice"));
+        }
+    }
+    let deadline = tokio::time::Instant::now() + request.timeout;
+    let received: Vec<_> = parts.iter_mut().filter(|part| part.is_received()).collect();
+    let connect_all = futures_util::stream::iter(received).for_each_concurrent(MAX_OPENING, |part| async {
+        let late = || Failure::new(Code::NotLeaderOrFollower, "the partition did not open in time");
+        let connected = tokio::time::timeout_at(deadline, Box::pin(part.connect(&request))).await;
+        if let Err(failure) = connected.unwrap_or_else(|_| Err(late())) {
+            part.stage = Stage::failed(failure);
+        }
+    });
+    connect_all.await;
+    let max_message_bytes = request.cx.broker().config().max_message_bytes;
+    if prepare_now(&mut parts, max_message_bytes) {
+        return Some(parts);
+    }
+    in_background(move || {
+        convert_all(&mut parts, MAX_EXPANSION * max_message_bytes);
+        parts
+    })
+    .await
+}
+
+/// Converts the remaining batches. Once they have decompressed to `limit_bytes` together, the client is asked to send
+/// the rest again, which bounds the time and the memory of one request.
+fn convert_all(parts: &mut [Part], limit_bytes: usize) {
+    let mut spent_bytes = 0;
+    for part in parts.iter_mut().filter(|part| part.is_received()) {
+        if spent_bytes >= limit_bytes {
+            let message = format!("the batches of the request decompress to more than {limit_bytes} bytes");
+            part.stage = Stage::failed(Failure::new(Code::RequestTimedOut, message));
+            continue;
+        }
+        // The limit grows in steps, because the step that suffices tells how much work the batch was.
+        let mut step_bytes = (part.bytes * 16).min(limit_bytes);
+        while let Err(error) = part.convert(step_bytes) {
+            if step_bytes == limit_bytes {
+                part.stage = Stage::failed(batch_refusal(&error));
+                break;
+            }
+            step_bytes = (step_bytes * 8).min(limit_bytes);
+        }
+        spent_bytes += step_bytes / 8;
+    }
+}
+
+fn batch_refusal(error: &BatchError) -> Refusal {
+    let code = match error {
+        BatchError::Truncated | BatchError::Checksum { .. } => Code::CorruptMessage,
+        BatchError::UnknownCodec(_) => Code::UnsupportedCompressionType,
+        BatchError::TooLarge { .. } => Code::MessageTooLarge,
+        // Clients retry CORRUPT_MESSAGE, but these batches arrived as they were sent.
+        BatchError::Magic(_) | BatchError::Compression { .. } | BatchError::Header(_) | BatchError::Record { .. } => {
+            Code::InvalidRecord
+        }
+    };
+    Refusal::new(code, error.to_string())
+}
+
+fn publish_refusal(refusal: PublishRefusal) -> Refusal {
+    let code = match refusal {
+        PublishRefusal::TooLarge | PublishRefusal::MessageCount => Code::MessageTooLarge,
+        PublishRefusal::NotEncrypted | PublishRefusal::NotShadow => Code::PolicyViolation,
+        PublishRefusal::Checksum
+        | PublishRefusal::MalformedMetadata
+        | PublishRefusal::Marker
+        | PublishRefusal::SourcePosition
+        | PublishRefusal::TransactionMetadata
+        | PublishRefusal::UnannouncedTransaction => Code::InvalidRecord,
+    };
+    Refusal::new(code, refusal.to_string())
+}
+
+#[expect(clippy::disallowed_methods, reason = "the listener is a driver")]
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

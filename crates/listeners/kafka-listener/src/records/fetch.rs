@@ -1,0 +1,470 @@
+//! Fetch: reads the partitions of a request at the same time, waits for messages, and decides when to answer.
+//!
+//! A partition that is slow to open or to read does not hold up the others. The request is answered without it, and the
+//! work goes on, so that a later request finds its result.
+//!
+//! Fetch sessions are not offered, so every request names all its partitions.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use broker::api::{Fetch, FetchError, IsolationLevel, LogOffsets, since_start};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kafka_protocol::messages::{FetchRequest, FetchResponse};
+use kafka_records::ReadOptions;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::fetch_response::{PartitionAnswer, encode};
+use super::memory::{Held, free_bytes};
+use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
+use super::read_options;
+use super::reading::{OpenLog, Read};
+use crate::{Body, Call, Code, ConnectionState, Cx, Reply};
+
+/// The most bytes of one answer, unless its first batch is larger.
+const MAX_ANSWER_BYTES: usize = 8 << 20;
+
+/// The reads of one connection that are in progress at the same time.
+const MAX_READING: usize = 16;
+
+/// How long an answer that has enough waits for the other partitions that it has begun to read.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
+
+/// How long an empty answer waits for the partitions that it has begun to read, even if the client asked for less.
+const READ_WAIT: Duration = Duration::from_secs(5);
+
+/// The pause between two looks at an exhausted memory budget.
+const MEMORY_RETRY: Duration = Duration::from_millis(20);
+
+/// A partition that no request has named for this long is closed.
+const UNUSED_LIFETIME: Duration = Duration::from_secs(30);
+
+/// The partitions that one connection reads, and its request.
+pub(super) struct Fetching {
+    readers: Vec<Reader>,
+    by_key: HashMap<PartitionKey, usize>,
+    /// Counts the requests.
+    number: u64,
+    request: Option<Request>,
+    /// The partitions of the request.
+    slots: Vec<Slot>,
+    /// Unused readers are closed at this time, or when there are this many.
+    prune_at: (Instant, usize),
+    /// Whether the client has asked again after an answer with messages.
+    is_known_to_read: bool,
+    has_answered_with_messages: bool,
+    /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
+    /// system call.
+    timer: Pin<Box<Sleep>>,
+}
+
+/// One partition of a connection.
+struct Reader {
+    key: PartitionKey,
+    state: ReaderState,
+    /// The last offsets that were seen.
+    offsets: Option<LogOffsets>,
+    /// A read that no answer has taken yet.
+    finished: Option<(Fetch, Read, Held)>,
+    /// The number and the time of the last request that named the partition.
+    named: (u64, Instant),
+}
+
+enum ReaderState {
+    Closed,
+    Opening(BoxFuture<'static, Result<Box<OpenLog>, Failure>>),
+    Idle(Box<OpenLog>),
+    Reading(Fetch, BoxFuture<'static, (Box<OpenLog>, Result<Read, FetchError>)>),
+}
+
+/// The request that is being served.
+struct Request {
+    cx: Cx,
+    isolation: IsolationLevel,
+    options: ReadOptions,
+    min_bytes: usize,
+    max_bytes: usize,
+    /// The limit of one read, such that those in progress together fit an answer.
+    read_bytes: usize,
+    received: Instant,
+    deadline: Instant,
+    /// When the request first had enough.
+    satisfied: Option<Instant>,
+    bytes: usize,
+    /// A partition has failed or a limit is reached, so waiting gains nothing.
+    is_final: bool,
+    is_known_to_read: bool,
+    opening: usize,
+    reading: usize,
+    /// What the current pass over the partitions has found.
+    pass: Pass,
+}
+
+#[derive(Default)]
+struct Pass {
+    /// Work that this request began is in progress.
+    is_working: bool,
+    /// Some work has ended, so that other work may begin.
+    has_progressed: bool,
+    has_deferred: bool,
+    lacks_memory: bool,
+}
+
+/// One partition of a request.
+struct Slot {
+    reader: usize,
+    /// The offset after what has been read.
+    offset: i64,
+    max_bytes: usize,
+    bytes: usize,
+    batches: Vec<Bytes>,
+    memory: Vec<Held>,
+    failure: Option<Box<Failure>>,
+    is_done: bool,
+    has_opened: bool,
+    /// Whether the last read gave nothing.
+    was_empty: bool,
+    /// Whether the reader's work in progress was begun for this request.
+    is_working: bool,
+}
+
+pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    let request: FetchRequest = match call.decode(body) {
+        Ok(request) => request,
+        Err(close) => return close,
+    };
+    if request.session_epoch > 0 {
+        return Reply::of(&FetchResponse::default().with_error_code(Code::FetchSessionIdNotFound.code()), call.version);
+    }
+    let (cx, now) = (state.cx(&call), Instant::now());
+    cx.shared.areas.records.partitions.sweep(since_start());
+    state.areas.records.fetching.get_or_insert_with(|| Box::new(Fetching::new(now))).begin(cx, &request, now);
+    Reply::Poll(poll_answer)
+}
+
+fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
+    let fetching = state.areas.records.fetching.as_mut().expect("a request is waiting");
+    ready!(fetching.poll_due(cx));
+    let (parts, bytes, shard) = fetching.answer();
+    if let Some(shard) = shard {
+        state.worked_on_shard(shard);
+    }
+    state.outbox.charge(bytes);
+    Poll::Ready(Reply::Now(Body::Charged(parts, bytes)))
+}
+
+impl Fetching {
+    fn new(now: Instant) -> Fetching {
+        Fetching {
+            readers: Vec::new(),
+            by_key: HashMap::new(),
+            number: 0,
+            request: None,
+            slots: Vec::new(),
+            prune_at: (now, 0),
+            is_known_to_read: false,
+            has_answered_with_messages: false,
+            timer: Box::pin(sleep_until(now + READ_WAIT)),
+        }
+    }
+
+    fn begin(&mut self, cx: Cx, request: &FetchRequest, now: Instant) {
+        if now >= self.prune_at.0 || self.readers.len() >= self.prune_at.1 {
+            self.prune(now);
+        }
+        self.number += 1;
+        self.is_known_to_read |= self.has_answered_with_messages;
+        let (mut opening, mut reading) = (0, 0);
+        for topic in &request.topics {
+            let mut key = PartitionKey { topic: TopicKey::of(&topic.topic, topic.topic_id, cx.version), index: 0 };
+            let mut detached = None;
+            for partition in &topic.partitions {
+                key.index = partition.partition;
+                let index = self.by_key.get(&key).copied().unwrap_or_else(|| {
+                    let topic = detached.get_or_insert_with(|| key.topic.detached()).clone();
+                    let key = PartitionKey { topic, index: key.index };
+                    self.by_key.insert(key.clone(), self.readers.len());
+                    let state = ReaderState::Closed;
+                    self.readers.push(Reader { key, state, offsets: None, finished: None, named: (0, now) });
+                    self.readers.len() - 1
+                });
+                let reader = &mut self.readers[index];
+                if std::mem::replace(&mut reader.named, (self.number, now)).0 == self.number {
+                    // A partition that is named twice is answered once.
+                    continue;
+                }
+                opening += usize::from(matches!(reader.state, ReaderState::Opening(_)));
+                reading += usize::from(matches!(reader.state, ReaderState::Reading(..)));
+                self.slots.push(Slot {
+                    reader: index,
+                    offset: partition.fetch_offset,
+                    max_bytes: at_least_one(partition.partition_max_bytes),
+                    bytes: 0,
+                    batches: Vec::new(),
+                    memory: Vec::new(),
+                    failure: None,
+                    is_done: false,
+                    has_opened: false,
+                    was_empty: false,
+                    is_working: false,
+                });
+            }
+        }
+        let affordable = free_bytes(cx.broker(), self.is_known_to_read) / 8;
+        let max_bytes = at_least_one(request.max_bytes).min(affordable.clamp(1, MAX_ANSWER_BYTES));
+        self.request = Some(Request {
+            isolation: isolation(request.isolation_level),
+            options: read_options(&cx.shared, cx.version >= 10),
+            min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
+            max_bytes,
+            read_bytes: max_bytes / self.slots.len().clamp(1, MAX_READING),
+            received: now,
+            deadline: now + Duration::from_millis(request.max_wait_ms.max(0) as u64),
+            satisfied: None,
+            bytes: 0,
+            is_final: self.slots.is_empty(),
+            is_known_to_read: self.is_known_to_read,
+            opening,
+            reading,
+            pass: Pass::default(),
+            cx,
+        });
+    }
+
+    fn prune(&mut self, now: Instant) {
+        self.readers.retain(|one| now < one.named.1 + UNUSED_LIFETIME && !matches!(one.state, ReaderState::Closed));
+        self.by_key = self.readers.iter().enumerate().map(|(index, reader)| (reader.key.clone(), index)).collect();
+        self.prune_at = (now + UNUSED_LIFETIME, 2 * self.readers.len() + 64);
+    }
+
+    /// Works on the request, and is ready when it should be answered.
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let request = self.request.as_mut().expect("a request is waiting");
+        loop {
+            request.pass = Pass::default();
+            // The first partition changes with each request, so that the limits starve none.
+            let first = (self.number % self.slots.len().max(1) as u64) as usize;
+            let (front, back) = self.slots.split_at_mut(first);
+            for slot in back.iter_mut().chain(front) {
+                self.readers[slot.reader].advance(slot, request, cx);
+            }
+            if request.pass.has_progressed && request.pass.has_deferred {
+                continue;
+            }
+            let now = Instant::now();
+            let due = request.due(now);
+            if now >= due {
+                return Poll::Ready(());
+            }
+            let next_look = if request.pass.lacks_memory { due.min(now + MEMORY_RETRY) } else { due };
+            if self.timer.deadline() > next_look || self.timer.is_elapsed() {
+                self.timer.as_mut().reset(next_look);
+            }
+            ready!(self.timer.as_mut().poll(cx));
+        }
+    }
+
+    /// Ends the request. Returns the answer, the bytes of its batches, and the shard that most of them came from.
+    fn answer(&mut self) -> (Vec<Bytes>, usize, Option<usize>) {
+        let request = self.request.take().expect("a request is waiting");
+        let shard = self.slots.iter().filter(|slot| slot.bytes > 0).max_by_key(|slot| slot.bytes).and_then(|slot| {
+            if let ReaderState::Idle(open) = &self.readers[slot.reader].state { Some(open.shard) } else { None }
+        });
+        let answers = self.slots.iter_mut().map(|slot| PartitionAnswer {
+            key: &self.readers[slot.reader].key,
+            offsets: self.readers[slot.reader].offsets,
+            failure: slot.failure.as_deref(),
+            batches: std::mem::take(&mut slot.batches),
+        });
+        let parts = encode(answers.collect(), request.isolation, request.cx.version);
+        self.slots.clear();
+        self.has_answered_with_messages |= request.bytes > 0;
+        (parts, request.bytes, shard)
+    }
+}
+
+impl Request {
+    fn has_enough(&self) -> bool {
+        self.is_final || self.bytes >= self.min_bytes.max(1)
+    }
+
+    /// Returns when the request is answered if nothing more happens.
+    fn due(&mut self, now: Instant) -> Instant {
+        match (self.has_enough(), self.pass.is_working) {
+            (true, true) => *self.satisfied.get_or_insert(now) + STRAGGLER_WAIT,
+            (true, false) => now,
+            (false, true) if self.bytes == 0 => self.deadline.max(self.received + READ_WAIT),
+            (false, false) if self.min_bytes == 0 && !self.pass.lacks_memory => now,
+            (false, _) => self.deadline,
+        }
+    }
+}
+
+impl Reader {
+    /// Does for the slot whatever needs no waiting.
+    fn advance(&mut self, slot: &mut Slot, request: &mut Request, cx: &mut Context<'_>) {
+        while !slot.is_done {
+            let (state, step) = match std::mem::replace(&mut self.state, ReaderState::Closed) {
+                ReaderState::Closed => self.open(slot, request),
+                ReaderState::Opening(mut opening) => match opening.as_mut().poll(cx) {
+                    Poll::Pending => (ReaderState::Opening(opening), Poll::Pending),
+                    Poll::Ready(opened) => {
+                        (request.opening, request.pass.has_progressed) = (request.opening - 1, true);
+                        (slot.has_opened, slot.is_working) = (true, false);
+                        let failed = |failure| {
+                            slot.fail(failure, request);
+                            ReaderState::Closed
+                        };
+                        (opened.map_or_else(failed, ReaderState::Idle), Poll::Ready(()))
+                    }
+                },
+                ReaderState::Idle(open) => self.read(open, slot, request, cx),
+                ReaderState::Reading(fetch, mut reading) => match reading.as_mut().poll(cx) {
+                    Poll::Pending => (ReaderState::Reading(fetch, reading), Poll::Pending),
+                    Poll::Ready((open, result)) => {
+                        (request.reading, request.pass.has_progressed) = (request.reading - 1, true);
+                        slot.is_working = false;
+                        (self.on_read(open, fetch, result, slot, request), Poll::Ready(()))
+                    }
+                },
+            };
+            self.state = state;
+            if step.is_pending() {
+                request.pass.is_working |= slot.is_working;
+                return;
+            }
+        }
+    }
+
+    fn open(&mut self, slot: &mut Slot, request: &mut Request) -> (ReaderState, Poll<()>) {
+        (self.offsets, self.finished) = (None, None);
+        if slot.has_opened || slot.bytes > 0 {
+            slot.fail(Failure::moved(), request);
+            return (ReaderState::Closed, Poll::Ready(()));
+        }
+        if request.opening >= MAX_OPENING {
+            request.pass.has_deferred = true;
+            return (ReaderState::Closed, Poll::Pending);
+        }
+        (request.opening, slot.is_working) = (request.opening + 1, true);
+        let (cx, key) = (request.cx.clone(), self.key.clone());
+        let opening = Box::pin(async move { OpenLog::open(&cx, &key).await.map(Box::new) });
+        (ReaderState::Opening(opening), Poll::Ready(()))
+    }
+
+    /// Takes a finished read, begins one, or waits for messages.
+    fn read(
+        &mut self,
+        mut open: Box<OpenLog>,
+        slot: &mut Slot,
+        request: &mut Request,
+        cx: &mut Context<'_>,
+    ) -> (ReaderState, Poll<()>) {
+        // A partition that was closed may be open here again, and if not, opening it finds its owner.
+        let Ok(offsets) = open.log.offsets() else { return (ReaderState::Closed, Poll::Ready(())) };
+        self.offsets = Some(offsets);
+        let Some(offset) = u64::try_from(slot.offset).ok().filter(|at| (offsets.start..=offsets.end).contains(at))
+        else {
+            slot.fail(open.refusal(&FetchError::OutOfRange(offsets)).into(), request);
+            return (ReaderState::Idle(open), Poll::Ready(()));
+        };
+        if let Some((fetch, read, memory)) = self.finished.take().filter(|(fetch, ..)| slot.wants(fetch, request)) {
+            let fits_slot = slot.bytes == 0 || slot.bytes + read.bytes <= slot.max_bytes;
+            if fits_slot && (request.bytes == 0 || request.bytes + read.bytes <= request.max_bytes) {
+                slot.take(read, memory, &open, request);
+            } else {
+                (self.finished, slot.is_done, request.is_final) = (Some((fetch, read, memory)), true, true);
+            }
+            return (ReaderState::Idle(open), Poll::Ready(()));
+        }
+        if request.bytes >= request.max_bytes || (slot.bytes > 0 && request.has_enough()) {
+            return (ReaderState::Idle(open), Poll::Pending);
+        }
+        // This also waits while a dispatch rate is exceeded.
+        if open.log.poll_beyond(offset, request.isolation, cx).is_pending() {
+            return (ReaderState::Idle(open), Poll::Pending);
+        }
+        let lacks_memory = free_bytes(request.cx.broker(), request.is_known_to_read) == 0;
+        if lacks_memory || request.reading >= MAX_READING {
+            (request.pass.has_deferred, request.pass.lacks_memory) = (true, lacks_memory);
+            return (ReaderState::Idle(open), Poll::Pending);
+        }
+        (request.reading, slot.is_working) = (request.reading + 1, true);
+        let max_bytes = slot.max_bytes.saturating_sub(slot.bytes).min(request.read_bytes);
+        let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
+        let reading = Box::pin(async move {
+            let result = open.read(fetch, options).await;
+            (open, result)
+        });
+        (ReaderState::Reading(fetch, reading), Poll::Ready(()))
+    }
+
+    fn on_read(
+        &mut self,
+        open: Box<OpenLog>,
+        fetch: Fetch,
+        result: Result<Read, FetchError>,
+        slot: &mut Slot,
+        request: &mut Request,
+    ) -> ReaderState {
+        match result {
+            Ok(read) => {
+                let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
+                let memory = Held::new(account, read.bytes);
+                self.finished = Some((fetch, read, memory));
+            }
+            Err(FetchError::Moved) => return ReaderState::Closed,
+            Err(error) if slot.wants(&fetch, request) => {
+                if let FetchError::OutOfRange(offsets) = error {
+                    self.offsets = Some(offsets);
+                }
+                slot.fail(open.refusal(&error).into(), request);
+            }
+            // The client has gone on to another offset.
+            Err(_) => {}
+        }
+        ReaderState::Idle(open)
+    }
+}
+
+impl Slot {
+    fn wants(&self, fetch: &Fetch, request: &Request) -> bool {
+        fetch.offset as i64 == self.offset && fetch.isolation == request.isolation
+    }
+
+    fn take(&mut self, read: Read, memory: Held, open: &OpenLog, request: &mut Request) {
+        let counters = &open.partition.counters;
+        counters.bytes_out.fetch_add(read.bytes as u64, Relaxed);
+        counters.messages_out.fetch_add(read.messages, Relaxed);
+        counters.entries_out.fetch_add(read.batches.len() as u64, Relaxed);
+        // A read gets nowhere if a dispatch rate was exceeded meanwhile. It is repeated once, so that nothing can spin.
+        self.is_done = std::mem::replace(&mut self.was_empty, read.batches.is_empty()) && self.was_empty;
+        self.offset = read.next_offset as i64;
+        self.bytes += read.bytes;
+        request.bytes += read.bytes;
+        self.memory.push(memory);
+        if self.batches.is_empty() {
+            self.batches = read.batches;
+        } else {
+            self.batches.extend(read.batches);
+        }
+    }
+
+    /// Ends the slot. If it has batches, they are sent, and the next request meets the failure again.
+    fn fail(&mut self, failure: Failure, request: &mut Request) {
+        (self.is_done, request.is_final) = (true, true);
+        self.failure = self.batches.is_empty().then(|| Box::new(failure));
+    }
+}
+
+pub(super) fn isolation(level: i8) -> IsolationLevel {
+    if level == 1 { IsolationLevel::ReadCommitted } else { IsolationLevel::ReadUncommitted }
+}
+
+fn at_least_one(bytes: i32) -> usize {
+    bytes.max(1) as usize
+}

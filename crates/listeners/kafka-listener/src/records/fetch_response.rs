@@ -1,0 +1,172 @@
+//! Encodes the answer to a Fetch around its batches, which the library would copy.
+
+use broker::api::{IsolationLevel, LogOffsets};
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use super::partition::{Failure, PartitionKey, TopicKey};
+use crate::Node;
+
+/// What a Fetch answers for one partition.
+pub(super) struct PartitionAnswer<'a> {
+    pub(super) key: &'a PartitionKey,
+    /// `None` while the partition is not open.
+    pub(super) offsets: Option<LogOffsets>,
+    pub(super) failure: Option<&'a Failure>,
+    pub(super) batches: Vec<Bytes>,
+}
+
+/// Returns the parts of the body.
+pub(super) fn encode(mut answers: Vec<PartitionAnswer<'_>>, isolation: IsolationLevel, version: i16) -> Vec<Bytes> {
+    let mut parts = Vec::with_capacity(2 + answers.iter().map(|answer| answer.batches.len()).sum::<usize>());
+    let mut out = Encoder { bytes: BytesMut::with_capacity(128 + 48 * answers.len()), is_flexible: version >= 12 };
+    let same_topic = |one: &PartitionAnswer<'_>, other: &PartitionAnswer<'_>| one.key.topic == other.key.topic;
+    let mut leaders: Vec<&Node> = Vec::new();
+    // No throttling, and from version 7 on no error and no session.
+    out.bytes.put_bytes(0, if version >= 7 { 10 } else { 4 });
+    out.length(answers.chunk_by(same_topic).count());
+    for partitions in answers.chunk_by_mut(same_topic) {
+        match &partitions[0].key.topic {
+            TopicKey::Name(name) => out.string(name),
+            TopicKey::Id(id) => out.bytes.put_slice(id.as_bytes()),
+        }
+        out.length(partitions.len());
+        for answer in partitions {
+            out.partition(answer, isolation, version);
+            if !answer.batches.is_empty() {
+                parts.push(out.bytes.split().freeze());
+                parts.append(&mut answer.batches);
+            }
+            let leader = answer.failure.and_then(|failure| failure.leader.as_ref());
+            out.tagged(1, leader, |out, leader| {
+                out.bytes.put_i32(leader.id);
+                // The leader epoch is unknown.
+                out.bytes.put_i32(-1);
+                out.no_tags();
+            });
+            leaders.extend(leader.filter(|leader| leaders.iter().all(|known| known.id != leader.id)));
+        }
+        out.no_tags();
+    }
+    out.tagged(0, Some(leaders).filter(|leaders| version >= 16 && !leaders.is_empty()), |out, leaders| {
+        out.length(leaders.len());
+        for leader in leaders {
+            out.bytes.put_i32(leader.id);
+            out.string(&leader.host);
+            out.bytes.put_i32(leader.port);
+            // No rack.
+            out.varint(0);
+            out.no_tags();
+        }
+    });
+    parts.push(out.bytes.freeze());
+    parts
+}
+
+struct Encoder {
+    bytes: BytesMut,
+    /// Lengths are varints, and structures end in tagged fields.
+    is_flexible: bool,
+}
+
+impl Encoder {
+    /// Writes a partition up to its batches.
+    fn partition(&mut self, answer: &PartitionAnswer<'_>, isolation: IsolationLevel, version: i16) {
+        let offsets = answer.offsets.map_or([-1; 3], |all| [all.end, all.stable, all.start].map(|one| one as i64));
+        self.bytes.put_i32(answer.key.index);
+        self.bytes.put_i16(answer.failure.map_or(0, |failure| failure.refusal.code()));
+        offsets.into_iter().take(if version >= 5 { 3 } else { 2 }).for_each(|offset| self.bytes.put_i64(offset));
+        // The list of aborted transactions: empty because their messages are left out, or null.
+        match isolation {
+            IsolationLevel::ReadCommitted => self.length(0),
+            IsolationLevel::ReadUncommitted if self.is_flexible => self.varint(0),
+            IsolationLevel::ReadUncommitted => self.bytes.put_i32(-1),
+        }
+        if version >= 11 {
+            // No preferred replica.
+            self.bytes.put_i32(-1);
+        }
+        self.length(answer.batches.iter().map(Bytes::len).sum());
+    }
+
+    /// Writes the length of an array or of bytes.
+    fn length(&mut self, len: usize) {
+        if self.is_flexible { self.varint(len + 1) } else { self.bytes.put_u32(len as u32) }
+    }
+
+    fn string(&mut self, text: &str) {
+        if self.is_flexible {
+            self.varint(text.len() + 1);
+        } else {
+            self.bytes.put_u16(text.len() as u16);
+        }
+        self.bytes.put_slice(text.as_bytes());
+    }
+
+    fn no_tags(&mut self) {
+        if self.is_flexible {
+            self.varint(0);
+        }
+    }
+
+    /// Ends a structure with at most one tagged field.
+    fn tagged<T>(&mut self, tag: usize, value: Option<T>, write: impl FnOnce(&mut Encoder, T)) {
+        let Some(value) = value.filter(|_| self.is_flexible) else { return self.no_tags() };
+        let mut field = Encoder { bytes: BytesMut::new(), is_flexible: true };
+        write(&mut field, value);
+        [1, tag, field.bytes.len()].into_iter().for_each(|number| self.varint(number));
+        self.bytes.put_slice(&field.bytes);
+    }
+
+    fn varint(&mut self, mut value: usize) {
+        while value >= 0x80 {
+            self.bytes.put_u8(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.bytes.put_u8(value as u8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kafka_protocol::messages::FetchResponse;
+    use kafka_protocol::protocol::Decodable as _;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_library_reads_every_version() {
+        let leader = Node { id: 7, host: "there".into(), port: 9092, is_local: false };
+        let moved = Failure { leader: Some(leader), ..Failure::moved() };
+        let offsets = Some(LogOffsets { start: 1, stable: 2, end: 3 });
+        for version in 4..=18 {
+            let key = |name: &'static str, id, index| PartitionKey {
+                topic: TopicKey::of(&name.into(), Uuid::from_u128(id), version),
+                index,
+            };
+            let keys = [key("a", 1, 0), key("a", 1, 5), key("b", 2, 0)];
+            let batches = vec![Bytes::from(vec![1; 200]), Bytes::from(vec![2; 3])];
+            let answers = vec![
+                PartitionAnswer { key: &keys[0], offsets, failure: None, batches: batches.clone() },
+                PartitionAnswer { key: &keys[1], offsets: None, failure: Some(&moved), batches: Vec::new() },
+                PartitionAnswer { key: &keys[2], offsets: None, failure: Some(&moved), batches: Vec::new() },
+            ];
+            let is_committed = version % 2 == 0;
+            let mut body =
+                Bytes::from(encode(answers, super::super::fetch::isolation(is_committed.into()), version).concat());
+            let response = FetchResponse::decode(&mut body, version).unwrap();
+            assert!(body.is_empty(), "version {version}");
+            let [a, b] = &response.responses[..] else { panic!("two topics were encoded") };
+            assert_eq!(TopicKey::of(&b.topic, b.topic_id, version), keys[2].topic);
+            let [read, failed] = &a.partitions[..] else { panic!("two partitions were encoded") };
+            assert_eq!((read.high_watermark, read.last_stable_offset), (3, 2));
+            assert_eq!(read.log_start_offset, if version >= 5 { 1 } else { -1 });
+            assert_eq!(read.records.as_deref(), Some(&batches.concat()[..]));
+            assert_eq!(read.aborted_transactions, is_committed.then(Vec::new));
+            assert_eq!((failed.partition_index, failed.error_code, failed.high_watermark), (5, 6, -1));
+            assert_eq!(*failed.current_leader.leader_id, if version >= 12 { 7 } else { -1 });
+            let endpoints: Vec<_> = response.node_endpoints.iter().map(|one| (one.host.as_str(), one.port)).collect();
+            assert_eq!(endpoints, if version >= 16 { vec![("there", 9092)] } else { vec![] });
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! How a request names a partition, and what all connections share about one: counters, converted batches and what is
+//! known about its timestamps.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use broker::api::{Broker, Outbox, TopicName, since_start};
+use kafka_protocol::protocol::StrBytes;
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::cache::{Cache, CacheBudget};
+use super::time_search::Spans;
+use crate::{Code, Cx, Node, Refusal, Sample, Topic};
+
+/// The interval at which caches are expired, as long as consumers fetch or metrics are read.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the counters of a partition outlive its last connection.
+const KEPT_UNUSED: Duration = Duration::from_secs(600);
+
+/// The partitions of one request that are opened at the same time.
+pub(super) const MAX_OPENING: usize = 64;
+
+/// A topic as a request names it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum TopicKey {
+    Name(StrBytes),
+    Id(Uuid),
+}
+
+/// A partition as a request names it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct PartitionKey {
+    pub(super) topic: TopicKey,
+    pub(super) index: i32,
+}
+
+/// Why a partition is not served.
+#[derive(Clone)]
+pub(super) struct Failure {
+    pub(super) refusal: Refusal,
+    /// The other broker that serves it.
+    pub(super) leader: Option<Node>,
+}
+
+/// The partitions that clients have used lately.
+#[derive(Default)]
+pub(super) struct Partitions {
+    /// Each with the last time at which it was seen in use.
+    by_name: Mutex<HashMap<TopicName, (Arc<Partition>, Duration)>>,
+    next_sweep_ms: AtomicU64,
+    cache_budget: OnceLock<Arc<CacheBudget>>,
+    read_account: OnceLock<Arc<Outbox>>,
+}
+
+/// The shared state of one partition.
+pub(super) struct Partition {
+    pub(super) name: TopicName,
+    topic_id: Uuid,
+    labels: (String, i32),
+    pub(super) counters: Counters,
+    pub(super) cache: Mutex<Cache>,
+    /// Held while entries are converted, so that consumers that wake together do not all convert them. Shard threads
+    /// have their own lock, because they must not wait for a long conversion in the background.
+    pub(super) converting_on_shard: Mutex<()>,
+    pub(super) converting_in_background: Mutex<()>,
+    /// The connections that fetch from the partition.
+    pub(super) readers: AtomicUsize,
+    pub(super) spans: Mutex<Spans>,
+    pub(super) has_warned: AtomicBool,
+}
+
+/// The counters of Kafka-on-Pulsar.
+#[derive(Default)]
+pub(super) struct Counters {
+    pub(super) bytes_in: AtomicU64,
+    pub(super) messages_in: AtomicU64,
+    pub(super) converted_in: AtomicU64,
+    pub(super) bytes_out: AtomicU64,
+    pub(super) messages_out: AtomicU64,
+    pub(super) entries_out: AtomicU64,
+    pub(super) converted_out: AtomicU64,
+}
+
+impl TopicKey {
+    /// Produce and Fetch name topics by id from version 13 on.
+    pub(super) fn of(name: &StrBytes, id: Uuid, version: i16) -> TopicKey {
+        if version >= 13 { TopicKey::Id(id) } else { TopicKey::Name(name.clone()) }
+    }
+
+    /// Returns a key that does not keep the request's buffer alive.
+    pub(super) fn detached(&self) -> TopicKey {
+        match self {
+            TopicKey::Name(name) => TopicKey::Name(crate::text(name.as_str())),
+            TopicKey::Id(id) => TopicKey::Id(*id),
+        }
+    }
+}
+
+impl PartitionKey {
+    pub(super) fn detached(&self) -> PartitionKey {
+        PartitionKey { topic: self.topic.detached(), index: self.index }
+    }
+
+    /// Returns the topic and the name of the partition, if they exist and the client may know that.
+    pub(super) async fn resolve(&self, cx: &Cx) -> Result<(Arc<Topic>, TopicName), Refusal> {
+        let topic = match &self.topic {
+            TopicKey::Name(name) => cx.topic(name).await?,
+            TopicKey::Id(id) => cx.topic_by_id(*id).await?,
+        };
+        let name = topic.partition(self.index)?;
+        Ok((topic, name))
+    }
+}
+
+impl Failure {
+    pub(super) fn new(code: Code, message: impl Into<String>) -> Failure {
+        Refusal::new(code, message).into()
+    }
+
+    /// The partition was closed here, and where it goes is not known yet.
+    pub(super) fn moved() -> Failure {
+        Failure::new(Code::NotLeaderOrFollower, "the partition was closed on this broker")
+    }
+
+    /// Adds the owner of the partition if the refusal is that this broker is not.
+    pub(super) async fn with_leader(refusal: Refusal, cx: &Cx, partition: &TopicName) -> Failure {
+        let leader = match refusal.code {
+            Code::NotLeaderOrFollower => cx.owner(partition).await.ok().filter(|owner| !owner.is_local),
+            _ => None,
+        };
+        Failure { refusal, leader }
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Failure {
+        Failure { refusal, leader: None }
+    }
+}
+
+impl Partitions {
+    /// Returns the state of a partition that this broker serves.
+    pub(super) fn get(&self, cx: &Cx, topic: &Topic, name: TopicName, index: i32) -> Arc<Partition> {
+        let now = since_start();
+        self.sweep(now);
+        let mut by_name = self.by_name.lock();
+        if let Some((known, used_at)) = by_name.get_mut(&name).filter(|(known, _)| known.topic_id == topic.id) {
+            *used_at = now;
+            return Arc::clone(known);
+        }
+        let broker = cx.broker();
+        let budget = || Arc::new(CacheBudget::new(broker.new_outbox(), broker.config().max_outbound_bytes / 4));
+        let is_in_default_namespace = topic.name.namespace() == cx.shared.settings.namespace;
+        let label = if is_in_default_namespace { topic.name.local_name() } else { topic.name.as_str() };
+        let partition = Arc::new(Partition {
+            name: name.clone(),
+            topic_id: topic.id,
+            labels: (label.to_owned(), index),
+            counters: Counters::default(),
+            cache: Mutex::new(Cache::new(Arc::clone(self.cache_budget.get_or_init(budget)))),
+            converting_on_shard: Mutex::default(),
+            converting_in_background: Mutex::default(),
+            readers: AtomicUsize::new(0),
+            spans: Mutex::default(),
+            has_warned: AtomicBool::new(false),
+        });
+        by_name.insert(name, (Arc::clone(&partition), now));
+        partition
+    }
+
+    /// The account of batches that have been read and are not yet part of an answer.
+    pub(super) fn read_account(&self, broker: &Broker) -> &Arc<Outbox> {
+        self.read_account.get_or_init(|| broker.new_outbox())
+    }
+
+    /// Expires the caches and forgets unused partitions, unless that has been done lately.
+    #[inline]
+    pub(super) fn sweep(&self, now: Duration) {
+        let due_ms = self.next_sweep_ms.load(Relaxed);
+        let next_ms = (now + SWEEP_INTERVAL).as_millis() as u64;
+        if now < Duration::from_millis(due_ms)
+            || self.next_sweep_ms.compare_exchange(due_ms, next_ms, Relaxed, Relaxed).is_err()
+        {
+            return;
+        }
+        self.by_name.lock().retain(|_, (partition, used_at)| {
+            partition.cache.lock().expire(now);
+            if Arc::strong_count(partition) > 1 {
+                *used_at = now;
+            }
+            now < *used_at + KEPT_UNUSED
+        });
+        kafka_records::release_buffers();
+    }
+
+    pub(super) fn samples(&self, out: &mut Vec<Sample>) {
+        self.sweep(since_start());
+        let partitions: Vec<_> = self.by_name.lock().values().map(|(partition, _)| Arc::clone(partition)).collect();
+        type Select = fn(&Counters) -> &AtomicU64;
+        let families: [(_, Select); 7] = [
+            ("kop_server_BYTES_IN", |all| &all.bytes_in),
+            ("kop_server_MESSAGE_IN", |all| &all.messages_in),
+            ("kop_server_PRODUCE_MESSAGE_CONVERSIONS", |all| &all.converted_in),
+            ("kop_server_BYTES_OUT", |all| &all.bytes_out),
+            ("kop_server_MESSAGE_OUT", |all| &all.messages_out),
+            ("kop_server_ENTRIES_OUT", |all| &all.entries_out),
+            ("kop_server_CONSUME_MESSAGE_CONVERSIONS", |all| &all.converted_out),
+        ];
+        for (name, counter) in families {
+            out.extend(partitions.iter().map(|partition| Sample {
+                name,
+                kind: "counter",
+                labels: vec![("topic", partition.labels.0.clone()), ("partition", partition.labels.1.to_string())],
+                value: counter(&partition.counters).load(Relaxed) as f64,
+            }));
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! Produce: passes the batches of a connection to their topics in the order of the requests, and collects the answers.
+//!
+//! Requests are pipelined, so that they share a group commit. While one has to wait before it can be passed on, for
+//! example because its topic is loading, the later ones wait behind it.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use broker::api::{BrokerError, BrokerErrorKind, Outbox, Outgoing, since_start};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use kafka_protocol::messages::produce_response::{NodeEndpoint, PartitionProduceResponse, TopicProduceResponse};
+use kafka_protocol::messages::{ProduceRequest, ProduceResponse};
+use kafka_protocol::protocol::StrBytes;
+use rustc_hash::FxHashMap;
+
+use super::appending::{HELD_BY_QUOTA, Part, Preparation, Stage, Target, prepare, prepare_now};
+use super::partition::{Failure, PartitionKey, TopicKey};
+use crate::{Call, Code, ConnectionState, Refusal, Reply};
+
+/// The first version with record batches.
+const FIRST_VERSION: i16 = 3;
+
+/// The longest pause for a rate limit. Clients give a request 30 s, and the debt remains for the next one.
+const MAX_THROTTLE: Duration = Duration::from_secs(5);
+
+/// The pause between the attempts of a producer that a backlog quota holds.
+const QUOTA_PAUSE: Duration = Duration::from_secs(1);
+
+/// An idempotent producer has at most this many batches in flight behind its oldest.
+const MAX_FOLLOWERS: u8 = 4;
+
+/// The time after which the batches that were in flight behind a failed one have arrived.
+const FOLLOWERS_ARRIVE_WITHIN: Duration = Duration::from_secs(30);
+
+/// The most failed first batches that a connection remembers, and the longest topic name that it copies for one.
+const MAX_FAILED_STARTS: usize = 1 << 12;
+const MAX_NAME_BYTES: usize = 1024;
+
+/// The producers and the unanswered requests of one connection.
+pub(super) struct Producing {
+    outbox: Arc<Outbox>,
+    /// Resolves when the outbox has something.
+    outbox_ready: BoxFuture<'static, ()>,
+    taken: Vec<Outgoing>,
+    by_key: HashMap<PartitionKey, Arc<Target>>,
+    by_id: FxHashMap<u64, Arc<Target>>,
+    /// The unanswered requests, oldest first. The first `submitted` have been passed on.
+    requests: VecDeque<Request>,
+    submitted: usize,
+    /// Prepares the parts of the first request that has not been passed on.
+    preparing: Option<BoxFuture<'static, Option<Vec<Part>>>>,
+    /// What topics have said about the producers that `preparing` is opening.
+    early: Vec<Outgoing>,
+    next_ticket: u64,
+    failed_starts: HashMap<PartitionKey, FailedStart>,
+}
+
+struct Request {
+    call: Call,
+    transactional_id: Option<StrBytes>,
+    timeout: Duration,
+    wants_answer: bool,
+    first_ticket: u64,
+    parts: Vec<Part>,
+    /// The parts that the topics have not answered yet.
+    unanswered: usize,
+    throttle: Duration,
+}
+
+/// An idempotent producer whose first batch for a partition has failed.
+///
+/// A topic accepts any sequence number from a producer that it does not know. If it stored the batches that are in
+/// flight behind the failed one, it would refuse that one when it comes again. They are therefore refused here.
+struct FailedStart {
+    producer: (i64, i16),
+    followers: u8,
+    at: Duration,
+}
+
+pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Reply {
+    if call.version < FIRST_VERSION {
+        return refuse_old_version(call, &body).unwrap_or_else(|close| close);
+    }
+    let request: ProduceRequest = match call.decode(body) {
+        Ok(request) => request,
+        Err(close) => return close,
+    };
+    let broker = &state.shared.broker;
+    let producing = state.areas.records.producing.get_or_insert_with(|| Box::new(Producing::new(broker.new_outbox())));
+    producing.push(call, request, state.shared.settings.request_timeout);
+    Reply::Poll(poll_oldest)
+}
+
+/// Passes on what can be passed on, and answers the oldest request once its batches are durable.
+fn poll_oldest(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
+    let mut producing = state.areas.records.producing.take().expect("a request is waiting");
+    let reply = producing.poll_oldest(state, cx);
+    state.areas.records.producing = Some(producing);
+    reply
+}
+
+impl Producing {
+    fn new(outbox: Arc<Outbox>) -> Producing {
+        Producing {
+            outbox_ready: ready(&outbox),
+            outbox,
+            taken: Vec::new(),
+            by_key: HashMap::new(),
+            by_id: FxHashMap::default(),
+            requests: VecDeque::new(),
+            submitted: 0,
+            preparing: None,
+            early: Vec::new(),
+            next_ticket: 0,
+            failed_starts: HashMap::new(),
+        }
+    }
+
+    fn push(&mut self, call: Call, request: ProduceRequest, max_timeout: Duration) {
+        let first_ticket = self.next_ticket;
+        let mut parts = Vec::with_capacity(request.topic_data.iter().map(|topic| topic.partition_data.len()).sum());
+        for topic in request.topic_data {
+            for partition in topic.partition_data {
+                let topic = TopicKey::of(&topic.name, topic.topic_id, call.version);
+                let (key, records) = (PartitionKey { topic, index: partition.index }, partition.records);
+                let mut part = Part::new(key, self.next_ticket, records.unwrap_or_default(), call.version);
+                if !(-1..=1).contains(&request.acks) {
+                    part.stage = Stage::failed(Failure::new(Code::InvalidRequiredAcks, "acks must be -1, 0 or 1"));
+                }
+                self.next_ticket += 1;
+                parts.push(part);
+            }
+        }
+        // The timeout is meant for replication, so some clients send 0 or very little.
+        let timeout = Duration::from_millis(request.timeout_ms.max(5000) as u64).min(max_timeout);
+        let (transactional_id, wants_answer) = (request.transactional_id.map(|id| id.0), request.acks != 0);
+        let (unanswered, throttle) = (0, Duration::ZERO);
+        let request =
+            Request { call, transactional_id, timeout, wants_answer, first_ticket, parts, unanswered, throttle };
+        self.requests.push_back(request);
+    }
+
+    fn poll_oldest(&mut self, state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply> {
+        while self.outbox_ready.as_mut().poll(cx).is_ready() {
+            self.outbox_ready = ready(&self.outbox);
+            self.take_answers();
+        }
+        if let Err(close) = self.submit_requests(state, cx) {
+            return Poll::Ready(close);
+        }
+        let is_submitted = self.submitted > 0;
+        let Some(oldest) = self.requests.pop_front_if(|oldest| is_submitted && oldest.unanswered == 0) else {
+            return Poll::Pending;
+        };
+        self.submitted -= 1;
+        Poll::Ready(oldest.into_reply())
+    }
+
+    /// Passes requests on, in order, until one has to wait.
+    fn submit_requests(&mut self, state: &mut ConnectionState, cx: &mut Context<'_>) -> Result<(), Reply> {
+        while let Some(request) = self.requests.get_mut(self.submitted) {
+            if let Some(preparing) = &mut self.preparing {
+                let Poll::Ready(parts) = preparing.as_mut().poll(cx) else { break };
+                self.preparing = None;
+                request.parts = parts.ok_or(Reply::Close("the broker is stopping"))?;
+                self.adopt_targets();
+            } else {
+                for part in &mut request.parts {
+                    part.target = self.by_key.get(&part.key).filter(|target| !target.topic.is_stale()).cloned();
+                }
+                if !prepare_now(&mut request.parts, state.shared.broker.config().max_message_bytes) {
+                    let (transactional_id, timeout) = (request.transactional_id.clone(), request.timeout);
+                    let (cx, outbox) = (state.cx(&request.call), Arc::clone(&self.outbox));
+                    let preparation = Preparation { cx, outbox, transactional_id, timeout };
+                    self.preparing = Some(Box::pin(prepare(preparation, std::mem::take(&mut request.parts))));
+                    continue;
+                }
+            }
+            self.submit_next(state);
+        }
+        Ok(())
+    }
+
+    /// Keeps the producers that were opened for the request that is passed on next.
+    fn adopt_targets(&mut self) {
+        let request = &self.requests[self.submitted];
+        // A producer has the ticket of the part that opened it as its id.
+        let targets = request.parts.iter().filter_map(|part| part.target.as_ref());
+        for target in targets.filter(|target| target.id >= request.first_ticket) {
+            if let Some(replaced) = self.by_key.insert(target.key.clone(), Arc::clone(target)) {
+                self.by_id.remove(&replaced.id);
+            }
+            self.by_id.insert(target.id, Arc::clone(target));
+        }
+        std::mem::take(&mut self.early).into_iter().for_each(|answer| self.on_answer(answer));
+    }
+
+    fn submit_next(&mut self, state: &mut ConnectionState) {
+        let request = &mut self.requests[self.submitted];
+        self.submitted += 1;
+        // The memory that is charged for the frame now stands for the converted batches, so nothing may pin the frame.
+        (request.call.client_id, request.transactional_id) = (StrBytes::default(), None);
+        for part in &mut request.parts {
+            if let Some(target) = &part.target {
+                part.key.clone_from(&target.key);
+            }
+            part.stage = match (std::mem::replace(&mut part.stage, Stage::Sent), &part.target) {
+                (Stage::Ready(_), Some(target)) if target.is_closed.load(Relaxed) => Stage::failed(Failure::moved()),
+                (Stage::Ready(_), _) if follows_failed_start(&mut self.failed_starts, part) => Stage::failed(
+                    Failure::new(Code::NotLeaderOrFollower, "the first batch of this producer was not stored"),
+                ),
+                (Stage::Ready(publish), Some(target)) => {
+                    request.throttle = request.throttle.max(target.producer.send(publish).min(MAX_THROTTLE));
+                    request.unanswered += 1;
+                    state.worked_on_shard(target.shard);
+                    Stage::Sent
+                }
+                (stage, _) => stage,
+            };
+            if let Stage::Failed(failure) = &part.stage {
+                if failure.refusal.code == HELD_BY_QUOTA {
+                    request.throttle = request.throttle.max(QUOTA_PAUSE);
+                }
+                note_failure(&mut self.failed_starts, part);
+            }
+        }
+        if !request.throttle.is_zero() {
+            state.throttle(request.throttle);
+        }
+    }
+
+    fn take_answers(&mut self) {
+        let mut taken = std::mem::take(&mut self.taken);
+        self.outbox.take(&mut taken);
+        self.outbox.written(taken.iter().map(Outgoing::weight).sum());
+        taken.drain(..).for_each(|answer| self.on_answer(answer));
+        self.taken = taken;
+    }
+
+    fn on_answer(&mut self, answer: Outgoing) {
+        let opening_from = self.preparing.as_ref().and(self.requests.get(self.submitted)).map(|next| next.first_ticket);
+        match answer {
+            Outgoing::Receipt { sequence_id, first_index, .. } => {
+                self.settle(sequence_id, Stage::Stored { base_offset: first_index.map_or(-1, |index| index as i64) });
+            }
+            Outgoing::SendError { sequence_id, kind, message, .. } => {
+                self.settle(sequence_id, Stage::failed(send_refusal(kind, &message)));
+            }
+            Outgoing::Limits { producer_id, .. } | Outgoing::CloseProducer { producer_id, .. }
+                if opening_from.is_some_and(|first| producer_id >= first) =>
+            {
+                self.early.push(answer);
+            }
+            Outgoing::Limits { producer_id, limits } => {
+                if let Some(target) = self.by_id.get(&producer_id) {
+                    target.producer.set_limits(limits);
+                }
+            }
+            Outgoing::CloseProducer { producer_id, .. } => self.on_closed(producer_id),
+            // Kafka has no way to send a client to another cluster. The producer is closed next.
+            Outgoing::Migrated { .. } => {}
+            Outgoing::Message(_)
+            | Outgoing::AckResponse { .. }
+            | Outgoing::CloseConsumer { .. }
+            | Outgoing::ActiveConsumerChange { .. }
+            | Outgoing::ReachedEnd { .. } => {}
+        }
+    }
+
+    /// Forgets a producer that the broker has closed. What it has not answered, it has not stored.
+    fn on_closed(&mut self, id: u64) {
+        if let Some(target) = self.by_id.remove(&id) {
+            target.is_closed.store(true, Relaxed);
+            self.by_key.remove(&target.key);
+        }
+        let parts = self.requests.iter().flat_map(|request| &request.parts);
+        let own = parts.filter(|part| part.target.as_ref().is_some_and(|target| target.id == id));
+        for ticket in own.map(|part| part.ticket).collect::<Vec<_>>() {
+            self.settle(ticket, Stage::failed(Failure::moved()));
+        }
+    }
+
+    /// Records the outcome of a part that was sent.
+    fn settle(&mut self, ticket: u64, outcome: Stage) {
+        let index = self.requests.partition_point(|request| request.first_ticket <= ticket).checked_sub(1);
+        let Some(request) = index.map(|index| &mut self.requests[index]) else { return };
+        let part = request.parts.get_mut((ticket - request.first_ticket) as usize);
+        let Some(part) = part.filter(|part| matches!(part.stage, Stage::Sent)) else { return };
+        request.unanswered -= 1;
+        part.stage = outcome;
+        if let (Stage::Stored { .. }, Some(target), Some(header)) = (&part.stage, &part.target, &part.header) {
+            target.partition.counters.bytes_in.fetch_add(part.bytes as u64, Relaxed);
+            target.partition.counters.messages_in.fetch_add(header.count.into(), Relaxed);
+        } else {
+            note_failure(&mut self.failed_starts, part);
+        }
+    }
+}
+
+impl Drop for Producing {
+    fn drop(&mut self) {
+        self.outbox.close();
+    }
+}
+
+impl Request {
+    fn into_reply(self) -> Reply {
+        if !self.wants_answer {
+            // Only a closed connection tells such a producer to refresh its metadata.
+            let has_failed = self.parts.iter().any(|part| matches!(part.stage, Stage::Failed(_)));
+            return if has_failed { Reply::Close("a batch with acks=0 was refused") } else { Reply::None };
+        }
+        let version = self.call.version;
+        let mut response = ProduceResponse::default();
+        response.throttle_time_ms = self.throttle.as_micros().div_ceil(1000) as i32;
+        for parts in self.parts.chunk_by(|one, other| one.key.topic == other.key.topic) {
+            let mut topic = match &parts[0].key.topic {
+                TopicKey::Name(name) => TopicProduceResponse::default().with_name(name.clone().into()),
+                TopicKey::Id(id) => TopicProduceResponse::default().with_topic_id(*id),
+            };
+            let answers = parts.iter().map(|part| answer(part, version, &mut response.node_endpoints));
+            topic.partition_responses = answers.collect();
+            response.responses.push(topic);
+        }
+        Reply::of(&response, version)
+    }
+}
+
+fn answer(part: &Part, version: i16, endpoints: &mut Vec<NodeEndpoint>) -> PartitionProduceResponse {
+    let mut answer = PartitionProduceResponse::default().with_index(part.key.index).with_base_offset(-1);
+    match &part.stage {
+        Stage::Stored { base_offset } => {
+            answer.base_offset = *base_offset;
+            answer.log_append_time_ms = part.append_time_ms.map_or(-1, |time| time as i64);
+        }
+        Stage::Failed(failure) => {
+            answer.error_code = failure.refusal.code();
+            answer.error_message = failure.refusal.text().filter(|_| version >= 8);
+            if let Some(leader) = failure.leader.as_ref().filter(|_| version >= 10) {
+                answer.current_leader.leader_id = leader.id.into();
+                if endpoints.iter().all(|known| *known.node_id != leader.id) {
+                    let endpoint = NodeEndpoint::default().with_node_id(leader.id.into());
+                    endpoints.push(endpoint.with_host(leader.host.clone()).with_port(leader.port));
+                }
+            }
+        }
+        Stage::Received { .. } | Stage::Ready(_) | Stage::Sent => {
+            unreachable!("a request is answered only when all its parts have an outcome")
+        }
+    }
+    answer
+}
+
+fn ready(outbox: &Arc<Outbox>) -> BoxFuture<'static, ()> {
+    let outbox = Arc::clone(outbox);
+    Box::pin(async move { outbox.ready().await })
+}
+
+fn send_refusal(kind: BrokerErrorKind, message: &str) -> Refusal {
+    let code = match kind {
+        BrokerErrorKind::ProducerFenced => Code::InvalidProducerEpoch,
+        BrokerErrorKind::PreconditionFailed => Code::OutOfOrderSequenceNumber,
+        BrokerErrorKind::NotAllowed if message == "Exceed maximum message size" => Code::MessageTooLarge,
+        // The other reason for which a topic refuses a batch of a Kafka client is the state of its transaction.
+        BrokerErrorKind::NotAllowed => Code::InvalidTxnState,
+        _ => return BrokerError::new(kind, message).into(),
+    };
+    Refusal::new(code, message)
+}
+
+fn note_failure(failed_starts: &mut HashMap<PartitionKey, FailedStart>, part: &Part) {
+    let Some(producer) = part.header.and_then(|header| header.producer).filter(|one| one.sequence == 0) else { return };
+    if matches!(&part.key.topic, TopicKey::Name(name) if name.len() > MAX_NAME_BYTES) {
+        return;
+    }
+    if failed_starts.len() >= MAX_FAILED_STARTS {
+        failed_starts.clear();
+    }
+    let start = FailedStart { producer: (producer.id, producer.epoch), followers: MAX_FOLLOWERS, at: since_start() };
+    failed_starts.insert(part.key.detached(), start);
+}
+
+/// Returns whether a batch was in flight behind a [`FailedStart`].
+fn follows_failed_start(failed_starts: &mut HashMap<PartitionKey, FailedStart>, part: &Part) -> bool {
+    let Some(start) = failed_starts.get_mut(&part.key) else { return false };
+    let Some(producer) = part.header.and_then(|header| header.producer) else { return false };
+    // The first batch may have been stored by another broker meanwhile, so the refusals must come to an end.
+    let follows = (producer.id, producer.epoch) == start.producer
+        && producer.sequence != 0
+        && start.followers > 0
+        && since_start() < start.at + FOLLOWERS_ARRIVE_WITHIN;
+    if follows {
+        start.followers -= 1;
+    } else {
+        failed_starts.remove(&part.key);
+    }
+    follows
+}
+
+/// Answers each partition of a request of version 0 to 2 with UNSUPPORTED_VERSION.
+fn refuse_old_version(call: Call, body: &[u8]) -> Result<Reply, Reply> {
+    // Version 3 differs only in that it begins with the transactional id.
+    let version = call.version;
+    let request: ProduceRequest = Call { version: FIRST_VERSION, ..call }.decode([&[0xff; 2], body].concat().into())?;
+    if request.acks == 0 {
+        return Err(Reply::Close("versions 0 to 2 of Produce are not supported"));
+    }
+    let mut out = BytesMut::new();
+    out.put_u32(request.topic_data.len() as u32);
+    for topic in &request.topic_data {
+        out.put_u16(topic.name.len() as u16);
+        out.put_slice(topic.name.as_bytes());
+        out.put_u32(topic.partition_data.len() as u32);
+        for partition in &topic.partition_data {
+            out.put_i32(partition.index);
+            out.put_i16(Code::UnsupportedVersion.code());
+            // No offset, and from version 2 on no append time.
+            out.put_bytes(0xff, if version == 2 { 16 } else { 8 });
+        }
+    }
+    if version >= 1 {
+        out.put_i32(0);
+    }
+    Ok(Reply::Now(out.freeze().into()))
+}

@@ -1,0 +1,214 @@
+//! The requests about the offsets of partitions: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and
+//! DescribeProducers.
+
+use std::time::Duration;
+
+use authorization::{Permission, TopicOperation};
+use broker::api::{FetchError, IsolationLevel, Resource};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
+use kafka_protocol::messages::delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult};
+use kafka_protocol::messages::describe_producers_response::{PartitionResponse, ProducerState, TopicResponse};
+use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
+use kafka_protocol::messages::offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult};
+use kafka_protocol::messages::{
+    DeleteRecordsRequest, DeleteRecordsResponse, DescribeProducersRequest, DescribeProducersResponse,
+    ListOffsetsRequest, ListOffsetsResponse, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
+};
+use kafka_protocol::protocol::StrBytes;
+use tokio::time::{Instant, timeout_at};
+
+use super::fetch::isolation;
+use super::read_options;
+use super::reading::{OpenLog, open_refusal};
+use super::time_search::{Found, TimeSearch};
+use crate::context::DESCRIBE;
+use crate::{Code, Cx, Refusal};
+
+/// The timestamps of ListOffsets that stand for something else.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+
+/// The partitions of a request that are worked on at the same time. A search by time holds one read for each.
+const MAX_CONCURRENT: usize = 8;
+
+const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
+const TRIM: Permission = Permission::Topic(TopicOperation::TrimTopic);
+
+pub(super) async fn list_offsets(cx: Cx, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let (isolation, deadline) = (isolation(request.isolation_level), deadline(&cx));
+    let mut response = ListOffsetsResponse::default();
+    for topic in request.topics {
+        let (cx, name) = (&cx, &topic.name);
+        let partitions = for_each(topic.partitions, |partition| {
+            Box::pin(async move {
+                let answer = ListOffsetsPartitionResponse::default().with_partition_index(partition.partition_index);
+                let found = within(deadline, async {
+                    let mut open = open(cx, name, partition.partition_index, DESCRIBE).await?;
+                    let found = find(cx, &mut open, partition.timestamp, isolation).await;
+                    found.map_err(|error| open.refusal(&error))
+                });
+                match found.await {
+                    Ok(Some(found)) => answer.with_offset(found.offset as i64).with_timestamp(found.timestamp_ms),
+                    Ok(None) => answer,
+                    Err(refusal) => answer.with_error_code(refusal.code()),
+                }
+            })
+        });
+        let partitions = partitions.await;
+        response.topics.push(ListOffsetsTopicResponse::default().with_name(topic.name).with_partitions(partitions));
+    }
+    response
+}
+
+async fn find(
+    cx: &Cx,
+    open: &mut OpenLog,
+    timestamp: i64,
+    isolation: IsolationLevel,
+) -> Result<Option<Found>, FetchError> {
+    let untimed = |offset| Ok(Some(Found { offset, timestamp_ms: -1 }));
+    let end = open.log.offsets()?.limit(isolation);
+    match timestamp {
+        LATEST => return untimed(end),
+        // Offloaded ledgers are read like all others, so every offset counts as local.
+        LATEST_TIERED => return Ok(None),
+        _ => {}
+    }
+    let start = match open.log.earliest().await {
+        Err(FetchError::Unindexed(_)) if cx.shared.settings.records.skips_messages_without_index => {
+            open.log.offsets()?.start
+        }
+        start => start?,
+    };
+    let mut search = TimeSearch { open, start, end, options: read_options(&cx.shared, true) };
+    match timestamp {
+        EARLIEST | EARLIEST_LOCAL => untimed(start),
+        MAX_TIMESTAMP => search.latest().await,
+        time_ms => search.first_from(time_ms).await,
+    }
+}
+
+/// A log is never truncated, so every epoch ends where the log ends.
+pub(super) async fn offset_for_leader_epoch(
+    cx: Cx,
+    request: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
+    let deadline = deadline(&cx);
+    let mut response = OffsetForLeaderEpochResponse::default();
+    for topic in request.topics {
+        let (cx, name) = (&cx, &topic.topic);
+        let partitions = for_each(topic.partitions, |partition| {
+            Box::pin(async move {
+                let answer = EpochEndOffset::default().with_partition(partition.partition);
+                let offsets = within(deadline, async {
+                    let open = open(cx, name, partition.partition, DESCRIBE).await?;
+                    open.log.offsets().map_err(|error| open.refusal(&error))
+                });
+                match offsets.await {
+                    Ok(offsets) => answer.with_leader_epoch(partition.leader_epoch).with_end_offset(offsets.end as i64),
+                    Err(refusal) => answer.with_error_code(refusal.code()),
+                }
+            })
+        });
+        let partitions = partitions.await;
+        response.topics.push(OffsetForLeaderTopicResult::default().with_topic(topic.topic).with_partitions(partitions));
+    }
+    response
+}
+
+pub(super) async fn delete_records(cx: Cx, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+    let deadline = deadline(&cx);
+    let mut response = DeleteRecordsResponse::default();
+    for topic in request.topics {
+        let (cx, name) = (&cx, &topic.name);
+        let partitions = for_each(topic.partitions, |partition| {
+            Box::pin(async move {
+                let answer = DeleteRecordsPartitionResult::default().with_partition_index(partition.partition_index);
+                match within(deadline, delete(cx, name, partition.partition_index, partition.offset)).await {
+                    Ok(start) => answer.with_low_watermark(start as i64),
+                    Err(refusal) => answer.with_low_watermark(-1).with_error_code(refusal.code()),
+                }
+            })
+        });
+        let partitions = partitions.await;
+        response.topics.push(DeleteRecordsTopicResult::default().with_name(topic.name).with_partitions(partitions));
+    }
+    response
+}
+
+async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64, Refusal> {
+    if cx.topic(name).await?.is_internal() {
+        return Err(Refusal::new(Code::InvalidTopicException, "the records of an internal topic cannot be deleted"));
+    }
+    let mut open = open(cx, name, index, TRIM).await?;
+    let offsets = open.log.offsets().map_err(|error| open.refusal(&error))?;
+    // Any other negative offset is out of range as a large one is.
+    let offset = if offset == LATEST { offsets.end } else { offset as u64 };
+    let start = open.log.delete_before(offset).await;
+    start.map_err(|error| open.refusal(&error))
+}
+
+pub(super) async fn describe_producers(cx: Cx, request: DescribeProducersRequest) -> DescribeProducersResponse {
+    let deadline = deadline(&cx);
+    let mut response = DescribeProducersResponse::default();
+    for topic in request.topics {
+        let (cx, name) = (&cx, &topic.name);
+        let partitions = for_each(topic.partition_indexes, |index| {
+            Box::pin(async move {
+                let answer = PartitionResponse::default().with_partition_index(index);
+                let producers = within(deadline, async {
+                    let open = open(cx, name, index, CONSUME).await?;
+                    open.log.producers().await.map_err(|error| open.refusal(&error))
+                });
+                match producers.await {
+                    Ok(producers) => answer.with_active_producers(producers.iter().map(describe).collect()),
+                    Err(refusal) => answer.with_error_code(refusal.code()).with_error_message(refusal.text()),
+                }
+            })
+        });
+        let partitions = partitions.await;
+        response.topics.push(TopicResponse::default().with_name(topic.name).with_partitions(partitions));
+    }
+    response
+}
+
+fn describe(producer: &broker::api::ProducerState) -> ProducerState {
+    ProducerState::default()
+        .with_producer_id((producer.producer as i64).into())
+        .with_producer_epoch(producer.epoch.into())
+        .with_last_sequence(producer.last_sequence as i32)
+        .with_last_timestamp(producer.last_ms as i64)
+        .with_coordinator_epoch(-1)
+}
+
+/// Opens a partition on whose topic the client has `permission`. The caller must give it no message.
+async fn open(cx: &Cx, name: &StrBytes, index: i32, permission: Permission) -> Result<OpenLog, Refusal> {
+    let topic = cx.topic(name).await?;
+    cx.authorize(permission, Resource::Topic(&topic.name), Code::TopicAuthorizationFailed).await?;
+    let name = topic.partition(index)?;
+    let log = cx.broker().internal_session().open_log(&name).await.map_err(|error| open_refusal(error.into()))?;
+    Ok(OpenLog::new(cx, log, cx.shared.areas.records.partitions.get(cx, &topic, name, index)))
+}
+
+/// Answers the partitions of a topic, several at a time, in their order.
+async fn for_each<'a, T, A>(partitions: Vec<T>, answer: impl FnMut(T) -> BoxFuture<'a, A>) -> Vec<A> {
+    futures_util::stream::iter(partitions).map(answer).buffered(MAX_CONCURRENT).collect().await
+}
+
+/// Returns the time at which a request is answered with what there is. Clients still wait then.
+fn deadline(cx: &Cx) -> Instant {
+    Instant::now() + (cx.shared.settings.request_timeout / 2).max(Duration::from_secs(1))
+}
+
+/// Asks the client to try again if the work is late. A search by time then continues where it was.
+fn within<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, Refusal>>,
+) -> impl Future<Output = Result<T, Refusal>> {
+    let late = |_| Err(Refusal::new(Code::NotLeaderOrFollower, "the partition did not answer in time"));
+    timeout_at(deadline, work).map(move |result| result.unwrap_or_else(late))
+}

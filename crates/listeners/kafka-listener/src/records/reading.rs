@@ -1,0 +1,278 @@
+//! Reads a partition's log as record batches.
+//!
+//! Invariant: a read that has passed offsets ends with a batch that takes the consumer past them, even if it has no
+//! message to show. Otherwise the consumer would ask for the same offset for ever.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use broker::api::{Fetch, FetchError, Fetched, FetchedEntry, IsolationLevel, LogHandle, LogOffsets, since_start};
+use bytes::Bytes;
+use kafka_records::{ChunkedMessage, Converted, OffsetRange, ReadOptions, cover, join_chunks, to_batch};
+use pulsar_proto::PayloadBlock;
+use pulsar_proto::message_metadata::MetadataPeek;
+use pulsar_proto::proto::CompressionType;
+use tracing::warn;
+
+use super::cache::CacheKey;
+use super::in_background;
+use super::partition::{Failure, Partition, PartitionKey};
+use crate::{Code, Cx, Refusal, Shared};
+
+/// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
+const MAX_EXPANSION: usize = 8;
+
+/// Entries that decompress to more than this together are converted in the background.
+const INLINE_CODEC_BYTES: usize = 128 << 10;
+
+/// The search for the chunks of a message reads at most this many times the limit of the message.
+const MAX_CHUNK_SEARCH: usize = 8;
+
+/// The bytes of one read of a search.
+const SEARCH_READ_BYTES: usize = 2 << 20;
+
+/// A partition that is open for reading.
+pub(super) struct OpenLog {
+    pub(super) log: LogHandle,
+    pub(super) partition: Arc<Partition>,
+    pub(super) shard: usize,
+}
+
+/// The batches that one read gave.
+pub(super) struct Read {
+    pub(super) batches: Vec<Bytes>,
+    pub(super) bytes: usize,
+    pub(super) messages: u64,
+    /// Where the next read continues.
+    pub(super) next_offset: u64,
+}
+
+/// Returns how entries are converted for a consumer.
+pub(crate) fn read_options(shared: &Shared, reads_zstd: bool) -> ReadOptions {
+    let limit_bytes = MAX_EXPANSION * shared.broker.config().max_message_bytes;
+    ReadOptions { codec: shared.areas.records.fetch_codec, reads_zstd, limit_bytes }
+}
+
+impl OpenLog {
+    /// Opens a partition that the client may consume.
+    pub(super) async fn open(cx: &Cx, key: &PartitionKey) -> Result<OpenLog, Failure> {
+        let (topic, name) = key.resolve(cx).await?;
+        let log = match cx.client.session.open_log(&name).await {
+            Ok(log) => log,
+            Err(error) => return Err(Failure::with_leader(open_refusal(error.into()), cx, &name).await),
+        };
+        Ok(OpenLog::new(cx, log, cx.shared.areas.records.partitions.get(cx, &topic, name, key.index)))
+    }
+
+    pub(super) fn new(cx: &Cx, log: LogHandle, partition: Arc<Partition>) -> OpenLog {
+        partition.readers.fetch_add(1, Relaxed);
+        OpenLog { shard: cx.broker().shard_with(log.mailbox()).unwrap_or_default(), log, partition }
+    }
+
+    /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
+    pub(super) async fn read(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
+        let fetched = self.log.fetch(fetch).await?;
+        let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
+        let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);
+        let conversion = Conversion { entries, next_offset, max_bytes: fetch.max_bytes, options };
+        let (mut read, last_chunk) = if codec_bytes <= INLINE_CODEC_BYTES {
+            let _turn = self.partition.converting_on_shard.lock();
+            conversion.run(&self.partition)
+        } else {
+            let partition = Arc::clone(&self.partition);
+            let converted = in_background(move || {
+                let _turn = partition.converting_in_background.lock();
+                conversion.run(&partition)
+            });
+            converted.await.ok_or(FetchError::Moved)?
+        };
+        if let Some((entry, message)) = last_chunk {
+            read.next_offset = entry.next_offset();
+            if let Some(batch) = Box::pin(joined_batch(&mut self.log, &entry, &message, options)).await? {
+                keep(&self.partition, &entry, &batch, &options);
+                read.push(batch, &entry);
+            }
+        }
+        if read.batches.is_empty() && read.next_offset > fetch.offset {
+            read.batches.push(cover(read.next_offset - 1));
+            read.bytes = read.batches[0].len();
+        }
+        Ok(read)
+    }
+
+    /// Returns what a client is told about a failed read.
+    pub(super) fn refusal(&self, error: &FetchError) -> Refusal {
+        let code = match error {
+            FetchError::Moved | FetchError::Storage(_) => Code::NotLeaderOrFollower,
+            FetchError::OutOfRange(_) => Code::OffsetOutOfRange,
+            FetchError::Unindexed(_) => {
+                // The answers have no room for a message.
+                if !self.partition.has_warned.swap(true, Relaxed) {
+                    warn!(topic = %self.partition.name, %error, "cannot serve a Kafka consumer");
+                }
+                Code::CorruptMessage
+            }
+        };
+        Refusal::new(code, error.to_string())
+    }
+}
+
+impl Drop for OpenLog {
+    fn drop(&mut self) {
+        if self.partition.readers.fetch_sub(1, Relaxed) == 1 {
+            self.partition.cache.lock().clear();
+        }
+    }
+}
+
+/// A storage error while a topic opens is no write of unknown outcome, and readers retry only NOT_LEADER_OR_FOLLOWER.
+pub(super) fn open_refusal(refusal: Refusal) -> Refusal {
+    if refusal.code == Code::RequestTimedOut { Refusal { code: Code::NotLeaderOrFollower, ..refusal } } else { refusal }
+}
+
+impl Read {
+    fn push(&mut self, batch: Bytes, entry: &FetchedEntry) {
+        self.bytes += batch.len();
+        self.messages += if entry.facts.is_marker { 0 } else { u64::from(entry.facts.messages) };
+        self.batches.push(batch);
+    }
+}
+
+/// The entries of a read that are to be converted.
+struct Conversion {
+    entries: Vec<FetchedEntry>,
+    next_offset: u64,
+    max_bytes: usize,
+    options: ReadOptions,
+}
+
+impl Conversion {
+    /// Converts entries until the limit is reached. If the first visible one is the last chunk of a message, it is
+    /// returned instead.
+    fn run(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
+        let batches = Vec::with_capacity(self.entries.len());
+        let mut read = Read { batches, bytes: 0, messages: 0, next_offset: self.next_offset };
+        // Aborted messages are left out, which spares the client from filtering them.
+        for entry in self.entries.into_iter().filter(|entry| !entry.is_aborted) {
+            let cached = partition.cache.lock().get(&CacheKey::of(&entry, self.options.reads_zstd));
+            let batch = match cached.ok_or_else(|| to_batch(&entry.payload, offsets_of(&entry), &self.options)) {
+                Ok(batch) => batch,
+                Err(Converted::Batch(batch)) => {
+                    keep(partition, &entry, &batch, &self.options);
+                    batch
+                }
+                Err(Converted::Hidden) => continue,
+                Err(Converted::LastChunk(message)) if read.batches.is_empty() => return (read, Some((entry, message))),
+                Err(Converted::LastChunk(_)) => break,
+            };
+            if !read.batches.is_empty() && read.bytes + batch.len() > self.max_bytes {
+                break;
+            }
+            read.push(batch, &entry);
+            // Whatever follows the last batch is left to the next read, which covers it if it is hidden.
+            read.next_offset = entry.next_offset();
+        }
+        (read, None)
+    }
+}
+
+/// Counts a conversion and offers its result to the cache.
+fn keep(partition: &Partition, entry: &FetchedEntry, batch: &Bytes, options: &ReadOptions) {
+    partition.counters.converted_out.fetch_add(entry.facts.messages.into(), Relaxed);
+    let (key, readers) = (CacheKey::of(entry, options.reads_zstd), partition.readers.load(Relaxed));
+    partition.cache.lock().insert(key, batch, readers, since_start());
+}
+
+pub(super) fn offsets_of(entry: &FetchedEntry) -> OffsetRange {
+    OffsetRange { first: entry.first_offset, count: entry.facts.messages }
+}
+
+/// Drops the entries after those that decompress to the limit of one, and returns the bytes that the others pass through
+/// a codec.
+pub(super) fn limit_work(entries: &mut Vec<FetchedEntry>, next_offset: &mut u64, options: &ReadOptions) -> usize {
+    let mut total = 0;
+    for (index, entry) in entries.iter().enumerate() {
+        if total >= options.limit_bytes {
+            *next_offset = entry.first_offset;
+            entries.truncate(index);
+            break;
+        }
+        total += codec_bytes(entry, options).unwrap_or(0);
+    }
+    total
+}
+
+fn codec_bytes(entry: &FetchedEntry, options: &ReadOptions) -> Option<usize> {
+    let block = PayloadBlock::parse(entry.payload.clone()).ok()?;
+    let metadata = MetadataPeek::parse(block.metadata().ok()?).ok()?;
+    match metadata.compression {
+        // The size in a chunk is that of its whole message, which is converted elsewhere.
+        _ if entry.facts.chunk.is_some() && metadata.num_chunks_from_msg > Some(1) => None,
+        CompressionType::None => options.codec.map(|_| entry.payload.len()),
+        _ => Some(metadata.uncompressed_size_bytes as usize),
+    }
+}
+
+/// Reads on from an offset that the log has passed. It waits while a dispatch rate is exceeded.
+pub(super) async fn search_from(log: &mut LogHandle, offset: u64) -> Result<Fetched, FetchError> {
+    let isolation = IsolationLevel::ReadUncommitted;
+    loop {
+        let fetched = log.fetch(Fetch { offset, max_bytes: SEARCH_READ_BYTES, isolation }).await?;
+        if fetched.next_offset > offset {
+            return Ok(fetched);
+        }
+        tokio::task::yield_now().await;
+        log.wait_beyond(offset, isolation).await;
+    }
+}
+
+/// Returns the batch of a chunked message, given its last chunk. Like Pulsar's consumers, it gives nothing for a message
+/// whose first chunks are gone.
+pub(crate) async fn joined_batch(
+    log: &mut LogHandle,
+    last: &FetchedEntry,
+    message: &ChunkedMessage,
+    options: ReadOptions,
+) -> Result<Option<Bytes>, FetchError> {
+    let mut chunks = BTreeMap::from([(message.count() - 1, last.payload.clone())]);
+    let (mut chunk_bytes, mut searched_bytes) = (0, 0);
+    // Messages of other producers may lie between the chunks, so ever larger ranges are searched backwards.
+    let (mut end, mut range) = (last.first_offset, u64::from(message.count() - 1));
+    let is_within_limits = 'search: loop {
+        let start = end.saturating_sub(range).max(log.offsets()?.start);
+        if chunks.contains_key(&0) || start >= end {
+            break true;
+        }
+        let mut offset = start;
+        while offset < end {
+            let fetched = match search_from(log, offset).await {
+                // The range has been trimmed meanwhile.
+                Err(FetchError::OutOfRange(LogOffsets { start, .. })) if start > offset => {
+                    offset = start;
+                    continue;
+                }
+                fetched => fetched?,
+            };
+            for entry in fetched.entries.into_iter().take_while(|entry| entry.first_offset < end) {
+                searched_bytes += entry.payload.len();
+                if let Some(index) = entry.facts.chunk.and_then(|_| message.index_of(&entry.payload)) {
+                    chunk_bytes += entry.payload.len();
+                    chunks.entry(index).or_insert_with(|| broker::api::unpinned(entry.payload));
+                }
+            }
+            if chunk_bytes > options.limit_bytes || searched_bytes > MAX_CHUNK_SEARCH * options.limit_bytes {
+                break 'search false;
+            }
+            offset = fetched.next_offset;
+        }
+        (end, range) = (start, range.saturating_mul(4));
+    };
+    let chunks: Vec<Bytes> = match is_within_limits {
+        true if chunks.len() < message.count() as usize => return Ok(None),
+        true => chunks.into_values().collect(),
+        false => vec![last.payload.clone()],
+    };
+    let offset = last.first_offset;
+    in_background(move || join_chunks(&chunks, offset, &options)).await.ok_or(FetchError::Moved)
+}
