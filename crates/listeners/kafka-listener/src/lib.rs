@@ -41,6 +41,7 @@ mod listener;
 mod metrics;
 mod names;
 mod nodes;
+mod records;
 mod refusal;
 mod sasl;
 mod settings;
@@ -71,6 +72,7 @@ area::areas! {
     sasl: sasl::Sasl,
     admin: admin::Admin,
     groups: groups::Groups,
+    records: records::Records,
 }
 
 /// The state that all connections of all Kafka ports share.

@@ -42,7 +42,7 @@ impl Network {
     /// Creates the network layer of a broker. The size of the budget is the broker's publish buffer.
     pub fn new(broker: Broker, limits: ConnectionLimits) -> Self {
         Self(Arc::new(Inner {
-            budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), broker.max_frame_bytes()),
+            budget: PublishBudget::new(Some(broker.config().max_publish_buffer_bytes), largest_frame(&broker)),
             limits,
             half_open: HalfOpenLimit::new(limits.half_open),
             connections: AtomicUsize::new(0),
@@ -61,7 +61,7 @@ impl Network {
     /// The size of the largest frame for which the budget always has room in the end.
     #[inline]
     pub fn largest_frame(&self) -> usize {
-        self.0.broker.max_frame_bytes()
+        largest_frame(&self.0.broker)
     }
 
     /// Bytes that are charged to the budget: unanswered publishes and partly read large frames.
@@ -123,6 +123,13 @@ impl Network {
     pub(crate) fn on_connection_closed(&self) {
         self.0.connections.fetch_sub(1, Relaxed);
     }
+}
+
+/// A Kafka request holds the batches of many partitions. It must also be read if a batch is too large, because otherwise
+/// the client is not told so and sends it again.
+#[inline]
+fn largest_frame(broker: &Broker) -> usize {
+    broker.max_frame_bytes().max(broker.config().max_publish_buffer_bytes / 8)
 }
 
 impl Drop for Lease {
