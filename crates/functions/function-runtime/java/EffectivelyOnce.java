@@ -157,6 +157,9 @@ final class EffectivelyOnce extends PulsarClientImpl {
                 case "flush", "flushAsync":
                     release();
                     return CompletableFuture.completedFuture(null);
+                case "getNumOfPartitions":
+                    // Pulsar's cache of producers asks for it as a weight.
+                    return 1;
                 case "getTopic":
                     return topic;
                 case "getProducerName", "toString":

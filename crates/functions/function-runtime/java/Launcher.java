@@ -63,6 +63,11 @@ public final class Launcher {
 
         var details = FunctionDetails.newBuilder();
         JsonFormat.parser().ignoringUnknownFields().merge(start.get("details").toString(), details);
+        // Pulsar's runtime logs the details, so they get only the names of the secrets.
+        JsonObject secrets = start.getAsJsonObject("secrets");
+        var names = new JsonObject();
+        secrets.keySet().forEach(name -> names.addProperty(name, name));
+        details.setSecretsMap(names.toString());
         ClassLoader code = ThreadRuntime.loadJars(text(start, "package"), config, config.getFunctionId(), details.getName(),
                 System.getProperty("java.io.tmpdir"), new FunctionCacheManagerImpl(new ApiLoader()));
         // The worker reads no class files, so the types of input and output may be missing.
@@ -74,7 +79,6 @@ public final class Launcher {
 
         ClientBuilder builder = clientBuilder(start.getAsJsonObject("broker"));
         PulsarClient client = client(builder, config.getFunctionDetails());
-        JsonObject secrets = start.getAsJsonObject("secrets");
         var registry = FunctionCollectorRegistry.getDefaultImplementation();
         var instance = new JavaInstanceRunnable(config, builder, client, null, StateProvider.class.getName(), "worker",
                 (name, unused) -> text(secrets, name), registry, code, null);

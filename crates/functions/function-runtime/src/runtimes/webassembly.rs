@@ -12,7 +12,7 @@ pub(super) fn program() -> Result<PathBuf, CheckError> {
     beside.or_else(|| find_program(Path::new(PROGRAM))).ok_or_else(|| {
         CheckError(format!(
             "WebAssembly functions need the program {PROGRAM}, which is neither beside hulse nor on the worker's PATH; \
-             it is in Hulse's packages, or install it from the sources with `cargo install --path compute/{PROGRAM}`"
+             it is in Hulse's packages, or install it from the sources with `cargo install --locked --path compute/crates/{PROGRAM}`"
         ))
     })
 }

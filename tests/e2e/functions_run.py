@@ -1,0 +1,169 @@
+"""Sends messages through a function in each runtime while its instances and their worker are killed at random, and
+measures the rate and memory of a function that copies its input."""
+
+import argparse
+import collections
+import contextlib
+import json
+import os
+import pathlib
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+
+import languages
+import runtimes_support as support
+import wasm_support
+from hulse import BINARY, Server, until
+from runtimes_support import Function
+
+PAYLOAD = b"x" * 100
+PLAIN_LOOP = """
+import sys, pulsar
+client = pulsar.Client(sys.argv[1], logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+producer = client.create_producer("plain-out", batching_enabled=True, block_if_queue_full=True,
+                                  max_pending_messages=5000, compression_type=pulsar.CompressionType.LZ4)
+consumer = client.subscribe("python-rate-in", "plain", consumer_type=pulsar.ConsumerType.Shared,
+                            initial_position=pulsar.InitialPosition.Earliest)
+while True:
+    message = consumer.receive()
+    producer.send_async(message.data(), lambda result, _, message=message: consumer.acknowledge(message))
+"""
+
+
+def webassembly_module():
+    """Builds `hulse-io` unless it is beside the server, and returns a module that copies its input."""
+    if not pathlib.Path(BINARY).with_name("hulse-io").exists():
+        print("building hulse-io", flush=True)
+        build = ["cargo", "build", "--release", "--locked", "--target-dir", str(wasm_support.BUILD), "-p", "hulse-io"]
+        languages.build(build, support.HERE.parent.parent / "compute")
+        os.environ["PATH"] = wasm_support.path_with_hulse_io("release")
+    return wasm_support.PASS_THROUGH
+
+
+# By runtime: the name of the package, what makes it, and the class.
+PACKAGES = {
+    "python": ("same.py", lambda: "def process(value):\n    return value\n", "same"),
+    "java": ("functions.jar", support.java_jar, "Functions$Copy"),
+    "go": ("function", support.go_program, None),
+    "wasm": ("pass_through.wasm", webassembly_module, None),
+}
+
+
+def stored(server, topic):
+    code, text = server.call("GET", f"/admin/v2/persistent/public/default/{topic}/stats")
+    return json.loads(text)["msgInCounter"] if code == 200 else 0
+
+
+def survive(function, count, kills):
+    """Sends the messages in portions, and kills a process while each is being worked on. Returns the results."""
+    server = function.server
+    for portion in range(kills):
+        function.running()
+        before = stored(server, f"{function.name}-out")
+        numbers = range(count * portion // kills, count * (portion + 1) // kills)
+        function.send(numbers)
+        goal = before + random.randrange(1, max(2, len(numbers)))
+        until(lambda goal=goal: stored(server, f"{function.name}-out") >= goal or function.backlog() == 0, seconds=180)
+        if portion % 3 == 2:
+            server.kill9()
+            server.start()
+            continue
+        instances = server.get(function.path + "/status")["instances"]
+        if pids := [pid for instance in instances if (pid := instance["status"].get("pid"))]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(random.choice(pids), signal.SIGKILL)
+    return function.drain()
+
+
+def rate(server, topic, count):
+    """Messages a second that arrive in `topic`, after the first tenth."""
+    marks = []
+    for goal in (count // 10, count):
+        while (now := until(lambda: stored(server, topic), seconds=180)) < goal:
+            assert not marks or time.monotonic() - marks[0][1] < 1800, f"only {now} of {count} messages arrived"
+            time.sleep(0.02)
+        marks.append((now, time.monotonic()))
+    (first, began), (last, ended) = marks
+    assert last > first, "too few messages to measure"
+    return (last - first) / (ended - began)
+
+
+def memory_mb(pid):
+    status = dict(line.split(":", 1) for line in pathlib.Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(status["VmHWM"].split()[0]) / 1024
+
+
+def play(runtime, package, server, client, options):
+    """Prints the figures of one runtime, and yields its misses."""
+    file_name, _, class_name = PACKAGES[runtime]
+
+    def create(name, **config):
+        return Function(server, client, f"{runtime}-{name}", file_name, package, className=class_name, **config)
+
+    guarantees = ["ATLEAST_ONCE"] + ["EFFECTIVELY_ONCE"] * (runtime != "go")
+    for guarantee in guarantees if options.messages else []:
+        function = create(guarantee.lower(), processingGuarantees=guarantee, parallelism=2)
+        seen = collections.Counter(survive(function, options.messages, options.kills))
+        missing = sum(str(number) not in seen for number in range(options.messages))
+        repeated = seen.total() - len(seen)
+        print(f"{runtime}, {guarantee}: {options.messages} messages, {options.kills} kills, {missing} missing, "
+              f"{repeated} repeated", flush=True)
+        if missing or (repeated and guarantee == "EFFECTIVELY_ONCE"):
+            yield f"{runtime} breaks {guarantee}"
+        function.delete()
+    if not (count := options.rate_messages):
+        return
+
+    # The backlog is there before the function starts, so that the sender takes no CPU from it.
+    assert server.call("PUT", f"/admin/v2/persistent/public/default/{runtime}-rate-in/subscription/plain")[0] < 300
+    count *= 1 if runtime == "python" else 4
+    support.send(client, f"{runtime}-rate-in", [PAYLOAD] * count, batch=1000)
+    function = create("rate", resources={"cpu": os.cpu_count()})
+    function.results.close()
+    measured = rate(server, f"{runtime}-rate-out", count)
+    megabytes = memory_mb(function.running()["pid"])
+    function.delete()
+    print(f"{runtime}: {measured:.0f} messages of 100 bytes a second, at most {megabytes:.0f} MB", flush=True)
+    if runtime == "wasm" and (measured < 100_000 or megabytes > 50):
+        yield "WebAssembly must reach 100 000 messages a second in 50 MB"
+    if runtime == "python":
+        client.subscribe("plain-out", "test").close()
+        with subprocess.Popen([sys.executable, "-c", PLAIN_LOOP, server.url]) as loop:
+            try:
+                plain = rate(server, "plain-out", count)
+            finally:
+                loop.kill()
+        print(f"a plain loop: {plain:.0f} messages a second; the function has {measured / plain:.0%} of that")
+        if measured < 0.7 * plain:
+            yield "Python must reach 70 % of a plain loop"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runtimes", nargs="+", choices=PACKAGES, default=list(PACKAGES))
+    parser.add_argument("--messages", type=int, default=100_000, help="for each guarantee; 0 leaves the kills out")
+    parser.add_argument("--kills", type=int, default=9, help="at least 1; every third hits the server")
+    parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
+    options = parser.parse_args()
+    misses = []
+    for runtime in options.runtimes:
+        package = PACKAGES[runtime][1]()
+        with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
+            settings = support.SETTINGS | {"functionJavaRuntimeDirectory": support.JARS}
+            server = Server(pathlib.Path(folder) / "data", settings=settings).start()
+            client = support.quiet_client(server)
+            try:
+                misses += play(runtime, package, server, client, options)
+            finally:
+                client.close()
+                server.stop()
+    print("\n".join(misses) or "passed")
+    sys.exit(bool(misses))
+
+
+if __name__ == "__main__":
+    main()

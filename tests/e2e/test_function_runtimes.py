@@ -1,0 +1,331 @@
+"""Functions in Python, Go and Java on a standalone server: guarantees, context, state, supervision and isolation."""
+
+import contextlib
+import io
+import json
+import os
+import pathlib
+import signal
+import textwrap
+import time
+import zipfile
+
+import pytest
+import runtimes_support as support
+from hulse import until
+from runtimes_support import Function, Refused, is_alive
+
+SECRET = "correct-horse-battery"
+
+
+@pytest.fixture
+def worker(configured):
+    """Starts a server, and returns what creates functions on it: `worker(key=value)(name, file, code, key=value)`."""
+    with contextlib.ExitStack() as stack:
+
+        def start(**settings):
+            server = configured(**support.SETTINGS | settings)
+            client = support.quiet_client(server)
+            stack.callback(client.close)
+            return lambda *arguments, **config: Function(server, client, *arguments, **config)
+
+        yield start
+
+
+def python(create, body, name="f", **config):
+    """Creates a function from the body of its method, which sees `value` and `context`."""
+    head = "import os, subprocess, time, pulsar\nclass F(pulsar.Function):\n  def process(self, value, context):\n"
+    return create(name, "f.py", head + textwrap.indent(textwrap.dedent(body), "    "), className="f.F", **config)
+
+
+def archive(files):
+    with zipfile.ZipFile(content := io.BytesIO(), "w") as packed:
+        for name, text in files.items():
+            packed.writestr(name, text)
+    return content.getvalue()
+
+
+def killed_midway(function, count):
+    """Kills the instance after some results, and returns all results."""
+    function.running()
+    function.send(range(count))
+    first = function.receive(count // 10)
+    function.kill()
+    function.running()
+    return first + function.drain()
+
+
+def test_a_failing_message_comes_again_while_the_others_arrive(worker):
+    body = "if value % 10 == 0:\n  raise ValueError(f'no {value}')\nreturn value"
+    function = python(worker(), body, timeoutMs=200)
+    function.send(range(30), batch=1)
+    assert function.receive(27) == [str(number) for number in range(30) if number % 10]
+    status = function.status_when(lambda status: status["numUserExceptions"] > 3, "redeliveries")
+    assert status["latestUserExceptions"][0]["exceptionString"].endswith("0 (f.py, line 5)")
+    assert status["numRestarts"] == 0
+    until(lambda: function.backlog() == 3, what="the acknowledgements of the others")
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_retries_end_in_the_dead_letter_topic(worker, ordered):
+    config = {"maxMessageRetries": 2, "deadLetterTopic": "dead", "timeoutMs": 100, "retainOrdering": ordered}
+    function = python(worker(), "return 6 // value", **config)
+    dead = function.subscribe("dead")
+    function.send([1, 0, 2], batch=1, properties={"a": "b"})
+    letter = dead.receive(120_000)
+    assert (letter.data(), letter.properties()["a"], letter.properties()["REAL_TOPIC"]) == (b"0", "b", function.input)
+    assert function.drain() == ["6", "3"]
+    assert function.status_when(lambda status: status["numUserExceptions"] >= 3, "three")["numUserExceptions"] == 3
+
+
+@pytest.mark.parametrize("guarantee", ["ATMOST_ONCE", "ATLEAST_ONCE", "EFFECTIVELY_ONCE"])
+def test_guarantees_hold_when_the_instance_is_killed(worker, guarantee):
+    count = 10_000
+    function = python(worker(), "time.sleep(0.0001)\nreturn value", processingGuarantees=guarantee)
+    if guarantee == "ATMOST_ONCE":
+        # Its last messages are acknowledged before their results exist.
+        results = killed_midway(function, count)
+        while results[-1] != str(count - 1):
+            results += function.receive(1)
+        assert len(set(results)) == len(results) >= count * 0.8
+    elif guarantee == "ATLEAST_ONCE":
+        assert set(killed_midway(function, count)) == set(map(str, range(count)))
+    else:
+        assert killed_midway(function, count) == list(map(str, range(count)))
+
+
+def test_with_manual_guarantees_only_the_function_acknowledges(worker):
+    body = "if value == 'ack':\n  context.ack(context.get_message_id(), context.get_current_message_topic_name())"
+    function = python(worker(), body + "\nreturn value", processingGuarantees="MANUAL")
+    function.send(["a", "b", "c", "ack"], batch=1)
+    assert function.receive(4) == ["a", "b", "c", "ack"]
+    until(lambda: function.backlog() <= 3, what="the acknowledgement")
+    function.kill()
+    assert (function.receive(3), function.backlog()) == (["a", "b", "c"], 3)
+
+
+def test_restarts_slow_down_and_the_status_has_the_reason(worker):
+    function = python(worker(), "return value")
+    for _ in range(9):
+        function.kill()
+    function.running()
+    began = time.monotonic()
+    function.kill()
+    status = function.running()
+    assert time.monotonic() - began > 3.8
+    assert (status["numRestarts"], status["error"]) == (10, "the instance was killed by signal 9")
+    assert function.ask("still") == "still"
+
+
+def test_the_context_has_configuration_secrets_logs_and_metrics(worker):
+    body = """
+        for line in range(100):
+            context.get_logger().info("line %d", line)
+        context.record_metric("size", 1.5)
+        context.publish("side", "aside", message_conf={"partition_key": "k"})
+        secret = context.get_secret("password")[::-1]
+        return repr([value, context.get_user_config_value("a"), secret, context.get_partition_key()])
+    """
+    function = python(worker(), body, userConfig={"a": {"b": 1}}, secrets={"password": SECRET}, logTopic="logs")
+    logs, side = function.subscribe("logs"), function.subscribe("side")
+    function.send(["12"], partition_key="key", properties={"a": "b"})
+    result = function.results.receive(120_000)
+    assert result.data().decode() == repr([12, {"b": 1}, SECRET[::-1], "key"])
+    assert (result.properties()["a"], result.properties()["__pfn_input_topic__"]) == ("b", function.input)
+    assert function.receive(100, logs) == [f"line {line}" for line in range(100)]
+    assert side.receive(120_000).partition_key() == "k"
+
+    labels = 'tenant="public",namespace="public/default",name="f",instance_id="0",cluster="standalone"'
+    labels += ',fqfn="public/default/f"'
+    until(lambda: f"pulsar_function_processed_successfully_total{{{labels}}} 1\n" in function.metrics(), what="metrics")
+    assert f'pulsar_function_user_metric_sum{{{labels},metric="size"}} 1.5\n' in function.metrics()
+    pid = function.running()["pid"]
+    log = next(pathlib.Path(function.server.folder).rglob("f-0.log")).read_text()
+    assert "line 99" in log
+    visible = [log, function.server.log_text(), *map(support.command_line, [pid, support.parent_of(pid)])]
+    assert not any(SECRET in text for text in visible)
+
+
+def test_state_is_kept_across_a_kill(worker):
+    body = """
+        if value == "read":
+            return repr([context.get_counter("c"), context.get_state("text"), context.get_state("none")])
+        context.incr_counter("c", 1)
+        context.put_state("text", "hi")
+    """
+    function = python(worker(), body)
+    function.running()
+    function.send(range(300))
+    assert function.drain() == []
+    function.kill()
+    assert function.ask("read") == repr([300, b"hi", None])
+    assert (function.state("c")["numberValue"], function.state("unknown")) == (300, None)
+
+
+def test_archives_with_dependencies_schemas_and_serdes(worker):
+    create = worker()
+    code = """
+import helper, pulsar
+from pulsar.schema import Record, String
+class Greeting(Record):
+    text = String()
+class Backwards(pulsar.SerDe):
+    def deserialize(self, data): return data.decode()[::-1]
+    def serialize(self, value): return value.encode()
+def process(value): return Greeting(text=helper.WORD + value)
+"""
+    package = archive({"app/src/greet.py": code, "app/deps/helper-1.whl": archive({"helper.py": "WORD = 'hello '"})})
+    config = {"outputSchemaType": "json", "outputTypeClassName": "greet.Greeting", "inputs": None}
+    config["customSerdeInputs"] = {"persistent://public/default/zip-in": "greet.Backwards"}
+    function = create("zip", "app.zip", package, className="greet", **config)
+    assert json.loads(function.ask("uoy")) == {"text": "hello you"}
+    assert function.server.get("/admin/v2/schemas/public/default/zip-out/schema")["type"] == "JSON"
+
+    wheel = archive({"lib/__init__.py": "", "lib/kind.py": "def process(value): return type(value).__name__"})
+    function = create("wheel", "lib-1-py3-none-any.whl", wheel, className="lib.kind", inputs=["wheel-in", "second"])
+    function.send([b"12", b"1e3", b"nan", b"2j", b"text", b"fine", b"\xff"])
+    assert function.receive(7) == ["int", "float", "float", "complex", "str", "str", "bytes"]
+    function.send([1], "second")
+    assert function.receive(1) == ["int"]
+
+
+def test_bad_packages_are_refused_or_explained(worker):
+    create = worker(functionJava="/nonexistent/java")
+    for number, (file_name, code, reason) in enumerate([
+        ("f.py", "x = 1\ndef (", "f.py, line 2: SyntaxError"),
+        ("f.zip", archive({"../x.py": ""}), r"\.\./x.py"),
+        ("f", "#!/bin/sh", "GOOS=linux"),
+        ("f.jar", archive({"f/F.class": ""}), "need a JVM.*functionJava"),
+    ]):
+        with pytest.raises(Refused, match=reason):
+            create(f"bad{number}", file_name, code, className="f.F")
+    assert "the package has no f.G" in create("class", "f.py", "class F: pass", className="f.G").error()
+    assert "No module named 'absent' (f.py, line 1)" in create("import", "f.py", "import absent", className="f").error()
+    with pytest.raises(Refused, match="was not found; install Python"):
+        python(worker(functionPython="/nonexistent/python"), "pass")
+
+
+def test_only_the_function_that_exceeds_its_memory_dies(worker):
+    create = worker()
+    good = python(create, "return value", "good")
+    greedy = python(create, "self.kept = b'x' * (2 << 30)\ntime.sleep(600)", resources={"ram": 256 << 20})
+    greedy.send([1])
+    assert greedy.error().startswith("the instance ran out of memory: its limit is 256 MiB; raise it with --ram")
+    assert (greedy.backlog(), good.ask("fine"), good.status()["numRestarts"]) == (1, "fine", 0)
+
+
+def test_a_loop_is_held_at_its_cpu_limit(worker):
+    function = python(worker(), "context.publish('f-out', 'looping')\nwhile True: pass", resources={"cpu": 0.2})
+    status = function.running()
+    if "cpu (0.2, cgroup)" not in status["isolation"]:
+        pytest.skip(f"this machine gives the worker no cgroup: {status['isolation']}")
+    assert function.ask(1) == "looping"
+    began, used = time.monotonic(), support.cpu_seconds(status["pid"])
+    until(lambda: support.cpu_seconds(status["pid"]) > used + 0.3, seconds=120, what="the loop")
+    assert time.monotonic() - began > 1.2
+    function.kill()
+
+
+def test_a_flooded_log_stays_bounded(worker):
+    function = python(worker(), "for _ in range(22 << 10): print('x' * 1023)\nreturn value")
+    assert function.ask("done") == "done"
+    sizes = [file.stat().st_size for file in pathlib.Path(function.server.folder).rglob("f-0.log*")]
+    assert len(sizes) == 2 and max(sizes) <= 10 << 20
+
+
+@pytest.mark.parametrize("level", ["none", "basic", "strict"])
+def test_isolation(worker, tmp_path, monkeypatch, level):
+    monkeypatch.setenv("OF_THE_SERVER", "1")
+    (configuration := tmp_path / "standalone.conf").write_text("tokenSecretKey=x")
+    body = """
+        import socket
+        try:
+            return repr(eval(value))
+        except PermissionError:
+            return "denied"
+    """
+    function = python(worker(functionIsolation=level), body)
+    status = function.status_when(lambda status: status["running"] or status.get("error"), "a start or a refusal")
+    if level == "strict" and "strict isolation cannot restrict" in status.get("error", ""):
+        pytest.skip(status["error"])
+    assert status["isolation"].startswith(level), status
+    if level != "none" and "files (Landlock" not in status["isolation"]:
+        pytest.skip(f"this kernel has no Landlock: {status['isolation']}")
+    assert function.ask("os.environ.get('OF_THE_SERVER')") == "None"
+    assert function.ask("open('own', 'w').write('x')") == "1"
+    for attempt in [
+        f"open({str(configuration)!r}).read()",
+        f"os.listdir({function.server.folder!r})",
+        "open('../../package/f.py', 'a')",
+        "socket.socket(socket.AF_UNIX)",
+    ]:
+        assert (function.ask(attempt) == "denied") == (level != "none"), attempt
+    assert (function.ask("os.getpid()") == "1") == (level == "strict")
+
+
+@pytest.mark.parametrize("ending", ["delete", "worker killed", "keeper killed"])
+def test_nothing_of_an_instance_is_left(worker, ending):
+    body = f"return subprocess.Popen(['sleep', '600'], start_new_session={'keeper' not in ending}).pid"
+    function = python(worker(), body)
+    child, pid = int(function.ask(1)), function.running()["pid"]
+    assert function.drain() == []
+    keeper, directory = support.parent_of(pid), pathlib.Path(os.readlink(f"/proc/{pid}/cwd")).parent.parent
+    memberships = [line.split(":") for line in pathlib.Path(f"/proc/{pid}/cgroup").read_text().splitlines()]
+    cgroups = [pathlib.Path(f"/sys/fs/cgroup/{kind}{path}") for _, kind, path in memberships if "hulse-func" in path]
+    assert is_alive(child) and directory.exists()
+    if ending == "delete":
+        function.delete()
+    elif ending == "worker killed":
+        function.kill_worker()
+    else:
+        os.kill(keeper, signal.SIGKILL)
+    until(lambda: not any(map(is_alive, [child, pid, keeper])), what="the end of the processes")
+    until(lambda: not any(path.exists() for path in [directory, *cgroups]), what="the removal of the directories")
+
+
+def test_a_go_program_runs_and_survives_its_error(worker):
+    function = worker()("go", "function", support.go_program(), secrets={"password": SECRET})
+    assert SECRET not in support.command_line(function.running()["pid"])
+    assert function.ask("secret") == SECRET
+    function.status_when(lambda status: status["numSuccessfullyProcessed"] == 1, "the counters")
+    assert function.drain() == []
+    assert function.ask("fail") == "fail"
+    status = function.running()
+    assert status["numRestarts"] == 1 and status["error"].endswith("the function returned an error")
+
+
+def test_java_functions(worker):
+    """One test, because each server compiles the launcher once."""
+    jar = support.java_jar()
+    create = worker(functionJavaRuntimeDirectory=support.JARS)
+    quick = {"runtimeFlags": "-XX:TieredStopAtLevel=1"}
+    with pytest.raises(Refused, match="the package has no Absent.class"):
+        create("absent", "f.jar", jar, className="Absent")
+
+    config = {"secrets": {"password": SECRET}, "logTopic": "logs"}
+    function = create("context", "f.jar", jar, className="Functions$UsesContext", **config, **quick)
+    logs = function.subscribe("logs")
+    # A consumer cannot give a schema to a topic that has messages without one.
+    function.running()
+    function.send(["fail", "one", "two"], batch=1)
+    assert function.receive(2) == [f"one 2 {len(SECRET)}", f"two 4 {len(SECRET)}"]
+    until(lambda: "saw two" in function.receive(1, logs)[0], what="the log line")
+    status = function.status_when(lambda status: status["numSuccessfullyProcessed"] == 2, "the counters")
+    assert "asked to fail" in status["latestUserExceptions"][0]["exceptionString"]
+    assert function.state("count")["numberValue"] == 4
+    until(lambda: 'metric="length"} 6\n' in function.metrics(), what="the user's metric")
+    log = next(pathlib.Path(function.server.folder).rglob("context-0.log")).read_text()
+    assert SECRET not in log + support.command_line(status["pid"])
+    function.delete()
+
+    config = {"windowConfig": {"windowLengthCount": 10}}
+    function = create("window", "f.jar", jar, className="Functions$Window", **config, **quick)
+    function.running()
+    function.send(range(25), batch=1)
+    assert function.receive(2) == ["45", "145"]
+    until(lambda: function.backlog() == 5, what="the acknowledgement of two windows")
+    function.delete()
+
+    config = {"processingGuarantees": "EFFECTIVELY_ONCE"}
+    function = create("once", "f.jar", jar, className="Functions$Copy", **config, **quick)
+    assert killed_midway(function, 10_000) == list(map(str, range(10_000)))
