@@ -78,6 +78,8 @@ pub fn targets() -> Vec<Target> {
         target!(delayed_delivery::delayed_buckets,
             b"HDs\x01\xd0\x0f\x07\x04\0\0\0\0", b"HDb\x01\x02\x02\xe8\x07\xe8\x07\x07\x04\x02\x02\xac\x02\x01"),
         Target { seeds: kafka_groups::fuzz::seeds(), ..target!(kafka_groups::kafka_group_records, b"") },
+        target!(function_runtime::archive, function_runtime::fuzz::sample_archive(&[("a/b.py", b"pass")])),
+        target!(function_runtime::control_messages, function_runtime::fuzz::CONTROL_MESSAGES.join("\n")),
         target!(kafka_records::kafka_records, entry(), kafka_records::fuzz::seed(0), kafka_records::fuzz::seed(1),
             kafka_records::fuzz::seed(2), kafka_records::fuzz::seed(3), kafka_records::fuzz::seed(4)),
         target!(kafka_transactions::kafka_transaction_records, b"H\x01\0\0\x01\0\0\0\x03\0\0\0\0\0\0\x10\0",
