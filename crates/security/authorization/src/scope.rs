@@ -1,0 +1,101 @@
+//! The roles of internal tokens, which carry their rights with them instead of having grants.
+
+use pulsar_proto::TopicName;
+use serde::{Deserialize, Serialize};
+
+use crate::{NamespaceOperation, Permission, ResourceContext, TopicOperation};
+
+/// The role of a functions worker. It has the rights of a superuser.
+pub const WORKER_ROLE: &str = "hulse-internal:functions-worker";
+
+const FUNCTION_ROLE_PREFIX: &str = "hulse-internal:function:";
+
+/// All that the instances of one function may do. Topics are full names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FunctionScope {
+    pub function: String,
+    /// The only subscription that it may use.
+    pub subscription: String,
+    pub consume: Vec<String>,
+    /// Topic names whose last part is a regular expression.
+    pub patterns: Vec<String>,
+    pub produce: Vec<String>,
+}
+
+impl FunctionScope {
+    pub fn role(&self) -> String {
+        format!("{FUNCTION_ROLE_PREFIX}{}", serde_json::json!(self))
+    }
+
+    pub(crate) fn of_role(role: &str) -> Option<Self> {
+        serde_json::from_str(role.strip_prefix(FUNCTION_ROLE_PREFIX)?).ok()
+    }
+
+    /// Whether `topic`, or the topic of which it is a partition, is an input.
+    pub fn consumes(&self, topic: &TopicName) -> bool {
+        let matches = |pattern: TopicName| {
+            let whole = format!("^(?:{})$", pattern.local_name());
+            pattern.namespace_str() == topic.namespace_str()
+                && regex::RegexBuilder::new(&whole).size_limit(1 << 20).build().is_ok_and(|regex| {
+                    regex.is_match(topic.local_name()) || regex.is_match(topic.partitioned_topic().local_name())
+                })
+        };
+        is_listed(&self.consume, topic) || self.parsed_patterns().any(matches)
+    }
+
+    pub(crate) fn allows(&self, permission: Permission, resource: ResourceContext<'_>) -> bool {
+        match (permission, resource.topic.filter(|_| !resource.is_system_topic)) {
+            (Permission::Namespace(NamespaceOperation::GetTopics), _) => {
+                self.parsed_patterns().any(|pattern| Some(pattern.namespace_str()) == resource.namespace)
+            }
+            (Permission::Topic(TopicOperation::Lookup | TopicOperation::GetMetadata), Some(topic)) => {
+                is_listed(&self.produce, topic) || self.consumes(topic)
+            }
+            (Permission::Topic(TopicOperation::Produce), Some(topic)) => is_listed(&self.produce, topic),
+            (Permission::Topic(TopicOperation::Consume | TopicOperation::Subscribe | TopicOperation::ResetCursor), Some(topic)) => {
+                resource.subscription == Some(&self.subscription) && self.consumes(topic)
+            }
+            _ => false,
+        }
+    }
+
+    fn parsed_patterns(&self) -> impl Iterator<Item = TopicName> {
+        self.patterns.iter().filter_map(|pattern| TopicName::parse(pattern).ok())
+    }
+}
+
+fn is_listed(topics: &[String], topic: &TopicName) -> bool {
+    let whole = topic.partitioned_topic();
+    topics.iter().any(|listed| listed == topic.as_str() || listed == whole.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TopicOperation::{Consume, Lookup, Produce, Terminate};
+    use crate::{Authorization, Caller};
+
+    #[test]
+    fn a_function_has_rights_on_its_own_topics_only() {
+        let full = |local: &str| vec![format!("persistent://t/n/{local}")];
+        let scope = FunctionScope { function: "t/n/f".into(), subscription: "s".into(), consume: full("in"), patterns: full("p.*"), produce: full("out") };
+        let caller = Caller::new(Some(scope.role().into()), None, None);
+        for (operation, topic, subscription, expected) in [
+            (Consume, "t/n/in-partition-1", "s", true),
+            (Consume, "t/n/p1", "s", true),
+            (Produce, "t/n/out", "", true),
+            (Lookup, "t/n/out", "", true),
+            (Consume, "t/n/in", "other", false),
+            (Consume, "t/n/out", "s", false),
+            (Consume, "t/other/p1", "s", false),
+            (Consume, "t/n/xp", "s", false),
+            (Produce, "t/n/in", "", false),
+            (Terminate, "t/n/out", "", false),
+        ] {
+            let topic = TopicName::parse(topic).unwrap();
+            let resource = ResourceContext { topic: Some(&topic), subscription: Some(subscription), ..Default::default() };
+            let decided = Authorization::default().decide(&caller, Permission::Topic(operation), resource);
+            assert_eq!(decided.is_ok(), expected, "{operation:?} {topic}");
+        }
+    }
+}
