@@ -49,6 +49,7 @@ impl ClientLimits {
             connections_by_address: limit(self.max_http_connections_per_ip).map(|count| count as usize),
             header_bytes: self.max_http_header_bytes.0 as usize,
             body_bytes: usize::try_from(self.max_http_body_bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(BODY_BYTES),
+            uploads: &[],
             requests_per_second: Some(self.max_http_requests).filter(|rate| self.limits_http_requests && *rate > 0.0),
         }
     }

@@ -84,12 +84,14 @@ impl Broker {
             Some(name) => tenancy.cached_tenant(name).await?,
             None => None,
         };
+        let namespace_name = namespace.map(NamespaceName::as_str);
         let namespace = match namespace {
             Some(name) => tenancy.namespace(name).await?,
             None => None,
         };
         let context = ResourceContext {
             tenant: tenant.as_deref(),
+            namespace: namespace_name,
             grants: namespace.as_deref().and_then(|namespace| namespace.grants()),
             topic,
             is_system_topic: topic

@@ -46,6 +46,9 @@ pub struct InstanceStatus {
     /// The limits and restrictions that are in force. Pulsar has no such field, and its tools ignore it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<String>,
+    /// The process id on the worker's machine. Pulsar has no such field either.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pid: Option<u32>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

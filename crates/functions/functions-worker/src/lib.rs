@@ -1,1 +1,174 @@
 //! The functions worker: its REST API, metadata and assignments.
+//!
+//! The worker reaches the brokers as any client does, so it is the same in `standalone`, in a broker and in a process
+//! of its own. It must not depend on how an instance runs, which is the subject of `function-runtime`.
+//!
+//! Read [`Worker`] and `member` first. The tests are in `tests/e2e/test_functions.py`.
+//!
+//! | To change | Start in |
+//! |---|---|
+//! | an endpoint or its right | `routes`, then `api` |
+//! | what is stored in the metadata and assignments topics | `logs` |
+//! | who leads, and what the leader writes | `leader` |
+//! | when an instance starts and stops | `leases`, `instances` |
+//! | where code may come from | `packages` |
+//! | what callers and instances may do | `rights`, `credentials` |
+//!
+//! # Invariants
+//!
+//! - A worker that has not joined has no task, timer, connection or topic.
+//! - A function has no right that the caller who last changed it lacked.
+//! - The code of a function never runs in the worker's process.
+
+mod api;
+mod credentials;
+mod http;
+mod instances;
+mod leader;
+mod leases;
+mod logs;
+mod member;
+mod packages;
+mod refusal;
+mod rights;
+mod routes;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::Packages;
+use client::{ClientOptions, ServiceUrl};
+use function_model::WorkerInfo;
+use function_runtime::{BrokerAccess, StateStore, Supervisor};
+use metadata::{MetadataError, MetadataStore};
+use pulsar_proto::{NamespaceName, TopicName};
+use regex::Regex;
+use tokio::sync::OnceCell;
+
+use crate::member::Member;
+use crate::refusal::Refusal;
+
+pub use crate::credentials::key_source;
+pub use crate::packages::{MAX_PACKAGE_BYTES, function_definition};
+pub use crate::rights::Rights;
+pub use crate::routes::UPLOAD_LIMITS;
+
+/// The pause before a failed background step is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// What a worker is told by the process that it runs in.
+pub struct Settings {
+    /// This worker, and where the others reach it.
+    pub own: WorkerInfo,
+    /// Whether workers reach each other over HTTPS.
+    pub uses_https: bool,
+    pub service_url: ServiceUrl,
+    pub web_service_url: String,
+    /// The worker's own access to brokers. Without credentials in it, an internal token is used where one is needed.
+    pub client: ClientOptions,
+    /// The access of instances to brokers, without credentials.
+    pub instance_access: BrokerAccess,
+    pub is_authentication_enabled: bool,
+    pub rights: Rights,
+    /// If set, the only names besides loopback addresses that a request may have in its `Host` header.
+    pub allowed_hosts: Option<Vec<String>>,
+    /// The namespace of the three topics below.
+    pub namespace: NamespaceName,
+    pub metadata_topic: TopicName,
+    pub assignments_topic: TopicName,
+    pub coordination_topic: TopicName,
+    /// Whether the metadata topic is written in its compacted form. Both forms are always read.
+    pub compacts_metadata: bool,
+    /// The brokers' metadata store. It holds the leases, the state of functions and the key of internal tokens.
+    pub store: Arc<dyn MetadataStore>,
+    /// `None` if there cannot be another worker.
+    pub lease: Option<Duration>,
+    /// `None` if packages are reached through the brokers' REST API.
+    pub packages: Option<Packages>,
+    /// The directory of built-in functions, and the only one that `file://` URLs may name by default.
+    pub functions_directory: PathBuf,
+    /// The other URLs from which packages may be read.
+    pub allowed_urls: Vec<Regex>,
+    pub state_bytes: u64,
+    pub runtime: function_runtime::Settings,
+}
+
+/// A functions worker. Mount it as an [`admin::Extension`].
+pub struct Worker {
+    settings: Settings,
+    supervisor: Supervisor,
+    state: StateStore,
+    key: OnceCell<authentication::InternalKey>,
+    member: OnceCell<Arc<Member>>,
+    /// Bounds the packages that are downloaded or examined at once.
+    package_permits: tokio::sync::Semaphore,
+    /// The task that keeps trying to join, if [`Worker::start`] was called.
+    joining: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
+}
+
+impl Worker {
+    /// Creates a worker that joins the others when the first function is created.
+    pub fn new(settings: Settings) -> Arc<Self> {
+        let state = StateStore::new(settings.store.clone(), settings.state_bytes);
+        let supervisor = Supervisor::new(settings.runtime.clone(), Some(state.clone()));
+        let (key, member, package_permits) = (OnceCell::new(), OnceCell::new(), tokio::sync::Semaphore::new(4));
+        Arc::new(Self { settings, supervisor, state, key, member, package_permits, joining: Default::default() })
+    }
+
+    /// Whether a worker has ever joined this cluster, so that there may be functions to run.
+    ///
+    /// # Errors
+    /// The metadata store cannot be read.
+    pub async fn has_been_used(&self) -> Result<bool, MetadataError> {
+        self.settings
+            .store
+            .exists(&format!("/managed-ledgers/{}", self.settings.metadata_topic.managed_ledger_name()))
+            .await
+    }
+
+    /// Joins the workers in the background, and keeps trying until the brokers can be reached.
+    pub fn start(self: &Arc<Self>) {
+        let worker = self.clone();
+        *self.joining.lock() = Some(tokio::spawn(async move {
+            for attempt in 1u64.. {
+                match worker.join().await {
+                    Ok(_) => return,
+                    Err(refusal) if attempt % 30 == 0 => {
+                        tracing::warn!(reason = refusal.reason, "the functions worker cannot start; retrying")
+                    }
+                    Err(refusal) => tracing::debug!(reason = refusal.reason, "the functions worker cannot start yet"),
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }));
+    }
+
+    /// Stops the instances, and hands them over to the other workers.
+    pub async fn stop(&self) {
+        self.joining.lock().iter().for_each(tokio::task::JoinHandle::abort);
+        if let Some(member) = self.member.get() {
+            member.leave().await;
+        }
+    }
+
+    async fn join(self: &Arc<Self>) -> Result<&Arc<Member>, Refusal> {
+        self.member.get_or_try_init(|| Member::join(self.clone())).await
+    }
+
+    /// Returns the membership with every change that was confirmed before the call, or `None` if there has never been
+    /// a function.
+    async fn current(self: &Arc<Self>) -> Result<Option<&Arc<Member>>, Refusal> {
+        if !self.member.initialized() && self.joining.lock().is_none() {
+            return Ok(None);
+        }
+        let member = self.join().await?;
+        member.logs.catch_up().await?;
+        Ok(Some(member))
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "this crate is a driver")]
+fn now() -> std::time::SystemTime {
+    std::time::SystemTime::now()
+}

@@ -38,7 +38,7 @@ struct RawCredentials<'a> {
 
 impl Authentication {
     /// Whether a path is served without authentication. Load balancers and Prometheus have no credentials.
-    fn is_public(&self, path: &str) -> bool {
+    pub(crate) fn is_public(&self, path: &str) -> bool {
         match path {
             "/status.html" => true,
             "/metrics" | "/metrics/" => !self.authenticates_metrics,
@@ -80,7 +80,7 @@ impl Authentication {
         authenticator.anonymous().cloned().ok_or_else(|| refused.unwrap_or_else(AuthenticationError::no_credentials))
     }
 
-    async fn caller(
+    pub(crate) async fn caller(
         &self,
         headers: &HeaderMap,
         remote: Option<&PeerInfo>,
@@ -134,7 +134,7 @@ pub(crate) async fn authenticate(State(admin): State<Admin>, mut request: Reques
 }
 
 /// The 401 response. The reason is also in the status line, because clients display that line.
-fn unauthorized() -> Response {
+pub(crate) fn unauthorized() -> Response {
     const REASON: &str = "Authentication required";
     let page = format!(
         "<html><head><title>Error 401 {REASON}</title></head><body><h2>HTTP ERROR 401 {REASON}</h2></body></html>"

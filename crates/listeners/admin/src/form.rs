@@ -6,7 +6,7 @@ const MAX_BOUNDARY_BYTES: usize = 70;
 const MAX_FIELDS: usize = 16;
 
 /// The content of each field, by name. `None` if the body is not a complete form or exceeds the limits.
-pub(crate) fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<&'b str, &'b [u8]>> {
+pub fn fields<'b>(content_type: &str, body: &'b [u8]) -> Option<BTreeMap<&'b str, &'b [u8]>> {
     let boundary = parameter(content_type, "boundary").filter(|boundary| boundary.len() <= MAX_BOUNDARY_BYTES)?;
     let delimiter = format!("\r\n--{boundary}");
     let (_, mut rest) = split_once(body, delimiter.trim_start())?;

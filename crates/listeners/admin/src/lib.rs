@@ -39,6 +39,7 @@ mod broker_stats;
 mod brokers;
 mod clusters;
 mod compaction;
+mod extension;
 mod form;
 #[doc(hidden)]
 pub mod fuzz;
@@ -92,6 +93,8 @@ use websocket::WebSockets;
 use self::permission_checks::Routes;
 
 pub use authentication::Authentication;
+pub use extension::{Extension, serve_extension};
+pub use form::fields as form_fields;
 pub use http_server::{Limits, Listener};
 pub use metrics::Sample;
 
@@ -102,6 +105,7 @@ pub struct Admin {
     inner: Arc<Inner>,
     /// `None` if WebSockets are disabled.
     websockets: Option<WebSockets>,
+    extension: Option<Arc<dyn Extension>>,
 }
 
 /// Settings of the HTTP listener. A field that comes from a configuration key names that key.
@@ -173,6 +177,7 @@ impl Admin {
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
             websockets: None,
+            extension: None,
         }
     }
 
@@ -180,6 +185,12 @@ impl Admin {
     #[must_use]
     pub fn with_websockets(self, websockets: Option<WebSockets>) -> Self {
         Self { websockets, ..self }
+    }
+
+    /// Also serves the routes of another crate, unless the argument is `None`.
+    #[must_use]
+    pub fn with_extension(self, extension: Option<Arc<dyn Extension>>) -> Self {
+        Self { extension, ..self }
     }
 
     fn settings(&self) -> &Settings {
@@ -266,6 +277,7 @@ fn router(admin: Admin) -> Router {
         .fallback_service(routes.with_state(admin.clone()))
         // The HTTP server enforces its own limit on the body size.
         .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn_with_state(admin.clone(), extension::dispatch))
         .layer(middleware::from_fn_with_state(admin.clone(), audit::log_changes))
         .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.

@@ -103,6 +103,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         }
         page.value(sample.name, &labels, Number::Real(sample.value));
     }
+    admin.extension.iter().for_each(|extension| extension.write_metrics(&mut page.text));
     page.version(settings.version);
     if let Some(authentication) = &settings.authentication {
         page.authentication(&authentication.authenticator);

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use tracing::info;
 
+use crate::internal::{INTERNAL_ROLE_PREFIX, InternalKeySource, InternalTokens};
 use crate::open_id::{OpenId, OpenIdSettings};
 use crate::passwords::Passwords;
 use crate::proxies::{ProxySettings, SelfAsPrincipal};
@@ -57,6 +58,7 @@ struct Inner {
     counts: BTreeMap<(&'static str, &'static str), Counts>,
     anonymous: Option<Identity>,
     proxies: ProxySettings,
+    internal: InternalTokens,
 }
 
 /// An authentication provider.
@@ -138,8 +140,14 @@ impl Authenticator {
                 providers,
                 anonymous: anonymous.map(Identity::without_expiry),
                 proxies: settings.proxies.clone(),
+                internal: InternalTokens::default(),
             }),
         })
+    }
+
+    /// Also accepts the tokens of functions and their workers, whose key `source` reads. Only the first call counts.
+    pub fn accept_internal_tokens(&self, source: InternalKeySource) {
+        self.inner.internal.source.get_or_init(|| source);
     }
 
     /// Returns the identity of clients without credentials, or `None` if they are rejected.
@@ -176,8 +184,9 @@ impl Authenticator {
     /// # Errors
     /// The credentials are invalid, or their method is not enabled.
     pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, AuthenticationError> {
+        let is_internal = InternalTokens::is_one(presented.method, presented.data);
         match &self.inner.anonymous {
-            Some(anonymous) if !self.supports_method(presented.method) => Ok(anonymous.clone()),
+            Some(anonymous) if !is_internal && !self.supports_method(presented.method) => Ok(anonymous.clone()),
             _ => self.authenticate_credentials(presented).await,
         }
     }
@@ -196,10 +205,16 @@ impl Authenticator {
                 presented.data.len()
             )));
         }
+        if InternalTokens::is_one(presented.method, presented.data) {
+            return self.inner.internal.check(presented.data, now()).await;
+        }
         let mut refused = None;
         for provider in self.inner.providers.iter().filter(|provider| provider.method() == presented.method) {
             let counts = &self.inner.counts[&(provider.class(), provider.method())];
             match provider.authenticate(presented).await {
+                Ok(identity) if identity.role.starts_with(INTERNAL_ROLE_PREFIX) => {
+                    refused = Some((AuthenticationError::new("the role is reserved for internal tokens"), counts));
+                }
                 Ok(identity) => {
                     counts.accepted.fetch_add(1, Relaxed);
                     return Ok(identity);

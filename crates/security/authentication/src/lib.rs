@@ -20,6 +20,7 @@ mod authenticator;
 #[doc(hidden)]
 pub mod fuzz;
 mod hashes;
+mod internal;
 mod keys;
 mod open_id;
 mod passwords;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use authenticator::{Authenticator, ProviderStats, Settings};
+pub use internal::{INTERNAL_ROLE_PREFIX, InternalKey, InternalKeySource};
 pub use open_id::{KeyCacheSettings, OpenIdSettings};
 pub use proxies::{ProxySettings, SelfAsPrincipal};
 pub use source::BadSource;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use policies::{ByRole, Grants, TenantInfo};
 use pulsar_proto::TopicName;
 
-use crate::{Caller, NamespaceOperation, Permission, TenantOperation, TopicOperation};
+use crate::{Caller, FunctionScope, NamespaceOperation, Permission, TenantOperation, TopicOperation, WORKER_ROLE};
 
 /// The authorization settings. Each field's documentation names its configuration key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct Authorization {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResourceContext<'a> {
     pub tenant: Option<&'a TenantInfo>,
+    /// The name of the namespace, with its tenant.
+    pub namespace: Option<&'a str>,
     /// The grants of the namespace.
     pub grants: Option<&'a Grants>,
     pub topic: Option<&'a TopicName>,
@@ -77,6 +79,7 @@ fn requirement_for(permission: Permission, is_system_topic: bool) -> Requirement
             }
             NamespaceOperation::Unsubscribe | NamespaceOperation::ClearBacklog => Requirement::InNamespace(&[CONSUME]),
             NamespaceOperation::Packages => Requirement::InNamespace(&["packages"]),
+            NamespaceOperation::Functions => Requirement::InNamespace(&["functions"]),
             NamespaceOperation::CreateTopic
             | NamespaceOperation::DeleteTopic
             | NamespaceOperation::DeleteBundle
@@ -129,10 +132,13 @@ impl Authorization {
 
     fn decide_role(&self, role: &str, permission: Permission, resource: ResourceContext<'_>) -> Result<(), Denied> {
         let requirement = requirement_for(permission, resource.is_system_topic);
-        if matches!(requirement, Requirement::Nothing) || self.super_users.contains(role) {
+        if matches!(requirement, Requirement::Nothing) || self.super_users.contains(role) || role == WORKER_ROLE {
             return Ok(());
         }
         let denied = || Denied::NoPermission { role: role.to_owned() };
+        if let Some(scope) = FunctionScope::of_role(role) {
+            return if scope.allows(permission, resource) { Ok(()) } else { Err(denied()) };
+        }
         if matches!(requirement, Requirement::SuperUser) {
             return Err(denied());
         }

@@ -18,9 +18,11 @@
 mod caller;
 mod decision;
 mod permission;
+mod scope;
 
 pub use self::caller::Caller;
 pub use self::decision::{Authorization, Denied, ResourceContext};
 pub use self::permission::{
     Access, BrokerOperation, NamespaceOperation, Permission, PolicyName, TenantOperation, TopicOperation,
 };
+pub use self::scope::{FunctionScope, WORKER_ROLE};

@@ -84,6 +84,7 @@ named! {
         Unsubscribe "UNSUBSCRIBE",
         ClearBacklog "CLEAR_BACKLOG",
         Packages "PACKAGES",
+        Functions "FUNCTIONS",
         CreateTopic "CREATE_TOPIC",
         DeleteTopic "DELETE_TOPIC",
         DeleteBundle "DELETE_BUNDLE",

@@ -52,9 +52,10 @@ impl FunctionScope {
                 is_listed(&self.produce, topic) || self.consumes(topic)
             }
             (Permission::Topic(TopicOperation::Produce), Some(topic)) => is_listed(&self.produce, topic),
-            (Permission::Topic(TopicOperation::Consume | TopicOperation::Subscribe | TopicOperation::ResetCursor), Some(topic)) => {
-                resource.subscription == Some(&self.subscription) && self.consumes(topic)
-            }
+            (
+                Permission::Topic(TopicOperation::Consume | TopicOperation::Subscribe | TopicOperation::ResetCursor),
+                Some(topic),
+            ) => resource.subscription == Some(&self.subscription) && self.consumes(topic),
             _ => false,
         }
     }
@@ -78,7 +79,13 @@ mod tests {
     #[test]
     fn a_function_has_rights_on_its_own_topics_only() {
         let full = |local: &str| vec![format!("persistent://t/n/{local}")];
-        let scope = FunctionScope { function: "t/n/f".into(), subscription: "s".into(), consume: full("in"), patterns: full("p.*"), produce: full("out") };
+        let scope = FunctionScope {
+            function: "t/n/f".into(),
+            subscription: "s".into(),
+            consume: full("in"),
+            patterns: full("p.*"),
+            produce: full("out"),
+        };
         let caller = Caller::new(Some(scope.role().into()), None, None);
         for (operation, topic, subscription, expected) in [
             (Consume, "t/n/in-partition-1", "s", true),
@@ -93,7 +100,8 @@ mod tests {
             (Terminate, "t/n/out", "", false),
         ] {
             let topic = TopicName::parse(topic).unwrap();
-            let resource = ResourceContext { topic: Some(&topic), subscription: Some(subscription), ..Default::default() };
+            let resource =
+                ResourceContext { topic: Some(&topic), subscription: Some(subscription), ..Default::default() };
             let decided = Authorization::default().decide(&caller, Permission::Topic(operation), resource);
             assert_eq!(decided.is_ok(), expected, "{operation:?} {topic}");
         }

@@ -155,7 +155,9 @@ where
     S::Future: Send,
 {
     let (mut head, body) = request.into_parts();
-    let received = receive(body, shared.limits.body_bytes, &shared.memory).await;
+    let is_form = head.headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
+    let upload = shared.limits.uploads.iter().find(|(prefix, _)| is_form && head.uri.path().starts_with(prefix));
+    let received = receive(body, upload.map_or(shared.limits.body_bytes, |(_, bytes)| *bytes), &shared.memory).await;
     if !state.begin() {
         // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;

@@ -60,6 +60,8 @@ pub struct Limits {
     /// The maximum size of a request's first line and headers.
     pub header_bytes: usize,
     pub body_bytes: usize,
+    /// Path prefixes below which a form may be larger than `body_bytes`, each with its own limit.
+    pub uploads: &'static [(&'static str, usize)],
     /// The rate limit for all clients together; further requests get 429. `None` means no limit.
     pub requests_per_second: Option<f64>,
 }
@@ -71,6 +73,7 @@ impl Default for Limits {
             connections_by_address: None,
             header_bytes: 8192,
             body_bytes: 1 << 20,
+            uploads: &[],
             requests_per_second: None,
         }
     }
@@ -136,6 +139,7 @@ where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
+    let largest_body = limits.uploads.iter().map(|(_, bytes)| *bytes).fold(limits.body_bytes, usize::max);
     let shared = Arc::new(Shared {
         limits,
         limiter: ConnectionLimiter::new(connection_limit::Limits {
@@ -145,7 +149,7 @@ where
         }),
         requests: Mutex::new(AttemptLimiter::new(limits.requests_per_second.map(Rate::fractional))),
         opened: Instant::now(),
-        memory: Arc::new(Semaphore::new(BODIES_BYTES.max(limits.body_bytes).min(Semaphore::MAX_PERMITS))),
+        memory: Arc::new(Semaphore::new(BODIES_BYTES.max(largest_body).min(Semaphore::MAX_PERMITS))),
         rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)),
         refusals: Refusals::default(),
     });

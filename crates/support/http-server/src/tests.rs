@@ -47,6 +47,7 @@ const SMALL: Limits = Limits {
     connections_by_address: None,
     header_bytes: 1000,
     body_bytes: 100_000,
+    uploads: &[],
     requests_per_second: None,
 };
 

@@ -53,6 +53,7 @@ fn decide(
     let topic = TopicName::parse(&format!("t/n/{topic}")).unwrap();
     let facts = ResourceContext {
         tenant: Some(&stored.tenant),
+        namespace: Some("t/n"),
         grants: Some(&stored.grants),
         is_system_topic: topic.local_name().starts_with("__"),
         topic: Some(&topic),
@@ -192,6 +193,7 @@ fn what_cannot_be_decided_is_refused() {
     let stored = Stored::new(false);
     let topic = TopicName::parse("t/n/x").unwrap();
     let whole = ResourceContext {
+        namespace: Some("t/n"),
         tenant: Some(&stored.tenant),
         grants: Some(&stored.grants),
         topic: Some(&topic),

@@ -1,0 +1,96 @@
+//! What the worker does to the topics of a function when that is created or deleted.
+
+use std::time::Duration;
+
+use authorization::{Access, Permission, PolicyName};
+use broker::api::Resource;
+use function_model::proto::{FunctionDetails, ProcessingGuarantees, SubscriptionPosition};
+use http_client::{Method, StatusCode};
+use pulsar_proto::TopicName;
+use pulsar_proto::topic_name::encode_form;
+use serde_json::json;
+
+use crate::http::{Body, topic_path};
+use crate::member::Member;
+use crate::refusal::Refusal;
+use crate::routes::Call;
+use crate::{Worker, rights};
+
+fn subscription_path(topic: &TopicName, details: &FunctionDetails) -> String {
+    topic_path(topic, &format!("/subscription/{}", http_client::escaped(&encode_form(&details.subscription()))))
+}
+
+/// Creates the subscriptions, so that the function gets every message that is sent after `create` has returned.
+pub(super) async fn subscribe(worker: &Worker, details: &FunctionDetails) {
+    let is_earliest =
+        details.source.as_ref().is_some_and(|source| source.subscription_position() == SubscriptionPosition::Earliest);
+    let topics: Vec<TopicName> = details
+        .inputs()
+        .filter(|(_, is_pattern)| !is_pattern)
+        .filter_map(|(topic, _)| rights::topic(topic).ok())
+        .collect();
+    for topic in topics {
+        let start = if is_earliest { Body::json(json!({"ledgerId": -1, "entryId": -1})) } else { Body::default() };
+        // An instance subscribes too, and its status tells why if it cannot.
+        let _ = worker.create(&subscription_path(&topic, details), start).await;
+    }
+}
+
+/// Deletes the subscriptions, unless the function asked to keep them.
+pub(super) async fn unsubscribe(member: &Member, details: &FunctionDetails) -> Result<(), Refusal> {
+    if !details.source.as_ref().is_some_and(|source| source.cleanup_subscription) {
+        return Ok(());
+    }
+    let scope = rights::scope(details)?;
+    let mut topics = scope.consume.clone();
+    for pattern in &scope.patterns {
+        topics.extend(member.client.topics_of(rights::topic(pattern)?.namespace_str()).await.map_err(Refusal::failed)?);
+    }
+    let mut outcome = Ok(());
+    for topic in topics {
+        let topic = rights::topic(&topic)?;
+        if !topic.is_persistent() || !scope.consumes(&topic) {
+            continue;
+        }
+        // The broker may not have noticed yet that the consumers are gone.
+        for attempts_left in (0..25).rev() {
+            match member.worker.admin(Method::DELETE, &subscription_path(&topic, details), Body::default()).await {
+                Err(refusal) if refusal.status == StatusCode::PRECONDITION_FAILED && attempts_left > 0 => {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                    continue;
+                }
+                Err(refusal) if !refusal.is_missing() => outcome = Err(refusal),
+                _ => {}
+            }
+            break;
+        }
+    }
+    outcome
+}
+
+/// Effectively once rests on the broker dropping repeated outputs, so it is refused unless that can be switched on.
+pub(super) async fn deduplicate_output(call: &Call, details: &FunctionDetails) -> Result<(), Refusal> {
+    let (Some(output), ProcessingGuarantees::EffectivelyOnce) = (details.output(), details.processing_guarantees())
+    else {
+        return Ok(());
+    };
+    let (worker, output) = (&call.worker, rights::topic(output)?);
+    let explain = |refusal: Refusal| {
+        Refusal::invalid(format!(
+            "EFFECTIVELY_ONCE needs deduplication on {output}, which cannot be enabled: {}",
+            refusal.reason
+        ))
+    };
+    // A producer creates the topic as the namespace's policy says.
+    let producer = worker.join().await?.client.producer(output.as_str(), Default::default()).await;
+    if let Ok(producer) = producer {
+        producer.close().await;
+    }
+    let path = topic_path(&output, "/deduplicationEnabled");
+    if worker.admin_get::<Option<bool>>(&format!("{path}?applied=true")).await.is_ok_and(|is_on| is_on == Some(true)) {
+        return Ok(());
+    }
+    let permission = Permission::TopicPolicy(PolicyName::Deduplication, Access::Write);
+    worker.require(&call.caller, permission, Resource::Topic(&output)).await.map_err(explain)?;
+    worker.admin(Method::POST, &path, Body::json(json!(true))).await.map(drop).map_err(explain)
+}

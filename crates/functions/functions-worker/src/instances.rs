@@ -1,0 +1,178 @@
+//! The life of one instance while its worker holds the lease: package, token, start, restart and stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use function_model::{Counts, ExceptionInformation, InstanceMetrics, InstanceStatus, safe_file_name};
+use function_runtime::{Authentication, BrokerAccess, Counters, Exception, Instance, InstanceSpec};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::sleep;
+
+use crate::credentials::TOKEN_LIFETIME;
+use crate::logs::Function;
+use crate::packages::LocalPackage;
+use crate::refusal::Refusal;
+use crate::{RETRY_DELAY, Worker};
+
+/// One version of a function, with the copy of its package that its instances on this worker share.
+pub(crate) struct Code {
+    pub(crate) function: Arc<Function>,
+    package: OnceCell<LocalPackage>,
+}
+
+#[derive(Clone)]
+pub(crate) enum Order {
+    /// Each such order starts a new process.
+    Run(Arc<Code>),
+    Stop,
+    Kill,
+}
+
+pub(crate) struct Slot {
+    pub(crate) order: watch::Sender<Order>,
+    pub(crate) instance: Mutex<Option<Instance>>,
+    /// Why there is no instance yet.
+    error: Mutex<String>,
+}
+
+impl Code {
+    pub(crate) fn new(function: Arc<Function>) -> Arc<Self> {
+        Arc::new(Self { function, package: OnceCell::new() })
+    }
+}
+
+impl Slot {
+    pub(crate) fn new(code: Arc<Code>) -> Arc<Self> {
+        Arc::new(Self {
+            order: watch::Sender::new(Order::Run(code)),
+            instance: Mutex::default(),
+            error: Mutex::default(),
+        })
+    }
+
+    /// Restarts the instance with `code`, unless it has that already or is ending.
+    pub(crate) fn update(&self, code: &Arc<Code>) {
+        self.order.send_if_modified(|order| match order {
+            Order::Run(old) => !Arc::ptr_eq(&std::mem::replace(old, code.clone()), code),
+            Order::Stop | Order::Kill => false,
+        });
+    }
+
+    pub(crate) fn restart(&self) {
+        self.order.send_modify(|_| {});
+    }
+
+    /// Follows the orders, and returns when the last process has ended.
+    pub(crate) async fn run(&self, worker: &Worker, id: u32) {
+        let (mut orders, mut kills) = (self.order.subscribe(), self.order.subscribe());
+        loop {
+            let Order::Run(code) = orders.borrow_and_update().clone() else { return };
+            // A new order wins. The instance is in the slot, so dropping the other branch loses at most a download.
+            tokio::select! {
+                biased;
+                _ = orders.changed() => {}
+                () = self.start_and_renew(worker, &code, id) => {}
+            }
+            let (instance, is_killed) = (self.instance.lock().take(), matches!(*orders.borrow(), Order::Kill));
+            match instance {
+                Some(instance) if is_killed => instance.kill().await,
+                // Dropping the instance kills it.
+                Some(instance) => tokio::select! {
+                    () = instance.stop() => {}
+                    () = async { drop(kills.wait_for(|order| matches!(order, Order::Kill)).await) } => {}
+                },
+                None => {}
+            }
+        }
+    }
+
+    async fn start_and_renew(&self, worker: &Worker, code: &Code, id: u32) {
+        let mut delay = RETRY_DELAY;
+        while let Err(refusal) = self.start(worker, code, id).await {
+            *self.error.lock() = refusal.reason;
+            sleep(delay).await;
+            delay = (2 * delay).min(Duration::from_secs(30));
+        }
+        loop {
+            sleep(TOKEN_LIFETIME / 3).await;
+            if let Ok(Some(token)) = worker.instance_token(&code.function.details).await
+                && let Some(instance) = &*self.instance.lock()
+            {
+                instance.set_token(token);
+            }
+        }
+    }
+
+    async fn start(&self, worker: &Worker, code: &Code, id: u32) -> Result<(), Refusal> {
+        let Function { details, stored, .. } = &*code.function;
+        if !details.is_function() {
+            return Err(Refusal::invalid("sources and sinks are not supported"));
+        }
+        let location = code.function.package();
+        let package = code.package.get_or_try_init(|| worker.fetch_to_file(&location.package_path)).await?;
+        let authentication = worker.instance_token(details).await?.map_or(Authentication::None, Authentication::Token);
+        let named = [&location.original_file_name, &location.package_path].into_iter().find(|name| !name.is_empty());
+        let spec = InstanceSpec {
+            details: details.clone(),
+            instance_id: id.cast_signed(),
+            version: stored.version,
+            package: package.0.clone(),
+            file_name: safe_file_name(named.map_or("", String::as_str)),
+            broker: BrokerAccess { authentication, ..worker.settings.instance_access.clone() },
+        };
+        *self.instance.lock() = Some(worker.supervisor.start(spec));
+        self.error.lock().clear();
+        Ok(())
+    }
+
+    pub(crate) fn report(&self) -> (InstanceStatus, InstanceMetrics) {
+        let Some(seen) = self.instance.lock().as_ref().map(Instance::status) else {
+            return (
+                InstanceStatus { error: self.error.lock().clone(), ..Default::default() },
+                InstanceMetrics::default(),
+            );
+        };
+        let exceptions = |all: Vec<Exception>| {
+            all.into_iter()
+                .map(|one| ExceptionInformation { exception_string: one.text, timestamp_ms: one.time_ms })
+                .collect()
+        };
+        let counts = |of: &Counters| Counts {
+            received_total: of.received,
+            processed_successfully_total: of.processed,
+            system_exceptions_total: of.system_exceptions,
+            user_exceptions_total: of.user_exceptions,
+            avg_process_latency: of.latency_ms.mean(),
+        };
+        let user_metrics = seen.user_metrics.iter().flat_map(|(name, values)| {
+            [
+                (format!("user_metric_{name}_count"), values.count as f64),
+                (format!("user_metric_{name}_sum"), values.sum),
+            ]
+        });
+        let metrics = InstanceMetrics {
+            total: counts(&seen.total),
+            one_minute: counts(&seen.last_minute),
+            last_invocation: Some(seen.last_invocation_ms).filter(|at| *at > 0),
+            user_metrics: user_metrics.collect(),
+        };
+        let status = InstanceStatus {
+            running: seen.running,
+            error: seen.error,
+            num_restarts: seen.restarts,
+            num_received: seen.total.received,
+            num_successfully_processed: seen.total.processed,
+            num_user_exceptions: seen.total.user_exceptions,
+            latest_user_exceptions: exceptions(seen.user_exceptions),
+            num_system_exceptions: seen.total.system_exceptions,
+            latest_system_exceptions: exceptions(seen.system_exceptions),
+            average_latency: seen.total.latency_ms.mean().unwrap_or_default(),
+            last_invocation_time: seen.last_invocation_ms,
+            worker_id: String::new(),
+            isolation: Some(seen.isolation),
+            pid: seen.pid,
+        };
+        (status, metrics)
+    }
+}

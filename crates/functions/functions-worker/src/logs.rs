@@ -1,0 +1,215 @@
+//! The metadata and assignments topics, in Pulsar's formats, and the tables that result from reading them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, Message, OutgoingMessage, Reader, ReaderOptions, ReceiveError, StartPosition};
+use function_model::proto::{
+    Assignment, FunctionDetails, FunctionMetaData, Instance, PackageLocationMetaData, ServiceRequest,
+    ServiceRequestType,
+};
+use function_model::{FunctionName, InstanceName};
+use prost::Message as _;
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::refusal::Refusal;
+use crate::{RETRY_DELAY, Settings};
+
+/// A stored function whose name is valid.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Function {
+    pub(crate) name: FunctionName,
+    pub(crate) details: FunctionDetails,
+    pub(crate) stored: FunctionMetaData,
+}
+
+/// What the leader is asked to write. The version of the function must be the one after the stored version.
+pub(crate) struct Change {
+    pub(crate) function: Function,
+    pub(crate) is_deletion: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Tables {
+    /// Sources and sinks share these names; see [`FunctionDetails::is_function`].
+    pub(crate) functions: BTreeMap<FunctionName, Arc<Function>>,
+    /// The id of each instance's worker, and the version of the function in the assignment.
+    pub(crate) assignments: BTreeMap<InstanceName, (String, u64)>,
+    /// The ledger and entry of the last message that was read, by [`Log`].
+    read: [Option<(i64, i64)>; 2],
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Log {
+    Metadata,
+    Assignments,
+}
+
+pub(crate) struct Logs {
+    pub(crate) tables: watch::Sender<Tables>,
+    readers: parking_lot::Mutex<[Arc<Reader>; 2]>,
+}
+
+impl Function {
+    pub(crate) fn of(stored: FunctionMetaData) -> Option<Self> {
+        let details = stored.function_details.clone()?;
+        Some(Self { name: details.function_name().ok()?, details, stored })
+    }
+
+    pub(crate) fn package(&self) -> PackageLocationMetaData {
+        self.stored.package_location.clone().unwrap_or_default()
+    }
+
+    pub(crate) fn instances(&self) -> impl Iterator<Item = InstanceName> {
+        (0..self.details.instance_count()).map(|id| self.name.instance(id))
+    }
+
+    /// Whether instances of `other` can go on running as instances of this version.
+    pub(crate) fn has_same_code(&self, other: &Function) -> bool {
+        (&self.details, self.package(), self.stored.create_time)
+            == (&other.details, other.package(), other.stored.create_time)
+    }
+}
+
+impl Change {
+    pub(crate) fn message(&self, settings: &Settings) -> OutgoingMessage {
+        let Function { name, stored, .. } = &self.function;
+        let kind = if self.is_deletion { ServiceRequestType::Delete } else { ServiceRequestType::Update };
+        let payload = match (settings.compacts_metadata, self.is_deletion) {
+            (true, true) => Vec::new(),
+            (true, false) => stored.encode_to_vec(),
+            (false, _) => ServiceRequest {
+                service_request_type: kind.into(),
+                request_id: uuid::Uuid::new_v4().to_string(),
+                function_meta_data: Some(stored.clone()),
+                worker_id: settings.own.worker_id.clone(),
+            }
+            .encode_to_vec(),
+        };
+        OutgoingMessage {
+            payload: payload.into(),
+            key: settings.compacts_metadata.then(|| name.to_string()),
+            properties: vec![("version".to_owned(), stored.version.to_string())],
+            ..OutgoingMessage::default()
+        }
+    }
+}
+
+/// Returns the message that assigns an instance to a worker, or that removes its assignment.
+pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>) -> OutgoingMessage {
+    let encode = |(function, worker): (&Function, &str)| {
+        let instance =
+            Instance { function_meta_data: Some(function.stored.clone()), instance_id: instance.id.cast_signed() };
+        Assignment { instance: Some(instance), worker_id: worker.to_owned() }.encode_to_vec()
+    };
+    OutgoingMessage {
+        payload: to.map(encode).unwrap_or_default().into(),
+        key: Some(instance.to_string()),
+        ..OutgoingMessage::default()
+    }
+}
+
+impl Tables {
+    /// Returns `None` if the message cannot be understood.
+    fn apply(&mut self, log: Log, message: &Message) -> Option<()> {
+        let payload = &message.payload[..];
+        match (log, message.key.as_deref()) {
+            (Log::Assignments, key) if payload.is_empty() => {
+                _ = self.assignments.remove(&key?.parse::<InstanceName>().ok()?)
+            }
+            (Log::Assignments, key) => {
+                let Assignment { instance, worker_id } = Assignment::decode(payload).ok()?;
+                self.assignments.insert(key?.parse().ok()?, (worker_id, instance?.function_meta_data?.version));
+            }
+            (Log::Metadata, Some(key)) if payload.is_empty() => {
+                _ = self.functions.remove(&key.parse::<FunctionName>().ok()?)
+            }
+            (Log::Metadata, Some(_)) => {
+                self.change(Function::of(FunctionMetaData::decode(payload).ok()?)?, ServiceRequestType::Update)
+            }
+            (Log::Metadata, None) => {
+                let request = ServiceRequest::decode(payload).ok()?;
+                let kind = request.service_request_type();
+                if kind != ServiceRequestType::Initialize {
+                    self.change(Function::of(request.function_meta_data?)?, kind);
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn change(&mut self, function: Function, kind: ServiceRequestType) {
+        if self.functions.get(&function.name).is_some_and(|old| old.stored.version >= function.stored.version) {
+            return;
+        }
+        match kind {
+            ServiceRequestType::Delete => _ = self.functions.remove(&function.name),
+            _ => _ = self.functions.insert(function.name.clone(), Arc::new(function)),
+        }
+    }
+}
+
+impl Logs {
+    pub(crate) async fn open(client: &Client, settings: &Settings) -> Result<Self, Refusal> {
+        let metadata = reader(client, settings, Log::Metadata, StartPosition::Earliest).await?;
+        let assignments = reader(client, settings, Log::Assignments, StartPosition::Earliest).await?;
+        Ok(Self { tables: watch::Sender::default(), readers: [metadata, assignments].into() })
+    }
+
+    /// Applies the messages of one topic to the tables, for ever.
+    pub(crate) async fn follow(&self, client: &Client, settings: &Settings, log: Log) {
+        let mut resume_at = StartPosition::Earliest;
+        loop {
+            let current = self.readers.lock()[log as usize].clone();
+            let (id, message) = match current.next().await {
+                Ok(message) => (message.id().id(), Some(message)),
+                Err(ReceiveError::Unreadable { id, .. }) => (id, None),
+                Err(error) => {
+                    warn!(%error, "cannot read a topic of the functions workers; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    if let Ok(new) = reader(client, settings, log, resume_at).await {
+                        self.readers.lock()[log as usize] = new;
+                    }
+                    continue;
+                }
+            };
+            resume_at = StartPosition::After(id);
+            self.tables.send_modify(|tables| {
+                tables.read[log as usize] = Some((id.ledger_id, id.entry_id));
+                if message.and_then(|message| tables.apply(log, &message)).is_none() {
+                    warn!(%id, "skipped a message of the functions workers that cannot be read");
+                }
+            });
+        }
+    }
+
+    /// Waits until the tables hold every message that was stored before the call.
+    pub(crate) async fn catch_up(&self) -> Result<(), Refusal> {
+        for log in [Log::Metadata, Log::Assignments] {
+            let reader = self.readers.lock()[log as usize].clone();
+            let last = reader.last_message_id().await.map_err(Refusal::failed)?;
+            let is_read = |tables: &Tables| {
+                last.entry_id < 0 || tables.read[log as usize] >= Some((last.ledger_id, last.entry_id))
+            };
+            let mut tables = self.tables.subscribe();
+            if tokio::time::timeout(Duration::from_secs(30), tables.wait_for(is_read)).await.is_err() {
+                return Err(Refusal::unavailable(
+                    "The functions worker is still reading its topics. Please try again.",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn reader(client: &Client, settings: &Settings, log: Log, from: StartPosition) -> Result<Arc<Reader>, Refusal> {
+    let (topic, what, read_compacted) = match log {
+        Log::Metadata => (&settings.metadata_topic, "metadata", settings.compacts_metadata),
+        Log::Assignments => (&settings.assignments_topic, "assignment", true),
+    };
+    let name = Some(format!("{}-function-{what}-tailer", settings.own.worker_id));
+    let options = ReaderOptions { name, read_compacted, ..ReaderOptions::default() };
+    client.reader(topic.as_str(), from, options).await.map(Arc::new).map_err(Refusal::failed)
+}

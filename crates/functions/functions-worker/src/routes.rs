@@ -1,0 +1,211 @@
+//! The table of endpoints, each with the right that it needs, and the refusal of requests from foreign web pages.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use authorization::{Caller, NamespaceOperation, Permission};
+use axum::extract::{Query, Request};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use broker::api::Resource;
+use bytes::Bytes;
+use function_model::FunctionName;
+use futures_util::future::BoxFuture;
+
+use crate::api::{control, data, definitions, workers};
+use crate::refusal::{Answer, Refusal};
+use crate::{MAX_PACKAGE_BYTES, Worker, rights};
+
+/// The paths below which a form may hold a package, for `admin::Limits::uploads`.
+pub const UPLOAD_LIMITS: &[(&str, usize)] =
+    &[(ROOTS[0], MAX_PACKAGE_BYTES), (ROOTS[1], MAX_PACKAGE_BYTES), (ROOTS[2], MAX_PACKAGE_BYTES)];
+
+const ROOTS: [&str; 6] = [
+    "/admin/v3/functions/",
+    "/admin/v2/functions/",
+    "/admin/functions/",
+    "/admin/v2/worker/",
+    "/admin/v2/worker-stats/",
+    "/admin/worker/",
+];
+
+#[derive(Clone, Copy)]
+enum Right {
+    /// Every authenticated caller.
+    Open,
+    SuperUser,
+    /// A tenant admin, or a role with the action `functions` on the namespace in the path.
+    Functions,
+}
+
+type Handler = fn(Call) -> BoxFuture<'static, Answer>;
+
+macro_rules! routes {
+    ($($method:literal $path:literal $right:ident $handler:path;)*) => {
+        &[$(($method, $path, Right::$right, |call| Box::pin($handler(call))),)*]
+    };
+}
+
+/// Paths follow `/admin/v2/` or `/admin/v3/`. The first match counts.
+const ROUTES: &[(&str, &str, Right, Handler)] = routes! {
+    "GET" "functions/builtins" Open workers::builtins;
+    "POST" "functions/builtins/reload" SuperUser workers::reload;
+    "GET" "functions/connectors" SuperUser workers::connectors;
+    "GET" "functions/download" SuperUser data::download_path;
+    "POST" "functions/upload" SuperUser data::upload;
+    "PUT" "functions/leader/{tenant}/{namespace}/{name}" SuperUser workers::commit;
+    "GET" "functions/{tenant}/{namespace}" Functions definitions::list;
+    "GET" "functions/{tenant}/{namespace}/{name}" Functions definitions::get;
+    "POST" "functions/{tenant}/{namespace}/{name}" Functions definitions::create;
+    "PUT" "functions/{tenant}/{namespace}/{name}" Functions definitions::update;
+    "DELETE" "functions/{tenant}/{namespace}/{name}" Functions definitions::delete;
+    "GET" "functions/{tenant}/{namespace}/{name}/download" Functions data::download;
+    "POST" "functions/{tenant}/{namespace}/{name}/trigger" Functions data::trigger;
+    "GET" "functions/{tenant}/{namespace}/{name}/state/{key}" Functions data::get_state;
+    "POST" "functions/{tenant}/{namespace}/{name}/state/{key}" Functions data::put_state;
+    "GET" "functions/{tenant}/{namespace}/{name}/status" Functions control::status;
+    "GET" "functions/{tenant}/{namespace}/{name}/stats" Functions control::stats;
+    "POST" "functions/{tenant}/{namespace}/{name}/start" Functions control::start;
+    "POST" "functions/{tenant}/{namespace}/{name}/stop" Functions control::stop;
+    "POST" "functions/{tenant}/{namespace}/{name}/restart" Functions control::restart;
+    "GET" "functions/{tenant}/{namespace}/{name}/{instance}/status" Functions control::status;
+    "GET" "functions/{tenant}/{namespace}/{name}/{instance}/stats" Functions control::stats;
+    "POST" "functions/{tenant}/{namespace}/{name}/{instance}/start" Functions control::start;
+    "POST" "functions/{tenant}/{namespace}/{name}/{instance}/stop" Functions control::stop;
+    "POST" "functions/{tenant}/{namespace}/{name}/{instance}/restart" Functions control::restart;
+    "GET" "worker/assignments" SuperUser workers::assignments;
+    "GET" "worker/cluster" SuperUser workers::cluster;
+    "GET" "worker/cluster/leader" SuperUser workers::leader;
+    "GET" "worker/cluster/leader/ready" SuperUser workers::leader_ready;
+    "GET" "worker/connectors" SuperUser workers::connectors;
+    "GET" "worker/drain" SuperUser workers::drain_status;
+    "PUT" "worker/drain" SuperUser workers::drain;
+    "GET" "worker/leader/drain" SuperUser workers::drain_status;
+    "PUT" "worker/leader/drain" SuperUser workers::drain;
+    "PUT" "worker/rebalance" SuperUser workers::rebalance;
+    "GET" "worker-stats/functionsmetrics" SuperUser workers::function_metrics;
+    "GET" "worker-stats/metrics" SuperUser workers::metrics;
+};
+
+/// A request whose caller has the right of its route.
+pub(crate) struct Call {
+    pub(crate) worker: Arc<Worker>,
+    pub(crate) caller: Caller,
+    /// Whether the path is of the older API, which has `FunctionDetails` in place of `FunctionConfig`.
+    pub(crate) is_v2: bool,
+    /// The decoded parts of the path, by their names in the route.
+    pub(crate) parts: BTreeMap<&'static str, String>,
+    pub(crate) query: BTreeMap<String, String>,
+    pub(crate) body: Bytes,
+    content_type: String,
+}
+
+impl Call {
+    pub(crate) fn function_name(&self) -> Result<FunctionName, Refusal> {
+        let name = self.parts.get("{name}").map_or("any", String::as_str);
+        Ok(FunctionName::new(&self.parts["{tenant}"], &self.parts["{namespace}"], name)?)
+    }
+
+    pub(crate) fn form(&self) -> Result<BTreeMap<&str, &[u8]>, Refusal> {
+        admin::form_fields(&self.content_type, &self.body)
+            .ok_or_else(|| Refusal::invalid("The body has to be multipart/form-data"))
+    }
+}
+
+fn header_text<'h>(headers: &'h HeaderMap, name: &header::HeaderName) -> Option<&'h str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or("?"))
+}
+
+fn decoded(text: &str) -> String {
+    String::from_utf8_lossy(&http_client::unescaped(text)).into_owned()
+}
+
+/// Whether a browser sent the request for a page of another site, directly or after that site changed its DNS record.
+fn is_foreign(headers: &HeaderMap, allowed_hosts: Option<&[String]>) -> bool {
+    let host = header_text(headers, &header::HOST).unwrap_or("localhost");
+    let name = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(name, _)| name);
+    let is_local = name.eq_ignore_ascii_case("localhost")
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let is_other_origin =
+        |origin: &str| origin.split_once("://").is_none_or(|(_, origin)| !origin.eq_ignore_ascii_case(host));
+    header_text(headers, &header::ORIGIN).is_some_and(is_other_origin)
+        || allowed_hosts.is_some_and(|allowed| !is_local && !allowed.iter().any(|one| one.eq_ignore_ascii_case(name)))
+}
+
+impl admin::Extension for Worker {
+    fn serves(&self, request: &Request) -> bool {
+        let path = request.uri().path();
+        // Whoever writes to the worker's topics can also run code.
+        ROOTS.iter().any(|root| path.starts_with(root))
+            || is_foreign(request.headers(), self.settings.allowed_hosts.as_deref())
+                && decoded(path).contains(self.settings.namespace.as_str())
+    }
+
+    fn serve(self: Arc<Self>, caller: Caller, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(async move { route(self, caller, request).await.into_response() })
+    }
+
+    fn write_metrics(&self, out: &mut String) {
+        let Some(member) = self.member.get() else { return };
+        let slots = member.slots.lock();
+        let instances: Vec<_> = slots.values().map(|slot| slot.instance.lock()).collect();
+        function_runtime::write_metrics(
+            out,
+            &self.settings.runtime.cluster,
+            instances.iter().filter_map(|instance| instance.as_ref()),
+        );
+    }
+}
+
+async fn route(worker: Arc<Worker>, caller: Caller, request: Request) -> Answer {
+    let (head, body) = request.into_parts();
+    if is_foreign(&head.headers, worker.settings.allowed_hosts.as_deref()) {
+        let reason = "The request comes from a foreign web page or names a foreign host: use localhost, or set advertisedAddress";
+        return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
+    }
+    let path = head.uri.path().trim_end_matches('/');
+    if let Some(page) = workers::process_page(&worker, path) {
+        return Ok(page.into_response());
+    }
+    let rest =
+        ["/admin/v3/", "/admin/v2/", "/admin/"].iter().find_map(|root| path.strip_prefix(root)).unwrap_or_default();
+    let mut matching = ROUTES.iter().filter(|(_, pattern, ..)| {
+        pattern.split('/').count() == rest.split('/').count()
+            && pattern.split('/').zip(rest.split('/')).all(|(part, given)| part.starts_with('{') || part == given)
+    });
+    let status = if matching.clone().next().is_some() { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::NOT_FOUND };
+    let Some((_, pattern, right, handler)) = matching.find(|(method, ..)| *method == head.method.as_str()) else {
+        return Err(Refusal::new(status, status.to_string()));
+    };
+    let call = Call {
+        worker,
+        caller,
+        is_v2: !path.starts_with("/admin/v3/"),
+        parts: pattern.split('/').zip(rest.split('/').map(decoded)).collect(),
+        query: Query::try_from_uri(&head.uri).map(|Query(query)| query).unwrap_or_default(),
+        // The HTTP server has already received the whole body, within its limit.
+        body: axum::body::to_bytes(body, usize::MAX).await.map_err(Refusal::failed)?,
+        content_type: header_text(&head.headers, &header::CONTENT_TYPE).unwrap_or_default().to_owned(),
+    };
+    match right {
+        Right::Open => call.worker.require(&call.caller, Permission::Open, Resource::Cluster).await?,
+        Right::SuperUser => call.worker.require(&call.caller, Permission::SuperUser, Resource::Cluster).await?,
+        Right::Functions => {
+            let namespace = rights::namespace_of(&call.function_name()?)?;
+            call.worker
+                .require(
+                    &call.caller,
+                    Permission::Namespace(NamespaceOperation::Functions),
+                    Resource::Namespace(&namespace),
+                )
+                .await?;
+        }
+    }
+    let is_v2_function = call.is_v2 && pattern.starts_with("functions");
+    let mut answer = handler(call).await?;
+    if is_v2_function && answer.status() == StatusCode::NO_CONTENT {
+        *answer.status_mut() = StatusCode::OK;
+    }
+    Ok(answer)
+}

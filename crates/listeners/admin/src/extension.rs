@@ -1,0 +1,68 @@
+//! Lets another crate serve paths of its own, behind this listener's authentication and audit log.
+
+use std::sync::Arc;
+
+use authorization::Caller;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use futures_util::future::BoxFuture;
+use http_server::{AuditEvent, PeerInfo};
+
+use crate::authentication::unauthorized;
+use crate::{Admin, Authentication, Limits, Listener};
+
+/// Routes that another crate adds. They take precedence over those of the listener.
+pub trait Extension: Send + Sync {
+    /// Whether [`Extension::serve`] answers this request.
+    fn serves(&self, request: &Request) -> bool;
+
+    /// Answers a request of an authenticated caller. Checking the caller's permission is up to the extension.
+    fn serve(self: Arc<Self>, caller: Caller, request: Request) -> BoxFuture<'static, Response>;
+
+    /// Appends metrics in Prometheus' text format.
+    fn write_metrics(&self, out: &mut String);
+}
+
+/// Middleware that hands a request to the extension that serves it, if there is one.
+pub(crate) async fn dispatch(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+    match admin.extension.filter(|extension| extension.serves(&request)) {
+        Some(extension) => extension.serve(request.extensions().get().cloned().unwrap_or_default(), request).await,
+        None => next.run(request).await,
+    }
+}
+
+/// Serves only `extension`, which gets every request, in a process that has no broker.
+pub async fn serve_extension(
+    listeners: Vec<Listener>,
+    limits: Limits,
+    authentication: Option<Authentication>,
+    extension: Arc<dyn Extension>,
+    stop: BoxFuture<'static, ()>,
+) {
+    let handler = async move |request: Request| {
+        let remote = request.extensions().get::<PeerInfo>().cloned();
+        let (method, uri, headers) = (request.method().clone(), request.uri().clone(), request.headers().clone());
+        let caller = match authentication.filter(|authentication| !authentication.is_public(uri.path())) {
+            None => Caller::new(None, None, remote.map(|remote| remote.address)),
+            Some(authentication) => match authentication.caller(&headers, remote.as_ref()).await {
+                Ok((caller, _)) => caller,
+                Err(_) => return unauthorized(),
+            },
+        };
+        let answer = extension.serve(caller.clone(), request).await;
+        if !AuditEvent::is_read_only(&method) {
+            let (role, original, from) = (caller.role(), caller.original_principal(), caller.address());
+            AuditEvent { role, original, from, method: &method, path: uri.path(), status: answer.status() }.log();
+        }
+        answer
+    };
+    http_server::serve_router(
+        listeners,
+        limits,
+        Router::new().fallback(move |request: Request| handler.clone()(request)),
+        stop,
+    )
+    .await;
+}
