@@ -32,6 +32,7 @@ checks that Hulse returns every field that Pulsar does ("same fields"). The word
 """
 
 SETTINGS = {
+    "functionsWorkerEnabled": "false",
     "advertisedAddress": "127.0.0.1", "transactionCoordinatorEnabled": "true", "enablePackagesManagement": "true",
     "forceDeleteNamespaceAllowed": "true", "forceDeleteTenantAllowed": "true", "brokerDeleteInactiveTopicsEnabled": "false",
 }

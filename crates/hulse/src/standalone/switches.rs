@@ -12,8 +12,8 @@ pub(super) struct Switches {
     /// Host that is advertised to clients; the same as the key advertisedAddress
     #[arg(short, long, value_name = "HOST")]
     advertised_address: Option<String>,
-    /// Has no effect: Hulse has no functions worker (-nfw)
-    #[arg(long, hide = true)]
+    /// Do not run Pulsar Functions (-nfw)
+    #[arg(long)]
     no_functions_worker: bool,
     /// Has no effect: Hulse has no table service (-nss)
     #[arg(long, hide = true)]
@@ -38,8 +38,8 @@ pub(super) struct Switches {
     zookeeper_dir: Option<PathBuf>,
     #[arg(long, hide = true, value_name = "DIR")]
     bookkeeper_dir: Option<PathBuf>,
-    /// Not supported: Hulse has no functions worker (-fwc)
-    #[arg(long, hide = true, value_name = "FILE")]
+    /// Run Pulsar Functions, configured by a file in the format of functions_worker.yml (-fwc)
+    #[arg(long, value_name = "FILE")]
     functions_worker_conf: Option<PathBuf>,
 }
 
@@ -68,19 +68,23 @@ impl Switches {
             (self.metadata_dir.is_some(), "--metadata-dir", ONE_FOLDER),
             (self.zookeeper_dir.is_some(), "--zookeeper-dir", ONE_FOLDER),
             (self.bookkeeper_dir.is_some(), "--bookkeeper-dir", ONE_FOLDER),
-            (
-                self.functions_worker_conf.is_some() && !self.no_functions_worker,
-                "--functions-worker-conf",
-                "Hulse has no functions worker; add --no-functions-worker to run without it",
-            ),
         ];
         let first = refused.into_iter().find(|(is_asked_for, ..)| *is_asked_for);
         first.map_or(Ok(()), |(_, switch, instead)| Err(UnsupportedSwitch { switch, instead }))
     }
 
-    /// Returns the `KEY=VALUE` setting that the options stand for, if any.
-    pub(super) fn settings(&self) -> Option<String> {
-        self.advertised_address.as_ref().map(|host| format!("advertisedAddress={host}"))
+    /// Returns the `KEY=VALUE` settings that the options stand for.
+    pub(super) fn settings(&self) -> Vec<String> {
+        let host = self.advertised_address.as_ref().map(|host| format!("advertisedAddress={host}"));
+        let is_chosen = self.no_functions_worker || self.functions_worker_conf.is_some();
+        host.into_iter()
+            .chain(is_chosen.then(|| format!("functionsWorkerEnabled={}", !self.no_functions_worker)))
+            .collect()
+    }
+
+    /// Returns the functions worker's configuration file, unless there is no worker.
+    pub(super) fn worker_file(&self) -> Option<&std::path::Path> {
+        self.functions_worker_conf.as_deref().filter(|_| !self.no_functions_worker)
     }
 
     /// Logs a warning for each port option, since none of these ports is opened. Call it after logging has started.
@@ -120,7 +124,7 @@ mod tests {
         check("-c standalone.conf -a localhost --num-bookies 1 --bookkeeper-port 3182", None);
         check("--config standalone.conf --advertised-address=localhost", None);
         check("-nfw -fwc conf/functions_worker.yml", None);
-        check("-fwc conf/functions_worker.yml", Some("--functions-worker-conf"));
+        check("-fwc conf/functions_worker.yml", None);
         check("--num-bookies 3", Some("--num-bookies"));
         check("--no-broker", Some("--no-broker"));
         check("--only-broker", Some("--only-broker"));

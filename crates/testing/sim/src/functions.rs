@@ -176,7 +176,10 @@ impl World {
                 // A deposed leader that has not noticed yet writes whatever it believes.
                 (Some(worker), 25..85) => {
                     let mut placed = self.assignments[self.assignments.len() - 1].clone();
-                    placed.values_mut().filter(|_| self.faults.random_bool(0.3)).for_each(|to| *to = worker.name.clone());
+                    placed
+                        .values_mut()
+                        .filter(|_| self.faults.random_bool(0.3))
+                        .for_each(|to| *to = worker.name.clone());
                     self.assignments.push(placed);
                 }
                 _ => {}
@@ -271,7 +274,9 @@ impl Worker {
             let own = world.assignments[self.read].iter().filter(|(_, worker)| **worker == self.name);
             self.on(Event::Wanted(own.map(|(instance, _)| *instance).collect()), world);
         }
-        if world.now_ms.is_multiple_of(1000) && self.holder.live().map(|record| &record.worker).min() == Some(&self.name) {
+        if world.now_ms.is_multiple_of(1000)
+            && self.holder.live().map(|record| &record.worker).min() == Some(&self.name)
+        {
             self.lead(world);
         }
     }
@@ -279,11 +284,14 @@ impl Worker {
     fn lead(&self, world: &mut World) {
         let current = &world.assignments[world.assignments.len() - 1];
         let is_overlooked = |worker: &str| {
-            world.has(InjectedBug::NewWorkersGetNothing) && current.values().all(|other| other != worker) && worker != self.name
+            world.has(InjectedBug::NewWorkersGetNothing)
+                && current.values().all(|other| other != worker)
+                && worker != self.name
         };
         let willing = self.holder.live().filter(|record| !record.is_draining && !is_overlooked(&record.worker));
         let workers = willing.map(|record| record.worker.as_str()).collect();
-        let placed = place(&world.instances(), |(function, _)| function, |one| current.get(one).map(String::as_str), &workers);
+        let placed =
+            place(&world.instances(), |(function, _)| function, |one| current.get(one).map(String::as_str), &workers);
         let placed = placed.into_iter().map(|(instance, worker)| (instance, worker.to_owned())).collect();
         if *current != placed {
             world.assignments.push(placed);
@@ -294,7 +302,8 @@ impl Worker {
         let Some(exchange) = &mut self.exchange else { return };
         let is_connected = self.cut_off_until_ms <= world.now_ms;
         if exchange.answer.is_none() && is_connected && world.beat_of(&self.key) == Some(exchange.beat) {
-            let mut records = if world.has(InjectedBug::ReadBeforeWrite) { &exchange.before } else { &world.store }.clone();
+            let mut records =
+                if world.has(InjectedBug::ReadBeforeWrite) { &exchange.before } else { &world.store }.clone();
             records.remove(&self.key);
             (self.has_written, exchange.answer) = (true, Some((world.now_ms + world.delay_ms(), records)));
         }

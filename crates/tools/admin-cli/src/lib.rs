@@ -18,6 +18,7 @@
 
 mod command_line;
 mod failure;
+mod functions;
 mod help;
 mod hints;
 mod json;

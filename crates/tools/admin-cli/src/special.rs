@@ -27,6 +27,9 @@ pub(crate) struct VerbContext<'a, S> {
 
 /// Runs the special verb that the table refers to as `name`.
 pub(crate) async fn run<S: Server>(name: &str, context: &mut VerbContext<'_, S>) -> Result<(), Failure> {
+    if let Some(verb) = name.strip_prefix("function-") {
+        return crate::functions::run(verb, context).await;
+    }
     match name {
         "lookup" => context.lookup().await,
         "partitioned-lookup" => context.partitioned_lookup().await,

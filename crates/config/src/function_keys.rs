@@ -1,0 +1,91 @@
+//! The keys of the functions worker, and its configuration file, `functions_worker.yml`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::Value as Yaml;
+
+use super::cluster_keys::Names;
+use super::table::{AtLeastOne, BindAddress, Host, keys};
+use super::tls_keys::{OptionalBool, OptionalPort};
+use super::{ConfigError, Source, Values, authorization};
+
+keys! {
+    /// The keys of a functions worker, wherever it runs.
+    FunctionKeys;
+    "functionsWorkerEnabled" is_enabled: OptionalBool = "", "", "Run Pulsar Functions. If empty, a broker does not, and a standalone server does unless anyone beyond loopback could create one.";
+    "pulsarFunctionsNamespace" namespace: String = "public/functions", "", "Namespace of the topics in which the functions workers keep their functions and assignments.";
+    "functionMetadataTopicName" metadata_topic: String = "metadata", "", "Topic in pulsarFunctionsNamespace that holds the functions.";
+    "functionAssignmentTopicName" assignments_topic: String = "assignments", "", "Topic in pulsarFunctionsNamespace that tells which worker runs which instance.";
+    "clusterCoordinationTopicName" coordination_topic: String = "coordinate", "", "Topic in pulsarFunctionsNamespace on which the functions workers elect their leader.";
+    "useCompactedMetadataTopic" compacts_metadata: bool = "false", "", "Write the topic of functions in Pulsar's compacted form.";
+    "downloadDirectory" directory: String = "", "path", "Directory for the code, files and logs of running functions. If empty, functions in the data directory of a standalone server, and otherwise download/pulsar_functions/WORKER.";
+    "functionsDirectory" functions_directory: String = "./functions", "path", "Directory of built-in functions. A file:// URL of a function's code may name any file in it.";
+    "additionalEnabledFunctionsUrlPatterns" url_patterns: Names = "", "patterns", "Comma-separated regular expressions for the other file://, http:// and https:// URLs from which the code of a function may be read.";
+    "functionLeaseMs" lease_ms: AtLeastOne = "10000", "ms", "Time after which a functions worker that cannot reach the metadata store kills its instances. The others take them over a fifth later. At least 1000. Not in Pulsar.";
+    "functionIsolation" isolation: String = "basic", "", "How instances of functions are isolated: none, basic or strict. Not in Pulsar.";
+    "functionPython" python: String = "python3", "path", "Interpreter of Python functions, which needs the package pulsar-client. Not in Pulsar.";
+    "functionJava" java: String = "", "path", "The java program for Java functions. If empty, it is found through JAVA_HOME or the PATH. Not in Pulsar.";
+    "functionJavaRuntimeDirectory" java_jars: String = "", "path", "A Pulsar distribution, or a directory with the jars of its Java runtime. If empty, the one that `hulse install-java-runtime` fills. Not in Pulsar.";
+    "functionReadablePaths" readable: Names = "", "paths", "Comma-separated files and directories that functions may read besides the system and their runtime. Not in Pulsar.";
+    "functionStateMaxBytes" state_bytes: AtLeastOne = "67108864", "bytes", "Maximum size of the state of one function. Not in Pulsar.";
+}
+
+keys! {
+    /// The keys that only `hulse functions-worker` uses.
+    WorkerKeys;
+    "workerId" id: String = "", "", "Name of this worker, unique in its cluster. If empty, it is made of the cluster, host and port.";
+    "workerHostname" host: Host = "localhost", "host", "Host at which the other workers reach this one.";
+    "workerPort" port: u16 = "6750", "port", "Port for HTTP.";
+    "workerPortTls" port_tls: OptionalPort = "", "port", "Port for HTTPS. It is opened if tlsCertificateFilePath is set.";
+    "bindAddress" bind_address: BindAddress = "0.0.0.0", "address", "Address to listen on.";
+    "pulsarServiceUrl" service_url: String = "pulsar://localhost:6650", "URL", "The brokers' binary protocol.";
+    "pulsarWebServiceUrl" web_service_url: String = "http://localhost:8080", "URL", "The brokers' REST API.";
+    "pulsarFunctionsCluster" cluster: String = "standalone", "", "Name of the brokers' cluster.";
+    "metadataStoreUrl" store: String = "", "URL", "The brokers' metadata store, for leases, state and tokens.";
+    "configurationMetadataStoreUrl" configuration_store: String = "", "URL", "Used if metadataStoreUrl is empty.";
+}
+
+impl Values {
+    /// Adds the keys of a `functions_worker.yml` that are not set yet, and returns those that have a value and no
+    /// effect. A worker inside a broker takes its addresses and security from that broker, so it uses only
+    /// [`FunctionKeys`].
+    ///
+    /// # Errors
+    /// The file is not a YAML mapping, or has a security key that cannot be enforced.
+    pub fn add_worker_file(&mut self, path: &Path, is_own_process: bool) -> Result<Vec<String>, ConfigError> {
+        let unreadable = |source| ConfigError::Unreadable { path: path.to_owned(), source };
+        let text = std::fs::read_to_string(path).map_err(unreadable)?;
+        // The parser's message quotes lines of the file, which may hold secrets.
+        let not_yaml = |_| unreadable(std::io::Error::other("expected YAML with one `key: value` for each key"));
+        let mut file: BTreeMap<String, Yaml> = serde_saphyr::from_str(&text).map_err(not_yaml)?;
+        if let Some(Yaml::Object(properties)) = file.remove("properties") {
+            file.extend(properties);
+        }
+        let mut unused = Vec::new();
+        for (key, text) in
+            file.into_iter().map(|(key, value)| (key, plain(&value))).filter(|(_, text)| !text.is_empty())
+        {
+            let is_used = FunctionKeys::is_known(&key)
+                || is_own_process && (WorkerKeys::is_known(&key) || super::is_common_broker_key(&key));
+            if !is_used {
+                unused.push(key.clone());
+            }
+            if (is_used || is_own_process) && self.text(&key).is_none() {
+                self.insert(key, &text, Source::File(path.to_owned()));
+            }
+        }
+        self.check_security_keys()?;
+        authorization::check(self)?;
+        Ok(unused)
+    }
+}
+
+fn plain(value: &Yaml) -> String {
+    match value {
+        Yaml::Null => String::new(),
+        Yaml::String(text) => text.clone(),
+        Yaml::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}

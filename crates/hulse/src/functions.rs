@@ -1,0 +1,334 @@
+//! Assembles the functions worker: inside `hulse standalone` and `hulse broker`, and as `hulse functions-worker`.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::{NamespaceName, Packages, TopicName};
+use broker::{Broker, api::Domain};
+use clap::Parser;
+use client::{ClientOptions, Credentials, ServiceUrl};
+use function_model::WorkerInfo;
+use function_runtime::BrokerAccess;
+use functions_worker::{Rights, Settings, UPLOAD_LIMITS, Worker, key_source};
+use hulse_config::{FunctionKeys, ListenerConfig, ProcessKind, ServingKeys, Values, WorkerKeys};
+use managed_ledger::Context;
+use metadata::{ConnectOptions, MetadataStore};
+use tracing::{info, warn};
+
+use crate::process::{self, AnyError, Log, ShutdownSignal};
+use crate::{frontend, outbound_tls, tls_ports};
+
+#[derive(Debug, Parser)]
+#[command(after_help = format!(
+    "Besides these keys it uses those of a broker for functions, TLS and authentication (`hulse keys`):\n\n{}",
+    hulse_config::format_table(WorkerKeys::rows())
+))]
+pub(crate) struct Args {
+    /// Configuration file in the format of functions_worker.yml
+    #[arg(short, long, value_name = "FILE")]
+    conf: Option<PathBuf>,
+    /// Set a configuration key, overriding the file and the environment; may be repeated
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+    #[command(flatten)]
+    log: Log,
+}
+
+/// The parsed configuration of a worker, before its addresses are known.
+#[derive(Clone)]
+pub(crate) struct FunctionsConfig {
+    keys: FunctionKeys,
+    /// The data directory of a standalone server.
+    data_dir: Option<PathBuf>,
+    /// The files of the server that no function may read.
+    hidden: Vec<PathBuf>,
+    unused_keys: Vec<String>,
+    has_anonymous_role: bool,
+    trusted: Option<PathBuf>,
+    verifies_host: bool,
+    /// Whether `httpMaxRequestSize` is set, so that it also limits uploads.
+    has_body_limit: bool,
+}
+
+/// What a worker needs to know of the broker that it runs in.
+pub(crate) struct Host<'a> {
+    pub(crate) broker: &'a Broker,
+    pub(crate) storage: &'a Context,
+    pub(crate) advertised: &'a str,
+    pub(crate) is_loopback: bool,
+    pub(crate) authentication: Option<&'a admin::Authentication>,
+    pub(crate) client: &'a ClientOptions,
+    /// The plaintext ports of the binary protocol and of HTTP.
+    pub(crate) ports: [Option<&'a TcpListener>; 2],
+}
+
+impl FunctionsConfig {
+    /// `file` is a `functions_worker.yml`, and `conf` the file that `values` come from.
+    pub(crate) fn read(
+        values: &mut Values,
+        file: Option<&Path>,
+        conf: Option<&Path>,
+        data_dir: Option<&Path>,
+    ) -> Result<Self, AnyError> {
+        let unused_keys = file.map(|file| values.add_worker_file(file, false)).transpose()?.unwrap_or_default();
+        Self::parse(values, [file, conf, data_dir], unused_keys)
+    }
+
+    fn parse(values: &Values, paths: [Option<&Path>; 3], unused_keys: Vec<String>) -> Result<Self, AnyError> {
+        let given = |key| values.text(key).filter(|text| !text.is_empty());
+        let secrets = [
+            "tokenSecretKey",
+            "basicAuthConf",
+            "tlsKeyFilePath",
+            "brokerClientKeyFilePath",
+            "brokerClientAuthenticationParameters",
+        ];
+        let secrets = secrets.into_iter().filter_map(given).map(|text| Path::new(text.trim_start_matches("file://")));
+        let keys = FunctionKeys::parse(values)?;
+        keys.isolation
+            .parse::<function_runtime::Isolation>()
+            .map_err(|_| "functionIsolation must be none, basic or strict")?;
+        Ok(Self {
+            keys,
+            data_dir: paths[2].map(Path::to_owned),
+            hidden: paths
+                .into_iter()
+                .flatten()
+                .chain(secrets.filter(|path| path.is_file()))
+                .map(Path::to_owned)
+                .collect(),
+            unused_keys,
+            has_anonymous_role: given("anonymousUserRole").is_some(),
+            trusted: given("brokerClientTrustCertsFilePath").map(PathBuf::from),
+            verifies_host: given("tlsHostnameVerificationEnabled")
+                .is_none_or(|text| !text.eq_ignore_ascii_case("false")),
+            has_body_limit: given("httpMaxRequestSize")
+                .is_some_and(|text| text.parse::<i64>().is_ok_and(|bytes| bytes > 0)),
+        })
+    }
+
+    pub(crate) fn with_uploads(&self, limits: admin::Limits) -> admin::Limits {
+        admin::Limits { uploads: if self.has_body_limit { &[] } else { UPLOAD_LIMITS }, ..limits }
+    }
+
+    /// Returns the worker of a broker, or `None` if it has none. Every broker accepts the tokens of functions.
+    pub(crate) async fn embedded(&self, host: Host<'_>) -> Result<Option<Arc<Worker>>, AnyError> {
+        let (store, config) = (host.storage.metadata.clone(), host.broker.config());
+        if let Some(authentication) = host.authentication {
+            authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
+        }
+        let is_standalone = self.data_dir.is_some();
+        let is_guarded =
+            host.authentication.is_some() && (!self.has_anonymous_role || host.broker.is_authorization_enabled());
+        if !self.keys.is_enabled.0.unwrap_or(is_standalone && (host.is_loopback || is_guarded)) {
+            return Ok(None);
+        }
+        let uses_tls = host.client.tls.is_some();
+        let url = |scheme: &str,
+                   port: Option<&TcpListener>,
+                   secured: &Option<String>,
+                   advertised: &String|
+         -> Result<String, AnyError> {
+            Ok(match (secured, port) {
+                (Some(secured), _) if uses_tls => secured.clone(),
+                (_, Some(port)) => format!("{scheme}://{}", reachable(port.local_addr()?)),
+                (_, None) => advertised.clone(),
+            })
+        };
+        let service_url = url("pulsar", host.ports[0], &config.service_url_tls, &config.service_url)?;
+        let web_service_url = url("http", host.ports[1], &config.web_service_url_tls, &config.web_service_url)?;
+        let port = web_service_url.trim_end_matches('/').rsplit(':').next().unwrap_or_default().parse()?;
+        let own = WorkerInfo {
+            worker_id: default_id(&config.cluster, host.advertised, port),
+            worker_hostname: host.advertised.to_owned(),
+            port,
+        };
+        let defaults = self.settings(own, &config.cluster, [service_url, web_service_url], store.clone())?;
+        let worker = Worker::new(Settings {
+            client: ClientOptions { credentials: Credentials::default(), ..host.client.clone() },
+            is_authentication_enabled: host.authentication.is_some(),
+            rights: Rights::Broker(host.broker.clone()),
+            allowed_hosts: (host.is_loopback && !is_guarded).then(|| vec![host.advertised.to_owned()]),
+            lease: defaults.lease.filter(|_| !is_standalone),
+            packages: Some(Packages::new(store, host.storage.ledgers.clone())),
+            ..defaults
+        });
+        if !is_standalone || worker.has_been_used().await? {
+            worker.start();
+        }
+        Ok(Some(worker))
+    }
+
+    /// Returns the settings of a worker without security.
+    fn settings(
+        &self,
+        own: WorkerInfo,
+        cluster: &str,
+        [service_url, web_service_url]: [String; 2],
+        store: Arc<dyn MetadataStore>,
+    ) -> Result<Settings, AnyError> {
+        let keys = &self.keys;
+        if !self.unused_keys.is_empty() {
+            warn!(
+                keys = self.unused_keys.join(", "),
+                "these keys of the functions worker's configuration file have no effect"
+            );
+        }
+        let path = |text: &str| (!text.is_empty()).then(|| PathBuf::from(text));
+        let default_directory = match &self.data_dir {
+            Some(data_dir) => data_dir.join("functions"),
+            None => Path::new("download/pulsar_functions").join(function_model::safe_file_name(&own.worker_id)),
+        };
+        let namespace =
+            NamespaceName::parse(&keys.namespace).map_err(|error| format!("pulsarFunctionsNamespace: {error}"))?;
+        let topic = |local: &str| TopicName::of(Domain::Persistent, &namespace, local);
+        let patterns = keys.url_patterns.0.iter().map(|pattern| regex::Regex::new(&format!("^(?:{pattern})$")));
+        Ok(Settings {
+            own,
+            uses_https: web_service_url.starts_with("https:"),
+            service_url: service_url.parse::<ServiceUrl>()?,
+            instance_access: BrokerAccess {
+                service_url,
+                web_service_url: Some(web_service_url.clone()),
+                tls_trust_certs: self.trusted.clone(),
+                tls_verify_hostname: self.verifies_host,
+                ..BrokerAccess::default()
+            },
+            web_service_url,
+            client: ClientOptions::default(),
+            is_authentication_enabled: false,
+            rights: Rights::Own(None),
+            allowed_hosts: None,
+            metadata_topic: topic(&keys.metadata_topic)?,
+            assignments_topic: topic(&keys.assignments_topic)?,
+            coordination_topic: topic(&keys.coordination_topic)?,
+            namespace,
+            compacts_metadata: keys.compacts_metadata,
+            store,
+            lease: Some(Duration::from_millis(keys.lease_ms.0.max(1000).into())),
+            packages: None,
+            functions_directory: keys.functions_directory.clone().into(),
+            allowed_urls: patterns
+                .collect::<Result<_, _>>()
+                .map_err(|error| format!("additionalEnabledFunctionsUrlPatterns: {error}"))?,
+            state_bytes: keys.state_bytes.0.into(),
+            runtime: function_runtime::Settings {
+                isolation: keys.isolation.parse().map_err(|_| "invalid functionIsolation")?,
+                python: keys.python.clone().into(),
+                java: path(&keys.java),
+                java_jars: path(&keys.java_jars),
+                readable: keys.readable.0.iter().map(PathBuf::from).collect(),
+                hidden: self.hidden.clone(),
+                cluster: cluster.to_owned(),
+                ..function_runtime::Settings::new(std::path::absolute(
+                    path(&keys.directory).unwrap_or(default_directory),
+                )?)
+            },
+        })
+    }
+}
+
+fn default_id(cluster: &str, host: &str, port: u16) -> String {
+    format!("c-{cluster}-fw-{host}-{port}")
+}
+
+/// Returns an address at which this machine reaches a socket that is bound to `bound`.
+fn reachable(bound: SocketAddr) -> SocketAddr {
+    if bound.ip().is_unspecified() { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), bound.port()) } else { bound }
+}
+
+/// Runs `hulse functions-worker` until SIGTERM or SIGINT.
+pub(crate) fn run(args: Args) -> Result<(), AnyError> {
+    let mut values = Values::read(ProcessKind::Broker, None, &args.sets)?;
+    let mut unused =
+        args.conf.as_deref().map(|file| values.add_worker_file(file, true)).transpose()?.unwrap_or_default();
+    let is_used = |key: &str| WorkerKeys::is_known(key) || ProcessKind::Broker.rows().iter().any(|row| row[0] == key);
+    unused.extend(
+        args.sets.iter().filter_map(|set| set.split('=').next()).filter(|key| !is_used(key)).map(str::to_owned),
+    );
+    let config = FunctionsConfig::parse(&values, [args.conf.as_deref(), None, None], unused)?;
+    args.log.start();
+    process::start_and_serve(async |shutdown| serve(&values, config, shutdown).await)
+}
+
+async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSignal) -> Result<(), AnyError> {
+    let (keys, listener, serving) =
+        (WorkerKeys::parse(values)?, ListenerConfig::parse(values)?, ServingKeys::parse(values)?);
+    let Some(store_url) = [&keys.store, &keys.configuration_store].into_iter().find(|url| !url.is_empty()) else {
+        return Err(
+            "a functions worker needs the brokers' metadata store: set metadataStoreUrl, such as zk:HOST:2181".into()
+        );
+    };
+    let authentication = listener.authentication.listener_authentication()?.map(|(_, http)| http);
+    let is_tls = keys.service_url.starts_with("pulsar+ssl:").then_some(true).or(listener.broker_client_tls.is_on.0);
+    let credentials = listener.authentication.own_credentials()?;
+    let client = outbound_tls::to_brokers_with_switch(
+        ("brokerClientTlsEnabled", is_tls),
+        &listener.broker_client_tls,
+        credentials,
+    )?;
+    let address = keys.bind_address.0;
+    let mut sockets = vec![(frontend::listen(address, keys.port, "workerPort")?, None)];
+    if tls_ports::key_requiring_tls(&listener.tls).is_some() {
+        let port = keys.port_tls.0.ok_or("TLS needs a port: set workerPortTls")?;
+        sockets.push((
+            frontend::listen(address, port, "workerPortTls")?,
+            Some(tls_ports::server_tls(&listener.tls.for_https())?),
+        ));
+    }
+    let uses_https = client.tls.is_some() && sockets.len() > 1;
+    let (port, host) =
+        (sockets[usize::from(uses_https)].0.local_addr()?.port(), keys.host.before_port().unwrap_or_default());
+    let worker_id = if keys.id.is_empty() { default_id(&keys.cluster, &host, port) } else { keys.id.clone() };
+    let ready = format!(
+        "hulse {} is ready\n  worker    {worker_id}\n  REST      http://{}",
+        env!("CARGO_PKG_VERSION"),
+        sockets[0].0.local_addr()?
+    );
+    let store = metadata::connect(&store_url.parse::<metadata::Address>()?, &ConnectOptions::default()).await?;
+    if let Some(authentication) = &authentication {
+        authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
+    }
+    let own = WorkerInfo { worker_id, worker_hostname: host.clone(), port };
+    let defaults =
+        config.settings(own, &keys.cluster, [keys.service_url.clone(), keys.web_service_url.clone()], store.clone())?;
+    let authorization = serving.authorization_enabled.then(|| authorization::Authorization {
+        super_users: serving.super_user_roles.0.clone(),
+        wildcards: serving.authorization_allow_wildcards_matching,
+    });
+    let worker = Worker::new(Settings {
+        uses_https,
+        client,
+        is_authentication_enabled: authentication.is_some(),
+        rights: Rights::Own(authorization),
+        allowed_hosts: (authentication.is_none() && address.is_loopback()).then(|| vec![host]),
+        ..defaults
+    });
+    worker.start();
+    cli_tools::print_line(&ready);
+    if authentication.is_none() && !address.is_loopback() {
+        cli_tools::print_line(
+            "  WARNING   anyone who can reach this address can run code on this machine: set authenticationEnabled=true, or bindAddress=127.0.0.1",
+        );
+    }
+    let to_listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
+    let listeners = sockets.into_iter().map(to_listener).collect::<std::io::Result<_>>()?;
+    let limits = config.with_uploads(listener.limits.http_limits(process::max_open_files()));
+    let web = tokio::spawn(admin::serve_extension(
+        listeners,
+        limits,
+        authentication,
+        worker.clone(),
+        Box::pin(std::future::pending()),
+    ));
+
+    let signal = shutdown.wait().await;
+    info!(signal, "stopping the server");
+    worker.stop().await;
+    web.abort();
+    store.close().await;
+    info!("server stopped");
+    Ok(())
+}
