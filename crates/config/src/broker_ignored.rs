@@ -24,7 +24,10 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["replicatorprefix"], "the cursors and producers of replicators always begin with pulsar.repl"),
     (&["replicationtls"], "TLS to a remote cluster is set in its registration, or with brokerClientTlsEnabled"),
     (&["synceventtopic"], "metadata is not copied between clusters: share a configuration store, or change both"),
-    (&["functionsworker", "functionworker"], "Hulse has no Pulsar Functions or connectors"),
+    (
+        &["functionsworker", "functionworker"],
+        "the functions worker is built in and keeps uploads as packages, and the proxy forwards only to brokers",
+    ),
     (&["packages"], "packages are always stored in ledgers on the cluster's bookies"),
     (
         &["sasl", "kinit", "athenz"],

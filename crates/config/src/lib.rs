@@ -34,6 +34,7 @@ mod broker_ignored;
 mod cluster_keys;
 mod crate_settings;
 mod dynamic_keys;
+mod function_keys;
 mod kafka_keys;
 mod keys;
 mod limit_keys;
@@ -61,6 +62,7 @@ pub use bookie_keys::{Bookie, PolicyClass};
 pub use cluster_keys::Cluster;
 pub use crate_settings::{broker_config, compaction_config, first_listener, limit, managed_ledger_config};
 pub use dynamic_keys::DYNAMIC_KEYS;
+pub use function_keys::{FunctionKeys, WorkerKeys};
 pub use kafka_keys::{KafkaAddress, KafkaConfig, KafkaKeys, KafkaPort, KafkaSurroundings, SecurityProtocol};
 pub use keys::{ServingKeys, Standalone};
 pub use limit_keys::ClientLimits;
@@ -99,6 +101,7 @@ impl ProcessKind {
         let serving = [
             ServingKeys::rows(),
             OffloadKeys::rows(),
+            FunctionKeys::rows(),
             Tls::rows(),
             BrokerClientTls::rows(),
             ClientLimits::rows(),
@@ -140,6 +143,7 @@ impl ProcessKind {
 fn is_common_broker_key(key: &str) -> bool {
     ServingKeys::is_known(key)
         || OffloadKeys::is_known(key)
+        || FunctionKeys::is_known(key)
         || Tls::is_known(key)
         || BrokerClientTls::is_known(key)
         || ClientLimits::is_known(key)
@@ -338,6 +342,7 @@ impl Values {
                 Standalone::parse(self)?,
                 ListenerConfig::parse(self)?,
                 OffloadKeys::parse(self)?,
+                FunctionKeys::parse(self)?,
             )),
             ProcessKind::Broker => {
                 drop((
@@ -347,6 +352,7 @@ impl Values {
                     ListenerConfig::parse(self)?,
                     BookieTls::parse(self)?,
                     OffloadKeys::parse(self)?,
+                    FunctionKeys::parse(self)?,
                 ));
             }
             ProcessKind::Bookie => drop(Bookie::parse(self)?),

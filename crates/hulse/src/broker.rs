@@ -25,6 +25,7 @@ use tracing::info;
 use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::frontend::{self, Deployment, Frontend, Ports};
+use crate::functions::FunctionsConfig;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::{host_usage, outbound_tls};
@@ -48,6 +49,9 @@ pub(crate) struct Args {
     /// Set a configuration key, overriding the file and the environment; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Configuration of the functions worker (functionsWorkerEnabled), in the format of functions_worker.yml
+    #[arg(long, value_name = "FILE")]
+    functions_worker_conf: Option<PathBuf>,
     #[command(flatten)]
     limit: MemoryLimit,
     #[command(flatten)]
@@ -56,11 +60,13 @@ pub(crate) struct Args {
 
 /// Runs until SIGTERM or SIGINT.
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
-    let values = Values::read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
+    let mut values = Values::read(ProcessKind::Broker, args.conf.as_deref(), &args.sets)?;
+    let functions =
+        FunctionsConfig::read(&mut values, args.functions_worker_conf.as_deref(), args.conf.as_deref(), None)?;
     let (serving, keys, listener_config) =
         (ServingKeys::parse(&values)?, Cluster::parse(&values)?, ListenerConfig::parse(&values)?);
     let bookie_tls = BookieTls::parse(&values)?;
-    let feature_keys = (OffloadKeys::parse(&values)?, LoadBalancerKeys::parse(&values)?);
+    let feature_keys = (OffloadKeys::parse(&values)?, LoadBalancerKeys::parse(&values)?, functions);
     args.log.start();
     values.warn_about_unused_keys();
     process::start_and_serve(async |shutdown| {
@@ -82,7 +88,7 @@ async fn serve(
     keys: &Cluster,
     listener_config: &ListenerConfig,
     bookie_tls: &BookieTls,
-    (offload_keys, load_balancer): &(OffloadKeys, LoadBalancerKeys),
+    (offload_keys, load_balancer, functions): &(OffloadKeys, LoadBalancerKeys, FunctionsConfig),
     shutdown: ShutdownSignal,
 ) -> Result<(), AnyError> {
     let cluster_settings = ClusterSettings::from_keys(keys)?;
@@ -119,6 +125,7 @@ async fn serve(
         web_sockets: keys.web_sockets,
         transactions: keys.transactions,
         offloading,
+        functions: functions.clone(),
         metadata_url: cluster_settings.metadata.to_string(),
         configuration_url: cluster_settings.configuration.to_string(),
         bookies: Vec::new(),

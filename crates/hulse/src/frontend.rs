@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 use websocket::WebSockets;
 
+use crate::functions::{self, FunctionsConfig};
 use crate::kafka::{self, Kafka, KafkaPortError, KafkaPorts};
 use crate::offloading::Offloading;
 use crate::outbound_tls::{self, OutboundTlsError};
@@ -100,6 +101,7 @@ pub(crate) struct Deployment {
     pub(crate) web_sockets: bool,
     pub(crate) transactions: bool,
     pub(crate) offloading: Offloading,
+    pub(crate) functions: FunctionsConfig,
     pub(crate) metadata_url: String,
     /// The URL of the configuration store, which holds tenants, namespaces and clusters.
     pub(crate) configuration_url: String,
@@ -121,6 +123,7 @@ pub(crate) struct Frontend {
     stop_web: oneshot::Sender<()>,
     /// The WebSocket service, if it is enabled.
     sockets: Option<WebSockets>,
+    worker: Option<std::sync::Arc<functions_worker::Worker>>,
 }
 
 /// The validated TLS and authentication settings of the ports, built before any port is bound.
@@ -263,6 +266,7 @@ impl Frontend {
         let Deployment { host, is_standalone, transactions, web_sockets, offloading, load_balancer, .. } = deployment;
         let (offload, has_topic_metrics) = (offloading.defaults.clone(), keys.expose_topic_level_metrics);
         let addresses = keys.bind_addresses.0.iter().map(|port| port.address.ip()).chain([ports.address]);
+        let is_loopback = ports.kafka.addresses().chain(addresses.clone()).all(|address| address.is_loopback());
         let unauthenticated_address = ports
             .kafka
             .addresses()
@@ -304,6 +308,18 @@ impl Frontend {
         };
         let broker = Broker::start(configure(keys, load_balancer.as_ref()), storage.clone()).await?;
         on_initialized();
+        let worker = deployment.functions.embedded(functions::Host {
+            broker: &broker,
+            storage: &storage,
+            advertised: &host,
+            is_loopback,
+            authentication: ports.authentication.as_ref().map(|(_, http)| http),
+            client: &ports.between_brokers,
+            ports: [ports.pulsar.as_ref(), ports.web.as_ref()],
+        });
+        let worker = worker.await?;
+        let web_limits =
+            if worker.is_some() { deployment.functions.with_uploads(ports.web_limits) } else { ports.web_limits };
         offloading.start(storage.clone());
         let at_start = keys.clone();
         let dynamic_keys = if is_standalone { DYNAMIC_KEYS } else { CLUSTER_DYNAMIC_KEYS.as_slice() };
@@ -373,7 +389,8 @@ impl Frontend {
                 .chain(samples::process())
                 .collect()
         })
-        .with_websockets(sockets.clone());
+        .with_websockets(sockets.clone())
+        .with_extension(worker.clone().map(|worker| worker as _));
         let http_port = ports.web.map(|listener| (listener, None));
         let https_port = ports.web_tls.map(|(listener, tls)| (listener, Some(tls)));
         let listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
@@ -385,13 +402,13 @@ impl Frontend {
             .collect::<std::io::Result<_>>()?;
         let (stop_web, web_stopped) = oneshot::channel::<()>();
         let web = tokio::spawn(async move {
-            admin::serve(web_ports, ports.web_limits, admin, async {
+            admin::serve(web_ports, web_limits, admin, async {
                 // Dropping the sender also stops the HTTP listener.
                 let _ = web_stopped.await;
             })
             .await
         });
-        Ok(Frontend { unauthenticated_address, broker, listeners, kafka, web, stop_web, sockets })
+        Ok(Frontend { unauthenticated_address, broker, listeners, kafka, web, stop_web, sockets, worker })
     }
 
     /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
@@ -419,7 +436,10 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, kafka, web, stop_web, sockets, .. } = self;
+        let Frontend { broker, listeners, kafka, web, stop_web, sockets, worker, .. } = self;
+        if let Some(worker) = worker {
+            worker.stop().await;
+        }
         let within: Duration = broker.settings().shutdown_timeout;
         let clean = tokio::time::timeout(within, async {
             if let Some(sockets) = sockets {

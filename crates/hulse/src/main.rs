@@ -48,6 +48,7 @@ mod consistency;
 mod control;
 mod data_folder;
 mod frontend;
+mod functions;
 mod garbage;
 mod host_usage;
 mod java_runtime;
@@ -94,6 +95,8 @@ enum Command {
     AutoRecovery(autorecovery::Args),
     /// Run a proxy: one address at which clients reach all brokers of a cluster
     Proxy(proxy::Args),
+    /// Run Pulsar Functions in a process of their own, beside the brokers of a cluster
+    FunctionsWorker(functions::Args),
     /// Administer any Pulsar server with the commands of `pulsar-admin` (see `hulse admin --help`)
     #[command(disable_help_flag = true)]
     Admin(AdminArgs),
@@ -150,6 +153,7 @@ fn main() -> ExitCode {
         Command::Bookie(args) => exit_code(bookie::run(args)),
         Command::AutoRecovery(args) => exit_code(autorecovery::run(args)),
         Command::Proxy(args) => exit_code(proxy::run(args)),
+        Command::FunctionsWorker(args) => exit_code(functions::run(args)),
         Command::Admin(args) => {
             logging::start_for_tool();
             admin_cli::run(&args.arguments)

@@ -25,6 +25,7 @@ use crate::bookie_access::InProcess;
 use crate::consistency::{self, AcceptedLoss};
 use crate::control::Control;
 use crate::frontend::{self, Deployment, Frontend, Ports};
+use crate::functions::FunctionsConfig;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, samples};
@@ -75,14 +76,16 @@ struct MetadataStopped {
 pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     args.original.check()?;
     let sets: Vec<String> = args.original.settings().into_iter().chain(args.sets.iter().cloned()).collect();
-    let values = Values::read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let mut values = Values::read(ProcessKind::Standalone, args.conf.as_deref(), &sets)?;
+    let functions =
+        FunctionsConfig::read(&mut values, args.original.worker_file(), args.conf.as_deref(), Some(&args.data_dir))?;
     let (serving, keys, listener_config) =
         (ServingKeys::parse(&values)?, Standalone::parse(&values)?, ListenerConfig::parse(&values)?);
     let offload_keys = OffloadKeys::parse(&values)?;
     args.log.start();
     values.warn_about_unused_keys();
     args.original.warn_about_unused_ports();
-    process::block_on(serve(&args, &serving, &keys, &listener_config, &offload_keys))
+    process::block_on(serve(&args, &serving, &keys, &listener_config, &offload_keys, functions))
 }
 
 /// Runs the configuration checks that startup performs before it opens anything.
@@ -97,6 +100,7 @@ async fn serve(
     keys: &Standalone,
     listener_config: &ListenerConfig,
     offload_keys: &OffloadKeys,
+    functions: FunctionsConfig,
 ) -> Result<(), AnyError> {
     let ports = Ports::bind(keys.bind_address.0, serving, listener_config)?;
     let (offloading, budget) = Offloading::new(offload_keys, Budget::divide(args.limit.memory_limit))?;
@@ -111,6 +115,7 @@ async fn serve(
         web_sockets: keys.web_sockets,
         transactions: keys.transactions,
         offloading: offloading.clone(),
+        functions,
         configuration_url: metadata_url.clone(),
         metadata_url,
         bookies: vec![BOOKIE.to_owned()],

@@ -27,7 +27,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("avro", &[]),
     ("client", &["avro", "tls", "pulsar-proto", "http-client", "java-properties", "lenient-json"]),
     ("cli-tools", &["pulsar-proto", "authentication", "client"]),
-    ("admin-cli", &["tls", "pulsar-proto", "http-client", "client", "cli-tools"]),
     ("bookkeeper-proto", &["checksum"]),
     ("metadata", &["tls", "disk", "java-properties"]),
     ("bookie", &["disk", "bookkeeper-proto"]),
@@ -157,6 +156,20 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("function-scheduler", &[]),
     ("function-runtime", &["tls", "http-client", "metadata", "function-model"]),
     (
+        "admin-cli",
+        &[
+            "tls",
+            "lenient-json",
+            "pulsar-proto",
+            "http-client",
+            "client",
+            "cli-tools",
+            "metadata",
+            "function-model",
+            "function-runtime",
+        ],
+    ),
+    (
         "functions-worker",
         &[
             "tls",
@@ -169,6 +182,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "authorization",
             "broker",
             "admin",
+            "metadata",
             "function-model",
             "function-scheduler",
             "function-runtime",

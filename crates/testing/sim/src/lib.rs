@@ -36,6 +36,7 @@
 pub mod balancing;
 pub mod cluster;
 mod executor;
+pub mod functions;
 pub mod geo;
 pub mod groups;
 mod harness;

@@ -3,6 +3,7 @@
 mod balancing;
 mod brokers;
 mod cluster;
+mod functions;
 mod geo;
 mod groups;
 mod metadata;
