@@ -142,12 +142,27 @@ def play(runtime, package, server, client, options):
             yield "Python must reach 70 % of a plain loop"
 
 
+def count_in_state(server, client, count):
+    """Two instances increment one counter. Yields a miss."""
+    code = "class F:\n    def process(self, value, context):\n        context.incr_counter('c', 1)\n"
+    function = Function(server, client, "counter", "f.py", code, className="f.F", parallelism=2)
+    function.running()
+    began = time.monotonic()
+    function.send(range(count))
+    function.drain()
+    counted = function.state("c")["numberValue"]
+    print(f"state: {counted} of {count} increments, {count / (time.monotonic() - began):.0f} a second", flush=True)
+    if counted != count:
+        yield "the counter is wrong"
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runtimes", nargs="+", choices=PACKAGES, default=list(PACKAGES))
     parser.add_argument("--messages", type=int, default=100_000, help="for each guarantee; 0 leaves the kills out")
     parser.add_argument("--kills", type=int, default=9, help="at least 1; every third hits the server")
     parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
+    parser.add_argument("--increments", type=int, default=10_000, help="of a counter in Python; 0 leaves them out")
     options = parser.parse_args()
     misses = []
     for runtime in options.runtimes:
@@ -158,6 +173,8 @@ def main():
             client = support.quiet_client(server)
             try:
                 misses += play(runtime, package, server, client, options)
+                if runtime == "python" and options.increments:
+                    misses += count_in_state(server, client, options.increments)
             finally:
                 client.close()
                 server.stop()

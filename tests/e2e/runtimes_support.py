@@ -17,6 +17,7 @@ from hulse import ANSWER_SECONDS, BINARY, until
 HERE = pathlib.Path(__file__).parent
 # The interpreter of the tests has pulsar-client.
 SETTINGS = {"functionPython": sys.executable}
+TOPICS = "/admin/v2/persistent/public/default"
 JARS = languages.BUILD / "java-runtime"
 
 
@@ -27,10 +28,13 @@ class Refused(Exception):
 class Function:
     """The function `name`, which reads `name-in` from its start and writes `name-out`."""
 
-    def __init__(self, server, client, name, file_name, code, **config):
+    def __init__(self, server, client, name, file_name, code, partitions=0, **config):
         self.server, self.client, self.name = server, client, name
         self.input, self.output = (f"persistent://public/default/{name}-{end}" for end in ("in", "out"))
         self.path = f"/admin/v3/functions/public/default/{name}"
+        self.partitions = partitions
+        for end in ("in", "out") if partitions else ():
+            assert server.call("PUT", f"{TOPICS}/{name}-{end}/partitions", partitions)[0] == 204
         self.results = self.subscribe(self.output)
         kind = {".py": "py", ".zip": "py", ".whl": "py", ".jar": "jar"}.get(pathlib.Path(file_name).suffix, "go")
         defaults = {"tenant": "public", "namespace": "default", "name": name, kind: file_name}
@@ -108,18 +112,19 @@ class Function:
         return self.receive(1)[0]
 
     def backlog(self):
-        stats = self.server.get(f"/admin/v2/persistent/public/default/{self.name}-in/stats")
+        stats = self.server.get(f"{TOPICS}/{self.name}-in/{'partitioned-stats' if self.partitions else 'stats'}")
         return stats["subscriptions"][f"public/default/{self.name}"]["msgBacklog"]
 
     def drain(self):
         """Waits until the input is acknowledged, and returns all results that were not received yet."""
         until(lambda: self.backlog() == 0, seconds=120, what="an empty backlog", progress=self.backlog)
-        self.send(["end"], self.output)
-        return list(iter(lambda: self.receive(1)[0], "end"))
-
-    def deduplicate(self):
-        path = f"/admin/v2/persistent/public/default/{self.name}-out/deduplicationEnabled"
-        assert self.server.call("POST", path, True)[0] in (200, 204)
+        results = []
+        outputs = self.client.get_topic_partitions(self.output)
+        for output in outputs:
+            self.send(["end"], output)
+        for _ in outputs:
+            results += iter(lambda: self.receive(1)[0], "end")
+        return results
 
 
 def send(client, topic, values, batch=100, **options):

@@ -94,6 +94,16 @@ def test_guarantees_hold_when_the_instance_is_killed(worker, guarantee):
         assert killed_midway(function, count) == list(map(str, range(count)))
 
 
+def check_partitions_effectively_once(create, name, *package, **config):
+    """Two instances share the partitions of the input, so producer names change hands when one is killed."""
+    function = create(name, *package, processingGuarantees="EFFECTIVELY_ONCE", parallelism=2, partitions=2, **config)
+    assert sorted(map(int, killed_midway(function, 5000))) == list(range(5000))
+
+
+def test_effectively_once_with_partitions(worker):
+    check_partitions_effectively_once(worker(), "f", "f.py", "def process(value): return value", className="f")
+
+
 def test_with_manual_guarantees_only_the_function_acknowledges(worker):
     body = "if value == 'ack':\n  context.ack(context.get_message_id(), context.get_current_message_topic_name())"
     function = python(worker(), body + "\nreturn value", processingGuarantees="MANUAL")
@@ -326,6 +336,4 @@ def test_java_functions(worker):
     until(lambda: function.backlog() == 5, what="the acknowledgement of two windows")
     function.delete()
 
-    config = {"processingGuarantees": "EFFECTIVELY_ONCE"}
-    function = create("once", "f.jar", jar, className="Functions$Copy", **config, **quick)
-    assert killed_midway(function, 10_000) == list(map(str, range(10_000)))
+    check_partitions_effectively_once(create, "once", "f.jar", jar, className="Functions$Copy", **quick)
