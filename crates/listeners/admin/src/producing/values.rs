@@ -50,7 +50,7 @@ pub(super) struct Encoding {
 enum ValueEncoder {
     /// An encoding function, and a description of its expected input for error messages.
     Plain(fn(&str) -> Option<Vec<u8>>, &'static str),
-    Avro(AvroJson),
+    Avro(Box<AvroJson>),
 }
 
 impl Encoding {
@@ -111,7 +111,7 @@ impl ValueEncoder {
             Type::Float => number!(f32, "a number"),
             Type::Double => number!(f64, "a number"),
             Type::Date | Type::Time | Type::Timestamp => number!(i64, "milliseconds since 1970"),
-            Type::Avro => Self::Avro(AvroJson::parse(definition).map_err(|error| error.to_string())?),
+            Type::Avro => Self::Avro(Box::new(AvroJson::parse(definition).map_err(|error| error.to_string())?)),
             Type::Protobuf
             | Type::ProtobufNative
             | Type::KeyValue
