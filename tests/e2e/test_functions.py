@@ -16,9 +16,9 @@ import zipfile
 
 import pulsar
 import pytest
-from cluster import etcd
+from cluster import Cluster, etcd
 from functions_support import PYTHON, UP, Functions, Worker, is_alive
-from hulse import BINARY, until
+from hulse import BINARY, HERE, until
 
 PATH = "/admin/v3/functions/public/default"
 
@@ -68,10 +68,40 @@ def test_the_life_of_a_function(configured, tmp_path):
     assert "s3cret" not in server.log_text()
 
 
+def test_an_update_keeps_what_it_does_not_name(configured, tmp_path):
+    server = configured(**PYTHON)
+    functions = Functions(server, tmp_path)
+    functions.run(*functions.up("--retain-ordering", "--cleanup-subscription=false"))
+    functions.run("update", "--name", "up", "--parallelism", "2")
+    config = server.get(PATH + "/up")
+    assert (config["retainOrdering"], config["cleanupSubscription"], config["parallelism"]) == (True, False, 2)
+    old = functions.wait_running()
+    functions.run("restart", "--name", "up", "--instance-id", "1")
+    until(lambda: not is_alive(old[1]["pid"]))
+    assert functions.wait_running()[0]["pid"] == old[0]["pid"]
+    functions.run("delete", "--name", "up")
+    assert subscriptions(server) == ["public/default/up"]
+
+
+def test_a_worker_inside_a_broker(tmp_path):
+    cluster = Cluster(tmp_path, etcd(tmp_path / "etcd"), [HERE])
+    try:
+        broker = cluster.broker(functionsWorkerEnabled="true", downloadDirectory=tmp_path / "download", **PYTHON)
+        for path, body in (("tenants/public", {"allowedClusters": ["test"]}), ("namespaces/public/default", None)):
+            assert broker.call("PUT", "/admin/v2/" + path, body)[0] in (204, 409)
+        functions = Functions(broker, tmp_path)
+        functions.run(*functions.up())
+        assert functions.run("trigger", "--name", "up", "--trigger-value", "hi") == "HI"
+    finally:
+        cluster.stop_brokers()
+        cluster.stop()
+
+
 def test_effectively_once_switches_deduplication_on(configured, tmp_path):
     server = configured(**PYTHON)
     functions = Functions(server, tmp_path)
-    (tmp_path / "up.py").write_text(UP)
+    # It is larger than any other request may be.
+    (tmp_path / "up.py").write_text(UP + "# padding\n" * 200_000)
     config = f"className: up.Up\nname: up\npy: {tmp_path}/up.py\ninputs:\n  - in\noutput: out\nprocessingGuarantees: EFFECTIVELY_ONCE\n"
     (tmp_path / "up.yaml").write_text(config)
     functions.run("create", "--function-config-file", tmp_path / "up.yaml")

@@ -89,3 +89,25 @@ fn plain(value: &Yaml) -> String {
         other => other.to_string(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ProcessKind;
+
+    #[test]
+    fn a_worker_inside_a_broker_takes_only_its_own_keys_from_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let yaml = "functionsDirectory: a\ndownloadDirectory: b\nworkerPort: 1\nadditionalEnabledFunctionsUrlPatterns:\n  - x\n  - z\n\
+            functionRuntimeFactoryConfigs:\n  logDirectory: c\nsuperUserRoles: []\n";
+        std::fs::write(&file, yaml).unwrap();
+        let sets = ["functionsDirectory=set".to_owned()];
+        let mut values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
+        assert_eq!(
+            values.add_worker_file(file.path(), false).unwrap(),
+            ["functionRuntimeFactoryConfigs", "workerPort"]
+        );
+        let keys = FunctionKeys::parse(&values).unwrap();
+        assert_eq!([keys.functions_directory, keys.directory, keys.url_patterns.0.join("|")], ["set", "b", "x|z"]);
+    }
+}

@@ -109,6 +109,11 @@ impl FunctionsConfig {
         })
     }
 
+    /// Each key with its effective value.
+    pub(crate) fn runtime(&self) -> &[(&'static str, String)] {
+        &self.keys.runtime
+    }
+
     pub(crate) fn with_uploads(&self, limits: admin::Limits) -> admin::Limits {
         admin::Limits { uploads: if self.has_body_limit { &[] } else { UPLOAD_LIMITS }, ..limits }
     }

@@ -157,7 +157,10 @@ where
     let (mut head, body) = request.into_parts();
     let is_form = head.headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
     let upload = shared.limits.uploads.iter().find(|(prefix, _)| is_form && head.uri.path().starts_with(prefix));
-    let received = receive(body, upload.map_or(shared.limits.body_bytes, |(_, bytes)| *bytes), &shared.memory).await;
+    let received = match upload {
+        Some((_, max_bytes)) => receive(body, *max_bytes, &shared.upload_memory).await,
+        None => receive(body, shared.limits.body_bytes, &shared.memory).await,
+    };
     if !state.begin() {
         // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;

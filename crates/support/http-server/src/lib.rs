@@ -127,6 +127,8 @@ struct Shared {
     opened: Instant,
     /// The memory budget for request bodies, with one permit per byte.
     memory: Arc<Semaphore>,
+    /// The budget for [`Limits::uploads`]. It is separate, so that it does not raise that of all other bodies.
+    upload_memory: Arc<Semaphore>,
     /// Limits the connections that are being sent a 503 to [`MAX_REJECTIONS`].
     rejections: Arc<Semaphore>,
     /// The rate-limited log of rejected connections and requests.
@@ -139,7 +141,7 @@ where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + Unpin + 'static,
     S::Future: Send,
 {
-    let largest_body = limits.uploads.iter().map(|(_, bytes)| *bytes).fold(limits.body_bytes, usize::max);
+    let largest_upload = limits.uploads.iter().map(|(_, bytes)| *bytes).max().unwrap_or_default();
     let shared = Arc::new(Shared {
         limits,
         limiter: ConnectionLimiter::new(connection_limit::Limits {
@@ -149,7 +151,8 @@ where
         }),
         requests: Mutex::new(AttemptLimiter::new(limits.requests_per_second.map(Rate::fractional))),
         opened: Instant::now(),
-        memory: Arc::new(Semaphore::new(BODIES_BYTES.max(largest_body).min(Semaphore::MAX_PERMITS))),
+        memory: Arc::new(Semaphore::new(BODIES_BYTES.max(limits.body_bytes).min(Semaphore::MAX_PERMITS))),
+        upload_memory: Arc::new(Semaphore::new(largest_upload)),
         rejections: Arc::new(Semaphore::new(MAX_REJECTIONS)),
         refusals: Refusals::default(),
     });
