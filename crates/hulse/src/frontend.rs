@@ -375,7 +375,7 @@ impl Frontend {
             metadata_url: deployment.metadata_url,
             configuration_url: deployment.configuration_url,
             bookies: deployment.bookies,
-            runtime: deployment.runtime,
+            runtime: [&deployment.runtime, deployment.functions.runtime()].concat(),
             stop: Some(process::ask_to_stop),
             is_secret: Some(hulse_config::is_secret),
         };
