@@ -52,11 +52,15 @@ class Reading(pulsar.schema.Record):
 def test_schemas(server):
     official = pulsar.Client(server.url)
     official.create_producer("json", schema=pulsar.schema.JsonSchema(Reading)).send(Reading(sensor="a", value=1))
-    assert [json.loads(one) for one in consume(server, "json", 1, "--schema-type", "auto_consume")] == [{"sensor": "a", "value": 1}]
+    assert [json.loads(one) for one in consume(server, "json", 1, "--schema-type", "auto_consume")] == [
+        {"sensor": "a", "value": 1}
+    ]
 
     schema = "avro:" + json.dumps(Reading.schema())
     raw = official.subscribe("avro", "raw")
-    client(server, "produce", "avro", "--value-schema", schema, "-s", "", "-m", '{"sensor":{"string":"b"},"value":null}')
+    client(
+        server, "produce", "avro", "--value-schema", schema, "-s", "", "-m", '{"sensor":{"string":"b"},"value":null}'
+    )
     assert raw.receive(30_000).data() == b"\x02\x02b\x00"
     assert consume(server, "avro", 1, "--schema-type", "auto_consume") == ['{"sensor":"b","value":null}']
     official.close()
@@ -158,7 +162,8 @@ def test_tools_and_web_sockets_follow_a_migration(tmp_path):
 
         send("a")
         send("b")
-        admin(blue, f"clusters update-cluster-migration standalone --migrated --service-url {green.web} --broker-url {green.url}")
+        urls = f"--service-url {green.web} --broker-url {green.url}"
+        admin(blue, f"clusters update-cluster-migration standalone --migrated {urls}")
         until(lambda: not blue.get(f"{ADMIN}t/stats")["publishers"], what="the producer to be sent away")
         send("c")
         client(blue, "produce", "t", "-m", "d")

@@ -17,7 +17,11 @@ from hulse import BINARY, Server
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):
     folder = tmp_path_factory.mktemp("packages")
-    subprocess.run([os.environ["HULSE_XTASK"], "package", "--binary", BINARY, "--out", folder], check=True, capture_output=True)
+    # A dev build of hulse-io would take long to compress.
+    stand_in = tmp_path_factory.mktemp("programs") / "io"
+    stand_in.write_text("#!/bin/sh\necho io\n")
+    binaries = ["--binary", BINARY, "--io-binary", stand_in]
+    subprocess.run([os.environ["HULSE_XTASK"], "package", *binaries, "--out", folder], check=True, capture_output=True)
     return folder
 
 
@@ -26,6 +30,7 @@ def test_the_archive_is_unpacked_and_runs(packages, tmp_path):
     with tarfile.open(archive) as files:
         files.extractall(tmp_path, filter="data")
     (folder,) = tmp_path.iterdir()
+    assert subprocess.check_output([folder / "hulse-io"]) == b"io\n"
     server = Server(tmp_path / "data", "--conf", folder / "standalone.conf", binary=folder / "hulse").start()
     try:
         said = subprocess.run([folder / "pulsar-client", "--url", server.url, "produce", "t", "-m", "hello"], capture_output=True, text=True)
@@ -42,6 +47,7 @@ def test_the_debian_package_is_taken_by_its_tools(packages, tmp_path):
     assert fields.stdout.startswith("Package: hulse\nVersion: ")
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
     assert filecmp.cmp(tmp_path / "usr/bin/hulse", BINARY, shallow=False)
+    assert subprocess.check_output([tmp_path / "usr/bin/hulse-io"]) == b"io\n"
     for page, expected in [("hulse", r"hulse\-proxy(1)"), ("hulse-config", r"\-\-strict"), ("hulse-admin", r"set\-retention")]:
         assert expected in gzip.decompress((tmp_path / f"usr/share/man/man1/{page}.1.gz").read_bytes()).decode()
     units = (tmp_path / "usr/lib/systemd/system").iterdir()
@@ -71,3 +77,4 @@ def test_the_image_holds_together(packages, tmp_path):
     assert (tmp_path / for_docker["Config"]).is_file() and (tmp_path / for_docker["Layers"][0]).is_file()
     with tarfile.open(tmp_path / for_docker["Layers"][0]) as root:
         assert root.getmember(config["config"]["Entrypoint"][0].lstrip("/")).mode == 0o755
+        assert root.getmember("bin/hulse-io").mode == 0o755

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use xtask::build;
 use xtask::run::{self, Failed, failed};
+use xtask::{build, compute};
 
 use crate::python;
 
@@ -54,8 +54,18 @@ fn pytest(server: &str, arguments: &[&str]) -> Result<(), Failed> {
     // The summary names failed tests, and skipped ones with their reason.
     let options = ["-m", "pytest", "-q", "-rfEs", "-n", &workers, "--dist", "worksteal"];
     let arguments: Vec<String> = arguments.iter().map(|argument| with_test_directory(argument)).collect();
+    if needs_compute(&arguments) {
+        compute::build_for_tests()?;
+    }
     // Without a path among the arguments, `pytest.ini` selects all of `tests/e2e`.
     python::run(server, &options.into_iter().chain(arguments.iter().map(String::as_str)).collect::<Vec<_>>())
+}
+
+/// Returns whether pytest may run tests of functions. The others do not wait minutes for the second workspace.
+fn needs_compute(arguments: &[String]) -> bool {
+    let mut files =
+        arguments.iter().filter(|argument| !argument.starts_with('-') && argument.contains(".py")).peekable();
+    files.peek().is_none() || files.any(|file| file.contains("test_function"))
 }
 
 /// Completes `test_rest.py` or `test_rest.py::name` to a path from the root of the workspace.
@@ -67,6 +77,13 @@ fn with_test_directory(argument: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_second_workspace_is_built_only_for_tests_of_functions() {
+        let check = |line: &str| super::needs_compute(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert!(check("-k slow") && check("--ignore=test_rest.py") && check("test_rest.py test_function_wasm.py::a"));
+        assert!(!check("test_rest.py -k function"));
+    }
+
     #[test]
     fn bare_file_names_are_looked_up_in_the_test_directory() {
         for (given, expected) in [

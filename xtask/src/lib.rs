@@ -4,5 +4,6 @@
 //! seconds and an edit of the product never rebuilds it.
 
 pub mod build;
+pub mod compute;
 pub mod fuzz_targets;
 pub mod run;

@@ -8,21 +8,34 @@ mod python;
 use std::path::PathBuf;
 
 use serde::Deserialize;
+use xtask::compute;
 use xtask::run::{self, Failed, cargo};
 
 use crate::steps::Steps;
 
 /// Runs the checks and stops at the first that fails.
 pub(crate) fn run(steps: &mut Steps) -> Result<(), Failed> {
-    steps.run("format", || cargo(&["fmt", "--all", "--check"]))?;
+    steps.run("format", || {
+        cargo(&["fmt", "--all", "--check"])?;
+        cargo(&["fmt", compute::MANIFEST, "--all", "--check"])
+    })?;
     steps.run("crates and licences", || {
-        let packages = packages()?;
-        crates::check(&packages)?;
-        licences::check(&packages)
+        let first = packages(&[])?;
+        crates::check(&first)?;
+        licences::check(&first)?;
+        let advice = "If a crate that compute/ uses has new dependencies, run `cargo update --workspace` there.";
+        licences::check(&packages(&[compute::MANIFEST]).map_err(|Failed(why)| Failed(format!("{why}\n{advice}")))?)
     })?;
     steps.run("documents", documents::check)?;
     steps.run("ruff and mypy", python::check)?;
-    steps.run("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))
+    steps.run("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))?;
+    steps.run("clippy: compute", || {
+        let clippy =
+            |selection: &[&str]| compute::cargo("clippy", &[selection, &["--", "--deny", "warnings"]].concat(), &[]);
+        clippy(&["--workspace", "--all-targets"])?;
+        // The guest crate is empty on every other target.
+        clippy(&["--package=hulse-function", "--lib", "--examples", "--target", compute::MODULE_TARGET])
+    })
 }
 
 /// A crate of the workspace or a library, as `cargo metadata` describes it.
@@ -52,13 +65,16 @@ struct Target {
     doctest: bool,
 }
 
-fn packages() -> Result<Vec<Package>, Failed> {
+/// Lists the crates of the workspace that `options` select, and their libraries.
+fn packages(options: &[&str]) -> Result<Vec<Package>, Failed> {
     #[derive(Deserialize)]
     struct Metadata {
         packages: Vec<Package>,
     }
-    let json =
-        run::output(&run::cargo_program(), &["metadata", "--format-version", "1", "--locked", "--all-features"])?;
+    let json = run::output(
+        &run::cargo_program(),
+        &[&["metadata", "--format-version", "1", "--locked", "--all-features"], options].concat(),
+    )?;
     let metadata: Metadata =
         serde_json::from_slice(&json).map_err(|error| Failed(format!("cannot read cargo's metadata: {error}")))?;
     Ok(metadata.packages)

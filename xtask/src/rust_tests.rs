@@ -1,14 +1,15 @@
-//! Builds the Rust test programs of the workspace and runs several at a time.
+//! Builds the Rust test programs of both workspaces and runs several at a time.
 //!
 //! `cargo test` runs one program after another, so the cores idle whenever a program waits for a timer or a server.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 
 use serde::Deserialize;
+use xtask::compute;
 use xtask::run::{self, Failed, failed};
 
 use crate::steps::timed;
@@ -41,10 +42,15 @@ struct Profile {
     test: bool,
 }
 
-/// Compiles all test programs of the workspace.
+/// Compiles all test programs.
 pub(crate) fn build() -> Result<Vec<TestProgram>, Failed> {
-    let mut cargo = run::child(run::cargo_program());
-    cargo.args(["test", "--workspace", "--no-run", "--message-format", "json-render-diagnostics"]);
+    let mut programs = build_with(run::child(run::cargo_program()).arg("test"))?;
+    programs.extend(build_with(&mut compute::child("test"))?);
+    Ok(programs)
+}
+
+fn build_with(cargo: &mut Command) -> Result<Vec<TestProgram>, Failed> {
+    cargo.args(["--workspace", "--no-run", "--message-format", "json-render-diagnostics"]);
     let built = cargo.stderr(Stdio::inherit()).output().map_err(failed)?;
     let programs = test_programs(&String::from_utf8_lossy(&built.stdout));
     match (built.status.success(), programs.is_empty()) {

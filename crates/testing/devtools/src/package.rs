@@ -1,6 +1,6 @@
-//! Builds the release packages: a statically linked binary in a tar archive, a Debian package and a container image.
+//! Builds the release packages: statically linked binaries in a tar archive, a Debian package and a container image.
 //!
-//! The files that accompany the binary are in `packaging/`. No packaging tool or container engine is needed.
+//! The files that accompany them are in `packaging/`. No packaging tool or container engine is needed.
 
 mod debian;
 mod image;
@@ -14,6 +14,7 @@ use clap::Parser;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, EntryType, Header};
+use xtask::compute;
 
 use crate::run::{self, Failed, command, failed};
 
@@ -22,10 +23,19 @@ pub(crate) struct Args {
     /// Package this binary instead of building one
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
+    /// Package this `hulse-io` instead of building one
+    #[arg(long, value_name = "PATH")]
+    io_binary: Option<PathBuf>,
     /// Output directory [default: `packages` in the build directory]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
+
+/// The name and the content of a program. They are installed in one directory, where `hulse` finds the others.
+type Program = (&'static str, Vec<u8>);
+
+/// Links glibc statically. Such a binary is as fast as the dynamic build and uses the same allocator.
+const STATIC: (&str, &str) = ("RUSTFLAGS", "-C target-feature=+crt-static");
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -34,14 +44,15 @@ const PULSAR_TOOL_NAMES: [&str; 3] = ["pulsar-admin", "pulsar-client", "pulsar-p
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let binary = args.binary.clone().map_or_else(static_binary, Ok)?;
+    let io_binary = args.io_binary.clone().map_or_else(static_io_binary, Ok)?;
     let out = args.out.clone().unwrap_or_else(|| run::target().join("packages"));
     fs::create_dir_all(&out).map_err(failed)?;
     let pages = manual::pages(&binary)?;
-    let binary = fs::read(binary).map_err(failed)?;
+    let programs = [("hulse", fs::read(binary).map_err(failed)?), ("hulse-io", fs::read(io_binary).map_err(failed)?)];
     for (name, content) in [
-        (format!("hulse-{VERSION}-linux-{}.tar.gz", std::env::consts::ARCH), archive(&binary, &pages)?),
-        (format!("hulse_{VERSION}_{}.deb", architecture()), debian::package(&binary, &pages)?),
-        (format!("hulse-{VERSION}-{}.image.tar", architecture()), image::image(&binary)?),
+        (format!("hulse-{VERSION}-linux-{}.tar.gz", std::env::consts::ARCH), archive(&programs, &pages)?),
+        (format!("hulse_{VERSION}_{}.deb", architecture()), debian::package(&programs, &pages)?),
+        (format!("hulse-{VERSION}-{}.image.tar", architecture()), image::image(&programs)?),
     ] {
         let path = out.join(name);
         fs::write(&path, &content).map_err(failed)?;
@@ -50,15 +61,25 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Builds a binary that links glibc statically. It is as fast as the dynamic build and uses the same allocator.
+/// Returns the machine's own target. Naming it keeps [`STATIC`] away from build scripts and macros.
+fn own_target() -> String {
+    format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
+}
+
+fn static_io_binary() -> Result<PathBuf, Failed> {
+    let target = own_target();
+    compute::cargo("build", &["--release", "--package", "hulse-io", "--target", &target], &[STATIC])?;
+    Ok(Path::new(&compute::target()).join(target).join("release/hulse-io"))
+}
+
 fn static_binary() -> Result<PathBuf, Failed> {
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let target = own_target();
     // Sources that were unpacked from an archive have no commit.
     let version = match run::output("git", &["describe", "--always", "--dirty", "--exclude=*"]) {
         Ok(commit) => format!("{VERSION} ({})", String::from_utf8_lossy(&commit).trim()),
         Err(_) => VERSION.to_owned(),
     };
-    let flags = [("HULSE_VERSION", version.as_str()), ("RUSTFLAGS", "-C target-feature=+crt-static")];
+    let flags = [("HULSE_VERSION", version.as_str()), STATIC];
     let arguments = ["build", "--release", "--locked", "--package", "hulse", "--target", &target];
     command(&run::cargo_program(), &arguments, &flags)?;
     Ok(run::target().join(target).join("release/hulse"))
@@ -74,9 +95,9 @@ fn architecture() -> &'static str {
 }
 
 /// Builds a tar.gz archive with a single directory that can be unpacked anywhere.
-fn archive(binary: &[u8], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
+fn archive(programs: &[Program], pages: &[manual::Page]) -> Result<Vec<u8>, Failed> {
     let mut files = TarBuilder::new(&format!("hulse-{VERSION}/"));
-    files.add("hulse", binary, 0o755)?;
+    files.programs("", programs)?;
     for name in PULSAR_TOOL_NAMES {
         files.link(name, "hulse")?;
     }
@@ -123,6 +144,10 @@ impl TarBuilder {
 
     fn add(&mut self, name: &str, content: &[u8], mode: u32) -> Result<(), Failed> {
         self.entry(name, EntryType::Regular, mode, 0, content)
+    }
+
+    fn programs(&mut self, folder: &str, programs: &[Program]) -> Result<(), Failed> {
+        programs.iter().try_for_each(|(name, content)| self.add(&format!("{folder}{name}"), content, 0o755))
     }
 
     fn copy(&mut self, name: &str, from: &Path, mode: u32) -> Result<(), Failed> {

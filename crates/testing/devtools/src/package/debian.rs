@@ -4,16 +4,16 @@ use std::fs;
 use std::path::Path;
 
 use super::manual::Page;
-use super::{PULSAR_TOOL_NAMES, TarBuilder, VERSION, architecture, zipped};
+use super::{PULSAR_TOOL_NAMES, Program, TarBuilder, VERSION, architecture, zipped};
 use crate::run::{Failed, failed};
 
-pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> {
+pub(super) fn package(programs: &[Program], pages: &[Page]) -> Result<Vec<u8>, Failed> {
     let packaging = Path::new("packaging");
     let mut files = TarBuilder::new("./");
     for folder in ["usr/", "usr/bin/", "usr/lib/", "usr/lib/systemd/", "usr/lib/systemd/system/", "usr/share/"] {
         files.folder(folder, 0o755, 0)?;
     }
-    files.add("usr/bin/hulse", binary, 0o755)?;
+    files.programs("usr/bin/", programs)?;
     for name in PULSAR_TOOL_NAMES {
         files.link(&format!("usr/bin/{name}"), "hulse")?;
     }
@@ -39,7 +39,7 @@ pub(super) fn package(binary: &[u8], pages: &[Page]) -> Result<Vec<u8>, Failed> 
     let text = text
         .replace("@VERSION@", VERSION)
         .replace("@ARCHITECTURE@", architecture())
-        .replace("@KILOBYTES@", &(binary.len() / 1024).to_string());
+        .replace("@KILOBYTES@", &(programs.iter().map(|(_, content)| content.len()).sum::<usize>() / 1024).to_string());
     control.add("control", text.as_bytes(), 0o644)?;
     for (name, mode) in [("conffiles", 0o644), ("postinst", 0o755), ("prerm", 0o755)] {
         control.copy(name, &packaging.join("debian").join(name), mode)?;

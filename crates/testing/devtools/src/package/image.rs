@@ -3,16 +3,16 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{PULSAR_TOOL_NAMES, TarBuilder, VERSION, architecture};
+use super::{PULSAR_TOOL_NAMES, Program, TarBuilder, VERSION, architecture};
 use crate::run::{Failed, failed};
 
 /// The numeric user and group id under which the server runs in the container.
 const USER: u64 = 10_000;
 
-pub(super) fn image(binary: &[u8]) -> Result<Vec<u8>, Failed> {
+pub(super) fn image(programs: &[Program]) -> Result<Vec<u8>, Failed> {
     let mut files = TarBuilder::new("");
     files.folder("bin/", 0o755, 0)?;
-    files.add("bin/hulse", binary, 0o755)?;
+    files.programs("bin/", programs)?;
     for name in PULSAR_TOOL_NAMES {
         files.link(&format!("bin/{name}"), "hulse")?;
     }
