@@ -15,6 +15,7 @@ use broker::api::Outbox;
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::messages::{ApiKey, RequestHeader};
 use network::{Closed, FrameTooLarge, Intake, Lease, OUTPUT_HIGH_WATERMARK, SMALL_FRAME, Transport};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
@@ -62,7 +63,7 @@ pub(crate) struct Connection {
     /// The requests that have started and are not answered yet, oldest first.
     started: VecDeque<Started>,
     /// A frame, without its size field, that waits for the requests before it.
-    waiting: Option<(Bytes, Lease)>,
+    waiting: Option<Bytes>,
     /// Whether the last request was a Produce, so that reading depends on the memory budget.
     is_producing: bool,
     is_established: bool,
@@ -78,7 +79,17 @@ struct Started {
     header: ResponseHeader,
     reply: Reply,
     since: Instant,
-    _memory: Lease,
+    _memory: Memory,
+}
+
+/// How the bytes of an unanswered request are accounted for.
+///
+/// Clients decide how long a Fetch or a JoinGroup stays unanswered, so such requests must not be able to use up the
+/// budget that all producers share. A connection has only one at a time, and the large ones get a part of the budget.
+#[derive(Default)]
+struct Memory {
+    _budget: Option<Lease>,
+    _large_requests: Option<OwnedSemaphorePermit>,
 }
 
 /// What precedes the body of a response, after its size.
@@ -235,7 +246,7 @@ impl Connection {
                 self.on_tick()?;
             }
             let intake = match self.is_producing {
-                _ if self.waiting.is_some() || !self.has_room() => Intake::Paused,
+                _ if self.waiting.is_some() || !self.has_room() || self.defers_large_frame() => Intake::Paused,
                 true => Intake::Publishes,
                 false => Intake::Requests,
             };
@@ -276,7 +287,7 @@ impl Connection {
             if self.waiting.is_none() {
                 self.waiting = self.next_frame()?;
             }
-            let Some((frame, _)) = &self.waiting else { break };
+            let Some(frame) = &self.waiting else { break };
             let api = frame.first_chunk().and_then(|key| self.state.shared.offered.api(i16::from_be_bytes(*key)));
             let may_follow = |last: &Started| api.is_some_and(|api| api.is_pipelined && api.key == last.key);
             if !self.started.back().is_none_or(may_follow) {
@@ -284,7 +295,8 @@ impl Connection {
             }
             let admission = sasl::admit(&mut self.state, api.map(|api| api.key), cx);
             let Poll::Ready(admission) = admission.map_err(CloseReason::Other)? else { break };
-            let Some((frame, memory)) = self.waiting.take() else { break };
+            let Some(frame) = self.waiting.take() else { break };
+            let memory = self.memory_for(api, frame.len())?;
             let (key, header, reply) = match admission {
                 Admission::Token => {
                     (ApiKey::SaslAuthenticate, ResponseHeader::Absent, sasl::serve_token(&mut self.state, frame))
@@ -306,15 +318,30 @@ impl Connection {
         Ok(has_started)
     }
 
-    fn next_frame(&mut self) -> Result<Option<(Bytes, Lease)>, CloseReason> {
+    fn next_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
         // A stranger must not send large frames, because they use the memory that is reserved for messages.
         let max_bytes = if sasl::is_admitted(&self.state) { MAX_REQUEST_BYTES } else { SMALL_FRAME };
-        let frame = self.transport.next_frame(max_bytes).map_err(CloseReason::TooLarge)?;
-        Ok(frame.map(|mut frame| {
-            let memory = self.transport.network().lease(frame.len());
-            frame.advance(SIZE_FIELD);
-            (frame, memory)
-        }))
+        let mut frame = self.transport.next_frame(max_bytes).map_err(CloseReason::TooLarge)?;
+        frame.iter_mut().for_each(|frame| frame.advance(SIZE_FIELD));
+        Ok(frame)
+    }
+
+    /// Returns whether a large frame is left in the socket because the request before it may take long.
+    fn defers_large_frame(&self) -> bool {
+        self.started.back().is_some_and(|last| last.key != ApiKey::Produce)
+            && self.transport.front_frame_len().is_some_and(|bytes| bytes > SMALL_FRAME)
+    }
+
+    fn memory_for(&self, api: Option<Api>, bytes: usize) -> Result<Memory, CloseReason> {
+        let permit = match api {
+            Some(Api { key: ApiKey::Produce, .. }) => None,
+            _ if bytes <= SMALL_FRAME => return Ok(Memory::default()),
+            _ => {
+                let permit = Arc::clone(&self.state.shared.large_requests).try_acquire_many_owned(bytes as u32);
+                Some(permit.map_err(|_| CloseReason::Other("too many large requests are unanswered"))?)
+            }
+        };
+        Ok(Memory { _budget: Some(self.transport.network().lease(bytes)), _large_requests: permit })
     }
 
     /// Parses the header of a request and calls its handler.

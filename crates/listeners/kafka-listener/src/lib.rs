@@ -25,8 +25,6 @@
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
 //! | which error code a broker error becomes | `refusal` |
 
-#![allow(dead_code, unused_imports)]
-
 mod admin;
 mod area;
 mod catalog;
@@ -85,6 +83,8 @@ pub(crate) struct Shared {
     catalog: catalog::Catalog,
     nodes: nodes::Nodes,
     requests: metrics::Requests,
+    /// One permit for each byte that unanswered large requests other than Produce may hold.
+    large_requests: Arc<tokio::sync::Semaphore>,
 }
 
 /// Converts text to the string type of responses.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use metadata::MetadataStore;
 use network::{Listener, ListenerStats, Network, Port, Protocol, SizePrefixed, Transport};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::catalog::Catalog;
@@ -55,7 +56,9 @@ impl KafkaListener {
         let nodes = Nodes::new(&broker, &store, endpoints.iter().map(address).collect());
         let (areas, offered) = Areas::new(&settings);
         let (requests, catalog) = (Requests::new(&offered), Catalog::default());
-        let shared = Arc::new(Shared { broker, store, settings, areas, offered, catalog, nodes, requests });
+        let large_requests = Arc::new(Semaphore::new(broker.config().max_publish_buffer_bytes / 4));
+        let shared =
+            Arc::new(Shared { broker, store, settings, areas, offered, catalog, nodes, requests, large_requests });
         let serve = |Endpoint { name, port, accepts_certificates, .. }| {
             let protocol = KafkaPort { shared: Arc::clone(&shared), name: name.into(), accepts_certificates };
             Listener::serve(network, Arc::new(protocol), vec![port])
