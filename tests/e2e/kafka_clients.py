@@ -34,13 +34,25 @@ def java(version: str = TOOLS) -> list[str]:
     out = languages.BUILD / f"kafka-{version}"
     if not (out / "complete").exists():
         profile = ["-Peverything"] if version == TOOLS else []
-        languages.build(["mvn", "--quiet", "--batch-mode", f"-Dout={out}", f"-Dkafka.version={version}", *profile, "package"], HERE / "kafka_java")
+        languages.build(
+            ["mvn", "--quiet", "--batch-mode", f"-Dout={out}", f"-Dkafka.version={version}", *profile, "package"],
+            HERE / "kafka_java",
+        )
         (out / "complete").touch()
-    return ["java", "-Xmx1g", "-XX:TieredStopAtLevel=1", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{out / 'lib'}/*"]
+    return [
+        "java",
+        "-Xmx1g",
+        "-XX:TieredStopAtLevel=1",
+        "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+        "-cp",
+        f"{out / 'lib'}/*",
+    ]
 
 
 def run(*command: object, stdin: str = "") -> str:
-    done = subprocess.run([str(word) for word in command], input=stdin, capture_output=True, text=True, timeout=JVM_SECONDS)
+    done = subprocess.run(
+        [str(word) for word in command], input=stdin, capture_output=True, text=True, timeout=JVM_SECONDS
+    )
     assert done.returncode == 0, f"{command[-8:]} failed:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
     return done.stdout
 
@@ -49,7 +61,9 @@ def run(*command: object, stdin: str = "") -> str:
 def running(log: pathlib.Path, *command: object) -> Iterator[None]:
     """Runs a process for the time of the block, and ends it with kill -9."""
     with log.open("ab") as output:
-        process = subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent)
+        process = subprocess.Popen(
+            [str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent
+        )
     try:
         yield
     except Exception:
@@ -78,12 +92,27 @@ def eventually(condition: Callable[[], object], what: str) -> None:
 
 
 def python_clients(server: KafkaServer, folder: pathlib.Path) -> None:
-    run(sys.executable, "-m", "pytest", "-q", f"--basetemp={folder / 'pytest'}", HERE / "test_kafka.py", "-k", "librdkafka_and_kafka_python")
+    run(
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        f"--basetemp={folder / 'pytest'}",
+        HERE / "test_kafka.py",
+        "-k",
+        "librdkafka_and_kafka_python",
+    )
 
 
 def java_clients(server: KafkaServer, folder: pathlib.Path) -> None:
     for version, protocol in ((OLD, "classic"), (NEW, "classic"), (NEW, "consumer")):
-        printed = run(*java(version), HERE / "kafka_java/TenRecords.java", server.bootstrap, f"java-{version}-{protocol}", protocol)
+        printed = run(
+            *java(version),
+            HERE / "kafka_java/TenRecords.java",
+            server.bootstrap,
+            f"java-{version}-{protocol}",
+            protocol,
+        )
         assert printed.splitlines() == TEN_RECORDS, printed
 
 
@@ -97,10 +126,16 @@ def tools(server: KafkaServer, folder: pathlib.Path) -> None:
     def check(tool: str, arguments: str, *expected: str, stdin: str = "") -> str:
         main = tool if tool.startswith("kafka.") else f"org.apache.kafka.tools.{tool}"
         printed = run(*java(), main, "--bootstrap-server", server.bootstrap, *arguments.split(), stdin=stdin)
-        assert all(part in " ".join(printed.split()) for part in expected), f"{tool} {arguments}: expected {expected} in\n{printed}"
+        assert all(part in " ".join(printed.split()) for part in expected), (
+            f"{tool} {arguments}: expected {expected} in\n{printed}"
+        )
         return printed
 
-    check("TopicCommand", "--create --topic t --partitions 1 --replication-factor 3 --config retention.ms=600000", "Created topic t")
+    check(
+        "TopicCommand",
+        "--create --topic t --partitions 1 --replication-factor 3 --config retention.ms=600000",
+        "Created topic t",
+    )
     check("ConsoleProducer", "--topic t", stdin="a\nb\nc\n")
     check("consumer.ConsoleConsumer", "--topic t --group g --from-beginning --max-messages 2", "a b")
     check("TopicCommand", "--alter --topic t --partitions 2")
@@ -109,7 +144,9 @@ def tools(server: KafkaServer, folder: pathlib.Path) -> None:
     check("kafka.admin.ConfigCommand", "--describe --broker 0 --all", "num.partitions=1")
     check("GetOffsetShell", "--topic t", "t:0:3 t:1:0")
     check("consumer.group.ConsumerGroupCommand", "--describe --group g", "g t 0 2 3 1")
-    check("consumer.group.ConsumerGroupCommand", "--reset-offsets --to-earliest --topic t --group g --execute", "g t 0 0")
+    check(
+        "consumer.group.ConsumerGroupCommand", "--reset-offsets --to-earliest --topic t --group g --execute", "g t 0 0"
+    )
     check("consumer.group.ConsumerGroupCommand", "--delete --group g", "successful")
     check("LogDirsCommand", "--describe --topic-list t", '"partition":"t-0"')
     check("LeaderElectionCommand", "--election-type preferred --topic t --partition 0", "t-0")
@@ -123,16 +160,33 @@ def tools(server: KafkaServer, folder: pathlib.Path) -> None:
 def connect(server: KafkaServer, folder: pathlib.Path) -> None:
     """A distributed worker copies a file to a topic. After kill -9 it finds its connector and its position again."""
     port, source = free_port(), folder / "lines"
-    worker = properties(folder / "connect.properties", {
-        "bootstrap.servers": server.bootstrap, "group.id": "connect", "listeners": f"http://127.0.0.1:{port}",
-        "key.converter": "org.apache.kafka.connect.storage.StringConverter", "value.converter": "org.apache.kafka.connect.storage.StringConverter",
-        "config.storage.topic": "connect-configs", "offset.storage.topic": "connect-offsets", "status.storage.topic": "connect-status",
-        "exactly.once.source.support": "enabled", "plugin.discovery": "service_load", "scheduled.rebalance.max.delay.ms": 0,
-    })
+    worker = properties(
+        folder / "connect.properties",
+        {
+            "bootstrap.servers": server.bootstrap,
+            "group.id": "connect",
+            "listeners": f"http://127.0.0.1:{port}",
+            "key.converter": "org.apache.kafka.connect.storage.StringConverter",
+            "value.converter": "org.apache.kafka.connect.storage.StringConverter",
+            "config.storage.topic": "connect-configs",
+            "offset.storage.topic": "connect-offsets",
+            "status.storage.topic": "connect-status",
+            "exactly.once.source.support": "enabled",
+            "plugin.discovery": "service_load",
+            "scheduled.rebalance.max.delay.ms": 0,
+        },
+    )
     command = [*java(), "org.apache.kafka.connect.cli.ConnectDistributed", worker]
-    connector = {"connector.class": "org.apache.kafka.connect.file.FileStreamSourceConnector", "file": str(source), "topic": "lines"}
+    connector = {
+        "connector.class": "org.apache.kafka.connect.file.FileStreamSourceConnector",
+        "file": str(source),
+        "topic": "lines",
+    }
     request = urllib.request.Request(
-        f"http://127.0.0.1:{port}/connectors/file/config", json.dumps(connector).encode(), {"Content-Type": "application/json"}, method="PUT"
+        f"http://127.0.0.1:{port}/connectors/file/config",
+        json.dumps(connector).encode(),
+        {"Content-Type": "application/json"},
+        method="PUT",
     )
     server.create_topic("lines")
     with contextlib.closing(server.consumer("lines")) as consumer:
@@ -181,18 +235,47 @@ def streams(server: KafkaServer, folder: pathlib.Path) -> None:
 def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
     """MirrorMaker 2 copies a topic with its configs, and the offsets of a group, from Apache Kafka."""
     source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-    settings = properties(folder / "kafka.properties", {
-        "process.roles": "broker,controller", "node.id": 1, "controller.quorum.voters": f"1@{controller}", "log.dirs": folder / "kafka",
-        "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}", "advertised.listeners": f"PLAINTEXT://{source}",
-        "controller.listener.names": "CONTROLLER", "offsets.topic.replication.factor": 1, "offsets.topic.num.partitions": 1,
-    })
-    factors = ["", "checkpoints.topic.", "heartbeats.topic.", "offset-syncs.topic.", "offset.storage.", "status.storage.", "config.storage."]
-    mirror = properties(folder / "mirror.properties", {f"{prefix}replication.factor": 1 for prefix in factors} | {
-        "clusters": "kafka,hulse", "kafka.bootstrap.servers": source, "hulse.bootstrap.servers": server.bootstrap,
-        "kafka->hulse.enabled": "true", "kafka->hulse.topics": "orders", "kafka->hulse.sync.group.offsets.enabled": "true",
-        "sync.group.offsets.interval.seconds": 1, "emit.checkpoints.interval.seconds": 1, "refresh.groups.interval.seconds": 5,
-        "offset.lag.max": 0, "offset.flush.interval.ms": 1000, "plugin.discovery": "service_load",
-    })
+    settings = properties(
+        folder / "kafka.properties",
+        {
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "controller.quorum.voters": f"1@{controller}",
+            "log.dirs": folder / "kafka",
+            "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}",
+            "advertised.listeners": f"PLAINTEXT://{source}",
+            "controller.listener.names": "CONTROLLER",
+            "offsets.topic.replication.factor": 1,
+            "offsets.topic.num.partitions": 1,
+        },
+    )
+    factors = [
+        "",
+        "checkpoints.topic.",
+        "heartbeats.topic.",
+        "offset-syncs.topic.",
+        "offset.storage.",
+        "status.storage.",
+        "config.storage.",
+    ]
+    mirror = properties(
+        folder / "mirror.properties",
+        {f"{prefix}replication.factor": 1 for prefix in factors}
+        | {
+            "clusters": "kafka,hulse",
+            "kafka.bootstrap.servers": source,
+            "hulse.bootstrap.servers": server.bootstrap,
+            "kafka->hulse.enabled": "true",
+            "kafka->hulse.topics": "orders",
+            "kafka->hulse.sync.group.offsets.enabled": "true",
+            "sync.group.offsets.interval.seconds": 1,
+            "emit.checkpoints.interval.seconds": 1,
+            "refresh.groups.interval.seconds": 5,
+            "offset.lag.max": 0,
+            "offset.flush.interval.ms": 1000,
+            "plugin.discovery": "service_load",
+        },
+    )
     run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
     values = [b"%d" % number for number in range(100)]
     with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
@@ -201,8 +284,13 @@ def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
         result(admin.create_topics([confluent_kafka.admin.NewTopic("orders", 1, config={"retention.ms": "7200000"})]))
         produce(confluent_kafka.Producer(client_options(source)), "orders", values)
         with contextlib.closing(confluent_kafka.Consumer(client_options(source, group_id="shop"))) as consumer:
-            eventually(lambda: consumer.commit(offsets=[confluent_kafka.TopicPartition("orders", 0, 100)], asynchronous=False), "the commit")
-        with running(folder / "mirror.log", *java(), "org.apache.kafka.connect.mirror.MirrorMaker", mirror, "--clusters", "hulse"):
+            eventually(
+                lambda: consumer.commit(offsets=[confluent_kafka.TopicPartition("orders", 0, 100)], asynchronous=False),
+                "the commit",
+            )
+        with running(
+            folder / "mirror.log", *java(), "org.apache.kafka.connect.mirror.MirrorMaker", mirror, "--clusters", "hulse"
+        ):
             target = server.admin()
             eventually(lambda: "kafka.orders" in target.list_topics(timeout=SECONDS).topics, "the mirrored topic")
             with contextlib.closing(server.consumer("check")) as consumer:
@@ -210,10 +298,14 @@ def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
                 assert [message.value() for message in consume(consumer, len(values))] == values
 
             def retention() -> Any:
-                return result(target.describe_configs([confluent_kafka.admin.ConfigResource("topic", "kafka.orders")]))["retention.ms"].value
+                return result(target.describe_configs([confluent_kafka.admin.ConfigResource("topic", "kafka.orders")]))[
+                    "retention.ms"
+                ].value
 
             def offsets() -> list[int]:
-                found = result(target.list_consumer_group_offsets([confluent_kafka.ConsumerGroupTopicPartitions("shop")]))
+                found = result(
+                    target.list_consumer_group_offsets([confluent_kafka.ConsumerGroupTopicPartitions("shop")])
+                )
                 return [partition.offset for partition in found.topic_partitions]
 
             eventually(lambda: retention() == "7200000", "the mirrored config")
@@ -222,7 +314,12 @@ def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
 
 def franz_go_tests(server: KafkaServer, folder: pathlib.Path) -> None:
     """The integration tests of franz-go. KGO_TEST_RECORDS sets their size, and GOFLAGS=-run=PATTERN selects some."""
-    module = subprocess.run(["go", "mod", "download", "-json", "github.com/twmb/franz-go"], cwd=HERE / "kafka_go", capture_output=True, check=True)
+    module = subprocess.run(
+        ["go", "mod", "download", "-json", "github.com/twmb/franz-go"],
+        cwd=HERE / "kafka_go",
+        capture_output=True,
+        check=True,
+    )
     # The module cache is read-only.
     copy = shutil.copytree(json.loads(module.stdout)["Dir"], folder / "franz-go")
     run("chmod", "-R", "u+w", copy)
@@ -230,7 +327,11 @@ def franz_go_tests(server: KafkaServer, folder: pathlib.Path) -> None:
     command = ["go", "test", "-mod=mod", "-json", "-count=1", "-timeout=30m", "./pkg/kgo"]
     done = subprocess.run(command, cwd=copy, env=variables, stdout=subprocess.PIPE, text=True)
     events = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    outcomes = {event["Test"]: event["Action"] for event in events if "Test" in event and event["Action"] in ("run", "pass", "fail", "skip")}
+    outcomes = {
+        event["Test"]: event["Action"]
+        for event in events
+        if "Test" in event and event["Action"] in ("run", "pass", "fail", "skip")
+    }
     print(dict(collections.Counter(outcomes.values())))
     for test in (test for test, outcome in outcomes.items() if outcome in ("run", "fail")):
         print(test, "".join(event.get("Output", "") for event in events if event.get("Test") == test)[-1500:])
@@ -238,8 +339,14 @@ def franz_go_tests(server: KafkaServer, folder: pathlib.Path) -> None:
 
 
 PARTS = {
-    "python": python_clients, "java": java_clients, "franz-go": franz_go, "tools": tools, "connect": connect, "streams": streams,
-    "mirror-maker": mirror_maker, "franz-go-tests": franz_go_tests,
+    "python": python_clients,
+    "java": java_clients,
+    "franz-go": franz_go,
+    "tools": tools,
+    "connect": connect,
+    "streams": streams,
+    "mirror-maker": mirror_maker,
+    "franz-go-tests": franz_go_tests,
 }
 
 

@@ -17,8 +17,14 @@ SECONDS = 60
 class KafkaServer(Server):
     """One `hulse standalone` with a Kafka port. Options of clients are librdkafka's, with `_` for `.`."""
 
-    def __init__(self, folder: pathlib.Path, *arguments: str, settings: dict[str, Any] | None = None, protocol: str = "PLAINTEXT",
-                 headers: dict[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        folder: pathlib.Path,
+        *arguments: str,
+        settings: dict[str, Any] | None = None,
+        protocol: str = "PLAINTEXT",
+        headers: dict[str, str] | None = None,
+    ) -> None:
         self.kafka_port = free_port()
         self.bootstrap = f"127.0.0.1:{self.kafka_port}"
         own = {"kafkaListeners": f"{protocol}://{self.bootstrap}"}
@@ -36,7 +42,9 @@ class KafkaServer(Server):
     def consumer(self, group: str, **options: Any) -> Any:
         return confluent_kafka.Consumer(self.options(**{"group_id": group, "auto_offset_reset": "earliest"} | options))
 
-    def create_topic(self, name: str, partitions: int = 1, config: dict[str, str] | None = None, **options: Any) -> None:
+    def create_topic(
+        self, name: str, partitions: int = 1, config: dict[str, str] | None = None, **options: Any
+    ) -> None:
         admin = self.admin(**options)
         result(admin.create_topics([confluent_kafka.admin.NewTopic(name, partitions, config=config or {})]))
 
@@ -51,8 +59,12 @@ def kafka(tmp_path: pathlib.Path) -> Iterator[Callable[..., KafkaServer]]:
     """Starts servers with a Kafka port and settings of their own: `kafka(key=value)`. Afterwards their logs are scanned."""
     started: list[KafkaServer] = []
 
-    def start(*arguments: str, protocol: str = "PLAINTEXT", headers: dict[str, str] | None = None, **settings: Any) -> KafkaServer:
-        server = KafkaServer(tmp_path / f"kafka{len(started)}", *arguments, settings=settings, protocol=protocol, headers=headers)
+    def start(
+        *arguments: str, protocol: str = "PLAINTEXT", headers: dict[str, str] | None = None, **settings: Any
+    ) -> KafkaServer:
+        server = KafkaServer(
+            tmp_path / f"kafka{len(started)}", *arguments, settings=settings, protocol=protocol, headers=headers
+        )
         started.append(server)
         server.start()
         return server
@@ -82,7 +94,9 @@ def produce(producer: Any, topic: str, values: Iterable[bytes | None], **fields:
     """Sends the values, and returns their offsets in the order of their receipts."""
     receipts: list[tuple[Any, int]] = []
     for value in values:
-        producer.produce(topic, value, on_delivery=lambda error, message: receipts.append((error, message.offset())), **fields)
+        producer.produce(
+            topic, value, on_delivery=lambda error, message: receipts.append((error, message.offset())), **fields
+        )
     assert producer.flush(SECONDS) == 0, "messages were not delivered"
     assert [error for error, _ in receipts if error] == []
     return [offset for _, offset in receipts]

@@ -4,9 +4,11 @@ import socket
 import struct
 import subprocess
 
+import cluster
 import kafka as kafka_python
 import pulsar
 import pytest
+from certificates import Authority
 from confluent_kafka import KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
@@ -25,9 +27,6 @@ from confluent_kafka.admin import (
     ScramMechanism,
     UserScramCredentialUpsertion,
 )
-
-import cluster
-from certificates import Authority
 from hulse import BINARY, HERE, free_port, until
 from kafka_support import SECONDS, client_options, consume, error_code, kafka, produce, result
 from test_authentication import CLASSES, SECRET, token
@@ -86,7 +85,12 @@ def configs(admin, name):
 
 
 def plain(role):
-    return {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "PLAIN", "sasl_username": "public", "sasl_password": f"token:{token(role)}"}
+    return {
+        "security_protocol": "SASL_PLAINTEXT",
+        "sasl_mechanism": "PLAIN",
+        "sasl_username": "public",
+        "sasl_password": f"token:{token(role)}",
+    }
 
 
 @pytest.fixture
@@ -94,9 +98,15 @@ def guarded(kafka, tmp_path):
     def start(protocol="SASL_PLAINTEXT", **settings):
         (tmp_path / "secret.key").write_bytes(SECRET)
         return kafka(
-            protocol=protocol, headers={"Authorization": f"Bearer {token('admin')}"}, authenticationEnabled="true",
-            authenticationProviders=f"{CLASSES}Token,{CLASSES}Tls", tokenSecretKey=f"file://{tmp_path / 'secret.key'}",
-            authorizationEnabled="true", superUserRoles="admin", failedAuthenticationDelayMs=1, **settings,
+            protocol=protocol,
+            headers={"Authorization": f"Bearer {token('admin')}"},
+            authenticationEnabled="true",
+            authenticationProviders=f"{CLASSES}Token,{CLASSES}Tls",
+            tokenSecretKey=f"file://{tmp_path / 'secret.key'}",
+            authorizationEnabled="true",
+            superUserRoles="admin",
+            failedAuthenticationDelayMs=1,
+            **settings,
         )
 
     return start
@@ -118,7 +128,11 @@ def test_librdkafka_and_kafka_python_send_ten_and_read_them_in_a_group(kafka):
     assert [sent.get(SECONDS).offset for sent in [producer.send("python", value) for value in TEN]] == list(range(10))
     producer.close()
     consumer = kafka_python.KafkaConsumer(
-        "python", bootstrap_servers=server.bootstrap, group_id="p", auto_offset_reset="earliest", consumer_timeout_ms=SECONDS * 1000
+        "python",
+        bootstrap_servers=server.bootstrap,
+        group_id="p",
+        auto_offset_reset="earliest",
+        consumer_timeout_ms=SECONDS * 1000,
     )
     assert [(message.offset, message.value) for _, message in zip(TEN, consumer, strict=False)] == list(enumerate(TEN))
     consumer.close()
@@ -131,15 +145,34 @@ def test_the_offered_versions_cover_what_clients_need(kafka):
         answer = wire.ask(API_VERSIONS, version)
         assert struct.unpack(">h", answer[:2]) == (error,)
         offered = {key: (low, high) for key, low, high in struct.iter_unpack(">hhh", answer[6:])}
-        needed = {0: (0, 9), 1: (4, 12), 2: (1, 6), 3: (0, 13), 8: (2, 8), 9: (1, 7), 10: (0, 6), 11: (0, 7), 19: (2, 7), 22: (0, 4)}
-        assert {key: versions for key, versions in needed.items() if not offered[key][0] <= versions[0] <= versions[1] <= offered[key][1]} == {}
+        needed = {
+            0: (0, 9),
+            1: (4, 12),
+            2: (1, 6),
+            3: (0, 13),
+            8: (2, 8),
+            9: (1, 7),
+            10: (0, 6),
+            11: (0, 7),
+            19: (2, 7),
+            22: (0, 4),
+        }
+        assert {
+            key: versions
+            for key, versions in needed.items()
+            if not offered[key][0] <= versions[0] <= versions[1] <= offered[key][1]
+        } == {}
 
 
 def test_bad_requests_close_only_their_connection(kafka):
     server = kafka(connectionMaxIdleMs=-1)
     bystander = Wire(server)
     for key, version, body in (
-        (999, 0, b""), (METADATA, 99, b""), (METADATA, 1, b"\x7f\xff\xff\xff"), (METADATA, 9, b"\0\xff\xff\xff\xff\x0f"), (METADATA, 1, b""),
+        (999, 0, b""),
+        (METADATA, 99, b""),
+        (METADATA, 1, b"\x7f\xff\xff\xff"),
+        (METADATA, 9, b"\0\xff\xff\xff\xff\x0f"),
+        (METADATA, 1, b""),
     ):
         assert Wire(server).ask(key, version, body) is None
     for start in (b"\x7f\xff\xff\xff", b"\xff\xff\xff\xff", sized(b"\0")):
@@ -171,7 +204,9 @@ def test_names_come_back_as_they_were_written(kafka):
         assert describe(admin, name).name == name
     for name in ("a b", "x/y", "t-partition-0", "public/missing/t"):
         assert error_code(admin.create_topics([NewTopic(name, 1)])) == 17
-    assert server.get("/admin/v2/persistent/public/other/partitioned") == [f"persistent://public/other/{name}" for name in "tu"]
+    assert server.get("/admin/v2/persistent/public/other/partitioned") == [
+        f"persistent://public/other/{name}" for name in "tu"
+    ]
     assert server.call("PUT", "/admin/v2/persistent/public/default/plain")[0] == 204
     listed = admin.list_topics(timeout=SECONDS).topics
     assert {name: len(topic.partitions) for name, topic in listed.items()} == {"a.b": 1, "a_b": 1, "plain": 1}
@@ -205,7 +240,12 @@ def test_a_producer_creates_its_topic_if_the_namespace_allows_it(kafka):
     assert produce(server.producer(), "new", [b"first"]) == [0]
     assert server.get("/admin/v2/persistent/public/default/new/partitions")["partitions"] == 2
     assert server.get("/admin/v2/persistent/public/default/new/retention")["retentionTimeInMinutes"] == 7 * 24 * 60
-    assert server.call("POST", "/admin/v2/namespaces/public/default/autoTopicCreation", {"allowAutoTopicCreation": False})[0] == 204
+    assert (
+        server.call("POST", "/admin/v2/namespaces/public/default/autoTopicCreation", {"allowAutoTopicCreation": False})[
+            0
+        ]
+        == 204
+    )
     assert server.producer().list_topics("other", timeout=SECONDS).topics["other"].error.code() == 3
 
 
@@ -271,7 +311,9 @@ def test_acls_are_grants(guarded):
     result(admin.create_acls([acl(AclOperation.WRITE)]))
     assert server.get("/admin/v2/persistent/public/default/t/permissions") == {"joe": ["produce"]}
     assert list(joe.list_topics(timeout=SECONDS).topics) == ["t"]
-    everything = AclBindingFilter(ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY)
+    everything = AclBindingFilter(
+        ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
+    )
     assert admin.describe_acls(everything).result(SECONDS) == [acl(AclOperation.WRITE)]
     assert result(admin.delete_acls([everything])) == [acl(AclOperation.WRITE)]
     assert error_code(joe.describe_topics(TopicCollection(["t"]))) == 29
@@ -303,23 +345,38 @@ def test_scram_users_are_roles(guarded):
     assert len(result(admin.describe_user_scram_credentials(["admin"])).scram_credential_infos) == 2
     errors = []
     stranger = server.producer(**login | {"sasl_password": "pen"}, error_cb=errors.append)
-    until(lambda: stranger.poll(0.05) >= 0 and any("invalid credentials" in error.str() for error in errors), what="the refusal")
+    until(
+        lambda: stranger.poll(0.05) >= 0 and any("invalid credentials" in error.str() for error in errors),
+        what="the refusal",
+    )
 
 
 def test_a_client_certificate_is_a_role(guarded, tmp_path):
     authority = Authority(tmp_path / "certificates")
     (certificate, key), trusted = authority.sign("server"), str(authority.certificate("authority"))
-    server = guarded(protocol="SSL", tlsCertificateFilePath=certificate, tlsKeyFilePath=key, tlsTrustCertsFilePath=trusted)
+    server = guarded(
+        protocol="SSL", tlsCertificateFilePath=certificate, tlsKeyFilePath=key, tlsTrustCertsFilePath=trusted
+    )
     for role, error in (("joe", 29), ("admin", 0)):
         certificate, key = authority.sign(role)
-        admin = server.admin(security_protocol="SSL", ssl_ca_location=trusted, ssl_certificate_location=str(certificate), ssl_key_location=str(key))
+        admin = server.admin(
+            security_protocol="SSL",
+            ssl_ca_location=trusted,
+            ssl_certificate_location=str(certificate),
+            ssl_key_location=str(key),
+        )
         assert error_code(admin.create_topics([NewTopic("t", 1)])) == error
     server.create_topic("u", **plain("admin") | {"security_protocol": "SASL_SSL", "ssl_ca_location": trusted})
 
 
 def test_a_sasl_port_needs_authentication(tmp_path):
     command = [BINARY, "standalone", "--data-dir", tmp_path, "--set", "kafkaListeners=SASL_PLAINTEXT://127.0.0.1:0"]
-    refused = subprocess.run([*command, "--set", "brokerServicePort=0", "--set", "webServicePort=0"], capture_output=True, text=True, timeout=SECONDS)
+    refused = subprocess.run(
+        [*command, "--set", "brokerServicePort=0", "--set", "webServicePort=0"],
+        capture_output=True,
+        text=True,
+        timeout=SECONDS,
+    )
     assert refused.returncode != 0 and "authenticationEnabled=true" in refused.stderr
 
 
@@ -337,7 +394,10 @@ def test_every_broker_names_the_owners_and_follows_a_failover(tmp_path):
             partitions = [found.topics["t"].partitions[index] for index in range(8)]
             return [found.brokers[partition.leader].port if partition.leader >= 0 else None for partition in partitions]
 
-        owners = [brokers[ports[0]].get(f"/lookup/v2/topic/persistent/public/default/t-partition-{index}")["httpUrl"] for index in range(8)]
+        owners = [
+            brokers[ports[0]].get(f"/lookup/v2/topic/persistent/public/default/t-partition-{index}")["httpUrl"]
+            for index in range(8)
+        ]
         for port in ports:
             assert [brokers[leader].web for leader in leaders(port)] == owners
             until(lambda port=port: configs(admins[port], "t")["retention.ms"] == "120000")
