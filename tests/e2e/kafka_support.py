@@ -1,4 +1,4 @@
-"""Starts servers with a Kafka port, and drives them with librdkafka. Import the fixture `kafka` into a test module to use it."""
+"""Starts servers with a Kafka port, and drives them with librdkafka. Test modules import the fixture `kafka`."""
 
 import pathlib
 import time
@@ -56,7 +56,7 @@ def client_options(bootstrap: str, **options: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def kafka(tmp_path: pathlib.Path) -> Iterator[Callable[..., KafkaServer]]:
-    """Starts servers with a Kafka port and settings of their own: `kafka(key=value)`. Afterwards their logs are scanned."""
+    """Starts servers with settings of their own: `kafka(key=value)`. Afterwards their logs are scanned."""
     started: list[KafkaServer] = []
 
     def start(
