@@ -1,0 +1,74 @@
+//! Share groups (KIP-932). A share group is the Shared subscription with the group's name on each partition.
+//!
+//! The subscription is the only durable state: it holds the acknowledgements. Members, locks and delivery counts are in
+//! memory, so after a partition has moved its unacknowledged records are delivered again with a count of 1.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `window` | locks and delivery counts of one partition (state machine) |
+//! | `partition` | the consumer that fills a window and reports its progress |
+//! | `session` | ShareFetch and ShareAcknowledge |
+//! | `reading` | the record batches for acquired offsets |
+//! | `membership` | the members of a group and their epochs (state machine) |
+//! | `coordinator` | heartbeats, and describing, listing and deleting groups |
+//! | `offsets` | the start offsets of a group |
+//! | `config` | the group configs |
+
+mod config;
+mod coordinator;
+mod membership;
+mod offsets;
+mod partition;
+mod reading;
+mod session;
+mod window;
+
+use kafka_protocol::messages::ApiKey;
+use kafka_protocol::protocol::StrBytes;
+
+pub(crate) use self::coordinator::{delete, list};
+use crate::{Api, Area, Code, Refusal, Settings, api};
+
+/// The longest id of a group or a member, in bytes.
+const MAX_ID_BYTES: usize = 255;
+
+/// The share groups that this broker coordinates, and the partitions that it serves to share groups.
+#[derive(Default)]
+pub(crate) struct ShareGroups {
+    groups: coordinator::Directory,
+    partitions: partition::SharePartitions,
+}
+
+impl Area for ShareGroups {
+    type Connection = session::SessionSlot;
+
+    const APIS: &'static [Api] = &[
+        api!(ShareGroupHeartbeat, 1..=1, coordinator::heartbeat),
+        api!(ShareGroupDescribe, 1..=1, coordinator::describe),
+        api!(DescribeShareGroupOffsets, 0..=0, offsets::describe),
+        Api::raw(ApiKey::ShareFetch, 1..=1, session::serve_fetch),
+        Api::raw(ApiKey::ShareAcknowledge, 1..=1, session::serve_acknowledge),
+    ];
+
+    const FEATURES: &'static [(&'static str, i16)] = &[("share.version", 1)];
+
+    fn new(_settings: &Settings) -> Self {
+        Self::default()
+    }
+}
+
+/// Fails unless `id` can be the id of a group or a member. `what` is `group` or `member`.
+fn check_id(what: &str, id: &str) -> Result<(), Refusal> {
+    if id.is_empty() || id.len() > MAX_ID_BYTES {
+        return Err(Refusal::new(
+            Code::InvalidRequest,
+            format!("a {what} id must have from 1 to {MAX_ID_BYTES} bytes"),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the error code and the error message with which a response reports `result`.
+fn outcome<T>(result: &Result<T, Refusal>) -> (i16, Option<StrBytes>) {
+    result.as_ref().err().map_or((0, None), |refusal| (refusal.code(), refusal.text()))
+}

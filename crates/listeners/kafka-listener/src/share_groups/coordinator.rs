@@ -1,0 +1,322 @@
+//! The coordinator's requests: heartbeats, and describing, listing and deleting groups.
+//!
+//! A share group is coordinated by the broker that would coordinate a consumer group of the same name. After a change of
+//! coordinator the members join again, which does not affect their locks.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use authorization::{Permission, TopicOperation};
+use broker::api::{BrokerErrorKind, NamespaceName, Resource, TopicName, since_start};
+use kafka_groups::Listing;
+use kafka_protocol::messages::{
+    ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    share_group_describe_response as described, share_group_heartbeat_response as assigned,
+};
+use parking_lot::Mutex;
+
+use super::check_id;
+use super::config::GroupConfig;
+use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, MAX_MEMBERS, Membership, Profile};
+use crate::context::DESCRIBE;
+use crate::groups::{Tenure, check_group_id};
+use crate::{Code, Cx, Refusal, text};
+
+/// The most topics of a member, and of a group.
+const MAX_TOPICS: usize = 1000;
+
+/// The memory for the groups of one metadata namespace. Groups without members are forgotten to stay within it.
+const MAX_NAMESPACE_BYTES: usize = 16 << 20;
+
+/// The ACL operations that a client has on a group that it may describe: READ, DELETE and DESCRIBE.
+const GROUP_OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
+
+/// The groups that this broker coordinates, by metadata namespace and id.
+#[derive(Default)]
+pub(super) struct Directory(Mutex<HashMap<NamespaceName, HashMap<String, Group>>>);
+
+struct Group {
+    membership: Membership,
+    /// The topics that members have been assigned, now or earlier.
+    topics: BTreeSet<TopicName>,
+    tenure: Tenure,
+}
+
+impl Directory {
+    /// Runs `work` on a group, after removing its expired members.
+    fn with<T>(&self, cx: &Cx, id: &str, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
+        let mut namespaces = self.0.lock();
+        let group = namespaces.get_mut(&cx.client.metadata_namespace)?.get_mut(id)?;
+        group.membership.expire(since_start());
+        group.tenure.is_current().then(|| work(group))
+    }
+
+    /// Makes sure that the group exists, and that its namespace has room for `bytes` more.
+    fn reserve(&self, cx: &Cx, id: &str, tenure: Tenure, bytes: usize) -> Result<(), Refusal> {
+        let mut namespaces = self.0.lock();
+        let groups = namespaces.entry(cx.client.metadata_namespace.clone()).or_default();
+        let (now, used) =
+            (since_start(), |groups: &HashMap<String, Group>| groups.values().map(Group::bytes).sum::<usize>());
+        groups.retain(|_, group| group.tenure.is_current());
+        groups.values_mut().for_each(|group| group.membership.expire(now));
+        if used(groups) + bytes > MAX_NAMESPACE_BYTES {
+            groups.retain(|_, group| !group.membership.members.is_empty());
+        }
+        if used(groups) + bytes > MAX_NAMESPACE_BYTES {
+            return Err(Refusal::new(Code::CoordinatorNotAvailable, "the memory for share groups is used up"));
+        }
+        groups.entry(id.to_owned()).or_insert(Group {
+            membership: Membership::default(),
+            topics: BTreeSet::new(),
+            tenure,
+        });
+        Ok(())
+    }
+
+    /// The topics of a group, if it is known.
+    pub(super) fn topics(&self, cx: &Cx, id: &str) -> Option<BTreeSet<TopicName>> {
+        self.with(cx, id, |group| group.topics.clone())
+    }
+}
+
+impl Group {
+    fn bytes(&self) -> usize {
+        let members: usize = self.membership.members.values().map(|member| member.profile.bytes()).sum();
+        1024 + members + 256 * self.topics.len()
+    }
+
+    fn state(&self) -> &'static str {
+        if self.membership.members.is_empty() { "Empty" } else { "Stable" }
+    }
+}
+
+fn directory(cx: &Cx) -> &Directory {
+    &cx.shared.areas.share_groups.groups
+}
+
+/// Succeeds if the client may name the group, this broker coordinates it, and it is not a consumer group.
+pub(super) async fn coordinate(cx: &Cx, id: &str) -> Result<Tenure, Refusal> {
+    check_id("group", id)?;
+    check_group_id(cx, id).await?;
+    Ok(cx.shared.areas.groups.coordinate_share_group(&cx.shared, &cx.client.metadata_namespace, id).await?)
+}
+
+/// Gives a passing failure the code that clients retry in requests to a coordinator.
+pub(super) fn retriable(refusal: Refusal) -> Refusal {
+    refusal.retried_as(Code::CoordinatorLoadInProgress)
+}
+
+fn not_found() -> Refusal {
+    Refusal::new(Code::GroupIdNotFound, "there is no share group with this id")
+}
+
+pub(super) async fn heartbeat(cx: Cx, request: ShareGroupHeartbeatRequest) -> ShareGroupHeartbeatResponse {
+    let response = beat(&cx, &request).await.map_err(retriable).unwrap_or_else(|refusal| {
+        let response = ShareGroupHeartbeatResponse::default().with_assignment(None);
+        response.with_error_code(refusal.code()).with_error_message(refusal.text())
+    });
+    response.with_member_id(Some(request.member_id))
+}
+
+async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGroupHeartbeatResponse, Refusal> {
+    let (id, member, epoch) = (request.group_id.as_str(), request.member_id.as_str(), request.member_epoch);
+    check_id("member", member)?;
+    let tenure = coordinate(cx, id).await?;
+    let response = ShareGroupHeartbeatResponse::default().with_assignment(None);
+    if epoch == LEAVE_EPOCH {
+        directory(cx).with(cx, id, |group| group.membership.leave(member)).ok_or(HeartbeatError::UnknownMember)??;
+        return Ok(response.with_member_epoch(LEAVE_EPOCH));
+    }
+    let known =
+        directory(cx).with(cx, id, |group| Some(group.membership.members.get(member)?.profile.clone())).flatten();
+    if known.is_none() && epoch != JOIN_EPOCH {
+        return Err(HeartbeatError::UnknownMember.into());
+    }
+    let known_bytes = known.as_ref().map_or(0, Profile::bytes);
+    let (profile, topics) = profile_of(cx, request, known.unwrap_or_default()).await?;
+    let config = GroupConfig::of(&cx.group_config(id).await?);
+    let topic = |one: &AssignedTopic| {
+        assigned::TopicPartitions::default().with_topic_id(one.id).with_partitions((0..one.partitions as i32).collect())
+    };
+    let assignment =
+        assigned::Assignment::default().with_topic_partitions(profile.assignment.iter().map(topic).collect());
+    if profile.bytes() > known_bytes {
+        directory(cx).reserve(cx, id, tenure, profile.bytes() - known_bytes)?;
+    }
+    let beat = directory(cx).with(cx, id, |group| {
+        let beat = group.membership.heartbeat(member, epoch, profile, since_start() + config.session_timeout)?;
+        group.topics.extend(topics.into_iter().take(MAX_TOPICS.saturating_sub(group.topics.len())));
+        Ok::<_, HeartbeatError>(beat)
+    });
+    let beat = beat.ok_or_else(|| Refusal::new(Code::NotCoordinator, "the coordinator has changed"))??;
+    let interval = config.heartbeat_interval.min(config.session_timeout / 2).max(Duration::from_millis(100));
+    Ok(response
+        .with_member_epoch(beat.epoch)
+        .with_heartbeat_interval_ms(i32::try_from(interval.as_millis()).unwrap_or(i32::MAX))
+        .with_assignment(beat.is_assignment_new.then_some(assignment)))
+}
+
+/// Applies what a heartbeat changes to a member's profile, and looks up its topics.
+async fn profile_of(
+    cx: &Cx,
+    request: &ShareGroupHeartbeatRequest,
+    known: Profile,
+) -> Result<(Profile, Vec<TopicName>), Refusal> {
+    let invalid = |why: String| Err(Refusal::new(Code::InvalidRequest, why));
+    let subscribed: BTreeSet<&str> = match &request.subscribed_topic_names {
+        Some(names) if names.len() > MAX_TOPICS => {
+            return invalid(format!("a member may have at most {MAX_TOPICS} topics"));
+        }
+        Some(names) => names.iter().map(|name| name.as_str()).collect(),
+        None if request.member_epoch == JOIN_EPOCH => {
+            return invalid("a member that joins must name its topics".to_owned());
+        }
+        None => known.subscribed.iter().map(String::as_str).collect(),
+    };
+    let (mut assignment, mut topics) = (Vec::new(), Vec::new());
+    for name in &subscribed {
+        match cx.topic(name).await {
+            Ok(topic) => {
+                assignment.push(AssignedTopic { name: (*name).to_owned(), id: topic.id, partitions: topic.partitions });
+                topics.push(topic.name.clone());
+            }
+            // The client learns of these from its requests for metadata.
+            Err(Refusal { code: Code::UnknownTopicOrPartition | Code::InvalidTopicException, .. }) => {}
+            Err(refusal) => return Err(refusal),
+        }
+    }
+    let profile = Profile {
+        client_id: cx.client_id.to_string(),
+        client_host: format!("/{}", cx.client.address.ip()),
+        subscribed: subscribed.into_iter().map(str::to_owned).collect(),
+        rack: request.rack_id.as_ref().map(ToString::to_string).or(known.rack),
+        assignment,
+    };
+    Ok((profile, topics))
+}
+
+impl From<HeartbeatError> for Refusal {
+    fn from(error: HeartbeatError) -> Refusal {
+        match error {
+            HeartbeatError::UnknownMember => Refusal::new(Code::UnknownMemberId, "the group has no such member"),
+            HeartbeatError::Fenced => Refusal::new(Code::FencedMemberEpoch, "the member was never given this epoch"),
+            HeartbeatError::GroupFull => {
+                Refusal::new(Code::GroupMaxSizeReached, format!("a share group may have at most {MAX_MEMBERS} members"))
+            }
+        }
+    }
+}
+
+/// Returns whether the client may describe every topic of a group, and therefore the group.
+async fn may_describe(cx: &Cx, topics: &BTreeSet<TopicName>) -> Result<bool, Refusal> {
+    for topic in topics {
+        if !cx.may(DESCRIBE, Resource::Topic(topic)).await.map_err(retriable)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+pub(super) async fn describe(cx: Cx, request: ShareGroupDescribeRequest) -> ShareGroupDescribeResponse {
+    let (mut groups, mut seen) = (Vec::new(), HashSet::new());
+    let operations = if request.include_authorized_operations { GROUP_OPERATIONS } else { i32::MIN };
+    // With repeated ids a small request could ask for a huge response.
+    for id in request.group_ids.into_iter().filter(|id| seen.insert(id.clone())) {
+        let group = match describe_group(&cx, &id).await {
+            Ok(group) => group.with_authorized_operations(operations),
+            Err(refusal) => {
+                described::DescribedGroup::default().with_error_code(refusal.code()).with_error_message(refusal.text())
+            }
+        };
+        groups.push(group.with_group_id(id));
+    }
+    ShareGroupDescribeResponse::default().with_groups(groups)
+}
+
+async fn describe_group(cx: &Cx, id: &str) -> Result<described::DescribedGroup, Refusal> {
+    coordinate(cx, id).await?;
+    let found = directory(cx).with(cx, id, |group| (description(group), group.topics.clone()));
+    let (description, topics) = found.ok_or_else(not_found)?;
+    if !may_describe(cx, &topics).await? {
+        return Err(Refusal::new(
+            Code::TopicAuthorizationFailed,
+            "the group has topics that the role may not describe",
+        ));
+    }
+    Ok(description)
+}
+
+fn description(group: &Group) -> described::DescribedGroup {
+    let name = |name: &String| kafka_protocol::messages::TopicName(text(name));
+    let topic = |one: &AssignedTopic| {
+        let topic = described::TopicPartitions::default().with_topic_id(one.id).with_topic_name(name(&one.name));
+        topic.with_partitions((0..one.partitions as i32).collect())
+    };
+    let members = group.membership.members.iter().map(|(id, member)| {
+        let Profile { client_id, client_host, rack, subscribed, assignment } = &member.profile;
+        described::Member::default()
+            .with_member_id(text(id))
+            .with_member_epoch(member.epoch)
+            .with_rack_id(rack.as_ref().map(text))
+            .with_client_id(text(client_id))
+            .with_client_host(text(client_host))
+            .with_subscribed_topic_names(subscribed.iter().map(name).collect())
+            .with_assignment(
+                described::Assignment::default().with_topic_partitions(assignment.iter().map(topic).collect()),
+            )
+    });
+    described::DescribedGroup::default()
+        .with_group_state(text(group.state()))
+        .with_group_epoch(group.membership.epoch)
+        .with_assignment_epoch(group.membership.epoch)
+        .with_assignor_name(text("simple"))
+        .with_members(members.collect())
+}
+
+/// Returns the share groups that this broker coordinates and the client may describe.
+pub(crate) async fn list(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
+    let ids: Vec<String> = directory(cx)
+        .0
+        .lock()
+        .get(&cx.client.metadata_namespace)
+        .into_iter()
+        .flat_map(HashMap::keys)
+        .cloned()
+        .collect();
+    let mut listings = Vec::new();
+    for id in ids {
+        if let Some((state, topics)) = directory(cx).with(cx, &id, |group| (group.state(), group.topics.clone()))
+            && may_describe(cx, &topics).await?
+        {
+            listings.push(Listing { group: id, protocol_type: "share".to_owned(), state, kind: "share" });
+        }
+    }
+    Ok(listings)
+}
+
+/// Deletes a share group without members, and its subscriptions.
+pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
+    let found = directory(cx).with(cx, id, |group| (group.membership.members.is_empty(), group.topics.clone()));
+    let (is_empty, topics) = found.ok_or_else(not_found)?;
+    for topic in &topics {
+        let permission = Permission::Topic(TopicOperation::Unsubscribe);
+        cx.authorize(permission, Resource::Subscription(topic, id), Code::GroupAuthorizationFailed)
+            .await
+            .map_err(retriable)?;
+    }
+    if !is_empty {
+        return Err(Refusal::new(Code::NonEmptyGroup, "the group has members"));
+    }
+    for topic in &topics {
+        // The consumer of a partition outlives the group's last member, so it has to be closed by force.
+        match cx.broker().delete_subscription(topic, id, true).await {
+            Err(error)
+                if matches!(error.kind, BrokerErrorKind::SubscriptionNotFound | BrokerErrorKind::TopicNotFound) => {}
+            deleted => deleted.map_err(|error| retriable(error.into()))?,
+        }
+    }
+    if let Some(groups) = directory(cx).0.lock().get_mut(&cx.client.metadata_namespace) {
+        groups.remove(id);
+    }
+    Ok(())
+}

@@ -1,0 +1,289 @@
+//! The records of one partition that a share group is working on: who has locked them, and how often they have been
+//! delivered. This is a state machine without I/O.
+//!
+//! ```text
+//! dispatched ──> available ──acquire──> locked ──accept, reject──> finished
+//!                    ^──release, expiry───┘└──release or expiry at the delivery limit──^
+//! ```
+//!
+//! Invariants: a record is locked by at most one holder, is delivered at most [`MAX_DELIVERIES`] times, and is reported
+//! as finished only through one of the two arrows above. Memory follows the number of entries and locks, not the number
+//! of records that an entry claims to have.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+/// Kafka's `group.share.delivery.count.limit`.
+pub(super) const MAX_DELIVERIES: u16 = 5;
+
+/// Kafka's `group.share.partition.max.record.locks`. It is also the number of records that are requested in advance.
+pub(super) const MAX_LOCKS: u64 = 2000;
+
+/// The unfinished records of a partition. `Id` identifies an entry to the subscription.
+pub(super) struct Window<Id> {
+    /// The entries that have unfinished records or unreported progress, by their first offset.
+    entries: BTreeMap<u64, Entry<Id>>,
+    /// The unfinished records, by their first offset. A run lies within one entry.
+    runs: BTreeMap<u64, Run>,
+    /// The first offsets of the entries of which records have finished since the last report.
+    progressed: BTreeSet<u64>,
+    unfinished: u64,
+    locked: u64,
+    /// The records that the subscription may still dispatch. It dispatches whole entries, so this may be negative.
+    permits: i64,
+}
+
+struct Entry<Id> {
+    id: Id,
+    end: u64,
+    bytes: usize,
+}
+
+/// Consecutive records in the same state.
+#[derive(Clone, Copy)]
+struct Run {
+    end: u64,
+    deliveries: u16,
+    lock: Option<Lock>,
+}
+
+/// The claim of one share session on some records.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lock {
+    pub(super) holder: u64,
+    pub(super) until: Duration,
+}
+
+/// An entry that the subscription has dispatched.
+pub(super) struct Dispatched<Id> {
+    pub(super) id: Id,
+    pub(super) offsets: Range<u64>,
+    /// The parts of `offsets` that are not acknowledged.
+    pub(super) unfinished: Vec<Range<u64>>,
+    /// How often the subscription has had the entry back.
+    pub(super) deliveries: u32,
+    pub(super) bytes: usize,
+}
+
+/// How much a request may still acquire. An entry that has been begun is finished even beyond it, as in Kafka.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Allowance {
+    pub(super) records: u64,
+    pub(super) bytes: usize,
+}
+
+/// Records of one entry that have just been locked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Acquired {
+    pub(super) offsets: Range<u64>,
+    /// The number of deliveries, including this one.
+    pub(super) deliveries: u16,
+}
+
+/// What a holder does with records that it has locked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// They are accepted or rejected, or do not exist.
+    Finish,
+    /// They are to be delivered again.
+    Release,
+    /// They were never sent, so this delivery does not count.
+    Unsent,
+}
+
+/// Some of the records are not locked by the holder: their locks have expired, or they were never acquired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct NotLocked;
+
+/// An entry of which records have finished, to be acknowledged to the subscription.
+pub(super) struct Progress<Id> {
+    pub(super) id: Id,
+    pub(super) offsets: Range<u64>,
+    pub(super) unfinished: Vec<Range<u64>>,
+}
+
+impl Allowance {
+    pub(super) fn is_used_up(self) -> bool {
+        self.records == 0 || self.bytes == 0
+    }
+}
+
+impl<Id: Clone> Window<Id> {
+    pub(super) fn new() -> Self {
+        Self {
+            entries: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            progressed: BTreeSet::new(),
+            unfinished: 0,
+            locked: 0,
+            permits: 0,
+        }
+    }
+
+    /// Adds an entry. An entry that is already in the window keeps its state.
+    pub(super) fn add(&mut self, entry: Dispatched<Id>) {
+        let Dispatched { id, offsets, unfinished, deliveries, bytes } = entry;
+        let records: u64 = unfinished.iter().map(|run| run.end - run.start).sum();
+        self.permits -= records.max(1) as i64;
+        if self.entries.contains_key(&offsets.start) {
+            return;
+        }
+        self.entries.insert(offsets.start, Entry { id, end: offsets.end, bytes });
+        match u16::try_from(deliveries) {
+            Ok(deliveries) if deliveries < MAX_DELIVERIES && records > 0 => {
+                self.unfinished += records;
+                self.runs
+                    .extend(unfinished.iter().map(|run| (run.start, Run { end: run.end, deliveries, lock: None })));
+            }
+            _ => _ = self.progressed.insert(offsets.start),
+        }
+    }
+
+    /// Accounts for a dispatched message that is not a record of its own.
+    pub(super) fn skip_message(&mut self) {
+        self.permits -= 1;
+    }
+
+    /// Locks the oldest available records, and subtracts them from `allowance`.
+    pub(super) fn acquire(&mut self, lock: Lock, allowance: &mut Allowance) -> Vec<Acquired> {
+        let (mut acquired, mut from, mut entry_end) = (Vec::new(), 0, 0);
+        while self.locked < MAX_LOCKS
+            && let Some((&start, &run)) = self.runs.range(from..).find(|(_, run)| run.lock.is_none())
+        {
+            if start >= entry_end {
+                if allowance.is_used_up() {
+                    break;
+                }
+                let (_, entry) = self.entry_of(start);
+                entry_end = entry.end;
+                allowance.bytes = allowance.bytes.saturating_sub(entry.bytes);
+            }
+            let (end, deliveries) = (run.end.min(start + MAX_LOCKS - self.locked), run.deliveries + 1);
+            self.split_at(end);
+            self.runs.insert(start, Run { end, deliveries, lock: Some(lock) });
+            self.locked += end - start;
+            allowance.records = allowance.records.saturating_sub(end - start);
+            acquired.push(Acquired { offsets: start..end, deliveries });
+            from = end;
+        }
+        acquired
+    }
+
+    /// Applies all verdicts, or none if `holder` has not locked all of the records. The ranges must not overlap.
+    pub(super) fn settle(&mut self, holder: u64, verdicts: &[(Range<u64>, Verdict)]) -> Result<(), NotLocked> {
+        if !verdicts.iter().all(|(offsets, _)| self.is_locked_by(holder, offsets)) {
+            return Err(NotLocked);
+        }
+        for (offsets, verdict) in verdicts {
+            self.split_at(offsets.start);
+            self.split_at(offsets.end);
+            let starts: Vec<u64> = self.runs.range(offsets.clone()).map(|(start, _)| *start).collect();
+            starts.into_iter().for_each(|start| self.unlock(start, *verdict));
+        }
+        Ok(())
+    }
+
+    /// Releases the records whose locks have ended, because they have expired or their holder has left. Returns whether
+    /// there were any.
+    pub(super) fn release_if(&mut self, has_ended: impl Fn(Lock) -> bool) -> bool {
+        let ended = self.runs.iter().filter(|(_, run)| run.lock.is_some_and(&has_ended));
+        let starts: Vec<u64> = ended.map(|(start, _)| *start).collect();
+        starts.iter().for_each(|start| self.unlock(*start, Verdict::Release));
+        !starts.is_empty()
+    }
+
+    /// Returns the entries of which records have finished since the last call.
+    pub(super) fn take_progress(&mut self) -> Vec<Progress<Id>> {
+        let report = |first: u64| {
+            let Entry { id, end, .. } = &self.entries[&first];
+            let unfinished = self.runs.range(first..*end).map(|(start, run)| *start..run.end).collect();
+            let progress = Progress { id: id.clone(), offsets: first..*end, unfinished };
+            if progress.unfinished.is_empty() {
+                self.entries.remove(&first);
+            }
+            progress
+        };
+        std::mem::take(&mut self.progressed).into_iter().map(report).collect()
+    }
+
+    /// Returns how many more records to request from the subscription.
+    pub(super) fn take_permits(&mut self) -> Option<u32> {
+        let room = MAX_LOCKS.saturating_sub(self.unfinished) as i64;
+        let more = room - self.permits;
+        // Small requests are worth it only if the subscription would otherwise stand still.
+        if room == 0 || (self.permits > 0 && more < MAX_LOCKS as i64 / 4) {
+            return None;
+        }
+        self.permits = room;
+        u32::try_from(more).ok()
+    }
+
+    /// The stored size of the entries from which records can be acquired, counted no further than `enough`.
+    pub(super) fn available_bytes(&self, enough: usize) -> usize {
+        let (mut bytes, mut entry_end) = (0, 0);
+        for (&start, _) in self.runs.iter().filter(|(_, run)| run.lock.is_none()) {
+            if bytes >= enough || self.locked >= MAX_LOCKS {
+                break;
+            }
+            if start >= entry_end {
+                let (_, entry) = self.entry_of(start);
+                (bytes, entry_end) = (bytes + entry.bytes, entry.end);
+            }
+        }
+        bytes
+    }
+
+    /// The offset of the oldest unfinished record.
+    pub(super) fn start(&self) -> Option<u64> {
+        self.runs.keys().next().copied()
+    }
+
+    fn entry_of(&self, offset: u64) -> (u64, &Entry<Id>) {
+        let (first, entry) = self.entries.range(..=offset).next_back().expect("every run lies within an entry");
+        (*first, entry)
+    }
+
+    fn is_locked_by(&self, holder: u64, offsets: &Range<u64>) -> bool {
+        let mut next = offsets.start;
+        while next < offsets.end {
+            match self.runs.range(..=next).next_back() {
+                Some((_, run)) if run.end > next && run.lock.is_some_and(|lock| lock.holder == holder) => {
+                    next = run.end
+                }
+                _ => return false,
+            }
+        }
+        true
+    }
+
+    /// Makes `offset` the start of a run if it lies inside one.
+    fn split_at(&mut self, offset: u64) {
+        if let Some((_, run)) = self.runs.range_mut(..offset).next_back().filter(|(_, run)| run.end > offset) {
+            let rest = *run;
+            run.end = offset;
+            self.runs.insert(offset, rest);
+        }
+    }
+
+    /// Ends the lock on the run that begins at `start`.
+    fn unlock(&mut self, start: u64, verdict: Verdict) {
+        let Some(run) = self.runs.get_mut(&start) else { return };
+        assert!(run.lock.take().is_some(), "the records from offset {start} on are not locked");
+        let records = run.end - start;
+        self.locked -= records;
+        match verdict {
+            Verdict::Unsent => run.deliveries -= 1,
+            Verdict::Release if run.deliveries < MAX_DELIVERIES => {}
+            Verdict::Release | Verdict::Finish => {
+                self.runs.remove(&start);
+                self.unfinished -= records;
+                let (first, _) = self.entry_of(start);
+                self.progressed.insert(first);
+            }
+        }
+    }
+}

@@ -1,0 +1,152 @@
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::*;
+
+const PLENTY: Allowance = Allowance { records: u64::MAX, bytes: usize::MAX };
+
+fn entry(offsets: Range<u64>) -> Dispatched<u64> {
+    Dispatched { id: offsets.start, unfinished: vec![offsets.clone()], offsets, deliveries: 0, bytes: 100 }
+}
+
+fn lock(holder: u64, until_seconds: u64) -> Lock {
+    Lock { holder, until: Duration::from_secs(until_seconds) }
+}
+
+fn acquire(window: &mut Window<u64>, holder: u64, mut allowance: Allowance) -> String {
+    let acquired = window.acquire(lock(holder, 30), &mut allowance);
+    acquired.iter().map(|run| format!("{:?}#{}", run.offsets, run.deliveries)).collect::<Vec<_>>().join(" ")
+}
+
+/// The entries with progress, each with its unfinished records.
+fn progress(window: &mut Window<u64>) -> String {
+    window.take_progress().iter().map(|one| format!("{}{:?}", one.id, one.unfinished)).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn released_records_come_again_until_the_delivery_limit() {
+    let mut window = Window::new();
+    window.add(entry(0..10));
+    assert_eq!(acquire(&mut window, 1, PLENTY), "0..10#1");
+    assert_eq!(acquire(&mut window, 2, PLENTY), "");
+    window.settle(1, &[(0..5, Verdict::Finish), (5..10, Verdict::Release)]).unwrap();
+    assert_eq!(progress(&mut window), "0[5..10]");
+    for delivery in 2..=5 {
+        assert_eq!(progress(&mut window), "");
+        assert_eq!(acquire(&mut window, 2, PLENTY), format!("5..10#{delivery}"));
+        window.settle(2, &[(5..10, Verdict::Release)]).unwrap();
+    }
+    assert_eq!(acquire(&mut window, 2, PLENTY), "");
+    assert_eq!(progress(&mut window), "0[]");
+    assert!(window.entries.is_empty());
+}
+
+#[test]
+fn a_verdict_on_a_record_that_the_holder_has_not_locked_changes_nothing() {
+    let mut window = Window::new();
+    [0..4, 4..8, 9..12].into_iter().for_each(|offsets| window.add(entry(offsets)));
+    assert_eq!(acquire(&mut window, 1, Allowance { records: 1, ..PLENTY }), "0..4#1");
+    assert_eq!(acquire(&mut window, 2, PLENTY), "4..8#1 9..12#1");
+    for (holder, offsets) in [(1, 2..5), (2, 7..10), (2, 11..u64::MAX), (3, 0..1)] {
+        assert_eq!(window.settle(holder, &[(offsets, Verdict::Finish)]), Err(NotLocked));
+    }
+    assert_eq!(window.settle(1, &[(0..2, Verdict::Finish), (4..5, Verdict::Finish)]), Err(NotLocked));
+    assert_eq!(progress(&mut window), "");
+    assert!(window.release_if(|lock| lock.holder == 1));
+    assert_eq!(window.settle(1, &[(0..4, Verdict::Finish)]), Err(NotLocked));
+    assert_eq!(acquire(&mut window, 3, Allowance { bytes: 1, ..PLENTY }), "0..4#2");
+}
+
+#[test]
+fn a_huge_entry_is_locked_in_parts_and_stops_the_subscription() {
+    let mut window = Window::new();
+    assert_eq!(window.take_permits(), Some(2000));
+    window.add(entry(0..3000));
+    assert_eq!(window.take_permits(), None);
+    assert_eq!(acquire(&mut window, 1, PLENTY), "0..2000#1");
+    assert_eq!((acquire(&mut window, 2, PLENTY).as_str(), window.available_bytes(1)), ("", 0));
+    window.settle(1, &[(0..1500, Verdict::Finish), (1500..2000, Verdict::Unsent)]).unwrap();
+    // The entry has overdrawn the permits by 1000, and there is room for 500 records.
+    assert_eq!(window.take_permits(), Some(1500));
+    assert_eq!(window.available_bytes(1000), 100);
+    assert_eq!(acquire(&mut window, 2, PLENTY), "1500..2000#1 2000..3000#1");
+}
+
+#[test]
+fn what_the_subscription_remembers_of_an_entry_counts() {
+    let mut window = Window::new();
+    window.add(Dispatched { unfinished: vec![1..2, 3..5], deliveries: 2, ..entry(0..5) });
+    window.add(Dispatched { deliveries: 5, ..entry(5..6) });
+    window.add(entry(6..7));
+    assert_eq!(progress(&mut window), "5[]");
+    assert_eq!(acquire(&mut window, 1, PLENTY), "1..2#3 3..5#3 6..7#1");
+}
+
+/// Plays holders that acquire, settle, stall and leave, against a model with one state for each record.
+#[test]
+fn the_window_agrees_with_a_model_of_single_records() {
+    #[derive(Clone, Copy, Default)]
+    struct Record {
+        lock: Option<Lock>,
+        deliveries: u16,
+        is_finished: bool,
+    }
+    let unlock = |record: &mut Record, verdict| {
+        record.lock = None;
+        record.deliveries -= u16::from(verdict == Verdict::Unsent);
+        record.is_finished = verdict == Verdict::Finish || record.deliveries == MAX_DELIVERIES;
+    };
+    let mut at_limit = 0;
+    for seed in 0..100 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (mut window, mut model, mut reported) = (Window::new(), Vec::<Record>::new(), BTreeSet::new());
+        for now in 0..300 {
+            let (holder, end) = (random.random_range(0..3), model.len() as u64);
+            match random.random_range(0..8) {
+                0 => {
+                    model.resize(model.len() + random.random_range(1..8), Record::default());
+                    window.add(entry(end..model.len() as u64));
+                }
+                1 | 2 => {
+                    let (lock, records) = (lock(holder, now + 20), random.random_range(1..10));
+                    let has_available = model.iter().any(|record| record.lock.is_none() && !record.is_finished);
+                    let acquired = window.acquire(lock, &mut Allowance { records, ..PLENTY });
+                    assert_eq!(!acquired.is_empty(), has_available, "seed {seed}");
+                    for run in acquired {
+                        for record in &mut model[run.offsets.start as usize..run.offsets.end as usize] {
+                            assert!(record.lock.is_none() && !record.is_finished, "seed {seed}");
+                            (record.lock, record.deliveries) = (Some(lock), record.deliveries + 1);
+                            assert_eq!(run.deliveries, record.deliveries, "seed {seed}");
+                        }
+                    }
+                }
+                3 => {
+                    let leaves = random.random_bool(0.3);
+                    let has_ended = |lock: Lock| lock.until.as_secs() <= now || (leaves && lock.holder == holder);
+                    window.release_if(has_ended);
+                    let ended = model.iter_mut().filter(|record| record.lock.is_some_and(has_ended));
+                    ended.for_each(|record| unlock(record, Verdict::Release));
+                }
+                _ => {
+                    let start = random.random_range(window.start().unwrap_or(0)..=end);
+                    let offsets = start..start + random.random_range(1..4);
+                    let verdict = [Verdict::Finish, Verdict::Release, Verdict::Unsent][random.random_range(0..3)];
+                    let is_own = |record: &Record| record.lock.is_some_and(|lock| lock.holder == holder);
+                    let records = model.get_mut(offsets.start as usize..offsets.end as usize);
+                    let records = records.filter(|records| records.iter().all(is_own));
+                    assert_eq!(window.settle(holder, &[(offsets, verdict)]).is_ok(), records.is_some(), "seed {seed}");
+                    records.into_iter().flatten().for_each(|record| unlock(record, verdict));
+                }
+            }
+            for Progress { offsets, unfinished, .. } in window.take_progress() {
+                reported.extend(offsets.filter(|offset| !unfinished.iter().any(|run| run.contains(offset))));
+            }
+            let finished = (0..).zip(&model).filter(|(_, record)| record.is_finished).map(|(offset, _)| offset);
+            assert_eq!(reported, finished.collect::<BTreeSet<u64>>(), "seed {seed}");
+            assert_eq!(window.unfinished as usize, model.len() - reported.len(), "seed {seed}");
+            assert_eq!(window.locked as usize, model.iter().filter(|record| record.lock.is_some()).count());
+        }
+        at_limit += model.iter().filter(|record| record.deliveries == MAX_DELIVERIES).count();
+    }
+    assert!(at_limit > 100, "only {at_limit} records have reached the delivery limit");
+}
