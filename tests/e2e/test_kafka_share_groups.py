@@ -16,7 +16,8 @@ def java():
     started = []
 
     def start(server):
-        process = subprocess.Popen([*command, server.bootstrap], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        pipe = subprocess.PIPE
+        process = subprocess.Popen([*command, server.bootstrap], stdin=pipe, stdout=pipe, text=True)
         started.append(process)
 
         def ask(line):
@@ -55,7 +56,8 @@ def test_records_are_locked_released_and_finished(kafka, java):  # noqa: F811
     assert ask("open first workers jobs") == "ok"
     assert ask("poll first") == records(range(10), 1)
     assert ask("acknowledge first aaaaxrrrrr") == "ok"
-    assert (ask("describe workers"), ask("type workers"), ask("offsets workers")) == ("Stable [[jobs-0]]", "Share", "jobs-0@5")
+    assert (ask("describe workers"), ask("type workers")) == ("Stable [[jobs-0]]", "Share")
+    assert ask("offsets workers") == "jobs-0@5"
     assert ask("delete workers") == "GroupNotEmptyException"
     assert ask("close first") == ask("open second workers jobs") == "ok"
     for delivery in range(2, 6):
