@@ -28,7 +28,7 @@ pub fn kafka_request(bytes: &[u8]) {
         Produce ProduceRequest, Fetch FetchRequest, Metadata MetadataRequest, JoinGroup JoinGroupRequest,
         OffsetFetch OffsetFetchRequest, ApiVersions ApiVersionsRequest, CreateTopics CreateTopicsRequest,
         SaslAuthenticate SaslAuthenticateRequest, AlterClientQuotas AlterClientQuotasRequest,
-        ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest
+        ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest, ShareFetch ShareFetchRequest
     );
 }
 

@@ -43,6 +43,7 @@ mod records;
 mod refusal;
 mod sasl;
 mod settings;
+mod share_groups;
 mod stored;
 mod topic_config;
 
@@ -70,6 +71,7 @@ area::areas! {
     sasl: sasl::Sasl,
     admin: admin::Admin,
     groups: groups::Groups,
+    share_groups: share_groups::ShareGroups,
     records: records::Records,
 }
 

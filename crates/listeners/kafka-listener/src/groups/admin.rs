@@ -67,7 +67,7 @@ async fn list_groups(cx: &Cx) -> Result<Vec<Listing>, Refusal> {
     let asked: Vec<_> = tenures.iter().map(|tenure| tenure.ask(Request::List)).collect();
     let answers = join_all(asked).await;
 
-    let mut visible = Vec::new();
+    let mut visible = crate::share_groups::list(cx).await?;
     for ((log, tenure), answer) in logs.into_iter().zip(tenures).zip(answers) {
         let listings = match answer {
             Ok(Answer::Groups(listings)) => listings,
@@ -133,7 +133,10 @@ fn describe_member(member: ClassicMemberDescription) -> DescribedGroupMember {
 pub(super) async fn delete(cx: Cx, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut results = Vec::new();
     for id in distinct(request.groups_names) {
-        let deleted = delete_group(&cx, &id).await;
+        let deleted = match delete_group(&cx, &id).await {
+            Err(refusal) if refusal.code == Code::GroupIdNotFound => crate::share_groups::delete(&cx, &id).await,
+            deleted => deleted,
+        };
         results.push(DeletableGroupResult::default().with_error_code(error_code(&deleted)).with_group_id(id));
     }
     DeleteGroupsResponse::default().with_results(results)
