@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use broker::BrokerErrorKind;
 use broker::api::{Broker, CompactionStatus, LogRecord, SystemLog, TopicsMode};
+use broker::{BrokerConfig, BrokerErrorKind, TopicCompaction};
 use bytes::Bytes;
 use managed_ledger::ManagedLedgerConfig;
 
@@ -98,6 +98,18 @@ async fn compaction_bounds_the_log_and_keeps_the_last_values() {
     let entries = async || broker.topic_internal_stats(&partition).await.unwrap().number_of_entries;
     eventually("trimming", async || (entries().await == 0).then_some(())).await;
     assert_eq!(open(&broker).await.1, records("kept=1 many=2999"));
+    broker.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_log_that_is_written_is_compacted_without_a_request() {
+    let compaction = TopicCompaction { check_interval: Duration::ZERO, ..TopicCompaction::default() };
+    let broker = TestEnv::new().start_with(BrokerConfig { shards: Some(1), compaction, ..Default::default() }).await;
+    let (mut log, _) = open(&broker).await;
+    write(&mut log, "a=1 a=2").await;
+    let is_done = async || broker.compaction_status(&topic(PARTITION)).await.unwrap() == CompactionStatus::Succeeded;
+    eventually("compaction", async || is_done().await.then_some(())).await;
+    assert_eq!(open(&broker).await.1, records("a=2"));
     broker.shutdown().await;
 }
 
