@@ -218,7 +218,13 @@ pub(crate) fn code(error: GroupError) -> Code {
 fn find_coordinator(cx: Cx, group: StrBytes) -> BoxFuture<'static, Result<TopicName, Refusal>> {
     Box::pin(async move {
         check_group_id(&cx, &group).await?;
-        Ok(cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &group).await?)
+        let namespace = &cx.client.metadata_namespace;
+        let log = cx.shared.areas.groups.log_of(&cx.shared, namespace, &group).await;
+        if log.is_err() && matches!(cx.broker().tenant(namespace.tenant()).await, Ok(None)) {
+            let message = format!("the tenant of {namespace} does not exist: create it, or set kafkaMetadataTenant");
+            return Err(Refusal::new(Code::CoordinatorNotAvailable, message));
+        }
+        Ok(log?)
     })
 }
 

@@ -133,7 +133,7 @@ impl Group<'_> {
             resolved.names.insert(name.clone(), self.lookup(name, &topic).await?);
         }
         let Some(regex) = regex else { return Ok(resolved) };
-        let listed = self.cx.listed_topics().await?.into_iter().filter(|topic| !broker::api::is_system(topic));
+        let listed = self.cx.listed_topics().await?.into_iter();
         let named: Vec<_> = listed.map(|topic| (self.cx.kafka_name(&topic), topic)).collect();
         let pattern = regex.clone();
         // Compiling and matching can take many milliseconds, which a shard must not spend.
