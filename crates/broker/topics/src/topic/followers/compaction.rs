@@ -662,7 +662,12 @@ impl Compaction {
         let Some(threshold) = threshold(topic) else { return };
         let Some(cursor) = cursor else { return self.next_step(topic, ctx) };
         let mark_delete = topic.log.mark_delete(cursor).unwrap_or(Position::EARLIEST);
-        if !self.is_requested && bytes_after(&topic.log.stats().ledgers, mark_delete) > threshold {
+        let ledgers = topic.log.stats().ledgers;
+        // A system log waits until its writer, after the entry that opens it, has replayed it and appended more. Until
+        // then it may hold messages of Kafka-on-Pulsar, which gives different offsets the same key.
+        let is_replayed = ledgers.last().is_some_and(|last| last.closed_ms.is_none() && last.entries >= 2);
+        let may_start = is_replayed || !broker_types::is_system_log(topic.name);
+        if !self.is_requested && may_start && bytes_after(&ledgers, mark_delete) > threshold {
             self.begin(topic, ctx);
         }
     }
