@@ -31,7 +31,9 @@ class Functions:
             self.command += ["--auth-plugin", "token", "--auth-params", token]
 
     def attempt(self, *arguments: object, group: str = "functions") -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*self.command, group, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False)
+        return subprocess.run(
+            [*self.command, group, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False
+        )
 
     def run(self, *arguments: object, group: str = "functions") -> str:
         done = self.attempt(*arguments, group=group)
@@ -43,14 +45,32 @@ class Functions:
         assert done.returncode == 1, done.stdout
         return done.stderr
 
-    def up(self, *more: object, py: object = None, name: str = "up", inputs: str = "in", output: str = "out") -> list[object]:
+    def up(
+        self, *more: object, py: object = None, name: str = "up", inputs: str = "in", output: str = "out"
+    ) -> list[object]:
         """The arguments that create a function which returns its input in upper case."""
         (self.folder / "up.py").write_text(UP)
         py = py or self.folder / "up.py"
-        return ["create", "--py", py, "--classname", "up.Up", "--name", name, "--inputs", inputs, "--output", output, *more]
+        return [
+            "create",
+            "--py",
+            py,
+            "--classname",
+            "up.Up",
+            "--name",
+            name,
+            "--inputs",
+            inputs,
+            "--output",
+            output,
+            *more,
+        ]
 
     def statuses(self, name: str = "up") -> list[dict[str, Any]]:
-        return [instance["status"] for instance in self.server.get(f"/admin/v3/functions/public/default/{name}/status")["instances"]]
+        return [
+            instance["status"]
+            for instance in self.server.get(f"/admin/v3/functions/public/default/{name}/status")["instances"]
+        ]
 
     def wait_running(self, name: str = "up") -> list[dict[str, Any]]:
         def running() -> list[dict[str, Any]]:
@@ -69,8 +89,18 @@ class Worker(Server):
     def __init__(self, folder: pathlib.Path, server: Server, store: str) -> None:
         super().__init__(folder)
         self.conf = folder.with_suffix(".yml")
-        keys = {"workerId": folder.name, "workerPort": self.web_port, "bindAddress": "127.0.0.1", "workerHostname": "127.0.0.1"}
-        keys |= {"pulsarServiceUrl": server.url, "pulsarWebServiceUrl": server.web, "metadataStoreUrl": store, "downloadDirectory": folder}
+        keys = {
+            "workerId": folder.name,
+            "workerPort": self.web_port,
+            "bindAddress": "127.0.0.1",
+            "workerHostname": "127.0.0.1",
+        }
+        keys |= {
+            "pulsarServiceUrl": server.url,
+            "pulsarWebServiceUrl": server.web,
+            "metadataStoreUrl": store,
+            "downloadDirectory": folder,
+        }
         self.conf.write_text("".join(f"{key}: {value}\n" for key, value in (keys | PYTHON).items()))
 
     def start(self, wait: bool = True) -> "Worker":

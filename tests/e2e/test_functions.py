@@ -32,7 +32,9 @@ def test_the_life_of_a_function(configured, tmp_path):
     functions = Functions(server, tmp_path)
     assert functions.run("list") == "" and "doesn't exist" in functions.refused("get", "--name", "up")
     assert "also being used as an input" in functions.refused(*functions.up(output="in"))
-    assert "autoAck must be" in functions.refused(*functions.up("--auto-ack", "false", "--processing-guarantees", "ATMOST_ONCE"))
+    assert "autoAck must be" in functions.refused(
+        *functions.up("--auto-ack", "false", "--processing-guarantees", "ATMOST_ONCE")
+    )
     assert "Namespace does not exist" in functions.refused(*functions.up("--namespace", "none"))
     assert "public/functions" not in server.get("/admin/v2/namespaces/public")
 
@@ -40,7 +42,9 @@ def test_the_life_of_a_function(configured, tmp_path):
     assert subscriptions(server) == ["public/default/up"]
     assert functions.run("trigger", "--name", "up", "--trigger-value", "hi") == "HI"
     assert "already exists" in functions.refused(*functions.up())
-    assert "s3cret" not in functions.run("get", "--name", "up") + server.get("/admin/v2/functions/public/default/up", raw=True)
+    assert "s3cret" not in functions.run("get", "--name", "up") + server.get(
+        "/admin/v2/functions/public/default/up", raw=True
+    )
     assert "Input Topics cannot be altered" in functions.refused("update", "--name", "up", "--inputs", "other")
     assert "Update contains no change" in functions.refused("update", "--name", "up", "--inputs", "in")
     functions.run("putstate", "--name", "up", "--state", '{"key":"a/b","numberValue":7}')
@@ -64,7 +68,15 @@ def test_the_life_of_a_function(configured, tmp_path):
     [status] = functions.wait_running()
     functions.run("delete", "--name", "up")
     assert not is_alive(status["pid"]) and subscriptions(server) == [] and functions.run("list") == ""
-    until(lambda: not [path for path in pathlib.Path(server.folder, "functions").rglob("*") if path.is_file() and "launcher" not in path.parts])
+    until(
+        lambda: (
+            not [
+                path
+                for path in pathlib.Path(server.folder, "functions").rglob("*")
+                if path.is_file() and "launcher" not in path.parts
+            ]
+        )
+    )
     assert "s3cret" not in server.log_text()
 
 
@@ -102,7 +114,8 @@ def test_effectively_once_switches_deduplication_on(configured, tmp_path):
     functions = Functions(server, tmp_path)
     # It is larger than any other request may be.
     (tmp_path / "up.py").write_text(UP + "# padding\n" * 200_000)
-    config = f"className: up.Up\nname: up\npy: {tmp_path}/up.py\ninputs:\n  - in\noutput: out\nprocessingGuarantees: EFFECTIVELY_ONCE\n"
+    config = f"className: up.Up\nname: up\npy: {tmp_path}/up.py\ninputs:\n  - in\noutput: out\n"
+    config += "processingGuarantees: EFFECTIVELY_ONCE\n"
     (tmp_path / "up.yaml").write_text(config)
     functions.run("create", "--function-config-file", tmp_path / "up.yaml")
     assert server.get("/admin/v2/persistent/public/default/out/deduplicationEnabled") is True
@@ -125,9 +138,20 @@ def test_code_comes_only_from_allowed_places(configured, tmp_path):
     allowed.mkdir()
     (allowed / "up.py").write_text(UP)
     (allowed / "link.py").symlink_to(tmp_path / "up.py")
-    server = configured(**PYTHON, functionsDirectory=allowed, additionalEnabledFunctionsUrlPatterns=base + "/ok/.*", enablePackagesManagement="true")
+    server = configured(
+        **PYTHON,
+        functionsDirectory=allowed,
+        additionalEnabledFunctionsUrlPatterns=base + "/ok/.*",
+        enablePackagesManagement="true",
+    )
     functions = Functions(server, tmp_path)
-    outside = [f"file://{tmp_path}/up.py", f"file://{allowed}/../up.py", f"file://{allowed}/link.py", f"{base}/up.py", f"{base}/ok/%2e%2e/up.py"]
+    outside = [
+        f"file://{tmp_path}/up.py",
+        f"file://{allowed}/../up.py",
+        f"file://{allowed}/link.py",
+        f"{base}/up.py",
+        f"{base}/ok/%2e%2e/up.py",
+    ]
     for url in [*outside, "function://public/default/f@..%2F..%2Fx"]:
         assert re.search("url is not valid|Invalid package", functions.refused(*functions.up(py=url))), url
     assert asked == []
@@ -151,21 +175,34 @@ def test_rights_of_callers_and_of_functions(configured, tmp_path):
 
     key = tmp_path / "secret.key"
     hulse("create-secret-key", "--output", key)
-    tokens = {role: hulse("create", "--secret-key", f"file://{key}", "--subject", role) for role in ("root", "dev", "hulse-internal:functions-worker")}
+    tokens = {
+        role: hulse("create", "--secret-key", f"file://{key}", "--subject", role)
+        for role in ("root", "dev", "hulse-internal:functions-worker")
+    }
     provider = "org.apache.pulsar.broker.authentication.AuthenticationProviderToken"
-    secured = {"authenticationEnabled": "true", "authorizationEnabled": "true", "authenticationProviders": provider, "superUserRoles": "root"}
-    server = configured(headers={"Authorization": f"Bearer {tokens['root']}"}, tokenSecretKey=f"file://{key}", **secured, **PYTHON)
+    secured = {
+        "authenticationEnabled": "true",
+        "authorizationEnabled": "true",
+        "authenticationProviders": provider,
+        "superUserRoles": "root",
+    }
+    server = configured(
+        headers={"Authorization": f"Bearer {tokens['root']}"}, tokenSecretKey=f"file://{key}", **secured, **PYTHON
+    )
     root, dev, reserved = (Functions(server, tmp_path, token) for token in tokens.values())
 
     def grant(path, *actions):
         assert server.call("POST", f"/admin/v2/{path}/permissions/dev", actions)[0] == 204
 
     # It reports whether it could publish to a topic that is not its own.
-    code = UP.replace("return str(input).upper()", """try:
+    code = UP.replace(
+        "return str(input).upper()",
+        """try:
             context.publish("persistent://public/default/other", "x")
         except Exception:
             return "refused"
-        return "published\"""")
+        return "published\"""",
+    )
     (tmp_path / "own").mkdir()
     (tmp_path / "own/up.py").write_text(code)
     root.run(*root.up(py=tmp_path / "own/up.py"))
@@ -186,7 +223,9 @@ def test_rights_of_callers_and_of_functions(configured, tmp_path):
     dev.run(*dev.up(name="mine"))
     dev.wait_running("mine")
     server.headers["Authorization"] = f"Bearer {tokens['dev']}"
-    assert [server.call("GET", path)[0] for path in ("/admin/v3/functions/connectors", "/admin/v2/worker/connectors")] == [401, 401]
+    assert [
+        server.call("GET", path)[0] for path in ("/admin/v3/functions/connectors", "/admin/v2/worker/connectors")
+    ] == [401, 401]
 
 
 def test_the_worker_is_off_or_refuses_browsers_where_it_has_no_authentication(configured):
@@ -208,7 +247,13 @@ def test_localrun(configured, tmp_path):
     results = client.subscribe("out", "s")
     with subprocess.Popen([BINARY, "admin", "functions", "localrun", *arguments], env=environment) as running:
         try:
-            until(lambda: server.call("GET", "/admin/v2/persistent/public/default/in/subscriptions")[1] == '["public/default/up"]', 60)
+            until(
+                lambda: (
+                    server.call("GET", "/admin/v2/persistent/public/default/in/subscriptions")[1]
+                    == '["public/default/up"]'
+                ),
+                60,
+            )
             client.create_producer("in").send(b"hi")
             assert results.receive(60_000).data() == b"HI"
         finally:
@@ -238,11 +283,16 @@ def test_instances_follow_the_workers_and_never_run_twice(configured, tmp_path):
 
         def wait_for(**expected):
             def is_spread():
-                consumers = server.get("/admin/v2/persistent/public/default/in/stats")["subscriptions"]["public/default/up"]["consumers"]
+                consumers = server.get("/admin/v2/persistent/public/default/in/stats")["subscriptions"][
+                    "public/default/up"
+                ]["consumers"]
                 ids = [consumer["metadata"]["instance_id"] for consumer in consumers]
                 assert len(ids) == len(set(ids)), ids
                 time.sleep(0.1)
-                return collections.Counter(status["workerId"] for status in functions.statuses() if status["running"]) == expected
+                return (
+                    collections.Counter(status["workerId"] for status in functions.statuses() if status["running"])
+                    == expected
+                )
 
             until(is_spread, 90, str(expected))
 
