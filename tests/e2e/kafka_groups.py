@@ -1,17 +1,20 @@
 """Two longer checks of consumer groups: the time to a new group's first record, and Java members of both protocols."""
 
+import argparse
 import contextlib
 import pathlib
 import subprocess
+import tempfile
 import time
 from typing import Any
 
+from kafka_clients import java
 from kafka_support import SECONDS, KafkaServer, consume, produce, result
 
 FIRST_RECORD_MS = 300
 
 
-def first_record(server: KafkaServer, _folder: pathlib.Path) -> None:
+def first_record(server: KafkaServer) -> None:
     """The first group also pays for creating the offsets topic, and each group for opening its partition."""
     server.create_topic("t")
     produce(server.producer(), "t", [b"m"])
@@ -27,12 +30,12 @@ def first_record(server: KafkaServer, _folder: pathlib.Path) -> None:
     assert max(times) <= FIRST_RECORD_MS, times
 
 
-def mixed_group(server: KafkaServer, java: list[str]) -> None:
+def mixed_group(server: KafkaServer) -> None:
     """Java members of both protocols and librdkafka share a group, which is classic again when two have left."""
     server.create_topic("t", 12)
     admin = server.admin()
     cooperative = "partition.assignment.strategy=org.apache.kafka.clients.consumer.CooperativeStickyAssignor"
-    console = [*java, "org.apache.kafka.tools.consumer.ConsoleConsumer", "--bootstrap-server", server.bootstrap]
+    console = [*java(), "org.apache.kafka.tools.consumer.ConsoleConsumer", "--bootstrap-server", server.bootstrap]
 
     def wait_for(kind: str, shares: list[int], consumer: Any = None) -> None:
         deadline = time.monotonic() + 2 * SECONDS
@@ -64,3 +67,24 @@ def mixed_group(server: KafkaServer, java: list[str]) -> None:
         consumer.close()
         newer.terminate()
         wait_for("CLASSIC", [12])
+
+
+def main() -> None:
+    parts = {"first-record": first_record, "mixed-group": mixed_group}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=parts, help="run one check instead of both")
+    only = parser.parse_args().only
+    for part in [only] if only else parts:
+        with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
+            server = KafkaServer(pathlib.Path(folder) / "data")
+            try:
+                server.start()
+                parts[part](server)
+            finally:
+                server.stop()
+            assert server.unannounced() == [], server.unannounced()[:5]
+        print(f"{part}: passed")
+
+
+if __name__ == "__main__":
+    main()
