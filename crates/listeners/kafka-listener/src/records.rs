@@ -26,12 +26,14 @@ mod reading;
 mod time_search;
 mod transactional;
 
+use std::task::{Context, Poll};
+
 use kafka_protocol::messages::ApiKey;
 use kafka_records::{Codec, EntryFormat};
 
 use self::partition::Partitions;
 use self::producer_ids::ProducerIds;
-use crate::{Api, Area, Sample, Settings, api};
+use crate::{Api, Area, ConnectionState, Sample, Settings, api};
 
 pub(crate) use self::background::in_background;
 pub(crate) use self::reading::{joined_batch, read_options};
@@ -74,6 +76,10 @@ impl Area for Records {
             entry_format: settings.records.entry_format.parse().expect("the configuration has checked the format"),
             fetch_codec: Some(codec).filter(|codec| *codec != Codec::None),
         }
+    }
+
+    fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
+        fetch::poll_unread(state, cx)
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {

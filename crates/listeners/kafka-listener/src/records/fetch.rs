@@ -40,6 +40,9 @@ const READ_WAIT: Duration = Duration::from_secs(5);
 /// The pause between two looks at an exhausted memory budget.
 const MEMORY_RETRY: Duration = Duration::from_millis(20);
 
+/// A connection that has not taken its answer after this long is closed if others lack memory.
+const UNREAD_LIFETIME: Duration = Duration::from_secs(5);
+
 /// A partition that no request has named for this long is closed.
 const UNUSED_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -60,6 +63,8 @@ pub(super) struct Fetching {
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
+    /// Runs while the socket does not take the last answer.
+    unread: Option<Pin<Box<Sleep>>>,
 }
 
 /// One partition of a connection.
@@ -157,6 +162,23 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     Poll::Ready(Reply::Now(Body::Charged(parts, bytes)))
 }
 
+/// Ready if the connection must be closed, because its client does not read and holds memory that others need.
+pub(super) fn poll_unread(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
+    let Some(fetching) = &mut state.areas.records.fetching else { return Poll::Pending };
+    if state.outbox.bytes() == 0 {
+        fetching.unread = None;
+        return Poll::Pending;
+    }
+    let unread = fetching.unread.get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
+    loop {
+        ready!(unread.as_mut().poll(cx));
+        if free_bytes(&state.shared.broker, false) == 0 {
+            return Poll::Ready("the client does not read its messages, and others need the memory");
+        }
+        unread.as_mut().reset(Instant::now() + UNREAD_LIFETIME / 5);
+    }
+}
+
 impl Fetching {
     fn new(now: Instant) -> Fetching {
         Fetching {
@@ -169,6 +191,7 @@ impl Fetching {
             is_known_to_read: false,
             has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
+            unread: None,
         }
     }
 
@@ -282,6 +305,7 @@ impl Fetching {
         });
         let parts = encode(answers.collect(), request.isolation, request.cx.version);
         self.slots.clear();
+        self.unread = None;
         self.has_answered_with_messages |= request.bytes > 0;
         (parts, request.bytes, shard)
     }
@@ -396,7 +420,11 @@ impl Reader {
         (request.reading, slot.is_working) = (request.reading + 1, true);
         let max_bytes = slot.max_bytes.saturating_sub(slot.bytes).min(request.read_bytes);
         let (fetch, options) = (Fetch { offset, max_bytes, isolation: request.isolation }, request.options);
+        // Without this, all connections that look at the budget before their reads end would take the same memory.
+        let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
+        let reserved = Held::new(account, open.partition.read_bytes.load(Relaxed));
         let reading = Box::pin(async move {
+            let _reserved = reserved;
             let result = open.read(fetch, options).await;
             (open, result)
         });
@@ -415,6 +443,7 @@ impl Reader {
             Ok(read) => {
                 let account = request.cx.shared.areas.records.partitions.read_account(request.cx.broker());
                 let memory = Held::new(account, read.bytes);
+                open.partition.read_bytes.store(read.bytes, Relaxed);
                 self.finished = Some((fetch, read, memory));
             }
             Err(FetchError::Moved) => return ReaderState::Closed,

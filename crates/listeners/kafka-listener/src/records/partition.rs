@@ -22,6 +22,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the counters of a partition outlive its last connection.
 const KEPT_UNUSED: Duration = Duration::from_secs(600);
 
+/// The estimate for a partition's first read: what clients ask for by default.
+const FIRST_READ_BYTES: usize = 1 << 20;
+
 /// The partitions of one request that are opened at the same time.
 pub(super) const MAX_OPENING: usize = 64;
 
@@ -70,6 +73,8 @@ pub(super) struct Partition {
     pub(super) converting_in_background: Mutex<()>,
     /// The connections that fetch from the partition.
     pub(super) readers: AtomicUsize,
+    /// The size of the last read, which is the estimate for the next.
+    pub(super) read_bytes: AtomicUsize,
     pub(super) spans: Mutex<Spans>,
     pub(super) has_warned: AtomicBool,
 }
@@ -166,6 +171,7 @@ impl Partitions {
             converting_on_shard: Mutex::default(),
             converting_in_background: Mutex::default(),
             readers: AtomicUsize::new(0),
+            read_bytes: AtomicUsize::new(FIRST_READ_BYTES),
             spans: Mutex::default(),
             has_warned: AtomicBool::new(false),
         });
