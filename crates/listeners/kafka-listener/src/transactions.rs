@@ -1,0 +1,236 @@
+//! Kafka's transactions.
+//!
+//! The owner of a partition of `__transaction_state` coordinates the transactional ids that hash to it. The decisions
+//! are in the `kafka-transactions` crate, and `driver` runs them on that log. A transaction's messages and markers are
+//! Pulsar's, so Pulsar consumers see exactly the committed messages.
+//!
+//! The broker that stores a message or an offset first asks the coordinator for the producer's open transaction
+//! (`participants`). `peers` carries such requests between brokers, and `requests` has the handlers for clients.
+
+mod driver;
+mod participants;
+mod peers;
+mod requests;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use authorization::Permission;
+use broker::api::{BrokerError, BrokerErrorKind, Domain, NamespaceName, Resource, TopicName};
+use kafka_protocol::protocol::StrBytes;
+use kafka_transactions::{Action, Caller, Granted, Request};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tracing::warn;
+
+use self::driver::Command;
+use self::participants::Verified;
+use crate::{Api, Area, Code, Cx, FindCoordinator, Refusal, Settings, Shared, api};
+
+pub(crate) use self::participants::{transaction_of, verify_offsets};
+pub(crate) use self::requests::init_producer;
+
+const LOG: &str = "__transaction_state";
+
+/// FindCoordinator's key type for transactional ids.
+const KEY_TYPE: i8 = 1;
+
+/// Capacity of a coordinator's queue. When it is full, callers wait.
+const MAX_WAITING: usize = 1000;
+
+/// How often the broker looks for logs that it owns and does not coordinate.
+const RESUME_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The longest transactional id in bytes, which is that of the versions whose strings have a 16-bit length.
+const MAX_ID_BYTES: usize = i16::MAX as usize;
+
+/// The coordinators that run on this broker.
+#[derive(Default)]
+pub(crate) struct Transactions {
+    /// The queue of each coordinator, by its log. A closed queue means that the coordinator has stopped.
+    running: Mutex<HashMap<TopicName, mpsc::Sender<Command>>>,
+    /// Notified whenever a coordinator is started.
+    started: Notify,
+    verified: Verified,
+}
+
+impl Area for Transactions {
+    type Connection = ();
+
+    // The later versions belong to `transaction.version` 2, which is not offered.
+    const APIS: &'static [Api] = &[
+        api!(AddPartitionsToTxn, 0..=3, requests::add_partitions),
+        api!(AddOffsetsToTxn, 0..=4, requests::add_offsets),
+        api!(EndTxn, 0..=4, requests::end),
+        api!(DescribeTransactions, 0..=0, requests::describe),
+        api!(ListTransactions, 0..=1, requests::list),
+    ];
+
+    const COORDINATORS: &'static [(i8, FindCoordinator)] =
+        &[(KEY_TYPE, |cx: Cx, id: StrBytes| Box::pin(async move { log_of(&cx, &id).await }))];
+
+    fn new(_: &Settings) -> Self {
+        Self::default()
+    }
+
+    fn is_enabled(settings: &Settings) -> bool {
+        settings.transactions.is_enabled
+    }
+
+    fn start(shared: &Arc<Shared>) {
+        if Self::is_enabled(&shared.settings) {
+            let weak = Arc::downgrade(shared);
+            shared.broker.set_external_coordinator(Box::new(peers::Service(weak.clone())));
+            // The task ends with its shard.
+            shared.broker.spawn_on(0, move || supervise(weak));
+        }
+    }
+}
+
+/// Returns the partition of the log whose owner coordinates a transactional id. The log is created if necessary.
+async fn log_of(cx: &Cx, id: &str) -> Result<TopicName, Refusal> {
+    let settings = &cx.shared.settings.transactions;
+    if !settings.is_enabled {
+        let message = "transactions are disabled: set transactionCoordinatorEnabled to true";
+        return Err(Refusal::new(Code::UnsupportedVersion, message));
+    }
+    if id.is_empty() || id.len() > MAX_ID_BYTES {
+        return Err(Refusal::new(Code::InvalidRequest, format!("a transactional id has 1 to {MAX_ID_BYTES} bytes")));
+    }
+    let log = log_in(&cx.client.metadata_namespace);
+    let partitions = cx.broker().create_system_log(&log, settings.log_partitions).await.map_err(unavailable)?;
+    Ok(log.partition(kafka_groups::partition_of(id, partitions)))
+}
+
+fn log_in(namespace: &NamespaceName) -> TopicName {
+    TopicName::of(Domain::Persistent, namespace, LOG).expect("the name of the log is valid in any namespace")
+}
+
+/// Returns the partitions of a namespace's log that have records and are served here; `None` if there is no log.
+async fn own_logs(shared: &Shared, namespace: &NamespaceName) -> Result<Option<Vec<TopicName>>, BrokerError> {
+    let log = log_in(namespace);
+    let metadata = match shared.broker.partitioned_metadata(&log).await {
+        Ok(Some(metadata)) => metadata,
+        Err(error) if !matches!(error.kind, BrokerErrorKind::NotFound | BrokerErrorKind::TopicNotFound) => {
+            return Err(error);
+        }
+        Ok(None) | Err(_) => return Ok(None),
+    };
+    let mut own = Vec::new();
+    for partition in (0..metadata.partitions).map(|index| log.partition(index)) {
+        if shared.areas.transactions.queue(&partition).is_some() || shared.broker.owns_stored(&partition).await? {
+            own.push(partition);
+        }
+    }
+    Ok(Some(own))
+}
+
+async fn caller_of(cx: &Cx) -> Result<Caller, Refusal> {
+    let is_unrestricted = cx.may(Permission::SuperUser, Resource::Cluster).await;
+    let is_unrestricted =
+        is_unrestricted.map_err(|refusal| Refusal { code: Code::CoordinatorNotAvailable, ..refusal })?;
+    Ok(Caller { role: cx.client.caller.role().map(Arc::from), is_restricted: !is_unrestricted })
+}
+
+/// Sends a client's request to the coordinator of its transactional id, which must be on this broker.
+async fn ask(cx: &Cx, id: &str, action: Action) -> Result<Granted, Refusal> {
+    let log = log_of(cx, id).await?;
+    ask_here(&cx.shared, &log, Request { id: id.into(), caller: caller_of(cx).await?, action }).await
+}
+
+async fn ask_here(shared: &Arc<Shared>, log: &TopicName, request: Request) -> Result<Granted, Refusal> {
+    use kafka_transactions::Refusal as Refused;
+    send(shared, log, |reply| Command::Request(request, reply)).await?.map_err(|refused| {
+        let code = match refused {
+            Refused::InvalidTimeout => Code::InvalidTransactionTimeout,
+            Refused::NotOwner => Code::TransactionalIdAuthorizationFailed,
+            Refused::UnknownProducer => Code::InvalidProducerIdMapping,
+            Refused::Fenced => Code::ProducerFenced,
+            Refused::InvalidState => Code::InvalidTxnState,
+            Refused::Busy => Code::ConcurrentTransactions,
+            Refused::TooLarge => Code::InvalidRequest,
+            Refused::Full => Code::CoordinatorNotAvailable,
+        };
+        Refusal::new(code, refused.to_string())
+    })
+}
+
+/// Sends a command to the coordinator of a log, which is started if it is not running.
+async fn send<T>(
+    shared: &Arc<Shared>,
+    log: &TopicName,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Result<T, Refusal> {
+    let (reply, answer) = oneshot::channel();
+    // A coordinator that cannot start, or stops, drops its commands.
+    let _ = run(shared, log).send(command(reply)).await;
+    answer.await.map_err(|_| Refusal::new(Code::NotCoordinator, format!("this broker does not serve {log}")))
+}
+
+/// Returns the queue of a log's coordinator, which is started if it is not running.
+fn run(shared: &Arc<Shared>, log: &TopicName) -> mpsc::Sender<Command> {
+    let transactions = &shared.areas.transactions;
+    let mut running = transactions.running.lock();
+    if let Some(queue) = running.get(log).filter(|queue| !queue.is_closed()) {
+        return queue.clone();
+    }
+    let (queue, commands) = mpsc::channel(MAX_WAITING);
+    running.retain(|_, queue| !queue.is_closed());
+    running.insert(log.clone(), queue.clone());
+    transactions.started.notify_one();
+    let (broker, shared, log) = (&shared.broker, Arc::clone(shared), log.clone());
+    // The task ends when its log is closed, which happens with the broker's other topics.
+    broker.spawn_on(log.bundle_hash() as usize % broker.shards(), move || driver::run(shared, log, commands));
+    queue
+}
+
+impl Transactions {
+    fn queue(&self, log: &TopicName) -> Option<mpsc::Sender<Command>> {
+        self.running.lock().get(log).filter(|queue| !queue.is_closed()).cloned()
+    }
+}
+
+/// Keeps the coordinators of this broker running, so that transactions end even if no client returns for them.
+async fn supervise(shared: Weak<Shared>) {
+    while let Some(shared) = shared.upgrade() {
+        match resume(&shared).await {
+            // No other broker creates a log for a standalone, so it needs no timer until a coordinator starts.
+            Ok(false) if shared.broker.config().initializes_cluster => {
+                shared.areas.transactions.started.notified().await
+            }
+            Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
+                warn!(%error, "cannot look for the logs of Kafka transactions, trying again");
+            }
+            Ok(_) | Err(_) => {}
+        }
+        drop(shared);
+        tokio::time::sleep(RESUME_INTERVAL).await;
+    }
+}
+
+/// Starts the coordinators of the logs that are served here. Returns whether any log exists.
+async fn resume(shared: &Arc<Shared>) -> Result<bool, BrokerError> {
+    let default = &shared.settings.metadata_namespace;
+    let mut namespaces = vec![default.clone()];
+    if shared.settings.has_metadata_per_tenant {
+        let others = shared.broker.tenants().await?.into_iter().filter(|tenant| tenant != default.tenant());
+        namespaces
+            .extend(others.filter_map(|one| NamespaceName::parse(&format!("{one}/{}", default.local_name())).ok()));
+    }
+    let (mut has_log, mut failure) = (false, None);
+    for namespace in namespaces {
+        match own_logs(shared, &namespace).await {
+            Ok(logs) => {
+                has_log |= logs.is_some();
+                logs.iter().flatten().for_each(|log| drop(run(shared, log)));
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map_or(Ok(has_log), Err)
+}
+
+fn unavailable(error: BrokerError) -> Refusal {
+    Refusal::new(Code::CoordinatorNotAvailable, error.message)
+}

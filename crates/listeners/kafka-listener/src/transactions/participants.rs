@@ -1,0 +1,188 @@
+//! The participants of a transaction: how they learn that a producer may write to them, and how they get the outcome.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker::api::{Outcome as PulsarOutcome, TopicName, TxnId, since_start};
+use kafka_transactions::{Action, MAX_TIMEOUT_MS, Outcome, Participant, Producer, Request, TransactionId};
+use parking_lot::Mutex;
+use tracing::debug;
+
+use super::{ask_here, caller_of, log_of, peers, unavailable};
+use crate::{Code, Cx, Refusal, Shared};
+
+/// How long a verification is remembered. No transaction is open for longer.
+const REMEMBERED: Duration = Duration::from_millis(MAX_TIMEOUT_MS as u64);
+
+/// Verifications are first dropped when there are this many.
+const MIN_CAPACITY: usize = 1024;
+
+/// The outcome of a transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ending {
+    pub(super) transaction: TransactionId,
+    pub(super) producer_id: i64,
+    pub(super) outcome: Outcome,
+}
+
+/// The last transaction that was verified here for each participant and producer id.
+#[derive(Default)]
+pub(super) struct Verified(Mutex<Verifications>);
+
+#[derive(Default)]
+struct Verifications {
+    last: HashMap<(TopicName, i64), Verification>,
+    /// The size at which old ones are dropped next.
+    capacity: usize,
+}
+
+struct Verification {
+    /// Who asked what.
+    request: Request,
+    transaction: TransactionId,
+    at: Duration,
+}
+
+/// Returns the open transaction of a producer that has added `partition` to it. The refusal is one for Produce.
+pub(crate) async fn transaction_of(
+    cx: &Cx,
+    transactional_id: &str,
+    producer_id: i64,
+    epoch: i16,
+    partition: &TopicName,
+) -> Result<TxnId, Refusal> {
+    let found = async {
+        let (shared, producer) = (&cx.shared, Producer { id: producer_id, epoch });
+        let (log, request) =
+            verification(cx, transactional_id, producer, Participant::Messages(partition.as_str().into())).await?;
+        let verified = &shared.areas.transactions.verified;
+        // A producer begins its next transaction only when this one has its marker. So while the topic has it open, the
+        // coordinator on another broker need not be asked again.
+        if let Some(known) = verified.answer_to(partition, producer_id, &request).map(pulsar_id)
+            && shared.broker.buffer_stats(partition, Some(known)).await.is_ok_and(|stats| stats.first_message.is_some())
+        {
+            return Ok(known);
+        }
+        shared.broker.announce_once(partition).await.map_err(unavailable)?;
+        let Some(transaction) = peers::verify(shared, &log, &request).await? else {
+            return verify_here(shared, &log, request).await.map(pulsar_id);
+        };
+        verified.remember(partition, producer_id, request, transaction);
+        Ok(pulsar_id(transaction))
+    };
+    // Clients do not expect the errors of a coordinator from Produce, and repeat it after this one.
+    found.await.map_err(|refusal| for_participant(refusal, Code::NotEnoughReplicas))
+}
+
+/// Checks that the producer has an open transaction to which it has added `log`, a partition of `__consumer_offsets`.
+pub(crate) async fn verify_offsets(
+    cx: &Cx,
+    transactional_id: &str,
+    producer_id: i64,
+    epoch: i16,
+    log: &TopicName,
+) -> Result<(), Refusal> {
+    let found = async {
+        let (shared, producer) = (&cx.shared, Producer { id: producer_id, epoch });
+        let (own_log, request) =
+            verification(cx, transactional_id, producer, Participant::Offsets(log.as_str().into())).await?;
+        let transaction = match peers::verify(shared, &own_log, &request).await? {
+            Some(transaction) => transaction,
+            None => verify_here(shared, &own_log, request.clone()).await?,
+        };
+        shared.areas.transactions.verified.remember(log, producer_id, request, transaction);
+        Ok(())
+    };
+    found.await.map_err(|refusal| for_participant(refusal, Code::CoordinatorNotAvailable))
+}
+
+/// Asks the coordinator on this broker for the transaction of an [`Action::Verify`].
+pub(super) async fn verify_here(
+    shared: &Arc<Shared>,
+    log: &TopicName,
+    request: Request,
+) -> Result<TransactionId, Refusal> {
+    let transaction = ask_here(shared, log, request).await?.transaction;
+    transaction.ok_or_else(|| Refusal::new(Code::InvalidTxnState, "the producer has no open transaction"))
+}
+
+/// Tells a participant on any broker the outcome. Returns false if that must be tried again.
+pub(super) async fn deliver(shared: &Arc<Shared>, participant: &Participant, ending: Ending, oldest: u64) -> bool {
+    // A name that is not a topic's has nothing to end.
+    let Ok(topic) = TopicName::parse(participant.topic()) else { return true };
+    if let Participant::Messages(_) = participant {
+        let outcome = match ending.outcome {
+            Outcome::Committed => PulsarOutcome::Committed,
+            Outcome::Aborted => PulsarOutcome::Aborted,
+        };
+        return shared.broker.deliver_outcome(&topic, pulsar_id(ending.transaction), outcome, oldest).await;
+    }
+    let ended = match peers::end_offsets(shared, &topic, ending).await {
+        Ok(None) => end_offsets_here(shared, &topic, ending).await,
+        elsewhere => elsewhere.map(drop),
+    };
+    ended
+        .inspect_err(|refusal| debug!(log = %topic, error = refusal.message, "cannot end a transaction's offsets"))
+        .is_ok()
+}
+
+/// Commits or drops the offsets that a transaction has in a log of groups on this broker.
+pub(super) async fn end_offsets_here(shared: &Arc<Shared>, log: &TopicName, ending: Ending) -> Result<(), Refusal> {
+    // Groups know only the producer id. A repeated delivery that comes late must not end the next transaction.
+    if shared.areas.transactions.verified.last(log, ending.producer_id).is_some_and(|last| last > ending.transaction) {
+        return Ok(());
+    }
+    let is_committed = ending.outcome == Outcome::Committed;
+    let ended = shared.areas.groups.end_transaction(shared, log, ending.producer_id, is_committed).await;
+    ended.map_err(|error| Refusal::new(Code::CoordinatorNotAvailable, format!("cannot write to {log}: {error:?}")))
+}
+
+async fn verification(
+    cx: &Cx,
+    id: &str,
+    producer: Producer,
+    participant: Participant,
+) -> Result<(TopicName, Request), Refusal> {
+    let (log, caller) = (log_of(cx, id).await?, caller_of(cx).await?);
+    Ok((log, Request { id: id.into(), caller, action: Action::Verify { producer, participant } }))
+}
+
+/// Translates a coordinator's refusal for a client that has asked a participant.
+fn for_participant(refusal: Refusal, retried: Code) -> Refusal {
+    let code = match refusal.code {
+        Code::ProducerFenced => Code::InvalidProducerEpoch,
+        Code::NotCoordinator | Code::CoordinatorNotAvailable => retried,
+        code => code,
+    };
+    Refusal { code, ..refusal }
+}
+
+fn pulsar_id(id: TransactionId) -> TxnId {
+    TxnId::new(id.coordinator, id.sequence)
+}
+
+impl Verified {
+    fn last(&self, participant: &TopicName, producer_id: i64) -> Option<TransactionId> {
+        self.0.lock().last.get(&(participant.clone(), producer_id)).map(|last| last.transaction)
+    }
+
+    /// The transaction that the same request got the last time.
+    fn answer_to(&self, participant: &TopicName, producer_id: i64, request: &Request) -> Option<TransactionId> {
+        let all = self.0.lock();
+        let last = all.last.get(&(participant.clone(), producer_id));
+        last.filter(|last| last.request == *request).map(|last| last.transaction)
+    }
+
+    fn remember(&self, participant: &TopicName, producer_id: i64, request: Request, transaction: TransactionId) {
+        let (mut all, at) = (self.0.lock(), since_start());
+        if all.last.len() >= all.capacity {
+            all.last.retain(|_, last| at < last.at + REMEMBERED);
+            all.capacity = MIN_CAPACITY.max(2 * all.last.len());
+        }
+        let key = (participant.clone(), producer_id);
+        if all.last.get(&key).is_none_or(|last| last.transaction <= transaction) {
+            all.last.insert(key, Verification { request, transaction, at });
+        }
+    }
+}
