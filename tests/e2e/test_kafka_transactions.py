@@ -181,7 +181,7 @@ def test_an_open_transaction_holds_readers_back_and_survives_a_crash(server):
 
 
 def test_a_transaction_times_out_although_no_kafka_client_returns(server):
-    lost = producer(server, **{"transaction.timeout.ms": 3000, "socket.timeout.ms": 2000})
+    lost = producer(server, **{"transaction.timeout.ms": 5000, "socket.timeout.ms": 2000})
     begin(lost, "lost")
     server.kill9()
     del lost
@@ -224,7 +224,8 @@ def test_transactions_span_brokers_and_outlive_their_coordinators(tmp_path):
         server, count = create_topics(brokers[0], partitions=8), 8
         # Each broker has a partition, so one of them is not the transaction's coordinator.
         for partition in range(count):
-            brokers[partition % 2].get(f"/lookup/v2/topic/persistent/public/default/out-partition-{partition}?authoritative=true")
+            lookup = f"/lookup/v2/topic/persistent/public/default/out-partition-{partition}"
+            brokers[partition % 2].get(f"{lookup}?authoritative=true")
         one = producer(server)
         for number, is_committed in enumerate([True, False, True, True]):
             begin(one, f"{number}a", count)
