@@ -20,6 +20,7 @@
 //! | topic ids, and the creation and deletion of topics | `catalog` |
 //! | what a topic config means | `topic_config` |
 //! | the addresses that clients are given | `nodes`, `discovery` |
+//! | transactions | `transactions`; the decisions are in `kafka-transactions` |
 //! | authentication | `sasl` |
 //! | requests of admin clients | `admin` |
 //! | consumer groups, their offsets and who may use them | `groups`; the decisions are in `kafka-groups` |
@@ -46,6 +47,7 @@ mod settings;
 mod share_groups;
 mod stored;
 mod topic_config;
+mod transactions;
 
 use std::sync::Arc;
 
@@ -70,6 +72,7 @@ area::areas! {
     discovery: discovery::Discovery,
     sasl: sasl::Sasl,
     admin: admin::Admin,
+    transactions: transactions::Transactions,
     groups: groups::Groups,
     share_groups: share_groups::ShareGroups,
     records: records::Records,

@@ -120,8 +120,9 @@ pub(super) async fn commit_in_transaction(cx: Cx, request: TxnOffsetCommitReques
 }
 
 /// Succeeds if the producer's transaction is open and will report its outcome to `log`.
-async fn verify_transaction(_cx: &Cx, _request: &TxnOffsetCommitRequest, _log: &TopicName) -> Result<(), Refusal> {
-    Err(Refusal::new(Code::InvalidTxnState, "the producer has no open transaction"))
+async fn verify_transaction(cx: &Cx, request: &TxnOffsetCommitRequest, log: &TopicName) -> Result<(), Refusal> {
+    let (producer_id, epoch) = (request.producer_id.0, request.producer_epoch);
+    crate::transactions::verify_offsets(cx, &request.transactional_id, producer_id, epoch, log).await
 }
 
 pub(super) async fn delete(cx: Cx, request: OffsetDeleteRequest) -> OffsetDeleteResponse {

@@ -4,19 +4,19 @@ use broker::api::{TopicName, TxnId};
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse};
 use kafka_records::Producer;
 
-use crate::{Code, Cx, Refusal};
+use crate::{Cx, Refusal};
 
 /// Returns the transaction in which a producer may write to a partition.
 pub(super) async fn transaction_of(
-    _cx: &Cx,
+    cx: &Cx,
     transactional_id: &str,
-    _producer: Producer,
-    _partition: &TopicName,
+    producer: Producer,
+    partition: &TopicName,
 ) -> Result<TxnId, Refusal> {
-    Err(Refusal::new(Code::InvalidTxnState, format!("`{transactional_id}` has no open transaction")))
+    crate::transactions::transaction_of(cx, transactional_id, producer.id, producer.epoch, partition).await
 }
 
 /// Serves an InitProducerId that has a transactional id.
-pub(super) async fn init_producer_id(_cx: Cx, _request: InitProducerIdRequest) -> InitProducerIdResponse {
-    InitProducerIdResponse::default().with_error_code(Code::UnsupportedVersion.code()).with_producer_epoch(-1)
+pub(super) async fn init_producer_id(cx: Cx, request: InitProducerIdRequest) -> InitProducerIdResponse {
+    crate::transactions::init_producer(cx, request).await
 }
