@@ -360,7 +360,9 @@ def main() -> None:
     for part in parts:
         began = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
-            server = KafkaServer(pathlib.Path(folder) / "data")
+            # One test of franz-go sends a record of 5 MiB, which with its batch is just above the default limit.
+            settings = {"maxMessageSize": 8 << 20} if part == "franz-go-tests" else {}
+            server = KafkaServer(pathlib.Path(folder) / "data", settings=settings)
             try:
                 server.start()
                 PARTS[part](server, pathlib.Path(folder))
