@@ -240,4 +240,6 @@ def test_transactions_span_brokers_and_outlive_their_coordinators(tmp_path):
         assert len({partition.leader for partition in one.list_topics("out").topics["out"].partitions.values()}) == 2
         assert read(server, partitions=count)[0] == [["0a", "0b", "2a", "2b", "3a", "3b"]] * count
     finally:
-        running.stop()
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(running.stop)
+            running.stop_brokers()
