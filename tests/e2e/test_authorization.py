@@ -45,7 +45,7 @@ def test_grants_decide_until_they_are_taken_back(guarded):
     assert status == 401 and "LIST_TENANTS" in str(answer)
 
 
-def test_only_a_reader_of_the_source_may_announce_its_entries_to_a_shadow(guarded):
+def test_only_a_superuser_may_announce_entries_to_a_shadow(guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin")
     source, shadow = "persistent://public/default/source", "persistent://public/default/shadow"
     topics = "/admin/v2/persistent/public/default"
@@ -56,8 +56,13 @@ def test_only_a_reader_of_the_source_may_announce_its_entries_to_a_shadow(guarde
     with pytest.raises(pulsar.AuthorizationError):
         guest.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
     assert server.call("POST", f"{topics}/source/permissions/guest", ["consume"])[0] == 204
-    guest.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
+    # A reader could announce a future position, and would keep its access after losing the permission.
+    with pytest.raises(pulsar.AuthorizationError):
+        guest.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
     guest.close()
+    broker = client(server, pulsar.AuthenticationToken(token("admin")))
+    broker.create_producer(shadow, producer_name=f"pulsar.repl-{source}-->{shadow}")
+    broker.close()
 
 
 def test_websockets_get_no_more_than_their_own_rights_and_no_longer(guarded):

@@ -45,6 +45,8 @@ def test_each_partition_of_a_shadow_follows_its_source(server):
     assert sorted(receive(consumer, 40), key=lambda one: one[0]) == sorted(sent, key=lambda one: one[0])
     with pytest.raises(pulsar.NotAllowedError):
         client.create_producer(SHADOW, schema=StringSchema())
+    status, answer = server.call("POST", "/admin/v2/schemas/public/default/audit/schema", {"type": "INT32", "schema": ""})
+    assert status == 412 and "upload the schema there" in answer
     assert server.get("/admin/v2/schemas/public/default/audit/schema")["type"] == "STRING"
     client.close()
     status, answer = server.call("DELETE", ADMIN + "orders/partitions")
@@ -114,6 +116,66 @@ def test_a_shadow_that_its_source_does_not_list_sees_nothing(server):
     admin(server, f"topics create-shadow-topic {SHADOW} --source {SOURCE}")
     assert ledgers(server, "audit") == []
     assert server.call("GET", "/admin/v2/schemas/public/default/audit/schema")[0] == 404
+
+
+def test_a_shadow_in_a_namespace_with_deduplication_sees_only_and_all_that_is_announced(server):
+    admin(server, "namespaces set-deduplication public/default --enable")
+    admin(server, f"topics create {SOURCE}")
+    admin(server, f"topics create-subscription {SOURCE} -s own")
+    client = pulsar.Client(server.url)
+    producer = client.create_producer(SOURCE)
+    producer.send(b"closed ledger")
+    admin(server, f"topics unload {SOURCE}")
+    producer.send(b"open ledger")
+    admin(server, f"topics create-shadow-topic {SHADOW} --source {SOURCE}")
+    assert server.get(ADMIN + "audit/internalStats")["numberOfEntries"] == 0
+    admin(server, f"topics set-shadow-topics {SOURCE} --topics {SHADOW}")
+    consumer = client.subscribe(SHADOW, "s", initial_position=EARLIEST)
+    assert [consumer.receive(60_000).data() for _ in range(2)] == [b"closed ledger", b"open ledger"]
+    client.close()
+    status, answer = server.call("POST", ADMIN + "audit/terminate")
+    assert status == 412 and "shadow topic" in answer
+
+
+def consumed_through_a_shadow(server, client):
+    """Publishes two ledgers, which the shadow's subscription `s` acknowledges and the source's `own` does not."""
+    admin(server, f"topics create {SOURCE}")
+    admin(server, f"topics create-subscription {SOURCE} -s own")
+    admin(server, f"topics create-shadow-topic {SHADOW} --source {SOURCE}")
+    admin(server, f"topics set-shadow-topics {SOURCE} --topics {SHADOW}")
+    producer, consumer = client.create_producer(SOURCE), client.subscribe(SHADOW, "s", initial_position=EARLIEST)
+    for _ in range(2):
+        producer.send(b"old")
+        consumer.acknowledge(consumer.receive(60_000))
+        until(lambda: replicator(server).get("replicationBacklog") == 0, what="the release of the entry")
+        admin(server, f"topics unload {SOURCE}")
+    consumer.close()
+    return producer
+
+
+def test_a_reopened_source_keeps_what_a_shadow_was_moved_back_to(server):
+    client = pulsar.Client(server.url)
+    producer = consumed_through_a_shadow(server, client)
+    admin(server, f"topics reset-cursor {SHADOW} -s s -m earliest")
+    producer.send(b"new")
+    until(lambda: replicator(server)["replicationBacklog"] == 3, what="the protection of the old entries")
+    client.close()
+
+
+def test_a_reader_of_a_shadow_steps_over_what_the_source_has_just_trimmed(server):
+    client = pulsar.Client(server.url)
+    producer = consumed_through_a_shadow(server, client)
+    producer.send(b"new")
+    admin(server, f"topics unload {SHADOW}")
+    old = ledgers(server, "audit")[:2]
+    admin(server, f"topics unsubscribe {SOURCE} -s own")
+    admin(server, f"topics trim-topic {SOURCE}")
+    until(lambda: not set(old) & set(ledgers(server, "orders")), what="the trimming")
+    # The log must not advise to skip an entry, which the fixture checks.
+    reader = client.create_reader(SHADOW, pulsar.MessageId.earliest)
+    while reader.read_next(60_000).data() != b"new":
+        pass
+    client.close()
 
 
 def test_a_source_cannot_write_to_a_topic_that_does_not_name_it(server):

@@ -53,9 +53,14 @@ impl Broker {
     /// not apply.
     ///
     /// # Errors
-    /// `InvalidSchema`; `IncompatibleSchema`; `TopicNotFound` if the namespace does not exist.
+    /// `InvalidSchema`; `IncompatibleSchema`; `TopicNotFound` if the namespace does not exist; `PreconditionFailed` for
+    /// a shadow topic, whose messages would be decoded with the wrong versions.
     pub async fn register_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
         let rules = SchemaRules { auto_update: true, ..self.schema_rules(topic).await? };
+        if let Some(source) = self.shadow_source(topic).await? {
+            let message = format!("topic {topic} is a shadow of {source} and has its schemas: upload the schema there");
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
         self.inner().schemas.put(&topic.schema_id(), schema, rules).await
     }
 

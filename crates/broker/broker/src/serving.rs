@@ -630,7 +630,7 @@ impl Broker {
 
     /// Checks that this broker owns the topic, and collects what its shard needs to open it: proof of ownership, the
     /// policies, and whether the topic may be created.
-    async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<OwnershipGrant, BrokerError> {
+    pub(crate) async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<OwnershipGrant, BrokerError> {
         if self.inner.stopping.load(Ordering::Relaxed) {
             return Err(BrokerError::stopping());
         }

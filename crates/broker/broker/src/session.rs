@@ -140,10 +140,9 @@ impl Session {
     /// permission, its pending publishes are answered and its outbox gets `Outgoing::CloseProducer`.
     pub async fn create_producer(&self, request: NewProducer) -> Result<(Producer, ProducerCreated), BrokerError> {
         let name = request.name.as_deref().unwrap_or_default();
-        // Its announcements make the source's messages readable through the shadow.
+        // Its announcements make the source's messages readable through the shadow, also those not yet published.
         if let Some(source) = replication::shadow::source_of_producer(name, &request.topic) {
-            let consume = Permission::Topic(TopicOperation::Consume);
-            self.check(consume, Resource::Topic(&source), "read the source of a shadow topic").await?;
+            self.check(Permission::SuperUser, Resource::Topic(&source), "announce entries to a shadow topic").await?;
         }
         let (grant, closer) = self.grant_with_closer(Access::of_producer(&request)).await?;
         let (producer_id, outbox) = (request.producer_id, Arc::clone(&request.outbox));

@@ -3,6 +3,8 @@
 //! A partitioned topic has a node below `/admin/partitioned-topics`. A persistent topic or partition has the node of
 //! its managed ledger (its stored log) below `/managed-ledgers`.
 
+use std::collections::BTreeMap;
+
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use managed_ledger::ManagedLedger;
@@ -96,6 +98,20 @@ impl Tenancy {
         match self.store.put(&path, Bytes::new(), Expected::Absent).await {
             Err(error) if !error.is_bad_version() => Err(metadata_error(&path, error)),
             _ => Ok(()),
+        }
+    }
+
+    /// Creates the node of a persistent topic with its properties. Returns `false` if there is one already.
+    pub async fn create_stored(
+        &self,
+        topic: &TopicName,
+        properties: BTreeMap<String, String>,
+    ) -> Result<bool, BrokerError> {
+        let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
+        match self.store.put(&path, managed_ledger::new_node(properties), Expected::Absent).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_bad_version() => Ok(false),
+            Err(error) => Err(metadata_error(&path, error)),
         }
     }
 

@@ -125,17 +125,15 @@ async fn create(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) ->
     let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
     check_new_properties(&topic, &properties)?;
     check_lone_partition(&admin, &topic).await?;
-    admin.broker.create_topic(&topic).await.map_err(|error| {
-        // Pulsar responds with 409 when there are too many topics.
-        Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT)
-    })?;
+    // Pulsar responds with 409 when there are too many topics.
+    let refusal = |error| Refusal::from(error).replace_status(StatusCode::TOO_MANY_REQUESTS, StatusCode::CONFLICT);
+    if properties.contains_key(SHADOW_SOURCE) {
+        admin.broker.create_shadow_topic(&topic, properties).await.map_err(refusal)?;
+        return reply::no_content();
+    }
+    admin.broker.create_topic(&topic).await.map_err(refusal)?;
     if topic.is_persistent() {
-        let is_shadow = properties.contains_key(SHADOW_SOURCE);
         admin.broker.change_topic_properties(&topic, set(properties)).await?;
-        // A topic becomes a shadow when it is opened.
-        if is_shadow {
-            admin.broker.unload_topic(&topic).await?;
-        }
     }
     reply::no_content()
 }
@@ -179,10 +177,11 @@ async fn properties(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
 
 async fn set_properties(State(admin): State<Admin>, Topic(topic): Topic, body: Bytes) -> Answer {
     check_persistent(&topic)?;
-    let properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
+    let mut properties = reply::body::<BTreeMap<String, String>>(&body)?.unwrap_or_default();
     broker::api::check_topic_properties(&properties)?;
-    if let Some(source) = properties.get(SHADOW_SOURCE)
-        && admin.broker.topic_properties(&topic).await?.get(SHADOW_SOURCE) != Some(source)
+    // The same source is not written again, because another request may remove it meanwhile.
+    if let Some(source) = properties.remove(SHADOW_SOURCE)
+        && admin.broker.topic_properties(&topic).await?.get(SHADOW_SOURCE) != Some(&source)
     {
         let reason = format!("{SHADOW_SOURCE} cannot be set on an existing topic: use `topics create-shadow-topic`");
         return Err(Refusal::precondition(reason));

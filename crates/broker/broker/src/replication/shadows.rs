@@ -1,10 +1,12 @@
 //! Shadow topics, as far as they need the metadata store or other brokers.
 
+use std::collections::BTreeMap;
+
 use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::TopicName;
-use topics::SHADOW_SOURCE;
+use topics::{SHADOW_SOURCE, TopicRequest};
 
-use crate::serving::Broker;
+use crate::serving::{Broker, Creation};
 
 /// Parses the value of the property that makes `shadow` a shadow topic.
 ///
@@ -24,6 +26,25 @@ pub fn parse_shadow_source(shadow: &TopicName, source: &str) -> Result<TopicName
 }
 
 impl Broker {
+    /// Creates a non-partitioned topic whose `properties` name a source. It fails like [`Self::create_topic`].
+    ///
+    /// The topic must never be open as an ordinary one. Its cursors would get positions in a ledger that is newer than
+    /// the source's, and the shadow would take everything before those for announced.
+    pub async fn create_shadow_topic(
+        &self,
+        topic: &TopicName,
+        properties: BTreeMap<String, String>,
+    ) -> Result<(), BrokerError> {
+        self.namespace_for_new_topic(topic).await?;
+        self.check_topic_name_unused(topic).await?;
+        // Without the node, opening fails with the reason why the topic may not be created.
+        let may_create = self.grant(topic, Creation::Always).await?.create;
+        if may_create && !self.inner().tenancy.create_stored(topic, properties).await? {
+            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
+        }
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await
+    }
+
     /// Fails, with a reason for the statistics, unless `shadow` exists and names `source`. This comes before the
     /// producer, whose request alone could create a topic or register a schema.
     pub(super) async fn check_is_shadow(&self, shadow: &TopicName, source: &TopicName) -> Result<(), String> {

@@ -13,6 +13,10 @@ impl Topic {
     /// Terminates the topic permanently, once all earlier publishes are stored. Replies with the last entry's position.
     /// Idempotent.
     pub(super) fn terminate(&mut self, reply: Reply<Position>, ctx: &mut ShardContext<'_>) {
+        if self.ledger.is_shadow() {
+            let message = format!("topic {} is a shadow topic, which cannot be terminated", self.name);
+            return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message))));
+        }
         if self.ledger.terminated().is_none()
             && self.follow(Followers::transactions, ctx, TransactionBuffer::may_have_open)
         {

@@ -5,6 +5,7 @@
 //!
 //! Invariants: nothing after the highest announced position is visible, so a topic that merely names a source sees none
 //! of it. A borrowed ledger is never written to the shadow's node, so nothing that works from that node can delete it.
+//! A managed ledger is a shadow's from its creation on, because the positions of its cursors count as announced.
 
 use bytes::Bytes;
 use metadata::{MetadataError, MetadataStore};
@@ -14,6 +15,7 @@ use pulsar_proto::TopicName;
 use super::info::NEXT_INDEX;
 use super::opening::{path_of, stored_ledgers};
 use super::*;
+use crate::effect::ReadError;
 use crate::formats::{LedgerInfo, ManagedLedgerInfo, decode_node};
 use crate::ledger_list::LedgerSummary;
 use crate::task::Context;
@@ -40,11 +42,18 @@ pub(super) struct Shadow {
     is_reading: bool,
     /// When the node is read next, in monotonic milliseconds.
     read_at: u64,
+    /// Reads that have found no ledger. They are answered once the node has shown whether the source has trimmed it.
+    failed_reads: Vec<(Position, ReadError)>,
 }
 
 /// The value of the metadata node of a shadow topic that has not been opened yet.
 pub fn new_shadow_node(source: &str) -> Bytes {
-    let properties = vec![KeyValue { key: SHADOW_SOURCE.to_owned(), value: source.to_owned() }];
+    new_node(BTreeMap::from([(SHADOW_SOURCE.to_owned(), source.to_owned())]))
+}
+
+/// The value of the metadata node of a managed ledger that has these properties and has not been opened yet.
+pub fn new_node(properties: BTreeMap<String, String>) -> Bytes {
+    let properties = properties.into_iter().map(|(key, value)| KeyValue { key, value }).collect();
     ManagedLedgerInfo { properties, ..ManagedLedgerInfo::default() }.encode_to_vec().into()
 }
 
@@ -85,6 +94,7 @@ impl Shadow {
             announced,
             is_reading: false,
             read_at: now.monotonic_ms + REFRESH_MS,
+            failed_reads: Vec::new(),
         })))
     }
 
@@ -188,9 +198,13 @@ impl ManagedLedger {
         shadow.borrow(&mut self.ledger_list, shadow.announced);
     }
 
+    fn is_following_source(&self) -> bool {
+        matches!(self.writing, Writing::Borrowing) && self.closing.is_none()
+    }
+
     /// Reads the source's node if that is due.
     pub(super) fn drive_shadow(&mut self, now: Now, out: &mut Effects) {
-        let is_open = matches!(self.writing, Writing::Borrowing) && self.closing.is_none();
+        let is_open = self.is_following_source();
         let Some(shadow) = self.shadow.as_mut().filter(|_| is_open) else { return };
         if !shadow.is_reading && shadow.read_at <= now.monotonic_ms {
             (shadow.is_reading, shadow.read_at) = (true, now.monotonic_ms + REFRESH_MS);
@@ -198,7 +212,31 @@ impl ManagedLedger {
         }
     }
 
+    /// Handles a read that has failed because its data is gone. If the source has trimmed it, the readers get the error
+    /// when this log does not contain their position any more.
+    pub(super) fn read_found_nothing(&mut self, now: Now, first: Position, error: ReadError, out: &mut Effects) {
+        let is_open = self.is_following_source();
+        match self.shadow.as_mut().filter(|shadow| is_open && shadow.borrows(first.ledger)) {
+            Some(shadow) => {
+                shadow.failed_reads.push((first, error));
+                shadow.read_at = 0;
+                self.drive_shadow(now, out);
+            }
+            None => self.read_finished(first, Err(error), out),
+        }
+    }
+
     pub(super) fn source_was_read(&mut self, now: Now, result: Result<Vec<LedgerInfo>, OpenError>, out: &mut Effects) {
+        self.follow_source(now, result, out);
+        let is_open = self.is_following_source();
+        // If the node is due again, what was just read may be older than the failures.
+        let Some(shadow) = self.shadow.as_mut().filter(|shadow| shadow.read_at != 0 || !is_open) else { return };
+        for (first, error) in std::mem::take(&mut shadow.failed_reads) {
+            self.read_finished(first, Err(error), out);
+        }
+    }
+
+    fn follow_source(&mut self, now: Now, result: Result<Vec<LedgerInfo>, OpenError>, out: &mut Effects) {
         let before = self.last_confirmed();
         let Some(shadow) = &mut self.shadow else { return };
         shadow.is_reading = false;

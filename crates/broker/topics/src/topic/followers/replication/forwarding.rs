@@ -74,8 +74,8 @@ enum Source {
         cursor: CursorId,
         /// The log's message index at the last announcement.
         announced_index: u64,
-        /// The last position that the shadow has released.
-        released: Option<Position>,
+        /// The last position that the shadow has released. Until its first receipt, that of the cursor.
+        released: Position,
     },
     /// Entries that cannot be sent at once are held for a short time, or dropped.
     NonPersistent { held: VecDeque<Entry>, held_bytes: usize, dropped: u64 },
@@ -110,7 +110,7 @@ impl Forwarder {
             connected_ms: None,
             source: match cursor {
                 Some(cursor) if shadow::is_shadow(cluster) => {
-                    Source::Shadowed { cursor, announced_index: next_index(topic.log), released: None }
+                    Source::Shadowed { cursor, announced_index: next_index(topic.log), released: mark_delete }
                 }
                 Some(cursor) => Source::Persistent { cursor, reading: None, backoff: Backoff::default() },
                 None => Source::NonPersistent { held: VecDeque::new(), held_bytes: 0, dropped: 0 },
@@ -447,9 +447,9 @@ impl Forwarder {
                 (Effect::RegisterSchema(version), Some(link), _) => link.command(LinkCommand::RegisterSchema(version)),
                 (Effect::Acknowledge(position), _, Some(cursor)) => {
                     // Only a step back of the shadow moves the cursor back, so that what an operator or a quota has
-                    // skipped stays skipped.
+                    // skipped stays skipped. After a restart the two cannot be told apart, and the entries are kept.
                     if let Source::Shadowed { released, .. } = &mut self.source
-                        && released.replace(position).is_some_and(|before| position < before)
+                        && position < std::mem::replace(released, position)
                     {
                         topic.log.reset_cursor(ctx.now, cursor, position, None, ctx.effects);
                         continue;
