@@ -45,7 +45,8 @@ def test_each_partition_of_a_shadow_follows_its_source(server):
     assert sorted(receive(consumer, 40), key=lambda one: one[0]) == sorted(sent, key=lambda one: one[0])
     with pytest.raises(pulsar.NotAllowedError):
         client.create_producer(SHADOW, schema=StringSchema())
-    status, answer = server.call("POST", "/admin/v2/schemas/public/default/audit/schema", {"type": "INT32", "schema": ""})
+    schema = {"type": "INT32", "schema": ""}
+    status, answer = server.call("POST", "/admin/v2/schemas/public/default/audit/schema", schema)
     assert status == 412 and "upload the schema there" in answer
     assert server.get("/admin/v2/schemas/public/default/audit/schema")["type"] == "STRING"
     client.close()
