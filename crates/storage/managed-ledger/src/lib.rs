@@ -76,7 +76,7 @@ pub use cursor::{Ack, CursorStats, InitialPosition, NewCursor};
 pub use effect::{AddError, CloseError, CursorError, CursorId, Effect, Effects, Event, Lost, NewEntry, Now, ReadError};
 pub use entry::Entry;
 pub use find::Scanned;
-pub use managed_ledger::shadow::{SHADOW_SOURCE, new_shadow_node, stored_shadow_source};
+pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
     StoredCursor, StoredManagedLedger, TrimKeeps, WriteState,

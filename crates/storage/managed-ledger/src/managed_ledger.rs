@@ -633,6 +633,9 @@ impl ManagedLedger {
             (Purpose::Resume, Outcome::Writable(result)) => self.resume(now, result.is_ok(), out),
             (Purpose::Info, Outcome::Put(result)) => self.info_was_put(now, result, out),
             (Purpose::CloseLedger, Outcome::Closed(result)) => self.ledger_was_closed(result, out),
+            (Purpose::Read { first }, Outcome::Read(Err(error))) if error.lost().is_some() => {
+                self.read_found_nothing(now, first, error, out);
+            }
             (Purpose::Read { first }, Outcome::Read(result)) => self.read_finished(first, result, out),
             (Purpose::Search { token }, Outcome::Found(found)) => self.on_search_result(token, found, out),
             (Purpose::Search { token }, Outcome::Scanned(scanned)) => self.scanned(token, scanned, out),

@@ -86,6 +86,10 @@ impl Topic {
                 deliver(subscription, &mut self.ledger, transactions, kind, expected, entries, ctx);
                 self.dirty = true;
             }
+            // The source has trimmed the entry, so the next read starts after it.
+            Err(_) if self.ledger.is_shadow() && !self.ledger.contains(from) => {
+                subscription.read_failed(kind, ctx.now.monotonic_ms);
+            }
             Err(error) => {
                 let resume_at = self.ledger.skip_lost(ctx.now, subscription.cursor, from, &error, ctx.effects);
                 let (topic, name) = (&self.name, &subscription.name);
