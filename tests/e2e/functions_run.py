@@ -1,9 +1,11 @@
-"""Sends messages through a function in each runtime while its instances and their worker are killed at random, and
+"""Sends messages through a function in each runtime while its instances and workers are killed at random, and
 measures the rate and memory of a function that copies its input."""
 
 import argparse
 import collections
 import contextlib
+import functools
+import itertools
 import json
 import os
 import pathlib
@@ -17,9 +19,13 @@ import time
 import languages
 import runtimes_support as support
 import wasm_support
+from cluster import etcd
+from functions_support import Worker
 from hulse import BINARY, Server, until
 from runtimes_support import Function
 
+SETTINGS = support.SETTINGS | {"functionJavaRuntimeDirectory": support.JARS}
+PARALLELISM = 2
 PAYLOAD = b"x" * 100
 PLAIN_LOOP = """
 import sys, pulsar
@@ -58,25 +64,97 @@ def stored(server, topic):
     return json.loads(text)["msgInCounter"] if code == 200 else 0
 
 
+def instances(function):
+    """The status of each instance that has a process."""
+    code, text = function.worker.call("GET", function.path + "/status")
+    found = [instance["status"] for instance in json.loads(text)["instances"]] if code == 200 else []
+    return [status for status in found if status.get("pid")]
+
+
+def kill_instance(function):
+    if found := instances(function):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(random.choice(found)["pid"], signal.SIGKILL)
+
+
+def kill_server(function):
+    function.server.kill9()
+    function.server.start()
+
+
+def kill_one_of(workers, function):
+    """Kills a worker that has an instance, and starts it again when the others have taken over."""
+    victim = workers[random.choice(until(lambda: instances(function), 120, "an instance"))["workerId"]]
+    victim.kill9()
+    function.worker = random.choice([worker for worker in workers.values() if worker is not victim])
+    until(lambda: len(instances(function)) == PARALLELISM, 120, "the other workers to take over")
+    victim.start()
+
+
 def survive(function, count, kills):
-    """Sends the messages in portions, and kills a process while each is being worked on. Returns the results."""
+    """Sends the messages in portions, and calls one of `kills` while each is being worked on. Returns the results."""
     server = function.server
-    for portion in range(kills):
+    for portion, kill in enumerate(kills):
         function.running()
         before = stored(server, f"{function.name}-out")
-        numbers = range(count * portion // kills, count * (portion + 1) // kills)
+        numbers = range(count * portion // len(kills), count * (portion + 1) // len(kills))
         function.send(numbers)
         goal = before + random.randrange(1, max(2, len(numbers)))
         until(lambda goal=goal: stored(server, f"{function.name}-out") >= goal or function.backlog() == 0, seconds=180)
-        if portion % 3 == 2:
-            server.kill9()
-            server.start()
-            continue
-        instances = server.get(function.path + "/status")["instances"]
-        if pids := [pid for instance in instances if (pid := instance["status"].get("pid"))]:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(random.choice(pids), signal.SIGKILL)
+        kill(function)
     return function.drain()
+
+
+def check_guarantees(runtime, create, where, kills, options):
+    """Prints what arrives with each guarantee while `kills` take turns, and yields the misses."""
+    kills = list(itertools.islice(itertools.cycle(kills), options.kills))
+    for guarantee in ["ATLEAST_ONCE"] + ["EFFECTIVELY_ONCE"] * (runtime != "go"):
+        function = create(guarantee.lower(), processingGuarantees=guarantee, parallelism=PARALLELISM)
+        seen = collections.Counter(survive(function, options.messages, kills))
+        missing = sum(str(number) not in seen for number in range(options.messages))
+        repeated = seen.total() - len(seen)
+        print(f"{runtime}, {where}, {guarantee}: {options.messages} messages, {options.kills} kills, "
+              f"{missing} missing, {repeated} repeated", flush=True)
+        if missing or (repeated and guarantee == "EFFECTIVELY_ONCE"):
+            yield f"{runtime}, {where}, breaks {guarantee}"
+        function.delete()
+
+
+def creator(runtime, package, server, client, worker=None):
+    file_name, _, class_name = PACKAGES[runtime]
+    return lambda name, **config: Function(
+        server, client, f"{runtime}-{name}", file_name, package, worker=worker, className=class_name, **config
+    )
+
+
+@contextlib.contextmanager
+def standalone(*arguments, **settings):
+    """Yields a server on a new directory, and a client."""
+    with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
+        server = Server(pathlib.Path(folder) / "data", *arguments, settings=SETTINGS | settings).start()
+        client = support.quiet_client(server)
+        try:
+            yield server, client
+        finally:
+            client.close()
+            server.stop()
+
+
+def play_on_workers(runtime, package, options):
+    """Runs the functions on workers that are processes of their own, and yields the misses."""
+    with contextlib.ExitStack() as stack:
+        uploads = {"enablePackagesManagement": "true", "httpMaxRequestSize": len(package) + (1 << 20)}
+        server, client = stack.enter_context(standalone("-nfw", **uploads))
+        folder, workers = pathlib.Path(server.folder).parent, {}
+        store = etcd(folder / "etcd")
+        stack.callback(store.stop)
+        for name in (f"worker-{number}" for number in range(options.workers)):
+            workers[name] = Worker(folder / name, server, store.store, functionLeaseMs=5000, **SETTINGS)
+            workers[name].start()
+            stack.callback(workers[name].stop)
+        create = creator(runtime, package, server, client, workers["worker-0"])
+        kills = [functools.partial(kill_one_of, workers), kill_instance]
+        yield from check_guarantees(runtime, create, f"{options.workers} workers", kills, options)
 
 
 def rate(server, topic, count):
@@ -99,22 +177,9 @@ def memory_mb(pid):
 
 def play(runtime, package, server, client, options):
     """Prints the figures of one runtime, and yields its misses."""
-    file_name, _, class_name = PACKAGES[runtime]
-
-    def create(name, **config):
-        return Function(server, client, f"{runtime}-{name}", file_name, package, className=class_name, **config)
-
-    guarantees = ["ATLEAST_ONCE"] + ["EFFECTIVELY_ONCE"] * (runtime != "go")
-    for guarantee in guarantees if options.messages else []:
-        function = create(guarantee.lower(), processingGuarantees=guarantee, parallelism=2)
-        seen = collections.Counter(survive(function, options.messages, options.kills))
-        missing = sum(str(number) not in seen for number in range(options.messages))
-        repeated = seen.total() - len(seen)
-        print(f"{runtime}, {guarantee}: {options.messages} messages, {options.kills} kills, {missing} missing, "
-              f"{repeated} repeated", flush=True)
-        if missing or (repeated and guarantee == "EFFECTIVELY_ONCE"):
-            yield f"{runtime} breaks {guarantee}"
-        function.delete()
+    create = creator(runtime, package, server, client)
+    if options.messages:
+        yield from check_guarantees(runtime, create, "standalone", [kill_instance, kill_instance, kill_server], options)
     if not (count := options.rate_messages):
         return
 
@@ -160,24 +225,21 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runtimes", nargs="+", choices=PACKAGES, default=list(PACKAGES))
     parser.add_argument("--messages", type=int, default=100_000, help="for each guarantee; 0 leaves the kills out")
-    parser.add_argument("--kills", type=int, default=9, help="at least 1; every third hits the server")
+    parser.add_argument("--kills", type=int, default=9, help="at least 1; in standalone every third hits the server")
+    parser.add_argument("--workers", type=int, default=3, help="for a second run, in which every other kill hits one "
+                        "of them; it needs etcd, and 0 leaves it out")
     parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
     parser.add_argument("--increments", type=int, default=10_000, help="of a counter in Python; 0 leaves them out")
     options = parser.parse_args()
     misses = []
     for runtime in options.runtimes:
         package = PACKAGES[runtime][1]()
-        with tempfile.TemporaryDirectory(prefix="hulse-functions-") as folder:
-            settings = support.SETTINGS | {"functionJavaRuntimeDirectory": support.JARS}
-            server = Server(pathlib.Path(folder) / "data", settings=settings).start()
-            client = support.quiet_client(server)
-            try:
-                misses += play(runtime, package, server, client, options)
-                if runtime == "python" and options.increments:
-                    misses += count_in_state(server, client, options.increments)
-            finally:
-                client.close()
-                server.stop()
+        with standalone() as (server, client):
+            misses += play(runtime, package, server, client, options)
+            if runtime == "python" and options.increments:
+                misses += count_in_state(server, client, options.increments)
+        if options.messages and options.workers > 1:
+            misses += play_on_workers(runtime, package, options)
     print("\n".join(misses) or "passed")
     sys.exit(bool(misses))
 

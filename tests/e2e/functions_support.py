@@ -86,7 +86,7 @@ class Functions:
 class Worker(Server):
     """One `hulse functions-worker` for the broker `server`, configured by a YAML file."""
 
-    def __init__(self, folder: pathlib.Path, server: Server, store: str) -> None:
+    def __init__(self, folder: pathlib.Path, server: Server, store: str, **settings: object) -> None:
         super().__init__(folder)
         self.conf = folder.with_suffix(".yml")
         keys = {
@@ -101,7 +101,7 @@ class Worker(Server):
             "metadataStoreUrl": store,
             "downloadDirectory": folder,
         }
-        self.conf.write_text("".join(f"{key}: {value}\n" for key, value in (keys | PYTHON).items()))
+        self.conf.write_text("".join(f"{key}: {value}\n" for key, value in (keys | PYTHON | settings).items()))
 
     def start(self, wait: bool = True) -> "Worker":
         with open(self.log_path, "ab") as log:

@@ -28,8 +28,8 @@ class Refused(Exception):
 class Function:
     """The function `name`, which reads `name-in` from its start and writes `name-out`."""
 
-    def __init__(self, server, client, name, file_name, code, partitions=0, **config):
-        self.server, self.client, self.name = server, client, name
+    def __init__(self, server, client, name, file_name, code, partitions=0, worker=None, **config):
+        self.server, self.worker, self.client, self.name = server, worker or server, client, name
         self.input, self.output = (f"persistent://public/default/{name}-{end}" for end in ("in", "out"))
         self.path = f"/admin/v3/functions/public/default/{name}"
         self.partitions = partitions
@@ -48,7 +48,7 @@ class Function:
         body = f'{body}{head}"data"; filename="{file_name}"\r\n\r\n'.encode() + code
         body += f"\r\n--{boundary}--\r\n".encode()
         headers = {"Content-Type": f"multipart/form-data; boundary={boundary}"}
-        request = urllib.request.Request(self.server.web + self.path, body, headers)
+        request = urllib.request.Request(self.worker.web + self.path, body, headers | self.worker.headers)
         try:
             urllib.request.urlopen(request, timeout=ANSWER_SECONDS).close()
         except urllib.error.HTTPError as error:
@@ -58,23 +58,23 @@ class Function:
 
     def status(self):
         """The status of instance 0, or nothing while the worker starts."""
-        code, text = self.server.call("GET", self.path + "/status")
+        code, text = self.worker.call("GET", self.path + "/status")
         instances = json.loads(text)["instances"] if code == 200 else []
         return instances[0]["status"] if instances else {}
 
     def state(self, key):
-        code, text = self.server.call("GET", f"{self.path}/state/{key}")
+        code, text = self.worker.call("GET", f"{self.path}/state/{key}")
         assert code in (200, 404), text
         return json.loads(text) if code == 200 else None
 
     def metrics(self):
-        return self.server.get("/metrics/", raw=True)
+        return self.worker.get("/metrics/", raw=True)
 
     def delete(self):
-        assert self.server.call("DELETE", self.path)[0] in (200, 204)
+        assert self.worker.call("DELETE", self.path)[0] in (200, 204)
 
     def kill_worker(self):
-        self.server.kill9()
+        self.worker.kill9()
 
     def status_when(self, condition, what):
         try:

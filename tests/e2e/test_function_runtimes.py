@@ -100,6 +100,18 @@ def check_partitions_effectively_once(create, name, *package, **config):
     assert sorted(map(int, killed_midway(function, 5000))) == list(range(5000))
 
 
+def test_a_failure_keeps_the_order_of_a_key(worker):
+    body = """
+        if value == 1 and not os.path.exists("failed"):
+            open("failed", "w").close()
+            raise ValueError
+        return value
+    """
+    function = python(worker(), body, retainKeyOrdering=True)
+    function.send(range(4), batch=1, partition_key="k")
+    assert function.receive(4) == ["0", "1", "2", "3"]
+
+
 def test_effectively_once_with_partitions(worker):
     check_partitions_effectively_once(worker(), "f", "f.py", "def process(value): return value", className="f")
 

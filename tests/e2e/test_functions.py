@@ -6,6 +6,7 @@ import json
 import os
 import pathlib
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -312,3 +313,66 @@ def test_instances_follow_the_workers_and_never_run_twice(configured, tmp_path):
                 worker.stop()
         store.stop()
     assert [line for worker in workers for line in worker.unannounced()] == []
+
+
+def test_the_instances_of_a_frozen_worker_end_with_its_lease(configured, tmp_path):
+    server, store = configured("-nfw", enablePackagesManagement="true"), etcd(tmp_path / "etcd")
+    worker = Worker(tmp_path / "a", server, store.store, functionLeaseMs=3000)
+    try:
+        functions = Functions(worker.start(), tmp_path)
+        functions.run(*functions.up())
+        [status] = functions.wait_running()
+        worker.process.send_signal(signal.SIGSTOP)
+        until(lambda: not is_alive(status["pid"]), what="the end of the instance")
+        worker.process.send_signal(signal.SIGCONT)
+        until(lambda: [now for now in functions.statuses() if now["running"] and now["pid"] != status["pid"]], 90)
+        assert functions.run("trigger", "--name", "up", "--trigger-value", "hi") == "HI"
+    finally:
+        if worker.process:
+            worker.process.send_signal(signal.SIGCONT)
+            worker.stop()
+        store.stop()
+
+
+def test_a_change_waits_for_a_new_leader(configured, tmp_path):
+    server, store = configured("-nfw", enablePackagesManagement="true"), etcd(tmp_path / "etcd")
+    workers = {name: Worker(tmp_path / name, server, store.store) for name in "ab"}
+
+    def leader():
+        known = {worker.call("GET", "/admin/v2/worker/cluster/leader") for worker in workers.values()}
+        return [json.loads(text)["workerId"] for code, text in known if code == 200 and len(known) == 1]
+
+    try:
+        for worker in workers.values():
+            worker.start()
+        workers.pop(*until(leader)).kill9()
+        functions = Functions(*workers.values(), tmp_path)
+        functions.run(*functions.up())
+        assert functions.run("list") == "up"
+    finally:
+        for worker in workers.values():
+            if worker.process:
+                worker.stop()
+        store.stop()
+
+
+def test_a_pattern_has_its_subscriptions_when_create_returns(configured, tmp_path):
+    server, topics = configured(**PYTHON), "/admin/v2/persistent/public/default"
+    assert server.call("PUT", topics + "/in-1")[0] == server.call("PUT", topics + "/other")[0] == 204
+    assert server.call("PUT", topics + "/in-2/partitions", 2)[0] == 204
+    functions = Functions(server, tmp_path)
+    # No instance gets as far as subscribing.
+    (tmp_path / "up.py").write_text("import missing_module\n")
+    inputs = ["--topics-pattern", "persistent://public/default/in-.*"]
+    functions.run("create", "--py", tmp_path / "up.py", "--classname", "up.Up", "--name", "up", *inputs)
+
+    def counts():
+        return [len(server.get(f"{topics}/{topic}/subscriptions")) for topic in ("in-1", "in-2-partition-1", "other")]
+
+    assert counts() == [1, 1, 0]
+    (tmp_path / "up.py").write_text(UP)
+    functions.run("update", "--name", "up", "--py", tmp_path / "up.py", "--output", "out")
+    functions.wait_running()
+    assert functions.run("trigger", "--name", "up", "--topic", "in-2", "--trigger-value", "hi") == "HI"
+    functions.run("delete", "--name", "up")
+    assert counts() == [0, 0, 0]

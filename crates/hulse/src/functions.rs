@@ -20,6 +20,9 @@ use tracing::{info, warn};
 use crate::process::{self, AnyError, Log, ShutdownSignal};
 use crate::{frontend, outbound_tls, tls_ports};
 
+pub(crate) const OPEN_TO_ALL: &str = "  WARNING   anyone who can reach this address can run code on this machine: \
+    set authenticationEnabled=true, or bindAddress=127.0.0.1";
+
 #[derive(Debug, Parser)]
 #[command(after_help = format!(
     "Besides these keys it uses those of a broker for functions, TLS and authentication (`hulse keys`):\n\n{}",
@@ -125,8 +128,8 @@ impl FunctionsConfig {
             authentication.authenticator.accept_internal_tokens(key_source(store.clone()));
         }
         let is_standalone = self.data_dir.is_some();
-        let is_guarded =
-            host.authentication.is_some() && (!self.has_anonymous_role || host.broker.is_authorization_enabled());
+        // The anonymous role may be a tenant's admin, now or later.
+        let is_guarded = host.authentication.is_some() && !self.has_anonymous_role;
         if !self.keys.is_enabled.0.unwrap_or(is_standalone && (host.is_loopback || is_guarded)) {
             return Ok(None);
         }
@@ -156,6 +159,7 @@ impl FunctionsConfig {
             is_authentication_enabled: host.authentication.is_some(),
             rights: Rights::Broker(host.broker.clone()),
             allowed_hosts: (host.is_loopback && !is_guarded).then(|| vec![host.advertised.to_owned()]),
+            refuses_proxies: !is_guarded && self.keys.is_enabled.0.is_none(),
             lease: defaults.lease.filter(|_| !is_standalone),
             packages: Some(Packages::new(store, host.storage.ledgers.clone())),
             ..defaults
@@ -206,6 +210,7 @@ impl FunctionsConfig {
             is_authentication_enabled: false,
             rights: Rights::Own(None),
             allowed_hosts: None,
+            refuses_proxies: false,
             metadata_topic: topic(&keys.metadata_topic)?,
             assignments_topic: topic(&keys.assignments_topic)?,
             coordination_topic: topic(&keys.coordination_topic)?,
@@ -314,9 +319,7 @@ async fn serve(values: &Values, config: FunctionsConfig, shutdown: ShutdownSigna
     worker.start();
     cli_tools::print_line(&ready);
     if authentication.is_none() && !address.is_loopback() {
-        cli_tools::print_line(
-            "  WARNING   anyone who can reach this address can run code on this machine: set authenticationEnabled=true, or bindAddress=127.0.0.1",
-        );
+        cli_tools::print_line(OPEN_TO_ALL);
     }
     let to_listener = |(socket, tls)| Ok(admin::Listener { socket: tokio::net::TcpListener::from_std(socket)?, tls });
     let listeners = sockets.into_iter().map(to_listener).collect::<std::io::Result<_>>()?;

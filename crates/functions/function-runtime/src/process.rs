@@ -39,7 +39,7 @@ pub(crate) async fn run(supervisor: &Supervisor, shared: &Shared, orders: &mut w
     let log = log.map(|directory| directory.join(format!("{}-{}.log", function.name(), spec.instance_id)));
     let reason = match prepare(supervisor, shared, &layout, orders).await {
         Ok((plan, protocol)) => {
-            let plan = Plan { log, ..plan };
+            let plan = Plan { log, lease: *supervisor.lease.borrow(), ..plan };
             let served = serve(supervisor, shared, &layout, &plan, protocol, orders).await;
             // The keeper has done this, unless it was killed.
             blocking(move || plan.cgroups.remove()).await;
@@ -79,6 +79,7 @@ async fn prepare(
         isolation: settings.isolation,
         limits: Limits::of(&spec.details),
         log: None,
+        lease: None,
         cgroups: sandbox::Cgroups::default(),
         user: Err(String::new()),
     };
@@ -126,7 +127,9 @@ async fn serve(
     let mut ended = pin!(follow_reports(reports, plan.isolation, &shared.history));
     let mut tokens = pin!(keep_token_fresh(layout, orders.clone()));
     let (mut is_talking, mut is_stopping, mut is_killed) = (true, false, false);
-    let mut dropped = orders.clone();
+    let (mut dropped, mut lease) = (orders.clone(), supervisor.lease.subscribe());
+    // The lease may have been extended since the plan was made.
+    lease.mark_changed();
     // The futures that hold progress are pinned outside the loop, so nothing is lost when another branch wins.
     let (cause, output) = loop {
         let mut kill = false;
@@ -144,6 +147,12 @@ async fn serve(
                 let _ = commands.write_all(&[sandbox::STOP]).await;
             }
             () = async { while dropped.changed().await.is_ok() {} }, if !is_killed => kill = true,
+            Ok(()) = lease.changed(), if !is_killed => {
+                let end = *lease.borrow();
+                if let Some(end) = end {
+                    let _ = commands.write_all(&[&[sandbox::LEASE][..], &end.0.to_be_bytes()].concat()).await;
+                }
+            }
             () = &mut tokens => {}
         }
         if kill {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use function_model::FunctionName;
 use function_model::proto::FunctionDetails;
@@ -11,6 +12,7 @@ use tokio::task::JoinHandle;
 use tracing::info;
 
 use crate::backoff::Backoff;
+use crate::sandbox::LeaseEnd;
 use crate::status::History;
 use crate::{Authentication, CheckError, InstanceSpec, InstanceStatus, Settings, StateStore, process, runtimes};
 
@@ -22,6 +24,8 @@ use crate::{Authentication, CheckError, InstanceSpec, InstanceStatus, Settings, 
 pub struct Supervisor {
     pub(crate) settings: Arc<Settings>,
     pub(crate) state: Option<StateStore>,
+    /// When the worker's lease ends. `None` if it needs none.
+    pub(crate) lease: watch::Sender<Option<LeaseEnd>>,
 }
 
 /// A supervised instance. Dropping it kills its processes without waiting for them.
@@ -54,7 +58,12 @@ impl Supervisor {
                 *path = absolute;
             }
         }
-        Supervisor { settings: Arc::new(settings), state }
+        Supervisor { settings: Arc::new(settings), state, lease: watch::Sender::default() }
+    }
+
+    /// From the first call on, no instance runs after the latest `end`, even if this process is frozen by then.
+    pub fn extend_lease(&self, end: Instant) {
+        self.lease.send_replace(Some(LeaseEnd::at(end)));
     }
 
     /// Checks that this worker could run the function. No code of the package runs, and nothing of it is written.

@@ -160,6 +160,11 @@ impl<I: Ord + Clone> Leaseholder<I> {
         self.next_exchange().into_iter().chain(self.expires_at).min()
     }
 
+    /// When the lease ends unless it is renewed. `None` if there is no lease.
+    pub fn expires_at(&self) -> Option<Duration> {
+        self.expires_at
+    }
+
     /// The records of the live workers, including this one. It is empty without a lease, because it would be stale.
     pub fn live(&self) -> impl Iterator<Item = &Record<I>> {
         self.live_others().chain([&self.own]).filter(|_| self.expires_at.is_some())

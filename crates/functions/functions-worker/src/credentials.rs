@@ -62,3 +62,24 @@ impl Worker {
         Ok(Some(self.key().await?.token(&rights::scope(details)?.role(), Some(now() + TOKEN_LIFETIME))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use metadata::MemoryStore;
+
+    use super::*;
+
+    /// The token was computed with Python's `hmac`.
+    #[tokio::test]
+    async fn a_key_of_format_1_signs_the_golden_token() {
+        let store: Arc<dyn MetadataStore> = Arc::new(MemoryStore::new());
+        store.put("/functions/token-key-1", (0..32u8).collect(), Expected::Absent).await.unwrap();
+        let key = key_source(store)().await.unwrap();
+        assert_eq!(
+            key.token(WORKER_ROLE, Some(UNIX_EPOCH + Duration::from_secs(1_800_000_000))),
+            "hulse1.MTgwMDAwMDAwMCBodWxzZS1pbnRlcm5hbDpmdW5jdGlvbnMtd29ya2Vy.bIcfUPxGCrqR9NaM4zcPjFhyJd16M_FlkWFjEuQTGmA"
+        );
+    }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client::{OutgoingMessage, Producer, ProducerAccessMode, ProducerOptions};
 use function_model::InstanceName;
-use http_client::Method;
+use http_client::{Method, StatusCode};
 use prost::Message as _;
 use pulsar_proto::TopicName;
 use serde_json::Value;
@@ -22,6 +22,9 @@ use crate::refusal::Refusal;
 
 /// The number of assignments after which their topic is compacted.
 const COMPACTION_MESSAGES: usize = 1000;
+
+/// How long a change is tried again while there is no leader that can store it.
+const LEADER_CHANGE_TIME: Duration = Duration::from_secs(15);
 
 /// Opening these fences the former leader.
 pub(crate) struct Writers {
@@ -163,7 +166,28 @@ impl Member {
     }
 
     /// Has the leader store a change. On return it is durable, and in this worker's tables.
+    ///
+    /// Only a refusal with the status 400 proves that nothing was stored.
     pub(crate) async fn commit(&self, change: &Change) -> Result<(), Refusal> {
+        let deadline = Instant::now() + LEADER_CHANGE_TIME;
+        let mut outcome = self.commit_once(change).await;
+        // The lead may move whenever a worker comes or goes, and each worker learns of it in its own time.
+        while outcome.as_ref().is_err_and(|refusal| refusal.status == StatusCode::SERVICE_UNAVAILABLE)
+            && Instant::now() < deadline
+        {
+            sleep(RETRY_DELAY / 2).await;
+            outcome = self.commit_once(change).await;
+            if let Err(Refusal { status: StatusCode::BAD_REQUEST, reason }) = outcome {
+                // The version is taken, perhaps by an earlier attempt.
+                self.logs.catch_up().await?;
+                let is_stored = self.logs.tables.borrow().has(change);
+                return if is_stored { Ok(()) } else { Err(Refusal::unavailable(reason)) };
+            }
+        }
+        outcome
+    }
+
+    async fn commit_once(&self, change: &Change) -> Result<(), Refusal> {
         let mut leaders = self.leader.subscribe();
         let _ = timeout(Duration::from_secs(10), leaders.wait_for(Option::is_some)).await;
         let leader =

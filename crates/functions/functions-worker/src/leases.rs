@@ -87,6 +87,9 @@ impl Member {
             }
             let (is_news, mut effects) = (matches!(event, Event::Wanted(_)), Vec::new());
             holder.on_event(start.elapsed(), event, &mut effects);
+            if let Some(expires_at) = holder.expires_at().filter(|_| settings.lease.is_some()) {
+                self.worker.supervisor.extend_lease((start + expires_at).into_std());
+            }
             for effect in effects {
                 self.perform(effect, &records, &code, &mut tasks, lease);
             }
@@ -203,6 +206,10 @@ impl Member {
     }
 }
 
+fn invalid(error: serde_json::Error) -> MetadataError {
+    MetadataError::Io(Arc::new(error.into()))
+}
+
 impl Records {
     async fn exchange(
         &self,
@@ -222,7 +229,7 @@ impl Records {
             draining: record.is_draining,
             claims: record.claims.iter().map(InstanceName::to_string).collect(),
         };
-        let value = serde_json::json!(stored).to_string().into();
+        let value = serde_json::to_vec(&stored).map_err(invalid)?.into();
         self.store.put(&format!("{ROOT}/{own}"), value, expected.unwrap_or(Expected::Absent)).await?;
         self.own.lock().1 = true;
         let mut others = BTreeMap::new();
@@ -239,8 +246,7 @@ impl Records {
     async fn read(&self, key: &str) -> Result<Option<(Record<InstanceName>, Expected)>, MetadataError> {
         let Some(node) = self.store.get(&format!("{ROOT}/{key}")).await? else { return Ok(None) };
         // A record that cannot be read may claim anything, so the exchange fails.
-        let stored: StoredRecord =
-            serde_json::from_slice(&node.value).map_err(|error| MetadataError::Io(Arc::new(error.into())))?;
+        let stored: StoredRecord = serde_json::from_slice(&node.value).map_err(invalid)?;
         let record = Record {
             worker: stored.worker,
             beat: stored.beat,
@@ -258,5 +264,30 @@ impl Records {
             }
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Workers of different releases read each other's records during an upgrade.
+    #[tokio::test]
+    async fn a_record_of_format_1_is_read_and_written() {
+        const GOLDEN: &[u8] =
+            br#"{"worker":"a:host:6750","beat":7,"leaseMs":10000,"draining":true,"claims":["t/n/f:0","t/n/f:12"]}"#;
+        let function = FunctionName::new("t", "n", "f").unwrap();
+        let record = Record {
+            worker: "a:host:6750".to_owned(),
+            beat: 7,
+            lease: Duration::from_secs(10),
+            is_draining: true,
+            claims: [function.instance(0), function.instance(12)].into(),
+        };
+        let store: Arc<dyn MetadataStore> = Arc::new(MemoryStore::new());
+        store.put("/functions/leases-1/other", GOLDEN.into(), Expected::Absent).await.unwrap();
+        let records = Records { store: store.clone(), own: ("own".to_owned(), false).into() };
+        assert_eq!(records.exchange(record.clone()).await.unwrap(), [("other".to_owned(), record)].into());
+        assert_eq!(store.get("/functions/leases-1/own").await.unwrap().unwrap().value, GOLDEN);
     }
 }

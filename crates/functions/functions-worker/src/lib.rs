@@ -73,6 +73,8 @@ pub struct Settings {
     pub rights: Rights,
     /// If set, the only names besides loopback addresses that a request may have in its `Host` header.
     pub allowed_hosts: Option<Vec<String>>,
+    /// Whether requests that a proxy has forwarded are refused, because only the loopback address guards the worker.
+    pub refuses_proxies: bool,
     /// The namespace of the three topics below.
     pub namespace: NamespaceName,
     pub metadata_topic: TopicName,

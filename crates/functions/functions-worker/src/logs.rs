@@ -112,6 +112,12 @@ pub(crate) fn assignment(instance: &InstanceName, to: Option<(&Function, &str)>)
 }
 
 impl Tables {
+    /// Whether the function is as `change` leaves it.
+    pub(crate) fn has(&self, change: &Change) -> bool {
+        let expected = Some(&change.function).filter(|_| !change.is_deletion);
+        self.functions.get(&change.function.name).map(|function| &**function) == expected
+    }
+
     /// Returns `None` if the message cannot be understood.
     fn apply(&mut self, log: Log, message: &Message) -> Option<()> {
         let payload = &message.payload[..];

@@ -133,13 +133,29 @@ fn is_foreign(headers: &HeaderMap, allowed_hosts: Option<&[String]>) -> bool {
         || allowed_hosts.is_some_and(|allowed| !is_local && !allowed.iter().any(|one| one.eq_ignore_ascii_case(name)))
 }
 
+impl Worker {
+    /// Returns the reason if a request must not reach the worker or its topics, whoever the caller is.
+    fn objection(&self, headers: &HeaderMap) -> Option<&'static str> {
+        let is_forwarded = ["via", "forwarded", "x-forwarded-for"].iter().any(|name| headers.contains_key(*name));
+        if self.settings.refuses_proxies && is_forwarded {
+            return Some(
+                "Functions cannot be managed through a proxy without authentication: set authenticationEnabled=true, \
+                 or functionsWorkerEnabled=true to let everyone who reaches the proxy run code",
+            );
+        }
+        is_foreign(headers, self.settings.allowed_hosts.as_deref()).then_some(
+            "The request comes from a foreign web page or names a foreign host: use localhost, or set advertisedAddress",
+        )
+    }
+}
+
 impl admin::Extension for Worker {
     fn serves(&self, request: &Request) -> bool {
         let path = request.uri().path();
-        // Whoever writes to the worker's topics can also run code.
+        // Whoever writes to the worker's topics can also run code. A WebSocket names its dead letter topic in the query.
+        let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
         ROOTS.iter().any(|root| path.starts_with(root))
-            || is_foreign(request.headers(), self.settings.allowed_hosts.as_deref())
-                && decoded(path).contains(self.settings.namespace.as_str())
+            || self.objection(request.headers()).is_some() && decoded(target).contains(self.settings.namespace.as_str())
     }
 
     fn serve(self: Arc<Self>, caller: Caller, request: Request) -> BoxFuture<'static, Response> {
@@ -160,8 +176,7 @@ impl admin::Extension for Worker {
 
 async fn route(worker: Arc<Worker>, caller: Caller, request: Request) -> Answer {
     let (head, body) = request.into_parts();
-    if is_foreign(&head.headers, worker.settings.allowed_hosts.as_deref()) {
-        let reason = "The request comes from a foreign web page or names a foreign host: use localhost, or set advertisedAddress";
+    if let Some(reason) = worker.objection(&head.headers) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
     }
     let path = head.uri.path().trim_end_matches('/');
@@ -201,6 +216,13 @@ async fn route(worker: Arc<Worker>, caller: Caller, request: Request) -> Answer 
                 )
                 .await?;
         }
+    }
+    if head.extensions.get::<admin::UploadProbe>().is_some() {
+        // No route that is open to all takes an upload.
+        return match right {
+            Right::Open => Err(Refusal::invalid("This request has no body")),
+            Right::SuperUser | Right::Functions => Ok(StatusCode::CONTINUE.into_response()),
+        };
     }
     let is_v2_function = call.is_v2 && pattern.starts_with("functions");
     let mut answer = handler(call).await?;

@@ -25,8 +25,8 @@ pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, ne
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let answer = next.run(request).await;
-    // A redirected request is logged by the broker that serves it.
-    if answer.extensions().get::<BrokerRedirect>().is_none() {
+    // A redirected request is logged by the broker that serves it, and an admitted upload when it has arrived.
+    if answer.extensions().get::<BrokerRedirect>().is_none() && !answer.status().is_informational() {
         let path = uri.path_and_query().map_or("", |path| path.as_str());
         AuditEvent {
             role: caller.role(),

@@ -52,7 +52,7 @@ pub async fn serve_extension(
             },
         };
         let answer = extension.serve(caller.clone(), request).await;
-        if !AuditEvent::is_read_only(&method) {
+        if !AuditEvent::is_read_only(&method) && !answer.status().is_informational() {
             let (role, original, from) = (caller.role(), caller.original_principal(), caller.address());
             AuditEvent { role, original, from, method: &method, path: uri.path(), status: answer.status() }.log();
         }

@@ -95,7 +95,7 @@ use self::permission_checks::Routes;
 pub use authentication::Authentication;
 pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
-pub use http_server::{Limits, Listener};
+pub use http_server::{Limits, Listener, UploadProbe};
 pub use metrics::Sample;
 
 /// The state of the HTTP listener, shared by all request handlers. It is cheap to clone.

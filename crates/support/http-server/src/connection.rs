@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use connection_limit::{ConnectionPermit, Evicted};
 use futures_util::future::{BoxFuture, FutureExt};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -23,10 +24,10 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tower::{Service, ServiceExt};
 
-use crate::body::receive;
+use crate::body::{BodyError, receive};
 use crate::browsers::take_token;
 use crate::socket::{RequestState, ResponseBody, Socket};
-use crate::{AuditEvent, DisconnectWatch, PeerInfo, Shared};
+use crate::{AuditEvent, DisconnectWatch, Limits, PeerInfo, Shared, UploadProbe};
 
 /// The timeout for the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -142,6 +143,24 @@ async fn serve_requests<T, S>(
     }
 }
 
+/// Returns the size limit of an upload, which is a form on one of the paths for uploads that may be too large for an
+/// ordinary body.
+fn upload_limit(head: &Parts, body: &Incoming, limits: &Limits) -> Option<usize> {
+    let (_, max_bytes) = limits.uploads.iter().find(|(prefix, _)| head.uri.path().starts_with(prefix))?;
+    let is_form = head.headers.get(header::CONTENT_TYPE)?.as_bytes().starts_with(b"multipart/");
+    let may_be_large = body.size_hint().upper().is_none_or(|bytes| bytes > limits.body_bytes as u64);
+    (is_form && may_be_large).then_some(*max_bytes)
+}
+
+async fn probe_upload(
+    mut head: Parts,
+    service: impl Service<Request, Response = Response, Error = Infallible>,
+) -> Response {
+    head.extensions.insert(UploadProbe);
+    let Ok(verdict) = service.oneshot(Request::from_parts(head, Body::empty())).await;
+    verdict
+}
+
 /// Serves one request.
 async fn serve_request<S>(
     request: hyper::Request<Incoming>,
@@ -151,27 +170,47 @@ async fn serve_request<S>(
     service: S,
 ) -> hyper::Response<ResponseBody>
 where
-    S: Service<Request, Response = Response, Error = Infallible> + Send + 'static,
+    S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
 {
     let (mut head, body) = request.into_parts();
-    let is_form = head.headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
-    let upload = shared.limits.uploads.iter().find(|(prefix, _)| is_form && head.uri.path().starts_with(prefix));
-    let received = match upload {
-        Some((_, max_bytes)) => receive(body, *max_bytes, &shared.upload_memory).await,
-        None => receive(body, shared.limits.body_bytes, &shared.memory).await,
+    let address = remote.address;
+    head.extensions.insert(remote);
+    let check_rate = || {
+        if shared.requests.lock().allow(shared.opened.elapsed(), &()) {
+            return None;
+        }
+        shared.refusals.refused(address, &"the HTTP request rate limit is exceeded");
+        Some((StatusCode::TOO_MANY_REQUESTS, "Too Many Requests").into_response())
+    };
+    let refuse_body = |error: BodyError| {
+        shared.refusals.refused(address, &error.reason());
+        error.into_response()
+    };
+    let received = match upload_limit(&head, &body, &shared.limits) {
+        None => match receive(body, shared.limits.body_bytes, &shared.memory).await {
+            Ok(received) => check_rate().map_or(Ok(received), Err),
+            Err(error) => Err(refuse_body(error)),
+        },
+        Some(max_bytes) => {
+            let mut verdict = match check_rate() {
+                Some(refusal) => refusal,
+                None => probe_upload(head.clone(), service.clone()).await,
+            };
+            if verdict.status() == StatusCode::CONTINUE {
+                receive(body, max_bytes, &shared.upload_memory).await.map_err(refuse_body)
+            } else {
+                verdict.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                Err(verdict)
+            }
+        }
     };
     if !state.begin() {
         // The connection was evicted. It is about to be closed, which drops this future.
         std::future::pending::<()>().await;
     }
     let response = match received {
-        Ok(_) if !shared.requests.lock().allow(shared.opened.elapsed(), &()) => {
-            shared.refusals.refused(remote.address, &"the HTTP request rate limit is exceeded");
-            (StatusCode::TOO_MANY_REQUESTS, "Too Many Requests").into_response()
-        }
         Ok((body, memory)) => {
-            head.extensions.insert(remote);
             take_token(&head.method, &head.uri, &mut head.headers);
             let is_read_only = AuditEvent::is_read_only(&head.method);
             let (_waits, client) = watch::channel(());
@@ -190,10 +229,7 @@ where
                 tokio::spawn(served).await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
             }
         }
-        Err(body_error) => {
-            shared.refusals.refused(remote.address, &body_error.reason());
-            body_error.into_response()
-        }
+        Err(refusal) => refusal,
     };
     // An upgraded connection has no further requests to wait for, so it never becomes idle.
     let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;

@@ -60,7 +60,8 @@ pub struct Limits {
     /// The maximum size of a request's first line and headers.
     pub header_bytes: usize,
     pub body_bytes: usize,
-    /// Path prefixes below which a form may be larger than `body_bytes`, each with its own limit.
+    /// Path prefixes below which a form may be larger than `body_bytes`, each with its own limit. The service must
+    /// understand [`UploadProbe`] on these paths.
     pub uploads: &'static [(&'static str, usize)],
     /// The rate limit for all clients together; further requests get 429. `None` means no limit.
     pub requests_per_second: Option<f64>,
@@ -95,6 +96,13 @@ pub struct PeerInfo {
     /// The client's certificate in DER, if a trusted CA has issued it.
     pub certificate: Option<Arc<[u8]>>,
 }
+
+/// A request extension that asks whether the caller may send an upload, before any of it is read.
+///
+/// The request has the upload's headers and no body. The service must change nothing, and answer with 100 Continue or
+/// with a refusal, which the client gets. So only those who may upload can use the memory for uploads.
+#[derive(Clone, Copy)]
+pub struct UploadProbe;
 
 /// A request extension that signals when the client disconnects. A modifying request keeps running after that, unless
 /// its handler watches this.

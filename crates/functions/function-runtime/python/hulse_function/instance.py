@@ -78,7 +78,7 @@ class Instance:
         self._settles = self._guarantee in ("ATLEAST_ONCE", "EFFECTIVELY_ONCE")
         self._acknowledges = self._settles and (details.get("autoAck", False) or self._guarantee == "EFFECTIVELY_ONCE")
         # A redelivery would come after later messages.
-        self._retries_in_place = self._settles and source.get("subscriptionType") == "FAILOVER"
+        self._retries_in_place = self._settles and source.get("subscriptionType") in ("FAILOVER", "KEY_SHARED")
         self._retry: dict[str, Any] | None = details.get("retryDetails")
         self._retry_delay_ms = int(source.get("negativeAckRedeliveryDelayMs", 0)) or 60_000
         self._forwards_properties = sink.get("forwardSourceMessageProperty", False)
@@ -153,7 +153,7 @@ class Instance:
                 # A queue of 0 cannot be polled.
                 receiver_queue_size=max(1, spec.get("receiverQueueSize", {"value": 1000}).get("value", 0)),
                 # The client refuses less than ten seconds.
-                unacked_messages_timeout_ms=max(timeout_ms, 10_000) if timeout_ms and kind != "Failover" else None,
+                unacked_messages_timeout_ms=max(timeout_ms, 10_000) if timeout_ms and kind == "Shared" else None,
                 negative_ack_redelivery_delay_ms=self._retry_delay_ms,
                 initial_position=pulsar.InitialPosition.Earliest if is_earliest else pulsar.InitialPosition.Latest,
                 properties={**spec.get("consumerProperties", {}), **labels},

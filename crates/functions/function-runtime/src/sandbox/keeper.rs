@@ -13,17 +13,19 @@ use rustix::thread::UnshareFlags;
 
 use super::cgroup::Controller;
 use super::log::Log;
-use super::{ENTER, Plan, Report, Restrictions, mebibytes, strict_refusal, usage};
+use super::{ENTER, LEASE, LeaseEnd, Plan, Report, Restrictions, mebibytes, strict_refusal, usage};
 use crate::Isolation;
 
 /// How long a function has between SIGTERM and SIGKILL, as in Pulsar.
 const GRACE: Duration = Duration::from_secs(10);
 const MEMORY_INTERVAL: Duration = Duration::from_millis(250);
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
+const LEASE_ENDED: &str = "the instance was ended because its worker did not renew its lease";
 
 enum Event {
     Started(io::Result<Pid>),
     Stop,
+    Lease(LeaseEnd),
     /// The worker has closed its socket, or has died.
     Kill,
     Exited(WaitStatus),
@@ -49,6 +51,9 @@ fn keep(plan: &mut Plan, worker: &UnixStream) -> Result<Report, String> {
         enter_user_namespace().map_err(|error| strict_refusal("namespaces", &error.to_string()))?;
     }
 
+    if plan.lease.is_some_and(|end| end.remaining().is_zero()) {
+        return Err(LEASE_ENDED.to_owned());
+    }
     let (output, input) = io::pipe().map_err(failed)?;
     let log = Log::new(plan.log.clone());
     let logger = thread::Builder::new().spawn(move || log.copy(output)).map_err(failed)?;
@@ -127,8 +132,8 @@ fn be_parent(mut command: Command, isolation: Isolation, events: &Sender<Event>)
 }
 
 fn follow_worker(mut commands: UnixStream, events: &Sender<Event>) {
-    while commands.read_exact(&mut [0]).is_ok() {
-        let _ = events.send(Event::Stop);
+    while let Ok(event) = read_command(&mut commands) {
+        let _ = events.send(event);
     }
     let _ = events.send(Event::Kill);
     // The channel stays open, so that its receiver keeps its pace.
@@ -137,7 +142,17 @@ fn follow_worker(mut commands: UnixStream, events: &Sender<Event>) {
     }
 }
 
-/// Enforces the worker's commands and the polled limits until the function exits, and returns why it did.
+fn read_command(commands: &mut UnixStream) -> io::Result<Event> {
+    let (mut kind, mut end) = ([0], [0; 8]);
+    commands.read_exact(&mut kind)?;
+    if kind != [LEASE] {
+        return Ok(Event::Stop);
+    }
+    commands.read_exact(&mut end)?;
+    Ok(Event::Lease(LeaseEnd(u64::from_be_bytes(end))))
+}
+
+/// Enforces the worker's commands, its lease and the polled limits until the function exits, and returns why it did.
 fn watch(plan: &Plan, function: Pid, events: &Receiver<Event>) -> String {
     let is_limited = plan.isolation != Isolation::None;
     let polls_memory = is_limited && !plan.cgroups.has(Controller::Memory);
@@ -146,21 +161,29 @@ fn watch(plan: &Plan, function: Pid, events: &Receiver<Event>) -> String {
         format!("the instance ran out of memory: its limit is {limit}; raise it with --ram")
     };
     let (mut kill_at, mut disk_at, mut verdict) = (None, crate::now() + DISK_INTERVAL, None);
+    let mut lease = plan.lease;
     let status = loop {
         let interval = if polls_memory || kill_at.is_some() { MEMORY_INTERVAL } else { DISK_INTERVAL };
-        match events.recv_timeout(interval) {
+        match events.recv_timeout(lease.map_or(interval, |end| end.remaining().min(interval))) {
             Ok(Event::Exited(status)) => break status,
             Ok(Event::Stop) => {
                 send(function, Signal::TERM);
                 kill_at.get_or_insert(crate::now() + GRACE);
             }
             Ok(Event::Kill) => kill_at = Some(crate::now()),
-            Ok(Event::Started(_) | Event::NoChildren) | Err(_) => {}
+            Ok(Event::Lease(end)) => lease = Some(end),
+            Ok(Event::Started(_) | Event::NoChildren) => {}
+            // Only now is it certain that no renewal is waiting in the channel.
+            Err(_) => {
+                if lease.take_if(|end| end.remaining().is_zero()).is_some() {
+                    verdict = Some(LEASE_ENDED.to_owned());
+                }
+            }
         }
         if polls_memory && usage::memory_bytes() > plan.limits.memory_bytes {
             verdict = Some(out_of_memory());
         }
-        if is_limited && kill_at.is_none() && crate::now() >= disk_at {
+        if is_limited && kill_at.is_none() && verdict.is_none() && crate::now() >= disk_at {
             if usage::disk_bytes(&plan.writable) > plan.limits.disk_bytes {
                 verdict = Some(disk_full(plan));
             }

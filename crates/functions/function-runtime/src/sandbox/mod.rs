@@ -5,10 +5,10 @@
 //! ```
 //!
 //! The *keeper* creates the cgroups, writes the log, and is the parent of whatever the function leaves behind. When the
-//! function ends or the worker's socket closes, also after `kill -9`, it kills all its descendants and removes the
-//! cgroups and the instance's directory. If the keeper is killed, the kernel kills the function and the worker cleans
-//! up. `enter` restricts itself and executes the function. It is a program of its own because no safe code can run
-//! between `fork` and `exec`.
+//! function ends, the worker's lease ends, or the worker's socket closes, also after `kill -9`, it kills all its
+//! descendants and removes the cgroups and the instance's directory. If the keeper is killed, the kernel kills the
+//! function and the worker cleans up. `enter` restricts itself and executes the function. It is a program of its own
+//! because no safe code can run between `fork` and `exec`.
 //!
 //! Both get their plan from an environment variable. Their standard input is the runner's control socket. Their
 //! standard error is a socket to the worker, which the function does not inherit.
@@ -17,6 +17,7 @@ mod cgroup;
 mod enter;
 mod files;
 mod keeper;
+mod lease;
 mod log;
 mod system_calls;
 mod usage;
@@ -32,6 +33,7 @@ use function_model::proto::FunctionDetails;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::cgroup::Cgroups;
+pub(crate) use self::lease::LeaseEnd;
 pub(crate) use self::user::own_user;
 use crate::Isolation;
 
@@ -43,6 +45,8 @@ const ENTER: &str = "enter";
 const PLAN_VARIABLE: &str = "HULSE_SANDBOX_PLAN";
 /// The byte with which the worker asks for a clean stop. Closing the socket asks for SIGKILL.
 pub(crate) const STOP: u8 = b's';
+/// The byte that precedes a new [`LeaseEnd`], which has 8 bytes and is big-endian.
+pub(crate) const LEASE: u8 = b'l';
 
 /// What is started, and with which restrictions. All paths are absolute.
 #[derive(Serialize, Deserialize)]
@@ -63,6 +67,8 @@ pub(crate) struct Plan {
     pub cgroups: Cgroups,
     /// The user and group id to change to, or why there is none.
     pub user: Result<u32, String>,
+    /// When the function is killed unless the worker names a later time.
+    pub lease: Option<LeaseEnd>,
 }
 
 /// The resources of an instance.

@@ -225,7 +225,7 @@ async fn save(call: &Call, details: FunctionDetails, package: Package, old: Opti
         return Err(refusal);
     }
     match old.map(|old| old.package().package_path) {
-        None => topics::subscribe(worker, &change.function.details).await,
+        None => topics::subscribe(member, &change.function.details).await,
         Some(replaced) if replaced != package_path => worker.delete_upload(&name, &replaced).await,
         Some(_) => {}
     }

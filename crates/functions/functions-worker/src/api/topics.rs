@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use authorization::{Access, Permission, PolicyName};
-use broker::api::Resource;
+use broker::api::{Resource, is_system};
 use function_model::proto::{FunctionDetails, ProcessingGuarantees, SubscriptionPosition};
 use http_client::{Method, StatusCode};
 use pulsar_proto::TopicName;
@@ -13,26 +13,32 @@ use serde_json::json;
 use crate::http::{Body, topic_path};
 use crate::member::Member;
 use crate::refusal::Refusal;
+use crate::rights;
 use crate::routes::Call;
-use crate::{Worker, rights};
 
 fn subscription_path(topic: &TopicName, details: &FunctionDetails) -> String {
     topic_path(topic, &format!("/subscription/{}", http_client::escaped(&encode_form(&details.subscription()))))
 }
 
+/// Returns the persistent topics that the function names as inputs, and those that match its patterns now.
+async fn stored_inputs(member: &Member, details: &FunctionDetails) -> Result<Vec<TopicName>, Refusal> {
+    let scope = rights::scope(details)?;
+    let mut names = scope.consume.clone();
+    for pattern in &scope.patterns {
+        names.extend(member.client.topics_of(rights::topic(pattern)?.namespace_str()).await.map_err(Refusal::failed)?);
+    }
+    let topics = names.iter().filter_map(|name| rights::topic(name).ok());
+    Ok(topics.filter(|topic| topic.is_persistent() && !is_system(topic) && scope.consumes(topic)).collect())
+}
+
 /// Creates the subscriptions, so that the function gets every message that is sent after `create` has returned.
-pub(super) async fn subscribe(worker: &Worker, details: &FunctionDetails) {
+pub(super) async fn subscribe(member: &Member, details: &FunctionDetails) {
     let is_earliest =
         details.source.as_ref().is_some_and(|source| source.subscription_position() == SubscriptionPosition::Earliest);
-    let topics: Vec<TopicName> = details
-        .inputs()
-        .filter(|(_, is_pattern)| !is_pattern)
-        .filter_map(|(topic, _)| rights::topic(topic).ok())
-        .collect();
-    for topic in topics {
+    for topic in stored_inputs(member, details).await.unwrap_or_default() {
         let start = if is_earliest { Body::json(json!({"ledgerId": -1, "entryId": -1})) } else { Body::default() };
         // An instance subscribes too, and its status tells why if it cannot.
-        let _ = worker.create(&subscription_path(&topic, details), start).await;
+        let _ = member.worker.create(&subscription_path(&topic, details), start).await;
     }
 }
 
@@ -41,17 +47,8 @@ pub(super) async fn unsubscribe(member: &Member, details: &FunctionDetails) -> R
     if !details.source.as_ref().is_some_and(|source| source.cleanup_subscription) {
         return Ok(());
     }
-    let scope = rights::scope(details)?;
-    let mut topics = scope.consume.clone();
-    for pattern in &scope.patterns {
-        topics.extend(member.client.topics_of(rights::topic(pattern)?.namespace_str()).await.map_err(Refusal::failed)?);
-    }
     let mut outcome = Ok(());
-    for topic in topics {
-        let topic = rights::topic(&topic)?;
-        if !topic.is_persistent() || !scope.consumes(&topic) {
-            continue;
-        }
+    for topic in stored_inputs(member, details).await? {
         // The broker may not have noticed yet that the consumers are gone.
         for attempts_left in (0..25).rev() {
             match member.worker.admin(Method::DELETE, &subscription_path(&topic, details), Body::default()).await {
