@@ -423,6 +423,9 @@ impl Frontend {
         self.kafka.announce();
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
+            if self.worker.is_some() {
+                cli_tools::print_line(functions::OPEN_TO_ALL);
+            }
         }
         cli_tools::print_line(&format!("  try       curl {web}/admin/v2/brokers/health"));
         // Test containers and scripts wait for this line, which Pulsar prints.
