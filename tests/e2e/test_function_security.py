@@ -4,13 +4,15 @@ import contextlib
 import http.client
 import pathlib
 import subprocess
+import urllib.request
 
 import pulsar
 import pytest
 from certificates import Authority
 from cluster import Cluster, etcd
 from functions_support import PYTHON, UP, Functions, Worker
-from hulse import BINARY, HERE, free_port, until
+from hulse import BINARY, HERE, Server, free_port, until
+from runtimes_support import Function, quiet_client
 
 PATH = "/admin/v3/functions/public/default"
 TOKENS = "org.apache.pulsar.broker.authentication.AuthenticationProviderToken"
@@ -135,3 +137,60 @@ def test_a_foreign_page_cannot_name_the_workers_topics_in_a_query(server):
     server.headers["Origin"] = "http://example.com"
     query = "maxRedeliverCount=1&deadLetterTopic=public%2Ffunctions%2Fmetadata"
     assert server.call("GET", f"/ws/v2/consumer/persistent/public/default/t/s?{query}")[0] == 403
+
+
+def test_a_function_cannot_connect_to_the_metadata_store(configured, tmp_path):
+    code = """from socket import *
+def process(value):
+    try:
+        eval(value)
+    except PermissionError:
+        return "denied"
+    return "connected"
+"""
+    with contextlib.ExitStack() as stack:
+        server, store = configured("-nfw", enablePackagesManagement="true"), etcd(tmp_path / "etcd")
+        stack.callback(store.stop)
+        worker, client = Worker(tmp_path / "worker", server, store.store), quiet_client(server)
+        stack.callback(client.close)
+        stack.callback(worker.start().stop)
+        function = Function(server, client, "f", "f.py", code, worker=worker, className="f")
+        if "closed ports (they need" in (isolation := function.running()["isolation"]):
+            pytest.skip(isolation)
+        address = ("127.0.0.1", int(store.store.rsplit(":", 1)[1]))
+        assert function.ask(f"socket().connect(('127.0.0.1', {server.port}))") == "connected"
+        for attempt in (
+            f"socket().connect({address})",
+            f"socket(AF_INET, SOCK_STREAM, 262).connect({address})",
+            f"socket().sendto(b'x', MSG_FASTOPEN, {address})",
+        ):
+            assert function.ask(attempt) == "denied", attempt
+
+
+def test_slow_downloads_do_not_fill_the_memory(configured, tmp_path):
+    # It is larger than the buffers of a connection.
+    (tmp_path / "large").write_bytes(bytes(30 << 20))
+    server = configured(functionsDirectory=tmp_path)
+    path = f"/admin/v3/functions/download?path=file://{tmp_path}/large"
+    with contextlib.ExitStack() as stack:
+        unread = [stack.enter_context(urllib.request.urlopen(server.web + path)) for _ in range(4)]
+        assert server.call("GET", path)[0] == 503
+        assert len(unread[0].read()) == 30 << 20
+        assert server.call("GET", path)[0] == 200
+
+
+def test_a_server_with_only_tls_ports_names_the_keys_that_its_worker_needs(tmp_path):
+    authority, port = Authority(tmp_path / "certificates"), free_port()
+    certificate, key = authority.sign("broker")
+    tls = {"brokerServicePort": "", "webServicePort": ""}
+    tls |= {"brokerServicePortTls": free_port(), "webServicePortTls": port}
+    server = Server(tmp_path / "data", settings=tls | {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key})
+    server.web = f"https://localhost:{port}"
+    functions = Functions(server, tmp_path)
+    functions.command += ["--tls-trust-cert-path", authority.certificate(authority.name)]
+    try:
+        server.start(wait=False)
+        until(lambda: functions.attempt("list").returncode == 0, what="the server")
+        assert "brokerClientTrustCertsFilePath" in functions.refused(*functions.up())
+    finally:
+        server.stop()

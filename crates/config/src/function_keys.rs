@@ -28,6 +28,7 @@ keys! {
     "functionJava" java: String = "", "path", "The java program for Java functions. If empty, it is found through JAVA_HOME or the PATH. Not in Pulsar.";
     "functionJavaRuntimeDirectory" java_jars: String = "", "path", "A Pulsar distribution, or a directory with the jars of its Java runtime. If empty, the one that `hulse install-java-runtime` fills. Not in Pulsar.";
     "functionReadablePaths" readable: Names = "", "paths", "Comma-separated files and directories that functions may read besides the system and their runtime. Not in Pulsar.";
+    "functionClosedPorts" closed_ports: Names = "", "ports", "Comma-separated TCP ports to which functions cannot connect, on any host. If empty, none in a standalone server, and otherwise 2181, 2379, 3181 and the ports in the URLs of the metadata stores. 0 closes none. Not in Pulsar.";
     "functionStateMaxBytes" state_bytes: AtLeastOne = "67108864", "bytes", "Maximum size of the state of one function. Not in Pulsar.";
 }
 

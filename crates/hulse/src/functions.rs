@@ -1,5 +1,6 @@
 //! Assembles the functions worker: inside `hulse standalone` and `hulse broker`, and as `hulse functions-worker`.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,6 +48,7 @@ pub(crate) struct FunctionsConfig {
     data_dir: Option<PathBuf>,
     /// The files of the server that no function may read.
     hidden: Vec<PathBuf>,
+    closed_ports: BTreeSet<u16>,
     unused_keys: Vec<String>,
     has_anonymous_role: bool,
     trusted: Option<PathBuf>,
@@ -94,6 +96,7 @@ impl FunctionsConfig {
             .parse::<function_runtime::Isolation>()
             .map_err(|_| "functionIsolation must be none, basic or strict")?;
         Ok(Self {
+            closed_ports: closed_ports(&keys, values, paths[2].is_some())?,
             keys,
             data_dir: paths[2].map(Path::to_owned),
             hidden: paths
@@ -231,6 +234,7 @@ impl FunctionsConfig {
                 java_jars: path(&keys.java_jars),
                 readable: keys.readable.0.iter().map(PathBuf::from).collect(),
                 hidden: self.hidden.clone(),
+                closed_ports: self.closed_ports.clone(),
                 cluster: cluster.to_owned(),
                 ..function_runtime::Settings::new(std::path::absolute(
                     path(&keys.directory).unwrap_or(default_directory),
@@ -238,6 +242,28 @@ impl FunctionsConfig {
             },
         })
     }
+}
+
+/// Metadata stores and bookies usually serve whoever connects, and they hold the key of the worker's tokens and the data
+/// of all tenants.
+fn closed_ports(keys: &FunctionKeys, values: &Values, is_standalone: bool) -> Result<BTreeSet<u16>, AnyError> {
+    const ZOOKEEPER_ETCD_BOOKIE: [u16; 3] = [2181, 2379, 3181];
+    const STORE_KEYS: [&str; 5] = [
+        "metadataStoreUrl",
+        "zookeeperServers",
+        "configurationMetadataStoreUrl",
+        "configurationStoreServers",
+        "bookkeeperMetadataServiceUri",
+    ];
+    if is_standalone || !keys.closed_ports.0.is_empty() {
+        let ports = keys.closed_ports.0.iter().map(|port| port.parse()).filter(|port| *port != Ok(0));
+        return Ok(ports
+            .collect::<Result<_, _>>()
+            .map_err(|_| "functionClosedPorts must be ports, separated by commas")?);
+    }
+    let servers = STORE_KEYS.into_iter().filter_map(|key| values.text(key)).flat_map(|url| url.split([',', ';', '/']));
+    let ports = servers.filter_map(|server| server.rsplit_once(':')?.1.trim().parse().ok());
+    Ok(ports.chain(ZOOKEEPER_ETCD_BOOKIE).collect())
 }
 
 fn default_id(cluster: &str, host: &str, port: u16) -> String {

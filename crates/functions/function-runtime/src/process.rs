@@ -76,6 +76,7 @@ async fn prepare(
         working_directory: layout.working_directory(),
         readable: [launch.readable, settings.readable.clone()].concat(),
         hidden: settings.hidden.iter().chain([&settings.directory]).chain(&settings.log_directory).cloned().collect(),
+        closed_ports: settings.closed_ports.clone(),
         isolation: settings.isolation,
         limits: Limits::of(&spec.details),
         log: None,

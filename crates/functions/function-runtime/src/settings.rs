@@ -1,5 +1,6 @@
 //! What the worker tells this crate: its settings, and the description of one instance.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -25,6 +26,8 @@ pub struct Settings {
     pub readable: Vec<PathBuf>,
     /// The server's data, configuration and keys. Instances cannot read them even below a readable directory.
     pub hidden: Vec<PathBuf>,
+    /// The TCP ports that instances cannot connect to, on any host.
+    pub closed_ports: BTreeSet<u16>,
     pub cluster: String,
 }
 
@@ -89,6 +92,7 @@ impl Settings {
             java_jars: None,
             readable: Vec::new(),
             hidden: Vec::new(),
+            closed_ports: BTreeSet::new(),
             cluster: "standalone".to_owned(),
         }
     }

@@ -73,6 +73,12 @@ impl Worker {
     }
 
     async fn send(&self, method: Method, mut url: String, Body(body): Body) -> Result<Bytes, Refusal> {
+        if url.starts_with("https:") && self.settings.client.tls.is_none() {
+            return Err(Refusal::unavailable(
+                "The functions worker must reach the broker over TLS: set brokerClientTlsEnabled=true and \
+                 brokerClientTrustCertsFilePath in the server's configuration",
+            ));
+        }
         let mut headers = HeaderMap::new();
         let authorization = self.own_credentials().await?.authorization().await.map_err(Refusal::failed)?;
         let (kind, body) = body.unzip();

@@ -44,7 +44,7 @@ use function_runtime::{BrokerAccess, StateStore, Supervisor};
 use metadata::{MetadataError, MetadataStore};
 use pulsar_proto::{NamespaceName, TopicName};
 use regex::Regex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use crate::member::Member;
 use crate::refusal::Refusal;
@@ -104,7 +104,9 @@ pub struct Worker {
     key: OnceCell<authentication::InternalKey>,
     member: OnceCell<Arc<Member>>,
     /// Bounds the packages that are downloaded or examined at once.
-    package_permits: tokio::sync::Semaphore,
+    package_permits: Semaphore,
+    /// Bounds the packages that are being sent to callers. A slow caller must not hold up the start of instances.
+    download_permits: Arc<Semaphore>,
     /// The task that keeps trying to join, if [`Worker::start`] was called.
     joining: parking_lot::Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
@@ -114,8 +116,16 @@ impl Worker {
     pub fn new(settings: Settings) -> Arc<Self> {
         let state = StateStore::new(settings.store.clone(), settings.state_bytes);
         let supervisor = Supervisor::new(settings.runtime.clone(), Some(state.clone()));
-        let (key, member, package_permits) = (OnceCell::new(), OnceCell::new(), tokio::sync::Semaphore::new(4));
-        Arc::new(Self { settings, supervisor, state, key, member, package_permits, joining: Default::default() })
+        Arc::new(Self {
+            settings,
+            supervisor,
+            state,
+            key: OnceCell::new(),
+            member: OnceCell::new(),
+            package_permits: Semaphore::new(4),
+            download_permits: Arc::new(Semaphore::new(4)),
+            joining: Default::default(),
+        })
     }
 
     /// Whether a worker has ever joined this cluster, so that there may be functions to run.

@@ -152,7 +152,7 @@ impl Worker {
 impl admin::Extension for Worker {
     fn serves(&self, request: &Request) -> bool {
         let path = request.uri().path();
-        // Whoever writes to the worker's topics can also run code. A WebSocket names its dead letter topic in the query.
+        // Whoever writes to the worker's topics can also run code. A query may name one as a dead letter topic.
         let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
         ROOTS.iter().any(|root| path.starts_with(root))
             || self.objection(request.headers()).is_some() && decoded(target).contains(self.settings.namespace.as_str())

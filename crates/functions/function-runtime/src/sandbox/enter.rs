@@ -54,7 +54,15 @@ fn restrict(plan: &Plan) -> Result<Restrictions, String> {
     }
     set_limits(plan).map_err(|error| failed("set the resource limits", error))?;
     thread::set_no_new_privs(true).map_err(|error| failed("restrict the privileges", error.into()))?;
-    restrictions.record(level, "files", files::restrict(plan))?;
+    let landlock = files::restrict(plan);
+    let closes_ports = landlock.is_ok() && files::can_close_ports();
+    restrictions.record(level, "files", landlock)?;
+    let ports: Vec<String> = plan.closed_ports.iter().map(u16::to_string).collect();
+    match (ports.is_empty(), closes_ports) {
+        (true, _) => {}
+        (false, true) => restrictions.in_force.push(format!("closed ports ({})", ports.join(", "))),
+        (false, false) => restrictions.missing.push("closed ports (they need Landlock of Linux 6.7)".to_owned()),
+    }
     drop_privileges(plan.user.as_ref().ok().copied()).map_err(|error| failed("drop the privileges", error))?;
     match &plan.user {
         Ok(id) => restrictions.in_force.push(format!("own user ({id})")),

@@ -1,11 +1,11 @@
-//! Which files a function may read and write, enforced by Landlock.
+//! Which files a function may read and write, and which ports it may connect to, enforced by Landlock.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use landlock::{
-    ABI, Access as _, AccessFs, Ruleset, RulesetAttr as _, RulesetCreatedAttr as _, RulesetStatus, Scope,
-    path_beneath_rules,
+    ABI, Access as _, AccessFs, AccessNet, CompatLevel, Compatible as _, NetPort, Ruleset, RulesetAttr as _,
+    RulesetCreatedAttr as _, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
 use super::Plan;
@@ -34,10 +34,16 @@ pub(super) fn restrict(plan: &Plan) -> Result<String, String> {
     }
     let writable = DEVICES.iter().map(Path::new).chain([&*plan.writable]);
     let restrict = || {
-        Ruleset::default()
-            .handle_access(AccessFs::from_all(VERSION))?
-            .scope(Scope::from_all(VERSION))?
-            .create()?
+        let all = Ruleset::default().handle_access(AccessFs::from_all(VERSION))?.scope(Scope::from_all(VERSION))?;
+        let ruleset = if plan.closed_ports.is_empty() || !can_close_ports() {
+            all.create()?
+        } else {
+            // Landlock cannot deny, so each other port gets a rule.
+            let open = (1..=u16::MAX).filter(|port| !plan.closed_ports.contains(port));
+            let rules = open.map(|port| Ok::<_, RulesetError>(NetPort::new(port, AccessNet::ConnectTcp)));
+            all.handle_access(AccessNet::ConnectTcp)?.create()?.add_rules(rules)?
+        };
+        ruleset
             .add_rules(path_beneath_rules(&readable, AccessFs::from_read(VERSION)))?
             .add_rules(path_beneath_rules(writable, AccessFs::from_all(VERSION)))?
             .restrict_self()
@@ -47,6 +53,10 @@ pub(super) fn restrict(plan: &Plan) -> Result<String, String> {
         RulesetStatus::PartiallyEnforced => Ok("Landlock of an older kernel".to_owned()),
         RulesetStatus::NotEnforced => Err("the kernel has no Landlock".to_owned()),
     }
+}
+
+pub(super) fn can_close_ports() -> bool {
+    Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(AccessNet::ConnectTcp).is_ok()
 }
 
 /// Adds `path` to `allowed`. Landlock cannot deny, so a directory with something hidden below it is replaced by its

@@ -23,6 +23,7 @@ mod system_calls;
 mod usage;
 mod user;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
@@ -61,6 +62,7 @@ pub(crate) struct Plan {
     pub working_directory: PathBuf,
     pub readable: Vec<PathBuf>,
     pub hidden: Vec<PathBuf>,
+    pub closed_ports: BTreeSet<u16>,
     pub log: Option<PathBuf>,
     pub isolation: Isolation,
     pub limits: Limits,

@@ -33,6 +33,10 @@ const DENIED: &[libc::c_long] = &[
     libc::SYS_userfaultfd,
 ];
 
+const AF_SMC: u64 = 43;
+const IPPROTO_SMC: u64 = 256;
+const IPPROTO_MPTCP: u64 = 262;
+
 /// On x86-64, a call with this bit is the same call in the x32 interface.
 const X32_BIT: i64 = 0x4000_0000;
 
@@ -47,7 +51,17 @@ fn filter() -> Result<BpfProgram, seccompiler::BackendError> {
     let argument = |index, comparison, value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, comparison, value);
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = DENIED.iter().map(|call| (*call, Vec::new())).collect();
     // Local sockets are how the server's control socket and the system's daemons take orders from the worker's user.
-    rules.insert(libc::SYS_socket, vec![SeccompRule::new(vec![argument(0, SeccompCmpOp::Eq, libc::AF_UNIX as u64)?])?]);
+    // Multipath TCP, SMC and TCP Fast Open reach a port without Landlock's check.
+    let sockets = [(0, libc::AF_UNIX as u64), (0, AF_SMC), (2, IPPROTO_SMC), (2, IPPROTO_MPTCP)];
+    let sockets = sockets.map(|(index, value)| SeccompRule::new(vec![argument(index, SeccompCmpOp::Eq, value)?]));
+    rules.insert(libc::SYS_socket, sockets.into_iter().collect::<Result<_, _>>()?);
+    for (call, flags) in [(libc::SYS_sendto, 3), (libc::SYS_sendmsg, 2), (libc::SYS_sendmmsg, 3)] {
+        let fast_open = libc::MSG_FASTOPEN as u64;
+        rules.insert(
+            call,
+            vec![SeccompRule::new(vec![argument(flags, SeccompCmpOp::MaskedEq(fast_open), fast_open)?])?],
+        );
+    }
     // A process may change the limits of all others of its user. With the id 0 it changes its own.
     rules.insert(libc::SYS_prlimit64, vec![SeccompRule::new(vec![argument(0, SeccompCmpOp::Ne, 0)?])?]);
     if cfg!(target_arch = "x86_64") {

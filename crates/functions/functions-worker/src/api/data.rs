@@ -5,11 +5,13 @@ use std::time::Duration;
 use authorization::{Permission, TopicOperation};
 use axum::response::IntoResponse;
 use broker::api::Resource;
+use bytes::Bytes;
 use client::{Message, ProducerOptions, Reader, ReaderOptions, ReceiveError, StartPosition};
 use function_model::{FunctionState, INPUT_MESSAGE_ID_PROPERTY, INPUT_TOPIC_PROPERTY, PackageUrl};
 use function_runtime::StateError;
 use http_client::StatusCode;
 use pulsar_proto::{MessageId, TopicName};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::logs::Function;
 use crate::member::Member;
@@ -20,6 +22,9 @@ use crate::routes::Call;
 /// How long a running function has to answer a trigger.
 const TRIGGER_TIME: Duration = Duration::from_secs(10);
 
+/// How long a download waits for its turn.
+const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
+
 /// How many seconds a trigger waits for an instance to start.
 const START_SECONDS: u32 = 20;
 
@@ -28,7 +33,27 @@ pub(crate) async fn download(call: Call) -> Answer {
     if call.query.get("transform-function").is_some_and(|asked| asked == "true") {
         return Err(Refusal::not_found("Only a sink has a transform function"));
     }
-    Ok(call.worker.fetch(&PackageUrl::parse(&function.package().package_path)?).await?.into_response())
+    send_package(&call, &PackageUrl::parse(&function.package().package_path)?).await
+}
+
+/// A package that counts against the limit on downloads until its last byte has been sent.
+struct Download {
+    content: Bytes,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Download {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
+}
+
+async fn send_package(call: &Call, url: &PackageUrl) -> Answer {
+    let permit = tokio::time::timeout(DOWNLOAD_WAIT, call.worker.download_permits.clone().acquire_owned()).await;
+    let Ok(Ok(_permit)) = permit else {
+        return Err(Refusal::unavailable("Too many downloads at once. Please try again."));
+    };
+    Ok(Bytes::from_owner(Download { content: call.worker.fetch(url).await?, _permit }).into_response())
 }
 
 /// Pulsar's paths are those of its DistributedLog, `tenant/namespace/file`. Here they name a package.
@@ -37,7 +62,7 @@ fn package_at(path: &str) -> Result<PackageUrl, Refusal> {
 }
 
 pub(crate) async fn download_path(call: Call) -> Answer {
-    Ok(call.worker.fetch(&package_at(call.query.get("path").map_or("", String::as_str))?).await?.into_response())
+    send_package(&call, &package_at(call.query.get("path").map_or("", String::as_str))?).await
 }
 
 pub(crate) async fn upload(call: Call) -> Answer {

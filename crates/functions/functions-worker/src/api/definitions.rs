@@ -62,8 +62,8 @@ pub(crate) async fn create(call: Call) -> Answer {
         return Err(Refusal::invalid(format!("Function {} already exists", name.name())));
     }
     let (config, package) = read_request(&call, &name).await?;
-    let package = package.ok_or_else(|| Refusal::invalid("Function Package is not provided"))?;
-    let details = validate(&call, config, &package).await?;
+    let mut package = package.ok_or_else(|| Refusal::invalid("Function Package is not provided"))?;
+    let details = validate(&call, config, &mut package).await?;
     save(&call, details, package, None).await
 }
 
@@ -79,7 +79,7 @@ pub(crate) async fn update(call: Call) -> Answer {
         merged.jar = config.jar;
     }
     let PackageLocationMetaData { package_path, original_file_name } = old.package();
-    let package = match package {
+    let mut package = match package {
         Some(package) => package,
         None => Package {
             url: PackageUrl::parse(&package_path)?,
@@ -87,7 +87,7 @@ pub(crate) async fn update(call: Call) -> Answer {
             file_name: safe_file_name(&original_file_name),
         },
     };
-    let details = validate(&call, merged, &package).await?;
+    let details = validate(&call, merged, &mut package).await?;
     let options: Value =
         call.form()?.get("updateOptions").and_then(|text| lenient_json::parse(text).ok()).unwrap_or_default();
     if !has_new_code && details == old.details && options["updateAuthData"] != true {
@@ -157,8 +157,9 @@ async fn read_request(call: &Call, name: &FunctionName) -> Result<(FunctionConfi
     Ok((config, package))
 }
 
-/// Checks the configuration, the caller's rights on its topics, and the code, which is not run.
-async fn validate(call: &Call, mut config: FunctionConfig, package: &Package) -> Result<FunctionDetails, Refusal> {
+/// Checks the configuration, the caller's rights on its topics, and the code, which is not run. It also completes the
+/// name of the package's file.
+async fn validate(call: &Call, mut config: FunctionConfig, package: &mut Package) -> Result<FunctionDetails, Refusal> {
     let worker = &call.worker;
     let runtime = config.package().map(|(runtime, _)| runtime).or(config.runtime);
     let runtime = runtime
@@ -177,10 +178,10 @@ async fn validate(call: &Call, mut config: FunctionConfig, package: &Package) ->
     }
     let details = config.to_details(Language::of(runtime, &content))?;
     worker.require_scope(&call.caller, &rights::scope(&details)?).await?;
-    let file_name = file_name(&details, package, &content);
+    package.file_name = file_name(&details, package, &content);
     worker
         .supervisor
-        .check(&details, &file.0, &file_name)
+        .check(&details, &file.0, &package.file_name)
         .await
         .map_err(|error| Refusal::invalid(error.to_string()))?;
     Ok(details)
@@ -201,15 +202,14 @@ async fn save(call: &Call, details: FunctionDetails, package: Package, old: Opti
     let (worker, name) = (&call.worker, details.function_name()?);
     topics::deduplicate_output(call, &details).await?;
     let member = worker.join().await?;
-    let content = match &package.upload {
-        Some(content) => worker.store(&package.url, content.clone()).await.map(|()| content.clone())?,
-        None => worker.fetch(&package.url).await?,
-    };
+    if let Some(content) = &package.upload {
+        worker.store(&package.url, content.clone()).await?;
+    }
     let package_path = package.url.to_string();
     let stored = FunctionMetaData {
         package_location: Some(PackageLocationMetaData {
             package_path: package_path.clone(),
-            original_file_name: file_name(&details, &package, &content),
+            original_file_name: package.file_name,
         }),
         function_details: Some(details.clone()),
         version: old.map_or(0, |old| old.stored.version + 1),
