@@ -10,16 +10,18 @@ pub fn is_system(topic: &TopicName) -> bool {
         || name.starts_with("__transaction_")
         || name.ends_with("__transaction_pending_ack")
         || is_coordinator(topic)
-        || is_system_log_name(name)
+        || is_system_log(topic)
 }
 
 /// Whether the topic is a system log or a partition of one: a compacted topic that only its owner writes.
+///
+/// Only namespaces whose local name begins with `__` have system logs. In all others these names belong to users.
 pub fn is_system_log(topic: &TopicName) -> bool {
-    topic.is_persistent() && is_system_log_name(topic.partitioned_topic().local_name())
-}
-
-fn is_system_log_name(name: &str) -> bool {
-    matches!(name, "__consumer_offsets" | "__transaction_state") || name.starts_with("__system_log_")
+    let is_log =
+        |name: &str| matches!(name, "__consumer_offsets" | "__transaction_state") || name.starts_with("__system_log_");
+    topic.is_persistent()
+        && topic.namespace_str().rsplit('/').next().is_some_and(|namespace| namespace.starts_with("__"))
+        && is_log(topic.partitioned_topic().local_name())
 }
 
 /// Whether the topic is a transaction coordinator's log, whose entries are records rather than messages.
@@ -37,4 +39,26 @@ pub fn is_pending_ack_log(topic: &TopicName) -> bool {
 pub fn is_coordinator(topic: &TopicName) -> bool {
     let base = topic.partitioned_topic();
     base.namespace_str() == "pulsar/system" && base.local_name() == "transaction_coordinator_assign"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_namespaces_that_begin_with_two_underscores_have_system_logs() {
+        for (name, expected) in [
+            ("a/__kafka/__consumer_offsets-partition-3", (true, true)),
+            ("a/__kafka/__transaction_state", (true, true)),
+            ("a/__b/__system_log_x", (true, true)),
+            ("a/__kafka/orders", (false, false)),
+            ("a/b/__consumer_offsets", (false, false)),
+            ("__a/b/__system_log_x", (false, false)),
+            // Pulsar takes every name with this prefix for that of a system topic.
+            ("a/b/__transaction_state", (false, true)),
+        ] {
+            let topic = TopicName::parse(name).unwrap();
+            assert_eq!((is_system_log(&topic), is_system(&topic)), expected, "{name}");
+        }
+    }
 }

@@ -278,7 +278,9 @@ fn check_system_log(topic: &TopicName) -> Result<(), BrokerError> {
     if is_system_log(topic) {
         return Ok(());
     }
-    let message = format!("{topic} is not a system log: its name must start with `__system_log_`");
+    let message = format!(
+        "{topic} is not a system log: its name must start with `__system_log_`, and that of its namespace with `__`"
+    );
     Err(BrokerError::new(BrokerErrorKind::InvalidTopicName, message))
 }
 

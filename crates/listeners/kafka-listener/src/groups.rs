@@ -86,17 +86,15 @@ impl Groups {
         shared: &Arc<Shared>,
         namespace: &NamespaceName,
         group: &str,
-    ) -> Result<TopicName, GroupError> {
+    ) -> Result<TopicName, Refusal> {
         if group.len() > MAX_STRING_BYTES {
-            return Err(GroupError::InvalidGroupId);
+            return Err(GroupError::InvalidGroupId.into());
         }
         if let Some((topic, partitions)) = self.topics.lock().get(namespace) {
             return Ok(topic.partition(partition_of(group, *partitions)));
         }
         let topic = offsets_topic(namespace)?;
-        let (broker, settings) = (&shared.broker, &shared.settings);
-        let partitions =
-            broker.create_system_log(&topic, settings.groups.offsets_partitions).await.map_err(unavailable)?;
+        let partitions = shared.ensure_internal_topic(&topic, shared.settings.groups.offsets_partitions).await?;
         let log = topic.partition(partition_of(group, partitions));
         let running = self.running.lock();
         if running.contains_key(&log) {
@@ -123,12 +121,12 @@ impl Groups {
         shared: &Arc<Shared>,
         namespace: &NamespaceName,
         group: &str,
-    ) -> Result<Tenure, GroupError> {
+    ) -> Result<Tenure, Refusal> {
         let tenure = self.coordinator(shared, &self.log_of(shared, namespace, group).await?);
         match tenure.ask(to_group(group, Call::Describe, Resolved::default())).await {
-            Ok(_) => Err(GroupError::GroupIdNotFound("the group is not a share group")),
+            Ok(_) => Err(GroupError::GroupIdNotFound("the group is not a share group").into()),
             Err(GroupError::GroupIdNotFound(_)) => Ok(tenure),
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -218,13 +216,7 @@ pub(crate) fn code(error: GroupError) -> Code {
 fn find_coordinator(cx: Cx, group: StrBytes) -> BoxFuture<'static, Result<TopicName, Refusal>> {
     Box::pin(async move {
         check_group_id(&cx, &group).await?;
-        let namespace = &cx.client.metadata_namespace;
-        let log = cx.shared.areas.groups.log_of(&cx.shared, namespace, &group).await;
-        if log.is_err() && matches!(cx.broker().tenant(namespace.tenant()).await, Ok(None)) {
-            let message = format!("the tenant of {namespace} does not exist: create it, or set kafkaMetadataTenant");
-            return Err(Refusal::new(Code::CoordinatorNotAvailable, message));
-        }
-        Ok(log?)
+        cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &group).await
     })
 }
 
@@ -242,7 +234,7 @@ fn unavailable(error: BrokerError) -> GroupError {
 }
 
 /// Gives a passing failure of the metadata store the code that clients retry in requests about groups.
-fn retriable(refusal: Refusal) -> Refusal {
+pub(crate) fn retriable(refusal: Refusal) -> Refusal {
     match refusal.code {
         Code::NotLeaderOrFollower | Code::RequestTimedOut => {
             Refusal { code: Code::CoordinatorLoadInProgress, ..refusal }

@@ -10,8 +10,8 @@ use managed_ledger::ManagedLedgerConfig;
 
 use crate::test_env::{Client, TestEnv, eventually, topic};
 
-const LOG: &str = "persistent://public/state/__system_log_test";
-const PARTITION: &str = "persistent://public/state/__system_log_test-partition-1";
+const LOG: &str = "persistent://public/__state/__system_log_test";
+const PARTITION: &str = "persistent://public/__state/__system_log_test-partition-1";
 
 /// `a=1` is a record, and `a=` a tombstone.
 fn records(text: &str) -> Vec<LogRecord> {

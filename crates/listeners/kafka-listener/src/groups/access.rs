@@ -10,8 +10,8 @@
 
 use std::collections::BTreeSet;
 
-use authorization::{NamespaceOperation, Permission, TopicOperation};
-use broker::api::{AUTH_POLICIES, Resource, TopicName};
+use authorization::{Permission, TopicOperation};
+use broker::api::{Resource, TopicName};
 use kafka_groups::{Answer, Call, GroupError, MAX_STRING_BYTES, Resolved, Topic};
 
 use super::{Group, mismatch, retriable};
@@ -30,28 +30,7 @@ pub(crate) async fn check_group_id(cx: &Cx, group: &str) -> Result<(), Refusal> 
     if group.len() > MAX_STRING_BYTES {
         return Err(GroupError::InvalidGroupId.into());
     }
-    let is_open = cx.client.metadata_namespace == cx.shared.settings.metadata_namespace;
-    if is_open || !cx.broker().is_authorization_enabled() || has_any_permission(cx).await.map_err(retriable)? {
-        return Ok(());
-    }
-    let message = format!("the role has no permission in the namespace {}", cx.client.namespace);
-    Err(Refusal::new(Code::GroupAuthorizationFailed, message))
-}
-
-async fn has_any_permission(cx: &Cx) -> Result<bool, Refusal> {
-    let namespace = &cx.client.namespace;
-    if cx.may(Permission::Namespace(NamespaceOperation::GetTopics), Resource::Namespace(namespace)).await? {
-        return Ok(true);
-    }
-    let Some(policies) = cx.broker().namespace(namespace).await? else { return Ok(false) };
-    let by_topic = policies.rest.get(AUTH_POLICIES).and_then(|grants| grants.get("destination_auth")?.as_object());
-    let topics: Vec<_> = by_topic.into_iter().flatten().filter_map(|(name, _)| TopicName::parse(name).ok()).collect();
-    for topic in &topics {
-        if cx.may(Permission::Topic(TopicOperation::Lookup), Resource::Topic(topic)).await? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    cx.check_metadata_tenant(Code::GroupAuthorizationFailed).await
 }
 
 impl Group<'_> {

@@ -18,9 +18,12 @@ use parking_lot::Mutex;
 use super::check_id;
 use super::config::GroupConfig;
 use super::membership::{AssignedTopic, HeartbeatError, JOIN_EPOCH, LEAVE_EPOCH, MAX_MEMBERS, Membership, Profile};
+use super::partition::CONSUMER_NAME;
 use crate::context::DESCRIBE;
 use crate::groups::{Tenure, check_group_id};
 use crate::{Code, Cx, Refusal, text};
+
+const CONSUME: Permission = Permission::Topic(TopicOperation::Consume);
 
 /// The most topics of a member, and of a group.
 const MAX_TOPICS: usize = 1000;
@@ -98,7 +101,7 @@ fn directory(cx: &Cx) -> &Directory {
 pub(super) async fn coordinate(cx: &Cx, id: &str) -> Result<Tenure, Refusal> {
     check_id("group", id)?;
     check_group_id(cx, id).await?;
-    Ok(cx.shared.areas.groups.coordinate_share_group(&cx.shared, &cx.client.metadata_namespace, id).await?)
+    cx.shared.areas.groups.coordinate_share_group(&cx.shared, &cx.client.metadata_namespace, id).await
 }
 
 /// Gives a passing failure the code that clients retry in requests to a coordinator.
@@ -122,6 +125,7 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
     let (id, member, epoch) = (request.group_id.as_str(), request.member_id.as_str(), request.member_epoch);
     check_id("member", member)?;
     let tenure = coordinate(cx, id).await?;
+    check_any_topic(cx, id).await?;
     let response = ShareGroupHeartbeatResponse::default().with_assignment(None);
     if epoch == LEAVE_EPOCH {
         directory(cx).with(cx, id, |group| group.membership.leave(member)).ok_or(HeartbeatError::UnknownMember)??;
@@ -156,6 +160,25 @@ async fn beat(cx: &Cx, request: &ShareGroupHeartbeatRequest) -> Result<ShareGrou
         .with_assignment(beat.is_assignment_new.then_some(assignment)))
 }
 
+/// Succeeds if the group has no topics, or the client may consume one of them. A deleted topic has lost its grants, and
+/// does not count against the client.
+async fn check_any_topic(cx: &Cx, id: &str) -> Result<(), Refusal> {
+    if !cx.broker().is_authorization_enabled() {
+        return Ok(());
+    }
+    let mut verdict = Ok(());
+    for topic in directory(cx).topics(cx, id).unwrap_or_default() {
+        if cx.may(CONSUME, Resource::Subscription(&topic, id)).await? {
+            return Ok(());
+        }
+        if verdict.is_ok() && cx.broker().topic_exists(&topic).await? {
+            let message = "the role may consume none of the group's topics";
+            verdict = Err(Refusal::new(Code::GroupAuthorizationFailed, message));
+        }
+    }
+    verdict
+}
+
 /// Applies what a heartbeat changes to a member's profile, and looks up its topics.
 async fn profile_of(
     cx: &Cx,
@@ -177,6 +200,8 @@ async fn profile_of(
     for name in &subscribed {
         match cx.topic(name).await {
             Ok(topic) => {
+                let subscription = Resource::Subscription(&topic.name, &request.group_id);
+                cx.authorize(CONSUME, subscription, Code::TopicAuthorizationFailed).await?;
                 assignment.push(AssignedTopic { name: (*name).to_owned(), id: topic.id, partitions: topic.partitions });
                 topics.push(topic.name.clone());
             }
@@ -308,6 +333,11 @@ pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
         return Err(Refusal::new(Code::NonEmptyGroup, "the group has members"));
     }
     for topic in &topics {
+        if has_pulsar_consumers(cx, topic, id).await.map_err(retriable)? {
+            return Err(Refusal::new(Code::NonEmptyGroup, "the group's subscription has Pulsar consumers"));
+        }
+    }
+    for topic in &topics {
         // The consumer of a partition outlives the group's last member, so it has to be closed by force.
         match cx.broker().delete_subscription(topic, id, true).await {
             Err(error)
@@ -319,4 +349,20 @@ pub(crate) async fn delete(cx: &Cx, id: &str) -> Result<(), Refusal> {
         groups.remove(id);
     }
     Ok(())
+}
+
+/// Returns whether any partition of a topic has a Pulsar client's consumer on the subscription.
+async fn has_pulsar_consumers(cx: &Cx, topic: &TopicName, subscription: &str) -> Result<bool, Refusal> {
+    let topic = match cx.shared.current_topic(topic).await {
+        Err(refusal) if refusal.code == Code::UnknownTopicOrPartition => return Ok(false),
+        topic => topic?,
+    };
+    for index in (0..).take(topic.partitions as usize) {
+        let stats = cx.broker().topic_stats(&topic.partition(index)?).await?;
+        let mut consumers = stats.subscriptions.get(subscription).into_iter().flat_map(|one| &one.consumers);
+        if consumers.any(|consumer| consumer.consumer_name != CONSUMER_NAME) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -20,8 +20,11 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use super::window::{Acquired, Allowance, Dispatched, Lock, NotLocked, Progress, Verdict, Window};
+use super::window::{Acquired, Allowance, Dispatched, Lock, MAX_DELIVERIES, NotLocked, Progress, Verdict, Window};
 use crate::{Code, Refusal};
+
+/// The name of the consumer that stands for all members of a group.
+pub(super) const CONSUMER_NAME: &str = "kafka-share-group";
 
 /// How often expired locks are released.
 const TICK: Duration = Duration::from_secs(1);
@@ -142,7 +145,7 @@ async fn subscribe(
         subscription: group.to_string(),
         sub_type: SubscriptionType::Shared,
         consumer_id: 0,
-        name: "kafka-share-group".to_owned(),
+        name: CONSUMER_NAME.to_owned(),
         priority_level: 0,
         durable: true,
         replicated: false,
@@ -275,7 +278,8 @@ impl State {
                 .as_deref()
                 .map_or_else(|| vec![offsets.clone()], |bits| runs_of(bits, &offsets)),
             offsets,
-            deliveries: message.redelivery_count,
+            // These were deliveries to Pulsar consumers, which have limits of their own. They alone never finish a record.
+            deliveries: message.redelivery_count.min(u32::from(MAX_DELIVERIES) - 1),
             bytes: message.entry.len(),
         });
         Ok(())

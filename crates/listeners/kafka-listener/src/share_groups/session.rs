@@ -27,7 +27,8 @@ use super::outcome;
 use super::partition::{Holder, Receipt, not_locked};
 use super::reading::{Records, read};
 use super::window::{Allowance, MAX_LOCKS, Verdict};
-use crate::{Call, Code, ConnectionState, Cx, Refusal, Reply};
+use crate::records::Held;
+use crate::{Body, Call, Code, ConnectionState, Cx, Refusal, Reply};
 
 /// The epochs of the requests that open and close a session.
 const OPEN_EPOCH: i32 = 0;
@@ -51,6 +52,8 @@ struct Session {
     partitions: BTreeMap<PartitionId, Option<OpenPartition>>,
     /// The partition that was last served. The next fetch begins after it, so that none is starved.
     last_served: PartitionId,
+    /// Whether an earlier response had records. A client that asks again after that is known to read.
+    has_sent_records: bool,
 }
 
 type PartitionId = (Uuid, i32);
@@ -77,11 +80,19 @@ pub(super) fn serve_fetch(state: &mut ConnectionState, call: Call, body: Bytes) 
         Err(close) => return close,
     };
     let (cx, slot) = (state.cx(&call), Arc::clone(state.areas.share_groups.0.get_or_insert_default()));
+    let outbox = Arc::clone(&state.outbox);
     Reply::Later(Box::pin(async move {
         let response = fetch(&cx, &mut *slot.lock().await, &request).await.unwrap_or_else(|refusal| {
             ShareFetchResponse::default().with_error_code(refusal.code()).with_error_message(refusal.text())
         });
-        Reply::of(&response, cx.version)
+        match Reply::of(&response, cx.version) {
+            Reply::Now(Body::One(body)) => {
+                let weight = body.len();
+                outbox.charge(weight);
+                Reply::Now(Body::Charged(vec![body], weight))
+            }
+            close => close,
+        }
     }))
 }
 
@@ -241,6 +252,7 @@ impl Session {
             next_epoch: 1,
             partitions: BTreeMap::new(),
             last_served: PartitionId::default(),
+            has_sent_records: false,
         })
     }
 
@@ -274,7 +286,13 @@ impl Session {
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0).clamp(1, max_bytes);
         loop {
             let is_last_try = !self.wait_for_records(min_bytes, deadline, &mut found).await;
-            self.acquire(cx, allowance, &mut found).await;
+            // An error is reported without waiting for memory.
+            let until = if found.is_empty() { deadline } else { Instant::now() };
+            let Some(memory) = Held::reserve(&cx.shared, max_bytes, self.has_sent_records, until).await else {
+                return found;
+            };
+            self.acquire(cx, Allowance { bytes: memory.bytes(), ..allowance }, &mut found).await;
+            self.has_sent_records |= found.iter().any(|(_, records)| records.is_ok());
             // Another member may have been faster.
             if is_last_try || !found.is_empty() {
                 return found;
