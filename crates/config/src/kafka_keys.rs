@@ -32,7 +32,6 @@ const IGNORED: &[(&[&str], &str)] = &[
         ],
         "Kafka's transactions are the broker's own, and node ids are derived from the brokers' addresses",
     ),
-    (&["kafkaManageSystemNamespaces"], "the metadata namespace is always created when it is first needed"),
     (&["kopOauth2"], "OAUTHBEARER tokens are checked by the providers in authenticationProviders"),
     (
         &["kopSchemaRegistry"],
@@ -84,6 +83,10 @@ pub struct Codec(String);
 /// The name of a tenant, or that of a namespace without its tenant.
 #[derive(Clone, Debug)]
 pub struct NamePart(String);
+
+/// The local name of a namespace that can hold the brokers' own topics.
+#[derive(Clone, Debug)]
+pub struct SystemNamespace(NamePart);
 
 impl Parse for SecurityProtocol {
     const EXPECTED: &'static str = "PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL";
@@ -153,6 +156,13 @@ impl Parse for NamePart {
     }
 }
 
+impl Parse for SystemNamespace {
+    const EXPECTED: &'static str = "a name that begins with `__`, because only in such namespaces are the topics of Kafka's coordinators protected from clients";
+    fn parse(text: &str) -> Option<Self> {
+        NamePart::parse(text).filter(|name| name.0.starts_with("__")).map(Self)
+    }
+}
+
 fn one_of(text: &str, words: &[&str]) -> Option<String> {
     Some(text.to_ascii_lowercase()).filter(|word| words.contains(&word.as_str()))
 }
@@ -167,7 +177,8 @@ keys! {
     "kafkaTenant" tenant: NamePart = "public", "name", "The tenant of Kafka topic names without a slash, unless the SASL user name selects another.";
     "kafkaNamespace" namespace: NamePart = "default", "name", "The namespace of Kafka topic names without a slash, unless the SASL user name selects another.";
     "kafkaMetadataTenant" metadata_tenant: NamePart = "public", "name", "The tenant that stores the offsets and transactions of Kafka clients.";
-    "kafkaMetadataNamespace" metadata_namespace: NamePart = "__kafka", "name", "The namespace that stores the offsets and transactions of Kafka clients.";
+    "kafkaMetadataNamespace" metadata_namespace: SystemNamespace = "__kafka", "name", "The namespace that stores the offsets and transactions of Kafka clients. Its name must begin with `__`.";
+    "kafkaManageSystemNamespaces" creates_internal_topics: bool = "true", "", "Create kafkaMetadataNamespace and its partitioned topics `__consumer_offsets` and `__transaction_state` when they are first needed. If false, an operator must create them.";
     "kafkaEnableMultiTenantMetadata" has_metadata_per_tenant: bool = "true", "", "Store the offsets and transactions of a Kafka client in the tenant that its SASL user name selects.";
     "kopAllowedNamespaces" listed_namespaces: Names = "", "names", "Comma-separated namespaces whose topics Kafka clients see in the list of all topics, in addition to their own. `tenant/*` and `*` stand for several.";
     "saslAllowedMechanisms" mechanisms: Mechanisms = "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER", "names", "The SASL mechanisms with which Kafka clients may authenticate if authenticationEnabled is true.";
@@ -265,7 +276,8 @@ impl KafkaKeys {
         let default_delay_ms = if surroundings.is_standalone { 0 } else { 3000 };
         Settings {
             namespace: namespace(&self.tenant, &self.namespace),
-            metadata_namespace: namespace(&self.metadata_tenant, &self.metadata_namespace),
+            metadata_namespace: namespace(&self.metadata_tenant, &self.metadata_namespace.0),
+            creates_internal_topics: self.creates_internal_topics,
             has_metadata_per_tenant: self.has_metadata_per_tenant,
             listed_namespaces: self.listed_namespaces.0.clone(),
             authenticator: surroundings.authenticator,
@@ -358,6 +370,7 @@ mod tests {
             ("kafkaListeners=in://a:1", "kafkaProtocolMap"),
             ("kafkaAdvertisedListeners=SSL://a:1", "only names that kafkaListeners has"),
             ("kafkaListeners=SSL://a:1 kopSslClientAuth=required", "tlsRequireTrustedClientCertOnConnect"),
+            ("kafkaMetadataNamespace=kafka", "begins with `__`, because"),
             ("saslAllowedMechanisms=GSSAPI", "OAUTHBEARER"),
         ] {
             assert!(ports(sets).unwrap_err().contains(expected), "{sets}");

@@ -11,7 +11,11 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
 use tracing::{debug, error};
 
+use crate::decode::{MAX_FIELDS, decode_within};
 use crate::{ConnectionState, Cx, Refusal, Sample, Settings, Shared};
+
+/// The most fields in a request whose response may have a message of a kilobyte for each four bytes of the request.
+const MAX_EXPLAINED_FIELDS: usize = 10_000;
 
 /// A group of APIs with their state.
 pub(crate) trait Area: Send + Sync + Sized + 'static {
@@ -125,7 +129,13 @@ impl Api {
 impl Call {
     /// Decodes the body in bounded memory. The error is the reply that closes the connection, as Kafka does.
     pub(crate) fn decode<R: Decodable>(&self, mut body: Bytes) -> Result<R, Reply> {
-        crate::decode::decode(&mut body, self.version).map_err(|error| {
+        let max_fields = match self.key {
+            ApiKey::DescribeProducers | ApiKey::DescribeShareGroupOffsets | ApiKey::AlterPartitionReassignments => {
+                MAX_EXPLAINED_FIELDS
+            }
+            _ => MAX_FIELDS,
+        };
+        decode_within(&mut body, self.version, max_fields).map_err(|error| {
             debug!(api = ?self.key, version = self.version, %error, "cannot parse a Kafka request");
             Reply::Close("a request is malformed")
         })

@@ -404,6 +404,7 @@ impl Connection {
             Reply::Now(Body::Charged(parts, weight)) => {
                 self.write_parts(header, parts)?;
                 self.transport.release_when_written(weight);
+                self.state.areas.records.unread = Default::default();
             }
             Reply::None | Reply::Later(_) | Reply::Poll(_) | Reply::Close(_) => {}
         }

@@ -19,7 +19,7 @@ use kafka_protocol::protocol::Decodable;
 use kafka_protocol::protocol::buf::{ByteBuf, NotEnoughBytesError};
 
 /// The most fields in a request. A Fetch has seven for each partition.
-const MAX_FIELDS: usize = 250_000;
+pub(crate) const MAX_FIELDS: usize = 250_000;
 
 /// The varint that is shown instead of a large one.
 const SMALL_VARINT: u8 = 2;
@@ -29,7 +29,7 @@ const REFUSED: TryGetError = TryGetError { requested: 1, available: 0 };
 /// The reason why a request cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("it has more than {MAX_FIELDS} fields")]
+    #[error("it has too many fields")]
     TooManyFields,
     #[error("{0}")]
     Malformed(String),
@@ -37,8 +37,19 @@ pub(crate) enum DecodeError {
 
 /// Decodes a message from the front of `bytes`, and leaves the rest there.
 pub(crate) fn decode<R: Decodable>(bytes: &mut Bytes, version: i16) -> Result<R, DecodeError> {
+    decode_within(bytes, version, MAX_FIELDS)
+}
+
+/// Like [`decode`], with a limit of at most [`MAX_FIELDS`].
+pub(crate) fn decode_within<R: Decodable>(
+    bytes: &mut Bytes,
+    version: i16,
+    max_fields: usize,
+) -> Result<R, DecodeError> {
+    // The fields that may not be used count as read.
+    let fields = MAX_FIELDS - max_fields;
     let mut guarded =
-        Guarded { bytes: bytes.clone(), fields: 0, varint_bytes: 0, replaced: Replaced::Nothing, is_exact: true };
+        Guarded { bytes: bytes.clone(), fields, varint_bytes: 0, replaced: Replaced::Nothing, is_exact: true };
     let decoded = R::decode(&mut guarded, version);
     match (decoded, guarded.replaced) {
         (Err(_), _) if guarded.fields > MAX_FIELDS => Err(DecodeError::TooManyFields),

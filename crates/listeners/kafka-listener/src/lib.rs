@@ -36,6 +36,7 @@ mod discovery;
 #[doc(hidden)]
 pub mod fuzz;
 mod groups;
+mod internal_topics;
 mod listener;
 mod metrics;
 mod names;

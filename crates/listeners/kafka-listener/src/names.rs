@@ -1,6 +1,6 @@
 //! The mapping between Kafka's topic names and Pulsar's.
 
-use broker::api::{Domain, NamespaceName, TopicName, is_system};
+use broker::api::{Domain, NamespaceName, TopicName, is_system, is_system_log};
 
 use crate::{Code, Refusal};
 
@@ -43,7 +43,7 @@ pub(crate) fn to_pulsar(name: &str, namespaces: Namespaces<'_>) -> Result<TopicN
 
 /// Returns the shortest name that [`to_pulsar`] maps to the topic.
 pub(crate) fn to_kafka(topic: &TopicName, namespaces: Namespaces<'_>) -> String {
-    let home = if is_internal(topic) { namespaces.metadata } else { namespaces.default };
+    let home = if INTERNAL_TOPICS.contains(&topic.local_name()) { namespaces.metadata } else { namespaces.default };
     if topic.namespace_str() == home.as_str() && check_legal(topic.local_name()).is_ok() {
         return topic.local_name().to_owned();
     }
@@ -51,7 +51,7 @@ pub(crate) fn to_kafka(topic: &TopicName, namespaces: Namespaces<'_>) -> String 
 }
 
 pub(crate) fn is_internal(topic: &TopicName) -> bool {
-    INTERNAL_TOPICS.contains(&topic.local_name())
+    INTERNAL_TOPICS.contains(&topic.local_name()) && is_system_log(topic)
 }
 
 /// Fails unless a client may create a topic of this name.

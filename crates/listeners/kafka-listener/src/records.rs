@@ -36,6 +36,7 @@ use self::producer_ids::ProducerIds;
 use crate::{Api, Area, ConnectionState, Sample, Settings, api};
 
 pub(crate) use self::background::in_background;
+pub(crate) use self::memory::Held;
 pub(crate) use self::reading::{joined_batch, read_options};
 
 /// The state of this area that all connections share.
@@ -52,6 +53,7 @@ pub(crate) struct Records {
 pub(crate) struct RecordsConnection {
     producing: Option<Box<produce::Producing>>,
     fetching: Option<Box<fetch::Fetching>>,
+    pub(crate) unread: memory::Unread,
 }
 
 impl Area for Records {
@@ -79,7 +81,7 @@ impl Area for Records {
     }
 
     fn poll_connection(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
-        fetch::poll_unread(state, cx)
+        state.areas.records.unread.poll(&state.outbox, &state.shared.broker, cx)
     }
 
     fn samples(&self, out: &mut Vec<Sample>) {

@@ -14,6 +14,8 @@ pub struct Settings {
     pub namespace: NamespaceName,
     /// The namespace of `__consumer_offsets` and `__transaction_state`.
     pub metadata_namespace: NamespaceName,
+    /// Whether those topics and their namespace are created when they are first needed.
+    pub creates_internal_topics: bool,
     /// Whether a client that names a tenant in its SASL user name uses the metadata namespace of that tenant.
     pub has_metadata_per_tenant: bool,
     /// The namespaces whose topics are listed in addition to the client's own: names, `tenant/*` or `*`.

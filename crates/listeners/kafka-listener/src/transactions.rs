@@ -88,19 +88,35 @@ impl Area for Transactions {
     }
 }
 
-/// Returns the partition of the log whose owner coordinates a transactional id. The log is created if necessary.
+/// Returns the partition of the log whose owner coordinates a transactional id, if the client may have ids in its
+/// tenant. The log is created if necessary.
 async fn log_of(cx: &Cx, id: &str) -> Result<TopicName, Refusal> {
-    let settings = &cx.shared.settings.transactions;
-    if !settings.is_enabled {
+    check_id(cx, id)?;
+    cx.check_metadata_tenant(Code::TransactionalIdAuthorizationFailed).await?;
+    let log = log_in(&cx.client.metadata_namespace);
+    let partitions = cx.shared.ensure_internal_topic(&log, cx.shared.settings.transactions.log_partitions).await?;
+    Ok(log.partition(kafka_groups::partition_of(id, partitions)))
+}
+
+/// Like [`log_of`], for each write in a transaction. It creates nothing, and leaves the check to the coordinator, which
+/// answers only the role that owns the id.
+async fn existing_log_of(cx: &Cx, id: &str) -> Result<TopicName, Refusal> {
+    check_id(cx, id)?;
+    let log = log_in(&cx.client.metadata_namespace);
+    let unknown = || Refusal::new(Code::InvalidProducerIdMapping, "the transactional id has no producer");
+    let partitions = cx.shared.internal_partitions(&log).await?.ok_or_else(unknown)?;
+    Ok(log.partition(kafka_groups::partition_of(id, partitions)))
+}
+
+fn check_id(cx: &Cx, id: &str) -> Result<(), Refusal> {
+    if !cx.shared.settings.transactions.is_enabled {
         let message = "transactions are disabled: set transactionCoordinatorEnabled to true";
         return Err(Refusal::new(Code::UnsupportedVersion, message));
     }
     if id.is_empty() || id.len() > MAX_ID_BYTES {
         return Err(Refusal::new(Code::InvalidRequest, format!("a transactional id has 1 to {MAX_ID_BYTES} bytes")));
     }
-    let log = log_in(&cx.client.metadata_namespace);
-    let partitions = cx.broker().create_system_log(&log, settings.log_partitions).await.map_err(unavailable)?;
-    Ok(log.partition(kafka_groups::partition_of(id, partitions)))
+    Ok(())
 }
 
 fn log_in(namespace: &NamespaceName) -> TopicName {

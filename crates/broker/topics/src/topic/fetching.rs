@@ -22,6 +22,9 @@ use crate::mailbox::Reply;
 /// The managed ledger property with the offset before which messages are deleted. This is a Hulse extension.
 const LOG_START: &str = "hulse.log-start";
 
+/// The managed ledger property that marks a partition whose offsets readers may have stored. This is a Hulse extension.
+const READ_BY_OFFSET: &str = "hulse.read-by-offset";
+
 /// The most entries of one fetch.
 const MAX_ENTRIES: usize = 4096;
 
@@ -56,6 +59,14 @@ impl Topic {
             let message = format!("topic {} is a shadow topic and has no offsets: read {source} instead", self.name);
             return drop(reply.send(Err(BrokerError::new(BrokerErrorKind::NotAllowed, message))));
         }
+        if self.fetching.is_none() && self.name.is_partition() && !self.must_keep_offsets() {
+            // The result is ignored. If the write fails, the topic is opened again, and so are its handles.
+            self.change_properties(
+                vec![(READ_BY_OFFSET.to_owned(), Some("true".to_owned()))],
+                oneshot::channel().0,
+                ctx,
+            );
+        }
         let status = self.log_status(0, ctx);
         let fetching = self.fetching.get_or_insert_with(|| {
             Box::new(Fetching {
@@ -72,6 +83,12 @@ impl Topic {
         fetching.opening.retain(|waiting| !waiting.is_closed());
         fetching.opening.push(reply);
         self.advance_fetching(ctx);
+    }
+
+    /// Whether the topic must not be deleted for inactivity. A partition would be created again with offsets from 0 in
+    /// the same partitioned topic, and readers that have stored an offset would skip the messages before it.
+    pub(super) fn must_keep_offsets(&self) -> bool {
+        self.ledger.property(READ_BY_OFFSET).is_some()
     }
 
     pub(crate) fn log_command(&mut self, reader: u64, command: LogCommand, ctx: &mut ShardContext<'_>) {

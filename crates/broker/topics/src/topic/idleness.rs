@@ -136,7 +136,11 @@ impl Topic {
     pub(crate) fn delete_if_inactive(&mut self, ctx: &mut ShardContext<'_>) {
         let Some(policy) = self.inactivity(ctx) else { return };
         // A client may have connected since the last tick.
-        if is_system(&self.name) || !self.is_unused() || !self.is_without_readers(policy.mode) {
+        if is_system(&self.name)
+            || self.must_keep_offsets()
+            || !self.is_unused()
+            || !self.is_without_readers(policy.mode)
+        {
             return;
         }
         let Some(since_ms) = self.maintenance.idleness.inactive_since_ms else { return };

@@ -168,7 +168,10 @@ async fn describe_resource(cx: &Cx, resource_type: i8, name: &str) -> Result<Vec
         BROKER if name.parse() == Ok(cx.shared.nodes.own_id()) => Ok(of_broker(cx)),
         BROKER => Err(invalid_request(format!("this is broker {}, not {name}", cx.shared.nodes.own_id()))),
         BROKER_LOGGER => Ok(Vec::new()),
-        GROUP => Ok(with_defaults(GROUP_CONFIGS, &cx.group_config(name).await?, SET_ON_GROUP)),
+        GROUP => {
+            crate::groups::check_group_id(cx, name).await?;
+            Ok(with_defaults(GROUP_CONFIGS, &cx.group_config(name).await?, SET_ON_GROUP))
+        }
         other => Err(invalid_request(format!("resources of type {other} have no configs"))),
     }
 }

@@ -19,7 +19,7 @@ use kafka_records::ReadOptions;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::fetch_response::{PartitionAnswer, encode};
-use super::memory::{Held, free_bytes};
+use super::memory::{Held, MEMORY_RETRY, free_bytes};
 use super::partition::{Failure, MAX_OPENING, PartitionKey, TopicKey};
 use super::read_options;
 use super::reading::{OpenLog, Read};
@@ -36,12 +36,6 @@ const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
 /// How long an empty answer waits for the partitions that it has begun to read, even if the client asked for less.
 const READ_WAIT: Duration = Duration::from_secs(5);
-
-/// The pause between two looks at an exhausted memory budget.
-const MEMORY_RETRY: Duration = Duration::from_millis(20);
-
-/// A connection that has not taken its answer after this long is closed if others lack memory.
-const UNREAD_LIFETIME: Duration = Duration::from_secs(5);
 
 /// A partition that no request has named for this long is closed.
 const UNUSED_LIFETIME: Duration = Duration::from_secs(30);
@@ -63,8 +57,6 @@ pub(super) struct Fetching {
     /// Never later than the request must be looked at. It is kept across requests, because setting a timer may cost a
     /// system call.
     timer: Pin<Box<Sleep>>,
-    /// Runs while the socket does not take the last answer.
-    unread: Option<Pin<Box<Sleep>>>,
 }
 
 /// One partition of a connection.
@@ -162,23 +154,6 @@ fn poll_answer(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<Reply>
     Poll::Ready(Reply::Now(Body::Charged(parts, bytes)))
 }
 
-/// Ready if the connection must be closed, because its client does not read and holds memory that others need.
-pub(super) fn poll_unread(state: &mut ConnectionState, cx: &mut Context<'_>) -> Poll<&'static str> {
-    let Some(fetching) = &mut state.areas.records.fetching else { return Poll::Pending };
-    if state.outbox.bytes() == 0 {
-        fetching.unread = None;
-        return Poll::Pending;
-    }
-    let unread = fetching.unread.get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + UNREAD_LIFETIME)));
-    loop {
-        ready!(unread.as_mut().poll(cx));
-        if free_bytes(&state.shared.broker, false) == 0 {
-            return Poll::Ready("the client does not read its messages, and others need the memory");
-        }
-        unread.as_mut().reset(Instant::now() + UNREAD_LIFETIME / 5);
-    }
-}
-
 impl Fetching {
     fn new(now: Instant) -> Fetching {
         Fetching {
@@ -191,7 +166,6 @@ impl Fetching {
             is_known_to_read: false,
             has_answered_with_messages: false,
             timer: Box::pin(sleep_until(now + READ_WAIT)),
-            unread: None,
         }
     }
 
@@ -305,7 +279,6 @@ impl Fetching {
         });
         let parts = encode(answers.collect(), request.isolation, request.cx.version);
         self.slots.clear();
-        self.unread = None;
         self.has_answered_with_messages |= request.bytes > 0;
         (parts, request.bytes, shard)
     }

@@ -1,6 +1,7 @@
 //! The requests about the offsets of partitions: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and
 //! DescribeProducers.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
@@ -154,8 +155,10 @@ async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64
 
 pub(super) async fn describe_producers(cx: Cx, request: DescribeProducersRequest) -> DescribeProducersResponse {
     let deadline = deadline(&cx);
-    let mut response = DescribeProducersResponse::default();
-    for topic in request.topics {
+    let (mut response, mut seen) = (DescribeProducersResponse::default(), HashSet::new());
+    for mut topic in request.topics {
+        // A partition that is named many times must not multiply its producers.
+        topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
         let (cx, name) = (&cx, &topic.name);
         let partitions = for_each(topic.partition_indexes, |index| {
             Box::pin(async move {

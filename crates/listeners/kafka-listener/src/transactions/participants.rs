@@ -9,7 +9,7 @@ use kafka_transactions::{Action, MAX_TIMEOUT_MS, Outcome, Participant, Producer,
 use parking_lot::Mutex;
 use tracing::debug;
 
-use super::{ask_here, caller_of, log_of, peers, unavailable};
+use super::{ask_here, caller_of, existing_log_of, peers, unavailable};
 use crate::{Code, Cx, Refusal, Shared};
 
 /// How long a verification is remembered. No transaction is open for longer.
@@ -144,7 +144,7 @@ async fn verification(
     producer: Producer,
     participant: Participant,
 ) -> Result<(TopicName, Request), Refusal> {
-    let (log, caller) = (log_of(cx, id).await?, caller_of(cx).await?);
+    let (log, caller) = (existing_log_of(cx, id).await?, caller_of(cx).await?);
     Ok((log, Request { id: id.into(), caller, action: Action::Verify { producer, participant } }))
 }
 

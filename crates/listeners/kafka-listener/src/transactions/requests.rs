@@ -97,6 +97,7 @@ pub(super) async fn add_partitions(cx: Cx, request: AddPartitionsToTxnRequest) -
 /// Adds the log that has the group's offsets. The permission for them is checked when they are committed.
 pub(super) async fn add_offsets(cx: Cx, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {
     let added = async {
+        crate::groups::check_group_id(&cx, &request.group_id).await?;
         let log = cx.shared.areas.groups.log_of(&cx.shared, &cx.client.metadata_namespace, &request.group_id).await;
         let log =
             log.map_err(|_| Refusal::new(Code::CoordinatorNotAvailable, "the log of the group is unavailable"))?;
@@ -139,6 +140,10 @@ pub(super) async fn list(cx: Cx, request: ListTransactionsRequest) -> ListTransa
     let producers: HashSet<i64> = request.producer_id_filters.iter().map(|id| id.0).collect();
     let started_before_ms = u64::try_from(request.duration_filter).ok().map(|ms| unix_ms().saturating_sub(ms));
     let listed = async {
+        match cx.check_metadata_tenant(Code::TransactionalIdAuthorizationFailed).await {
+            Err(refusal) if refusal.code == Code::TransactionalIdAuthorizationFailed => return Ok(Vec::new()),
+            checked => checked?,
+        }
         let caller = caller_of(&cx).await?;
         let is_wanted = Arc::new(move |state: &IdState| {
             let started_ms = state.status.transaction().map(|transaction| transaction.started_ms);
