@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from hulse import until
-from kafka_records_wire import Wire, batch
+from kafka_records_wire import PRODUCE, Wire, batch, one_topic
 from kafka_support import SECONDS, consume, error_code, kafka, produce, result  # noqa: F401
 from test_authentication import token
 from test_kafka import describe, guarded, plain  # noqa: F401
@@ -227,3 +227,13 @@ def test_a_small_request_does_not_get_a_huge_response(kafka):  # noqa: F811
     assert describe_producers("t", [0] * 5000) == describe_producers("t", [0])
     with pytest.raises((struct.error, ConnectionResetError)):
         describe_producers("!" * 300, range(20_000))
+
+    # Only the first partitions are told why, and a name that no topic can have is not even looked at.
+    wire, records = Wire(server.kafka_port), batch(b"")
+    partitions = [struct.pack(">ii", index, len(records)) + records for index in range(2000)]
+    request = b"\xff\xff" + struct.pack(">hi", -1, 30_000) + one_topic("!" * 300, partitions)
+    wire.send(PRODUCE, 8, request)
+    assert wire.answer().data.count(b"is invalid") == 100
+    for ask in (lambda one: one.produce("x" * 1025, records), lambda one: one.fetch("x" * 1025, 0)):
+        with pytest.raises((struct.error, ConnectionResetError)):
+            ask(Wire(server.kafka_port))
