@@ -11,7 +11,7 @@ pub(crate) const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transact
 const MAX_SHORT_NAME_BYTES: usize = 249;
 
 /// The longest name with a namespace. Encoded, it still fits into a path of the metadata store.
-const MAX_FULL_NAME_BYTES: usize = 1024;
+pub(crate) const MAX_FULL_NAME_BYTES: usize = 1024;
 
 /// The namespaces in which a client's names without a slash lie.
 #[derive(Clone, Copy)]
@@ -23,8 +23,11 @@ pub(crate) struct Namespaces<'a> {
 /// Parses `topic`, `tenant/namespace/topic` or `persistent://tenant/namespace/topic`. In the last two forms, `topic` may
 /// have characters that only Pulsar allows.
 pub(crate) fn to_pulsar(name: &str, namespaces: Namespaces<'_>) -> Result<TopicName, Refusal> {
+    if name.len() > MAX_FULL_NAME_BYTES {
+        return Err(invalid(name, "it is too long"));
+    }
     let parsed = if name.contains('/') {
-        (name.len() <= MAX_FULL_NAME_BYTES && !name.contains(char::is_control)).then(|| TopicName::parse(name))
+        (!name.contains(char::is_control)).then(|| TopicName::parse(name))
     } else {
         check_legal(name)?;
         let namespace = if INTERNAL_TOPICS.contains(&name) { namespaces.metadata } else { namespaces.default };

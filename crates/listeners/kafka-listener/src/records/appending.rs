@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::{Duration, SystemTime};
 
 use broker::api::{
@@ -26,6 +26,9 @@ const MAX_EXPANSION: usize = 4;
 
 /// The compressed batches of a larger request are converted in the background.
 const INLINE_COMPRESSED_BYTES: usize = 64 << 10;
+
+/// The most partitions of a request that are told why they did not open. A message can be much larger than a batch.
+const MAX_EXPLAINED: usize = 100;
 
 /// The code with which a producer is told to wait until the backlog is within its quota. Every client retries it.
 pub(super) const HELD_BY_QUOTA: Code = Code::KafkaStorageError;
@@ -262,10 +265,14 @@ pub(super) async fn prepare(request: Preparation, mut parts: Vec<Part>) -> Optio
     }
     let deadline = tokio::time::Instant::now() + request.timeout;
     let received: Vec<_> = parts.iter_mut().filter(|part| part.is_received()).collect();
+    let failures = AtomicUsize::new(0);
     let connect_all = futures_util::stream::iter(received).for_each_concurrent(MAX_OPENING, |part| async {
         let late = || Failure::new(Code::NotLeaderOrFollower, "the partition did not open in time");
         let connected = tokio::time::timeout_at(deadline, Box::pin(part.connect(&request))).await;
-        if let Err(failure) = connected.unwrap_or_else(|_| Err(late())) {
+        if let Err(mut failure) = connected.unwrap_or_else(|_| Err(late())) {
+            if failures.fetch_add(1, Relaxed) >= MAX_EXPLAINED {
+                failure.refusal.message = String::new();
+            }
             part.stage = Stage::failed(failure);
         }
     });

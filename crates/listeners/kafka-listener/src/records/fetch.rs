@@ -134,6 +134,9 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
         Ok(request) => request,
         Err(close) => return close,
     };
+    if let Err(close) = TopicKey::check_lengths(request.topics.iter().map(|topic| &topic.topic.0)) {
+        return close;
+    }
     if request.session_epoch > 0 {
         return Reply::of(&FetchResponse::default().with_error_code(Code::FetchSessionIdNotFound.code()), call.version);
     }
@@ -457,7 +460,9 @@ impl Slot {
     }
 
     /// Ends the slot. If it has batches, they are sent, and the next request meets the failure again.
-    fn fail(&mut self, failure: Failure, request: &mut Request) {
+    fn fail(&mut self, mut failure: Failure, request: &mut Request) {
+        // The answer has no room for the message, which would only hold memory.
+        failure.refusal.message = String::new();
         (self.is_done, request.is_final) = (true, true);
         self.failure = self.batches.is_empty().then(|| Box::new(failure));
     }

@@ -14,7 +14,8 @@ use uuid::Uuid;
 
 use super::cache::{Cache, CacheBudget};
 use super::time_search::Spans;
-use crate::{Code, Cx, Node, Refusal, Sample, Topic};
+use crate::names::MAX_FULL_NAME_BYTES;
+use crate::{Code, Cx, Node, Refusal, Reply, Sample, Topic};
 
 /// The interval at which caches are expired, as long as consumers fetch or metrics are read.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -95,6 +96,15 @@ impl TopicKey {
     /// Produce and Fetch name topics by id from version 13 on.
     pub(super) fn of(name: &StrBytes, id: Uuid, version: i16) -> TopicKey {
         if version >= 13 { TopicKey::Id(id) } else { TopicKey::Name(name.clone()) }
+    }
+
+    /// Fails with the reply that closes the connection if one of the names is longer than that of any topic. Metadata
+    /// tells clients so before they send it, and it would be hashed once for each of its partitions.
+    pub(super) fn check_lengths<'a>(mut names: impl Iterator<Item = &'a StrBytes>) -> Result<(), Reply> {
+        if names.any(|name| name.len() > MAX_FULL_NAME_BYTES) {
+            return Err(Reply::Close("a request has a topic name that is too long"));
+        }
+        Ok(())
     }
 
     /// Returns a key that does not keep the request's buffer alive.

@@ -36,9 +36,8 @@ const MAX_FOLLOWERS: u8 = 4;
 /// The time after which the batches that were in flight behind a failed one have arrived.
 const FOLLOWERS_ARRIVE_WITHIN: Duration = Duration::from_secs(30);
 
-/// The most failed first batches that a connection remembers, and the longest topic name that it copies for one.
+/// The most failed first batches that a connection remembers.
 const MAX_FAILED_STARTS: usize = 1 << 12;
-const MAX_NAME_BYTES: usize = 1024;
 
 /// The producers and the unanswered requests of one connection.
 pub(super) struct Producing {
@@ -89,6 +88,9 @@ pub(super) fn serve(state: &mut ConnectionState, call: Call, body: Bytes) -> Rep
         Ok(request) => request,
         Err(close) => return close,
     };
+    if let Err(close) = TopicKey::check_lengths(request.topic_data.iter().map(|topic| &topic.name.0)) {
+        return close;
+    }
     let broker = &state.shared.broker;
     let producing = state.areas.records.producing.get_or_insert_with(|| Box::new(Producing::new(broker.new_outbox())));
     producing.push(call, request, state.shared.settings.request_timeout);
@@ -339,7 +341,7 @@ fn answer(part: &Part, version: i16, endpoints: &mut Vec<NodeEndpoint>) -> Parti
         }
         Stage::Failed(failure) => {
             answer.error_code = failure.refusal.code();
-            answer.error_message = failure.refusal.text().filter(|_| version >= 8);
+            answer.error_message = failure.refusal.text().filter(|text| version >= 8 && !text.is_empty());
             if let Some(leader) = failure.leader.as_ref().filter(|_| version >= 10) {
                 answer.current_leader.leader_id = leader.id.into();
                 if endpoints.iter().all(|known| *known.node_id != leader.id) {
@@ -374,9 +376,6 @@ fn send_refusal(kind: BrokerErrorKind, message: &str) -> Refusal {
 
 fn note_failure(failed_starts: &mut HashMap<PartitionKey, FailedStart>, part: &Part) {
     let Some(producer) = part.header.and_then(|header| header.producer).filter(|one| one.sequence == 0) else { return };
-    if matches!(&part.key.topic, TopicKey::Name(name) if name.len() > MAX_NAME_BYTES) {
-        return;
-    }
     if failed_starts.len() >= MAX_FAILED_STARTS {
         failed_starts.clear();
     }

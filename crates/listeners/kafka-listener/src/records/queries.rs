@@ -1,7 +1,7 @@
 //! The requests about the offsets of partitions: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and
 //! DescribeProducers.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use authorization::{Permission, TopicOperation};
@@ -155,10 +155,11 @@ async fn delete(cx: &Cx, name: &StrBytes, index: i32, offset: i64) -> Result<u64
 
 pub(super) async fn describe_producers(cx: Cx, request: DescribeProducersRequest) -> DescribeProducersResponse {
     let deadline = deadline(&cx);
-    let (mut response, mut seen) = (DescribeProducersResponse::default(), HashSet::new());
+    let (mut response, mut seen) = (DescribeProducersResponse::default(), HashMap::<_, HashSet<i32>>::new());
     for mut topic in request.topics {
         // A partition that is named many times must not multiply its producers.
-        topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
+        let seen = seen.entry(topic.name.clone()).or_default();
+        topic.partition_indexes.retain(|index| seen.insert(*index));
         let (cx, name) = (&cx, &topic.name);
         let partitions = for_each(topic.partition_indexes, |index| {
             Box::pin(async move {
