@@ -1,5 +1,6 @@
 //! The static checks of `cargo xtask lint`, quickest first.
 
+mod console;
 mod crates;
 mod documents;
 mod licences;
@@ -28,6 +29,7 @@ pub(crate) fn run(steps: &mut Steps) -> Result<(), Failed> {
     })?;
     steps.run("documents", documents::check)?;
     steps.run("ruff and mypy", python::check)?;
+    steps.run("eslint and tsc", console::check)?;
     steps.run("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--", "--deny", "warnings"]))?;
     steps.run("clippy: compute", || {
         let clippy =

@@ -1,0 +1,120 @@
+// Requests to the REST API of the server that served the page, with the user's token.
+
+/** @typedef {any} Json A value in one of the formats of Pulsar's REST API. */
+
+const TOKEN = "hulse.token";
+
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN),
+  set: (/** @type {string} */ value) => sessionStorage.setItem(TOKEN, value),
+  clear: () => sessionStorage.removeItem(TOKEN),
+};
+
+export class ApiError extends Error {
+  /**
+   * @param {"unreachable" | "unauthenticated" | "denied" | "elsewhere" | "missing" | "refused"} kind
+   * @param {string} reason
+   */
+  constructor(kind, reason) {
+    super(reason);
+    this.kind = kind;
+  }
+}
+
+/**
+ * Sends a request, and throws an `ApiError` unless it succeeds.
+ * @param {string} method
+ * @param {string} path Absolute, or relative to `/admin/v2/`.
+ * @param {Json} [body]
+ */
+export async function request(method, path, body) {
+  // A browser resolves these segments, so the request would reach another resource.
+  if (/(^|\/)\.\.?(\/|\?|$)/.test(path)) throw new ApiError("refused", "A browser cannot address the names . and ..");
+  const headers = new Headers();
+  if (token.get()) headers.set("Authorization", `Bearer ${token.get()}`);
+  if (body !== undefined) headers.set("Content-Type", "application/json");
+  const response = await fetch(path.startsWith("/") ? path : `/admin/v2/${path}`, {
+    method,
+    headers,
+    body: JSON.stringify(body),
+    cache: "no-store",
+    redirect: "manual",
+    signal: method === "GET" ? AbortSignal.timeout(30_000) : null,
+  }).catch(() => {
+    const outcome = method === "GET" ? "" : " The change may or may not have been made.";
+    throw new ApiError("unreachable", `The server does not answer.${outcome}`);
+  });
+  if (response.ok) return response;
+  if (response.type === "opaqueredirect") throw new ApiError("elsewhere", "Another broker serves this request.");
+  const { status } = response;
+  const reason = await response.json().then((json) => json?.reason, () => undefined);
+  // Failed authentication is an HTML page. A missing permission can also be 401, but has a reason.
+  if (status === 401 && !reason) throw new ApiError("unauthenticated", "The token is not valid, or it has expired.");
+  const kind = status === 401 || status === 403 ? "denied" : status === 404 ? "missing" : "refused";
+  throw new ApiError(kind, reason ?? `The server responded with status ${status}.`);
+}
+
+/** Returns the JSON at a path, or `null` if the response is empty. @param {string} path @returns {Promise<Json>} */
+export async function get(path) {
+  const text = await (await request("GET", path)).text();
+  return text ? JSON.parse(text) : null;
+}
+
+/** Like `get`, but gives `null` if the server declines, for the parts that a page can do without. @param {string} path */
+export function getIfAvailable(path) {
+  return get(path).catch((error) => {
+    if (error instanceof ApiError && error.kind !== "unreachable" && error.kind !== "unauthenticated") return null;
+    throw error;
+  });
+}
+
+export const segment = encodeURIComponent;
+
+/** @param {string} namespace */
+export const namespacePath = (namespace) => namespace.split("/").map(segment).join("/");
+
+/** One page of the topics of a namespace, or of all that this broker has loaded.
+ * @param {string} namespace @param {Record<string, string>} query */
+export function topicList(namespace, query) {
+  return get(`topic-list${namespace && `/${namespacePath(namespace)}`}?${new URLSearchParams(query)}`);
+}
+
+/** @typedef {ReturnType<typeof parseTopic>} Topic */
+
+/** Splits a full topic name. @param {string} name */
+export function parseTopic(name) {
+  const parts = /^(persistent|non-persistent):\/\/([^/]+\/[^/]+)\/(.+)$/s.exec(name);
+  if (!parts) throw new Error(`"${name}" is not a topic name such as persistent://tenant/namespace/topic.`);
+  const [, domain, namespace, local] = parts;
+  const schemaPath = `schemas/${namespacePath(namespace)}/${segment(local.replace(/-partition-\d+$/, ""))}/schema`;
+  const path = `${domain}/${namespacePath(namespace)}/${segment(local)}`;
+  return { name, namespace, local, path, schemaPath, isPersistent: domain === "persistent" };
+}
+
+/** The server decodes a subscription's name twice, as Pulsar does. @param {Topic} topic @param {string} name */
+export function subscriptionPath(topic, name) {
+  return `${topic.path}/subscription/${segment(segment(name).replaceAll(".", "%2E"))}`;
+}
+
+/** The number of partitions, which is 0 for a topic that is not partitioned. @param {Topic} topic @returns {Promise<number>} */
+export const partitionCount = async (topic) => (await get(`${topic.path}/partitions`)).partitions;
+
+/** Whether the user administers the tenant of this namespace. @param {string} namespace */
+export async function administers(namespace) {
+  return (await getIfAvailable(`namespaces/${segment(namespace.split("/")[0])}`)) !== null;
+}
+
+/** The namespaces of the first tenants, as suggestions. It is empty if the user may not list them. @returns {Promise<string[]>} */
+export async function someNamespaces() {
+  /** @type {string[]} */
+  const tenants = (await getIfAvailable("tenants")) ?? [];
+  const lists = await Promise.all(tenants.slice(0, 20).map((tenant) => getIfAvailable(`namespaces/${segment(tenant)}`)));
+  return lists.flatMap((list) => list ?? []).slice(0, 200);
+}
+
+/** The ledgers of a topic, oldest first. The statistics leave out the figures of the open one. @param {Json} internal @returns {Json[]} */
+export function ledgersOf(internal) {
+  const [lastLedger, lastEntry] = internal.lastConfirmedEntry.split(":").map(Number);
+  return internal.ledgers.map((/** @type {Json} */ ledger) =>
+    ledger.ledgerId === lastLedger ? { ...ledger, entries: lastEntry + 1, size: ledger.size || internal.currentLedgerSize } : ledger);
+}

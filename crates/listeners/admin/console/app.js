@@ -1,0 +1,191 @@
+// The console's frame: navigation, signing in, errors, and the refreshing of live regions.
+//
+// A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
+
+import { ApiError, getIfAvailable, parseTopic, request, token } from "./api.js";
+import { clock } from "./format.js";
+import { access } from "./pages/access.js";
+import { bookies, brokers } from "./pages/cluster.js";
+import { functions } from "./pages/functions.js";
+import { overview } from "./pages/overview.js";
+import { replication } from "./pages/replication.js";
+import { subscription } from "./pages/subscription.js";
+import { namespace, tenants } from "./pages/tenants.js";
+import { topic } from "./pages/topic.js";
+import { topics } from "./pages/topics.js";
+import { announce, badge, button, h, heading, href, input, link, muted, notice, patch, reasonOf, stack, svg, valuesOf } from "./ui.js";
+
+/** @typedef {import("./ui.js").View} View */
+/** @typedef {import("./ui.js").Child} Child */
+
+/** @type {Record<string, (view: View) => Promise<Child>>} */
+const PAGES = { "": overview, topics, topic, subscription, tenants, namespace, functions, replication, brokers, bookies, access };
+
+/** The title, the pages and the icon of each item of the navigation. The item leads to its first page. */
+const NAVIGATION = /** @type {[string, string[], string][]} */ ([
+  ["Overview", [""], "M2 12h5l3-8 4 16 3-8h5"],
+  ["Topics", ["topics", "topic", "subscription"], "M4 6h16M4 12h16M4 18h10"],
+  ["Tenants", ["tenants", "namespace"], "M3 5h7l2 3h9v11H3z"],
+  ["Functions", ["functions"], "M8 7l-5 5 5 5M16 7l5 5-5 5"],
+  ["Replication", ["replication"], "M4 8h16l-4-4M20 16H4l4 4"],
+  ["Brokers", ["brokers"], "M3 4h18v6H3zM3 14h18v6H3zM7 7h1M7 17h1"],
+  ["Bookies", ["bookies"], "M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0"],
+  ["Access", ["access"], "M5 11h14v10H5zM8 11V7a4 4 0 018 0v4"],
+]);
+
+const REFRESH_MS = 5000;
+const THEME = "hulse.theme";
+
+const element = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (document.querySelector(selector));
+const main = element("main");
+
+/** Aborted when the user leaves the page that is shown. */
+let visit = new AbortController();
+let isSignedOut = false;
+
+function currentLink() {
+  const [page, ...query] = location.hash.replace(/^#\/?/, "").split("?");
+  return { page, params: new URLSearchParams(query.join("?")) };
+}
+
+async function showPage() {
+  visit.abort();
+  visit = new AbortController();
+  const { signal } = visit;
+  const { page, params } = currentLink();
+  /** @type {View} */
+  const view = {
+    param: (name, otherwise = "") => currentLink().params.get(name) || otherwise,
+    link: (changes) => href(page, { ...Object.fromEntries(currentLink().params), ...changes }),
+    live: (render, everyMs = REFRESH_MS) => live(render, everyMs, signal),
+  };
+  main.setAttribute("aria-busy", "true");
+  let content;
+  try {
+    content = Object.hasOwn(PAGES, page) ? await PAGES[page](view) : [heading("No such page"), link("Go to the overview", "")];
+  } catch (error) {
+    if (is(error, "unauthenticated")) return signal.aborted ? undefined : showSignIn();
+    if (is(error, "unreachable")) setTimeout(() => signal.aborted || showPage(), REFRESH_MS);
+    content = [heading("This page cannot be shown"), await explain(error, params)];
+  }
+  if (signal.aborted) return;
+  isSignedOut = false;
+  showFrame();
+  main.replaceChildren(stack(content));
+  main.removeAttribute("aria-busy");
+  document.title = `${main.querySelector("h1")?.textContent} · Hulse`;
+  main.focus({ preventScroll: true });
+}
+
+/** @param {() => Promise<Child>} render @param {number} everyMs @param {AbortSignal} signal */
+async function live(render, everyMs, signal) {
+  const region = stack(await render());
+  let [updated, isStale, timer, newest] = [Date.now(), false, 0, 0];
+  const refresh = async () => {
+    clearTimeout(timer);
+    if (signal.aborted || document.hidden) return;
+    const turn = ++newest;
+    const isCurrent = () => turn === newest && !signal.aborted;
+    try {
+      const content = await render();
+      if (!isCurrent()) return;
+      patch(region, stack(content));
+      if (isStale) announce("Connected again.");
+      [updated, isStale] = [Date.now(), false];
+    } catch (error) {
+      if (!isCurrent()) return;
+      if (is(error, "unauthenticated")) return showSignIn();
+      isStale = is(error, "unreachable");
+      if (isStale) announce(`Reconnecting. The figures are from ${clock(updated)}.`, everyMs + 35_000);
+      else patch(region, stack(await explain(error, currentLink().params)));
+    }
+    if (isCurrent() && Number.isFinite(everyMs)) timer = setTimeout(refresh, everyMs);
+  };
+  // Rates need two samples, so the second comes early.
+  if (Number.isFinite(everyMs)) timer = setTimeout(refresh, 1000);
+  addEventListener("changed", refresh, { signal });
+  document.addEventListener("visibilitychange", refresh, { signal });
+  return region;
+}
+
+/** @param {unknown} error @param {ApiError["kind"]} kind */
+const is = (error, kind) => error instanceof ApiError && error.kind === kind;
+
+/** @param {unknown} error @param {URLSearchParams} params */
+async function explain(error, params) {
+  if (is(error, "denied")) {
+    return notice("warn", "Your role lacks a permission", `${reasonOf(error)}. You can `, link("open a namespace", "topics"), " that you have access to.");
+  }
+  if (is(error, "elsewhere")) {
+    const url = await ownerUrl(params);
+    const there = url ? h("a", { href: `${url}/console/${location.hash}` }, `Open this page at ${url}`) : link("See all brokers", "brokers");
+    return notice("warn", "Another broker serves this", "The console sends your token only to the broker that you opened it on. ", there);
+  }
+  return notice("bad", is(error, "missing") ? "Not found" : "The request failed", reasonOf(error));
+}
+
+/** The web address of the broker that owns the page's topic, if it is known. @param {URLSearchParams} params */
+async function ownerUrl(params) {
+  const name = params.get("topic");
+  const owner = name && (await getIfAvailable(`/lookup/v2/topic/${parseTopic(name).path}`).catch(() => null));
+  const url = location.protocol === "https:" ? owner?.httpUrlTls : owner?.httpUrl;
+  return /^https?:\/\//.test(url) ? url : undefined;
+}
+
+function showFrame() {
+  const { page } = currentLink();
+  const items = isSignedOut ? [] : NAVIGATION.map(([title, pages, icon]) =>
+    h("a", { href: href(pages[0]), "aria-current": pages.includes(page) && "page" },
+      svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: icon })), title));
+  patch(element("header nav"), h("nav", { "aria-label": "Pages" }, items));
+  const signOut = () => {
+    token.clear();
+    showPage();
+  };
+  const session = token.get() ? button("Sign out", signOut) : [badge("Open without signing in", "warn"), button("Use a token", showSignIn)];
+  patch(element("#session"), h("div", { id: "session" }, button("Light or dark", switchTheme), !isSignedOut && session));
+}
+
+function showSignIn() {
+  visit.abort();
+  document.querySelector("dialog")?.close();
+  const failure = h("div", { role: "alert" });
+  const fail = (/** @type {string} */ reason) => {
+    token.clear();
+    failure.replaceChildren(h("p", { class: "notice bad" }, reason));
+    form.querySelector("input")?.focus();
+  };
+  const onsubmit = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    const given = valuesOf(form).token.trim();
+    if (!/^[!-~]+$/.test(given)) return fail("Paste a token. It is one word of letters, digits and punctuation.");
+    token.set(given);
+    await request("GET", "brokers/version").then(showPage, (error) => fail(reasonOf(error)));
+  };
+  const form = h("form", { class: "card stack sign-in", onsubmit },
+    h("h1", {}, "Sign in"),
+    muted("Use the same token as your clients. The console can do only what its role may do, and forgets it when you close this tab."),
+    input("Token", "token", { type: "password" }), failure, h("button", { class: "primary" }, "Sign in"));
+  main.replaceChildren(form);
+  main.removeAttribute("aria-busy");
+  document.title = "Sign in · Hulse";
+  if (token.get()) fail("The token is no longer valid. Sign in again.");
+  isSignedOut = true;
+  showFrame();
+  form.querySelector("input")?.focus();
+}
+
+function switchTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = isDark ? "light" : "dark";
+  localStorage.setItem(THEME, dataset.theme);
+}
+
+document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
+addEventListener("hashchange", () => {
+  document.querySelector("dialog")?.close();
+  scrollTo(0, 0);
+  showPage();
+});
+showPage();

@@ -1,0 +1,69 @@
+// Live charts of the samples that a page has taken since it was opened.
+
+import { bytes, clock, count, rate } from "./format.js";
+import { card, columns, h, number, svg, table, text } from "./ui.js";
+
+/** @typedef {{time: number} & Record<string, number>} Sample */
+
+const MAX_SAMPLES = 600;
+const MIN_SPAN_MS = 30_000;
+const COUNTERS = ["msgInCounter", "msgOutCounter", "bytesInCounter", "bytesOutCounter"];
+
+/** Turns the counters of successive statistics into rates per second, which keep the counters' names. */
+export class Traffic {
+  /** @type {Sample[]} */
+  samples = [];
+  /** @type {Sample | undefined} */
+  #last;
+
+  /** @param {Record<string, number>} stats @param {number} backlog */
+  add(stats, backlog) {
+    const [last, time] = [this.#last, Date.now()];
+    if (last && time - last.time < 500) return;
+    this.#last = { ...stats, time };
+    if (!last) return;
+    // Counters start again when a topic is unloaded.
+    const rates = COUNTERS.map((name) => [name, (Math.max(0, (stats[name] ?? 0) - (last[name] ?? 0)) * 1000) / (time - last.time)]);
+    this.samples = [...this.samples.slice(1 - MAX_SAMPLES), { ...Object.fromEntries(rates), backlog, time }];
+  }
+
+  /** The current rate of a counter, as text. @param {string} counter */
+  now(counter) {
+    const sample = this.samples.at(-1);
+    return sample ? `${rate(sample[counter])}/s` : "…";
+  }
+
+  charts() {
+    return columns(
+      chart("Messages per second", this.samples, { In: "msgInCounter", Out: "msgOutCounter" }, rate),
+      chart("Bytes per second", this.samples, { In: "bytesInCounter", Out: "bytesOutCounter" }, bytes),
+      chart("Backlog", this.samples, { Entries: "backlog" }, count),
+    );
+  }
+}
+
+/**
+ * @param {string} title @param {Sample[]} samples @param {Record<string, string>} series The field of each label.
+ * @param {(value: number) => string} format
+ */
+export function chart(title, samples, series, format) {
+  const lines = Object.entries(series);
+  const highest = Math.max(1, ...samples.flatMap((sample) => lines.map(([, field]) => sample[field])));
+  const step = 10 ** Math.floor(Math.log10(highest));
+  const top = Math.ceil(highest / step) * step;
+  const end = samples.at(-1)?.time ?? Date.now();
+  const span = Math.max(MIN_SPAN_MS, end - (samples[0]?.time ?? end));
+  const x = (/** @type {Sample} */ sample) => (100 - (100 * (end - sample.time)) / span).toFixed(2);
+  const paths = samples.length === 0 ? [] : lines.map(([, field], index) => {
+    const line = `M${samples.map((sample) => `${x(sample)},${(100 - (100 * sample[field]) / top).toFixed(2)}`).join("L")}`;
+    return svg("g", { class: `series${index}` }, svg("path", { class: "area", d: `${line}V100H${x(samples[0])}Z` }), svg("path", { d: line }));
+  });
+  const plot = h("div", { class: "plot" },
+    h("span", {}, format(top)),
+    svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
+      svg("path", { class: "grid", d: "M0,0H100M0,50H100M0,100H100" }), paths),
+    h("div", { class: "row spread" }, h("span", {}, clock(end - span)), h("span", {}, clock(end))));
+  const fields = [text("Time", (sample) => clock(sample.time)), ...lines.map(([label, field]) => number(label, (sample) => format(sample[field])))];
+  const values = h("details", {}, h("summary", {}, "Show as table"), table(fields, samples.slice(-10).reverse(), "No samples yet."));
+  return card(title, [plot, values], lines.map(([label], index) => h("span", { class: `legend series${index}` }, label)));
+}

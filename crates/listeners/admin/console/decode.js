@@ -1,0 +1,131 @@
+// Turns a stored entry, as the REST API returns it, into its messages, and a payload into text.
+
+import { Reader, hex, readAvro } from "./avro.js";
+
+/** @typedef {import("./api.js").Json} Json */
+/**
+ * @typedef {object} Message
+ * @property {string} id `ledger:entry`, followed by `#index` in a batch.
+ * @property {string | undefined} key
+ * @property {Record<string, string>} properties
+ * @property {Uint8Array} payload
+ * @property {boolean} isNull
+ */
+/** @typedef {{format: string, text: string, isCut: boolean}} Decoded */
+
+const MAX_CHARACTERS = 16_384;
+const MAX_HEX_BYTES = 1024;
+
+/** @param {Uint8Array} bytes */
+const utf8 = (bytes) => new TextDecoder().decode(bytes);
+
+/** The header `x-pulsar-NAME`. Browsers read headers as Latin-1, but the server writes UTF-8. @param {Headers} headers @param {string} name */
+export function header(headers, name) {
+  const value = headers.get(`x-pulsar-${name}`);
+  return value === null ? undefined : utf8(Uint8Array.from(value, (character) => character.charCodeAt(0)));
+}
+
+/** Unpacks a batch. One that is encrypted or malformed stays a single message.
+ * @param {Headers} headers @param {Uint8Array} payload @returns {Message[]} */
+export function messagesOf(headers, payload) {
+  const id = header(headers, "message-id") ?? "";
+  const properties = JSON.parse(header(headers, "property") ?? "{}");
+  const whole = { id, key: header(headers, "partition-key"), properties, payload, isNull: header(headers, "null-value") === "true" };
+  const count = Number(header(headers, "num-batch-message") ?? 0);
+  if (count <= 0 || header(headers, "is-encrypted") === "true") return [whole];
+  try {
+    const [reader, messages] = [new Reader(payload), /** @type {Message[]} */ ([])];
+    while (messages.length < count) {
+      // The fields of `SingleMessageMetadata`: 1 properties, 2 key, 3 payload size, 9 null value.
+      const metadata = protobufFields(reader.take(reader.view(4).getUint32(0)));
+      const pairs = (metadata.get(1) ?? []).map((pair) => protobufFields(pair));
+      const key = metadata.get(2)?.[0];
+      messages.push({
+        id: count > 1 ? `${id}#${messages.length}` : id,
+        key: key && utf8(key),
+        properties: Object.fromEntries(pairs.map((pair) => [utf8(pair.get(1)?.[0]), utf8(pair.get(2)?.[0])])),
+        payload: reader.take(Number(metadata.get(3)?.[0])),
+        isNull: metadata.get(9)?.[0] === 1n,
+      });
+    }
+    return messages;
+  } catch {
+    return [whole];
+  }
+}
+
+/** The values of each field of a protobuf message that has only integers and strings. @param {Uint8Array} bytes */
+function protobufFields(bytes) {
+  /** @type {Map<number, Json[]>} */
+  const fields = new Map();
+  for (const reader = new Reader(bytes); !reader.isAtEnd; ) {
+    const tag = Number(reader.varint());
+    if ((tag & 7) !== 0 && (tag & 7) !== 2) throw new Error("unexpected wire type");
+    const values = fields.get(tag >> 3) ?? [];
+    values.push((tag & 7) === 0 ? reader.varint() : reader.take(Number(reader.varint())));
+    fields.set(tag >> 3, values);
+  }
+  return fields;
+}
+
+/** @type {Record<string, (reader: Reader) => unknown>} */
+const PRIMITIVES = {
+  BOOLEAN: (reader) => reader.take(1)[0] !== 0,
+  INT8: (reader) => reader.view(1).getInt8(0),
+  INT16: (reader) => reader.view(2).getInt16(0),
+  INT32: (reader) => reader.view(4).getInt32(0),
+  INT64: (reader) => reader.view(8).getBigInt64(0),
+  FLOAT: (reader) => reader.view(4).getFloat32(0),
+  DOUBLE: (reader) => reader.view(8).getFloat64(0),
+  TIMESTAMP: (reader) => new Date(Number(reader.view(8).getBigInt64(0))).toISOString(),
+};
+
+/** Decodes by the schema if it can, or else as text, or else shows the bytes.
+ * @param {Uint8Array} payload @param {{type: string, data: string} | null} schema @returns {Decoded} */
+export function decode(payload, schema) {
+  /** @type {(format: string, text: string) => Decoded} */
+  const cut = (format, text) => ({ format, text: text.slice(0, MAX_CHARACTERS), isCut: text.length > MAX_CHARACTERS });
+  let remark = "";
+  try {
+    if (schema?.type === "AVRO") return cut("Avro", JSON.stringify(readAvro(JSON.parse(schema.data), payload)));
+    if (schema && Object.hasOwn(PRIMITIVES, schema.type)) return cut(schema.type, String(PRIMITIVES[schema.type](new Reader(payload))));
+  } catch (error) {
+    remark = ` (not decoded as ${schema?.type}: ${error instanceof Error ? error.message : error})`;
+  }
+  const text = asText(payload);
+  if (text !== undefined) return cut((isJson(text) ? "JSON" : "Text") + remark, text);
+  return { format: `Bytes${remark}`, text: hex(payload.subarray(0, MAX_HEX_BYTES)), isCut: payload.length > MAX_HEX_BYTES };
+}
+
+/** @param {Uint8Array} payload */
+function asText(payload) {
+  if (payload.some((byte) => byte < 9 || (byte > 13 && byte < 27))) return undefined;
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(payload);
+  } catch {
+    return undefined;
+  }
+}
+
+/** @param {string} text */
+function isJson(text) {
+  try {
+    return typeof JSON.parse(text) === "object";
+  } catch {
+    return false;
+  }
+}
+
+/** Indents JSON without parsing its numbers, which would round the large ones. Other text is left as it is. @param {string} text */
+export function indent(text) {
+  if (!isJson(text)) return text;
+  let depth = 0;
+  const newLine = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") depth++;
+    if (token === "}" || token === "]") depth--;
+    if (token === "{" || token === "[" || token === ",") return token + newLine();
+    if (token === "}" || token === "]") return newLine() + token;
+    return token === ":" ? ": " : token.trim();
+  });
+}

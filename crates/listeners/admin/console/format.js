@@ -1,0 +1,37 @@
+// Numbers, sizes and times as text.
+
+const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+
+/** @param {number} value */
+export const count = (value) => whole.format(value);
+
+/** @param {number} value */
+export const rate = (value) => (value >= 10 && value < 10_000 ? whole : short).format(value);
+
+/** @param {number} value @param {string} noun */
+export const plural = (value, noun) => `${count(value)} ${value === 1 ? noun : `${noun.replace(/ry$/, "rie")}s`}`;
+
+/** @param {number} value */
+export function bytes(value) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), units.length - 1);
+  const scaled = value / 1024 ** power;
+  return `${scaled.toFixed(power > 0 && scaled < 100 ? 1 : 0)} ${units[power]}`;
+}
+
+/** @param {number} seconds */
+export function duration(seconds) {
+  if (seconds < 120) return `${Math.max(0, Math.round(seconds))} s`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172_800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
+}
+
+/** @param {number} unixMs 0 means never. */
+export const ago = (unixMs) => (unixMs > 0 ? `${duration((Date.now() - unixMs) / 1000)} ago` : "never");
+
+/** A time as `YYYY-MM-DD HH:MM:SS` in the browser's zone. @param {number | string} when */
+export const dateTime = (when) => new Date(when).toLocaleString("sv");
+
+/** @param {number} unixMs */
+export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("sv");

@@ -1,0 +1,87 @@
+// The brokers with their load and bundles, and the bookies.
+
+import { get, getIfAvailable, namespacePath, request, segment } from "../api.js";
+import { ask } from "../dialog.js";
+import { count, dateTime, rate } from "../format.js";
+import { badge, button, card, empty, h, heading, link, muted, number, row, table, text } from "../ui.js";
+
+/** @typedef {import("../api.js").Json} Json */
+
+/** @param {import("../ui.js").View} view */
+export async function brokers(view) {
+  const { clusterName } = await get("brokers/configuration/runtime");
+  /** The id of the broker that serves the console. The others respond with a redirect. @type {string | undefined} */
+  let own;
+  const ownedBy = (/** @type {string} */ id) => getIfAvailable(`brokers/${segment(clusterName)}/${segment(id)}/ownedNamespaces`);
+  return [heading("Brokers", [], muted(`Cluster ${clusterName}`)), await view.live(async () => {
+    const [ids, leader, balance] = await Promise.all([get("brokers"), getIfAvailable("brokers/leaderBroker"), getIfAvailable("broker-stats/load-balancer")]);
+    let owned = null;
+    for (const id of own ? [own] : ids) {
+      if ((owned = await ownedBy(id))) {
+        own = id;
+        break;
+      }
+    }
+    /** @type {(title: string, format: (load: Json) => string) => import("../ui.js").Column} */
+    const load = (title, format) => number(title, (id) => {
+      const found = balance.brokers.find((/** @type {Json} */ one) => one.broker === id);
+      return found ? format(found) : "–";
+    });
+    // A broker's id contains its plain HTTP port, to which a page that came over TLS must not lead.
+    const address = (/** @type {string} */ id) => (id === own || location.protocol !== "http:" ? id : h("a", { href: `http://${id}/console/#/brokers` }, id));
+    return [
+      card("Brokers", [table([
+        text("Broker", address),
+        text("Role", (id) => [id === leader?.brokerId && badge("leader", "good"), " ", id === own && badge("this console")]),
+        ...(balance ? [
+          load("Bundles", (one) => count(one.bundles)),
+          load("Topics", (one) => count(one.topics)),
+          load("In/s", (one) => rate(one.msgRateIn)),
+          load("Out/s", (one) => rate(one.msgRateOut)),
+          load("Usage", (one) => `${count(one.resourceUsage * 100)} %`),
+        ] : []),
+      ], ids), !balance && ids.length > 1 && muted("The leader's console shows the load of each broker and the last moves.")]),
+      balance && card("Last moves", table([
+        text("Time", (move) => move.time && h("time", {}, dateTime(move.time))),
+        text("Bundle", (move) => move.bundle),
+        text("Action", (move) => `${move.action} from ${move.from}${move.to ? ` to ${move.to}` : ""}`),
+        text("Reason", (move) => [move.explanation, move.error && ` It failed: ${move.error}`]),
+      ], balance.recent.toReversed(), muted("The leader has not moved or split a bundle."))),
+      card("Bundles of this broker", table([
+        text("Namespace", ({ namespace }) => link(namespace, "topics", { namespace })),
+        text("Hash range", ({ range }) => h("code", {}, range)),
+        number("Change", (bundle) => row(button("Split", () => change(bundle, "Split")), button("Unload", () => change(bundle, "Unload")))),
+      ], Object.keys(owned ?? {}).sort().map(parseBundle), empty("No bundles", "A broker takes a bundle when one of its topics is first used."))),
+    ];
+  })];
+}
+
+/** @param {string} name */
+function parseBundle(name) {
+  const at = name.lastIndexOf("/");
+  return { namespace: name.slice(0, at), range: name.slice(at + 1) };
+}
+
+/** @param {{namespace: string, range: string}} bundle @param {"Split" | "Unload"} verb */
+function change({ namespace, range }, verb) {
+  const effect = verb === "Split" ? "is split in two. This cannot be undone." : "is released, and the clients of its topics reconnect.";
+  ask(`${verb} bundle`, verb, [muted(`${namespace}/${range} ${effect}`)], async () => {
+    await request("PUT", `namespaces/${namespacePath(namespace)}/${segment(range)}/${verb.toLowerCase()}`);
+    return `The bundle is ${verb === "Split" ? "split" : "unloaded"}.`;
+  });
+}
+
+/** @param {import("../ui.js").View} view */
+export async function bookies(view) {
+  return [heading("Bookies"), await view.live(async () => {
+    const [all, groups] = await Promise.all([get("bookies/all"), get("bookies/racks-info")]);
+    const placed = new Map(Object.entries(groups).flatMap(([group, members]) => Object.entries(members).map(([id, info]) => [id, { ...info, group }])));
+    const registered = new Set(all.bookies.map((/** @type {Json} */ one) => one.bookieId));
+    return card("Bookies", table([
+      text("Bookie", (id) => id),
+      text("State", (id) => (registered.has(id) ? badge("registered", "good") : badge("not registered", "warn"))),
+      text("Rack", (id) => placed.get(id)?.rack ?? "–"),
+      text("Group", (id) => placed.get(id)?.group ?? "–"),
+    ], [...new Set([...registered, ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")));
+  })];
+}

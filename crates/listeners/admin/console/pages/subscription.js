@@ -1,0 +1,110 @@
+// One subscription: why it does or does not move, its consumers, and the ways to move it.
+
+import { get, ledgersOf, parseTopic, partitionCount, request, segment, subscriptionPath } from "../api.js";
+import { Traffic, chart } from "../chart.js";
+import { diagnose } from "../diagnosis.js";
+import { ask, askDestructive } from "../dialog.js";
+import { ago, count, dateTime, duration, plural, rate } from "../format.js";
+import { badge, button, card, checkbox, columns, empty, facts, heading, href, input, link, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
+
+/** @typedef {import("../api.js").Json} Json */
+
+/** @param {import("../ui.js").View} view */
+export async function subscription(view) {
+  const [topic, name] = [parseTopic(view.param("topic")), view.param("name")];
+  const [path, partitions, traffic] = [subscriptionPath(topic, name), await partitionCount(topic), new Traffic()];
+  let backlog = 0;
+
+  const figures = await view.live(async () => {
+    const all = await get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true&" : "stats?"}getEarliestTimeInBacklog=true`);
+    if (!Object.hasOwn(all.subscriptions, name)) return empty("No such subscription", `${topic.local} has no subscription ${name}.`);
+    const stats = all.subscriptions[name];
+    backlog = stats.msgBacklog;
+    traffic.add(stats, backlog);
+    const parts = Object.entries(all.partitions ?? {}).filter(([, one]) => Object.hasOwn(one.subscriptions, name))
+      .map(([partition, one]) => ({ partition, backlog: one.subscriptions[name].msgBacklog, state: diagnose(one.subscriptions[name]) }))
+      .sort((a, b) => b.backlog - a.backlog);
+    // The sum over the partitions can look healthy while one of them stands still.
+    const worst = parts.find(({ state }) => state.tone === "bad") ?? parts.find(({ state }) => state.tone === "warn");
+    const state = (worst ?? parts[0])?.state ?? diagnose(stats);
+    const oldest = stats.earliestMsgPublishTimeInBacklog;
+    return [
+      notice(state.tone, state.title, parts.length > 0 && `${parseTopic((worst ?? parts[0]).partition).local}: `, state.text),
+      tiles({
+        Backlog: count(backlog),
+        "Oldest message": backlog > 0 && oldest > 0 ? duration((Date.now() - oldest) / 1000) : "–",
+        Unacknowledged: count(stats.unackedMessages),
+        Delayed: count(stats.msgDelayed),
+        "Messages out": traffic.now("msgOutCounter"),
+      }),
+      card("Consumers", table([
+        text("Consumer", (one) => [one.consumerName, " ", one.blockedConsumerOnUnackedMsgs && badge("blocked", "bad")]),
+        text("Address", (one) => one.address),
+        number("Permits", (one) => count(one.availablePermits)),
+        number("Unacknowledged", (one) => count(one.unackedMessages)),
+        number("Out/s", (one) => rate(one.msgRateOut)),
+        number("Last acknowledgement", (one) => ago(one.lastAckedTimestamp)),
+      ], stats.consumers, muted("No consumer is connected.")), badge(stats.type)),
+      columns(
+        chart("Backlog", traffic.samples, { Entries: "backlog" }, count),
+        partitions === 0 && topic.isPersistent && (await position(topic, name, backlog)),
+        parts.length > 0 && card("Partitions", table([
+          text("Partition", ({ partition }) => link(parseTopic(partition).local, "subscription", { topic: partition, name })),
+          text("State", (one) => badge(one.state.title, one.state.tone)),
+          number("Backlog", (one) => count(one.backlog)),
+        ], parts)),
+      ),
+    ];
+  }, 2000);
+
+  const reset = () => ask("Reset to a time", "Reset", [
+    muted("Messages from this time on are delivered again, and earlier ones count as acknowledged. The consumers reconnect."),
+    input("Time", "time", { type: "datetime-local", step: 1, value: dateTime(Date.now() - 600_000).replace(" ", "T"), required: true }),
+  ], async ({ time }) => {
+    await request("POST", `${path}/resetcursor/${new Date(time).getTime()}`);
+    return `${name} is reset.`;
+  });
+  const skip = () => ask("Skip messages", "Skip", [
+    muted("The oldest entries of the backlog are acknowledged without being delivered. An entry can be a batch of messages."),
+    input("Entries", "entries", { type: "number", min: 1, value: 1, required: true }),
+  ], async ({ entries }) => {
+    await request("POST", `${path}/skip/${Number(entries)}`);
+    return "The entries are skipped.";
+  });
+  const clear = () => askDestructive("Clear backlog", name, `The backlog, now ${plural(backlog, "entry")}, will not be delivered.`, [], async () => {
+    await request("POST", `${path}/skip_all`);
+    return "The backlog is cleared.";
+  });
+  const remove = () => askDestructive("Delete subscription", name, `Its position and its backlog of ${plural(backlog, "entry")} will be lost.`,
+    [checkbox("Also if consumers are connected", "force")], async (values) => {
+      await request("DELETE", `${path}?force=${"force" in values}`);
+      location.hash = href("topic", { topic: topic.name });
+      return `${name} is deleted.`;
+    });
+  return [
+    heading(name, [link(topic.namespace, "topics", { namespace: topic.namespace }), topicLink(topic.name, topic.local)],
+      topic.isPersistent && [button("Reset", reset), partitions === 0 && button("Skip", skip), button("Clear backlog", clear, "danger")],
+      button("Delete", remove, "danger")),
+    figures,
+  ];
+}
+
+/** @param {import("../api.js").Topic} topic @param {string} name @param {number} backlog */
+async function position(topic, name, backlog) {
+  const internal = await get(`${topic.path}/internalStats`);
+  // Cursors are stored under form-encoded names.
+  const encoded = String(new URLSearchParams({ name })).slice("name=".length);
+  const cursor = internal.cursors[[encoded, segment(name), name].find((key) => Object.hasOwn(internal.cursors, key)) ?? ""];
+  if (!cursor) return null;
+  const [ledger, entry] = cursor.markDeletePosition.split(":").map(Number);
+  const next = ledgersOf(internal).find((one) => one.ledgerId >= ledger && one.entries > (one.ledgerId === ledger ? entry + 1 : 0));
+  const oldest = backlog > 0 && next && `${next.ledgerId}:${next.ledgerId === ledger ? entry + 1 : 0}`;
+  const ranges = cursor.individuallyDeletedMessages;
+  return card("Position", facts({
+    "Oldest unacknowledged": oldest && link(oldest, "topic", { topic: topic.name, tab: "messages", id: oldest }),
+    "Acknowledged up to": cursor.markDeletePosition,
+    "Next to read": cursor.readPosition,
+    "Last in the topic": internal.lastConfirmedEntry,
+    "Acknowledged beyond": ranges === "[]" ? "nothing" : ranges.slice(0, 300) + (ranges.length > 300 ? "…" : ""),
+  }));
+}

@@ -1,0 +1,75 @@
+// Tenants with their namespaces, and one namespace with its policies.
+
+import { get, namespacePath, request, segment } from "../api.js";
+import { ask, askDestructive } from "../dialog.js";
+import { plural } from "../format.js";
+import { policies } from "../policies.js";
+import { button, card, columns, empty, facts, h, heading, href, input, link, linkForm, muted, number, table, text } from "../ui.js";
+
+const PAGE = 24;
+
+/** @param {string} list */
+const split = (list) => list.split(",").map((one) => one.trim()).filter(Boolean);
+
+/** @param {import("../ui.js").View} view */
+export async function tenants(view) {
+  const list = await view.live(async () => {
+    /** @type {string[]} */
+    const names = (await get("tenants")).filter((/** @type {string} */ name) => name.includes(view.param("filter"))).sort();
+    if (names.length === 0) return empty("No tenants", "A tenant groups the namespaces of one team or application.");
+    const cards = await Promise.all(names.slice(0, PAGE).map(tenantCard));
+    return [columns(cards), names.length > PAGE && muted(`${PAGE} of ${plural(names.length, "tenant")} are shown. Filter to find the others.`)];
+  }, Infinity);
+  const clusters = await get("clusters");
+  const create = () => ask("Create tenant", "Create", [
+    input("Name", "name", { required: true }),
+    input("Admin roles, separated by commas", "roles"),
+    input("Allowed clusters, separated by commas", "clusters", { value: clusters.join(", "), required: true }),
+  ], async (values) => {
+    await request("PUT", `tenants/${segment(values.name)}`, { adminRoles: split(values.roles), allowedClusters: split(values.clusters) });
+    return `${values.name} is created.`;
+  });
+  return [
+    heading("Tenants", [], button("Create tenant", create, "primary")),
+    linkForm(view, "Show", {}, input("Name contains", "filter", { type: "search", value: view.param("filter") })),
+    list,
+  ];
+}
+
+/** @param {string} tenant */
+async function tenantCard(tenant) {
+  const [info, namespaces] = await Promise.all([get(`tenants/${segment(tenant)}`), get(`namespaces/${segment(tenant)}`)]);
+  const create = () => ask(`Create namespace in ${tenant}`, "Create", [input("Name", "name", { required: true })], async ({ name }) => {
+    await request("PUT", `namespaces/${segment(tenant)}/${segment(name)}`);
+    return `${tenant}/${name} is created.`;
+  });
+  const remove = () => askDestructive("Delete tenant", tenant, "The tenant and its admin roles will be deleted.", [], async () => {
+    await request("DELETE", `tenants/${segment(tenant)}`);
+    return `${tenant} is deleted.`;
+  });
+  return card(tenant, [
+    facts({ "Admin roles": info.adminRoles?.join(", ") || "none", Clusters: info.allowedClusters.join(", ") }),
+    table([
+      text("Namespace", (name) => link(name, "namespace", { namespace: name })),
+      number("Contents", (name) => link("Topics", "topics", { namespace: name })),
+    ], namespaces, muted("No namespaces yet.")),
+  ], namespaces.length === 0 && button("Delete", remove, "danger"), button("Create namespace", create));
+}
+
+/** @param {import("../ui.js").View} view */
+export async function namespace(view) {
+  const name = view.param("namespace");
+  const path = `namespaces/${namespacePath(name)}`;
+  const [stored, list] = await Promise.all([get(path), policies(view, name)]);
+  const remove = () => askDestructive("Delete namespace", name, "Its policies and permissions will be deleted. It must have no topics.", [], async () => {
+    await request("DELETE", path);
+    location.hash = href("tenants");
+    return `${name} is deleted.`;
+  });
+  const go = (/** @type {string} */ title, /** @type {string} */ page) => h("a", { class: "button", href: href(page, { namespace: name }) }, title);
+  return [
+    heading(name, [link("Tenants", "tenants")], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), button("Delete", remove, "danger")),
+    card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
+    list,
+  ];
+}

@@ -1,0 +1,162 @@
+// One topic: its traffic and clients, its messages, schema, policies and storage.
+
+import { administers, get, getIfAvailable, ledgersOf, parseTopic, partitionCount, request, subscriptionPath } from "../api.js";
+import { Traffic } from "../chart.js";
+import { indent } from "../decode.js";
+import { diagnose } from "../diagnosis.js";
+import { ask, askDestructive } from "../dialog.js";
+import { bytes, count, dateTime, plural, rate } from "../format.js";
+import { policies } from "../policies.js";
+import { badge, button, card, checkbox, empty, facts, h, heading, href, input, link, muted, number, table, tabs, text, tiles, topicLink } from "../ui.js";
+import { messages, produce } from "./messages.js";
+import { replicatorColumns } from "./replication.js";
+
+/** @typedef {import("../api.js").Json} Json */
+/** @typedef {import("../api.js").Topic} Topic */
+/** @typedef {import("../ui.js").View} View */
+
+/** @param {View} view */
+export async function topic(view) {
+  const shown = parseTopic(view.param("topic"));
+  const [partitions, isAdmin] = await Promise.all([partitionCount(shown), administers(shown.namespace)]);
+  const whole = parseTopic(shown.name.replace(/-partition-\d+$/, ""));
+  const sections = new Map(/** @type {[string, () => Promise<import("../ui.js").Child>][]} */ ([
+    ["messages", () => messages(view, shown, partitions)],
+    ["schema", () => schema(shown)],
+    ["policies", () => policies(view, shown.namespace, whole)],
+    ["storage", () => storage(view, shown)],
+  ]));
+  const content = await (sections.get(view.param("tab"))?.() ?? activity(view, shown, partitions));
+  const crumbs = [link("Topics", "topics"), link(shown.namespace, "topics", { namespace: shown.namespace })];
+  return [
+    heading(shown.local, whole.name === shown.name ? crumbs : [...crumbs, topicLink(whole.name, whole.local)],
+      isAdmin && [
+        partitions > 0 && button("Add partitions", () => addPartitions(shown, partitions)),
+        button("Unload", () => unload(shown)),
+        whole.name === shown.name && button("Delete", () => remove(shown, partitions), "danger"),
+      ],
+      shown.isPersistent && button("Produce", () => produce(shown), "primary")),
+    tabs(view, {
+      "": "Activity",
+      ...(shown.isPersistent && { messages: "Messages" }),
+      schema: "Schema",
+      ...(isAdmin && { policies: "Policies" }),
+      ...(shown.isPersistent && partitions === 0 && { storage: "Storage" }),
+    }),
+    content,
+  ];
+}
+
+/** @param {Json} stats @returns {number} */
+const backlogOf = (stats) => Object.values(stats.subscriptions).reduce((sum, one) => sum + one.msgBacklog, 0);
+
+/** @param {View} view @param {Topic} topic @param {number} partitions */
+function activity(view, topic, partitions) {
+  const traffic = new Traffic();
+  return view.live(async () => {
+    const stats = await get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true" : "stats"}`);
+    traffic.add(stats, backlogOf(stats));
+    const subscriptions = Object.entries(stats.subscriptions).map(([name, one]) => ({ ...one, name, state: diagnose(one) }));
+    const replicators = Object.entries(stats.replication ?? {}).map(([cluster, one]) => ({ ...one, cluster }));
+    const parts = Object.entries(stats.partitions ?? {}).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
+    return [
+      tiles({
+        "Messages in": traffic.now("msgInCounter"),
+        "Messages out": traffic.now("msgOutCounter"),
+        Backlog: count(backlogOf(stats)),
+        Stored: bytes(stats.storageSize),
+        ...(partitions > 0 && { Partitions: count(partitions) }),
+      }),
+      card("Subscriptions", table([
+        text("Subscription", ({ name }) => link(name, "subscription", { topic: topic.name, name })),
+        text("State", ({ state }) => badge(state.title, state.tone)),
+        text("Type", (one) => one.type),
+        number("Consumers", (one) => count(one.consumers.length)),
+        number("Out/s", (one) => rate(one.msgRateOut)),
+        number("Backlog", (one) => count(one.msgBacklog)),
+      ], subscriptions.sort((a, b) => b.msgBacklog - a.msgBacklog), empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.")),
+      topic.isPersistent && button("Create subscription", () => subscribe(topic))),
+      traffic.charts(),
+      card("Producers", table([
+        text("Producer", (one) => one.producerName),
+        text("Address", (one) => one.address),
+        text("Client", (one) => one.clientVersion),
+        number("In/s", (one) => rate(one.msgRateIn)),
+      ], stats.publishers, muted("No producer is connected."))),
+      parts.length > 0 && card("Partitions", table([
+        text("Partition", ([name]) => topicLink(name, parseTopic(name).local)),
+        text("Broker", ([, one]) => one.ownerBroker),
+        number("In/s", ([, one]) => rate(one.msgRateIn)),
+        number("Backlog", ([, one]) => count(backlogOf(one))),
+        number("Stored", ([, one]) => bytes(one.storageSize)),
+      ], parts)),
+      replicators.length > 0 && card("Replication", table(replicatorColumns, replicators)),
+      stats.ownerBroker && muted(`Served by ${stats.ownerBroker}`),
+    ];
+  }, 2000);
+}
+
+/** @param {Topic} topic */
+async function schema(topic) {
+  const found = await get(topic.schemaPath).catch((error) => (error.kind === "missing" ? null : Promise.reject(error)));
+  if (!found) return card("Schema", empty("No schema", "Messages are plain bytes. A producer with a schema registers it when it connects."));
+  const about = facts({ Type: found.type, Version: found.version, Registered: dateTime(found.timestamp) });
+  return card("Schema", [about, found.data && h("pre", {}, indent(found.data))]);
+}
+
+/** @param {View} view @param {Topic} topic */
+function storage(view, topic) {
+  return view.live(async () => {
+    const internal = await get(`${topic.path}/internalStats`);
+    return [
+      tiles({ Entries: count(internal.numberOfEntries), Size: bytes(internal.totalSize), "Last entry": internal.lastConfirmedEntry }),
+      card("Ledgers", table([
+        text("Ledger", (ledger) => ledger.ledgerId),
+        text("Stored on", (ledger) => (ledger.offloaded ? "Tiered storage" : "Bookies")),
+        number("Entries", (ledger) => count(ledger.entries)),
+        number("Size", (ledger) => bytes(ledger.size)),
+      ], ledgersOf(internal).reverse(), muted("The topic has no ledger."))),
+    ];
+  });
+}
+
+/** @param {Topic} topic */
+function subscribe(topic) {
+  const fields = [input("Name", "name", { required: true }), checkbox("Start at the oldest stored message", "earliest", true)];
+  ask("Create subscription", "Create", fields, async ({ name, earliest }) => {
+    await request("PUT", subscriptionPath(topic, name), earliest ? "earliest" : "latest");
+    return `${name} is created.`;
+  });
+}
+
+/** @param {Topic} topic @param {number} partitions */
+function addPartitions(topic, partitions) {
+  ask("Add partitions", "Add", [
+    muted("Partitions cannot be removed, and keys are spread differently afterwards."),
+    input("New number of partitions", "total", { type: "number", min: partitions + 1, value: partitions + 1, required: true }),
+  ], async ({ total }) => {
+    await request("POST", `${topic.path}/partitions`, Number(total));
+    dispatchEvent(new Event("hashchange"));
+    return `${topic.local} has ${total} partitions.`;
+  });
+}
+
+/** @param {Topic} topic */
+function unload(topic) {
+  ask("Unload topic", "Unload", [muted("The topic is closed and its clients reconnect. No persistent message is lost.")], async () => {
+    await request("PUT", `${topic.path}/unload`);
+    return `${topic.local} is unloaded.`;
+  });
+}
+
+/** @param {Topic} topic @param {number} partitions */
+async function remove(topic, partitions) {
+  const stats = await getIfAvailable(`${topic.path}/${partitions ? "partitioned-stats" : "stats"}`).catch(() => null);
+  const lost = stats ? `${bytes(stats.storageSize)} of messages and ${plural(Object.keys(stats.subscriptions).length, "subscription")}` : "All messages and subscriptions";
+  const force = checkbox("Also if it has clients or subscriptions", "force");
+  askDestructive("Delete topic", topic.local, `${lost} will be deleted.`, [force], async (values) => {
+    await request("DELETE", `${topic.path}${partitions ? "/partitions" : ""}?force=${"force" in values}`);
+    location.hash = href("topics", { namespace: topic.namespace });
+    return `${topic.local} is deleted.`;
+  });
+}

@@ -1,0 +1,73 @@
+// The list of topics. The server filters, sorts and pages it.
+
+import { administers, parseTopic, request, someNamespaces, topicList } from "../api.js";
+import { ask } from "../dialog.js";
+import { bytes, count, plural, rate } from "../format.js";
+import { badge, button, card, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink } from "../ui.js";
+
+/** @param {import("../ui.js").View} view */
+export async function topics(view) {
+  const [namespace, sort] = [view.param("namespace"), view.param("sort", "name")];
+  const oninput = (/** @type {Event & {target: HTMLInputElement}} */ event) => {
+    history.replaceState(null, "", view.link({ filter: event.target.value, after: "" }));
+    clearTimeout(typing);
+    typing = setTimeout(() => dispatchEvent(new Event("changed")), 120);
+  };
+  let typing = 0;
+  /** @type {(column: import("../ui.js").Column, by: string) => import("../ui.js").Column} */
+  const sortable = (column, by) => ({
+    ...column,
+    sortLink: view.link({ sort: by, after: "" }),
+    sorted: by === sort && (by === "name" ? "ascending" : "descending"),
+  });
+  /** @type {(title: string, field: string, format: (value: number) => string) => import("../ui.js").Column} */
+  const figure = (title, field, format) => number(title, (topic) => (topic.loaded ? format(topic[field]) : "–"));
+
+  const listing = view.live(async () => {
+    const [filter, after] = [view.param("filter"), view.param("after")];
+    const page = await topicList(namespace, { sort, filter, limit: "50", ...(after && { after }) });
+    const nothing = filter
+      ? empty("No topic matches", `No name contains "${filter}".`)
+      : empty("No topics here", namespace ? "Create one, or just publish to it." : "This broker has no topic loaded. Choose a namespace to see all of its topics.");
+    const rows = table([
+      sortable(text("Topic", ({ name, partitioned }) => [
+        namespace ? topicLink(name, parseTopic(name).local) : topicLink(name), " ",
+        partitioned && badge("partitioned"), Boolean(namespace) && name.startsWith("non-") && badge("non-persistent"),
+      ]), "name"),
+      sortable(figure("In/s", "msgRateIn", rate), "msgRateIn"),
+      sortable(figure("Out/s", "msgRateOut", rate), "msgRateOut"),
+      sortable(figure("Backlog", "msgBacklog", count), "msgBacklog"),
+      sortable(figure("Stored", "storageSize", bytes), "storageSize"),
+      figure("Producers", "producers", count),
+      figure("Consumers", "consumers", count),
+    ], page.topics, nothing);
+    const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ after: to }) }, title);
+    return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "loaded on this broker"}`,
+      [rows, muted("Figures cover what this broker has loaded. Rates are averages over the last statistics interval.")],
+      row(after && go("First page", ""), page.next && go("Next page", page.next)));
+  }).catch((error) => {
+    if (namespace || error.kind !== "denied") throw error;
+    return card("Choose a namespace", empty("Your role cannot list all topics", "Enter a namespace in which it may produce or consume."));
+  });
+  const [list, suggestions, mayCreate] = await Promise.all([listing, someNamespaces(), administers(namespace || "public/default")]);
+  return [
+    heading("Topics", [], mayCreate && button("Create topic", () => create(namespace || "public/default"), "primary")),
+    linkForm(view, "Show", { after: "" }, namespaceInput(namespace, suggestions),
+      input("Name contains", "filter", { type: "search", value: view.param("filter"), oninput })),
+    list,
+  ];
+}
+
+/** @param {string} namespace */
+function create(namespace) {
+  ask("Create topic", "Create", [
+    input("Name", "name", { required: true, pattern: "[^\\/]+" }),
+    input("Namespace", "namespace", { required: true, value: namespace }),
+    input("Partitions (0 for none)", "partitions", { type: "number", min: 0, value: 0, required: true }),
+  ], async (values) => {
+    const [topic, partitions] = [parseTopic(`persistent://${values.namespace}/${values.name}`), Number(values.partitions)];
+    await (partitions > 0 ? request("PUT", `${topic.path}/partitions`, partitions) : request("PUT", topic.path));
+    location.hash = href("topic", { topic: topic.name });
+    return `${topic.local} is created.`;
+  });
+}

@@ -1,0 +1,99 @@
+// The policies of a namespace or topic: the value in effect, where it comes from, and forms to change it.
+
+import { get, getIfAvailable, namespacePath, request } from "./api.js";
+import { ask } from "./dialog.js";
+import { badge, button, card, checkbox, facts, input, muted, number, row, table, text } from "./ui.js";
+
+/** @typedef {import("./api.js").Json} Json */
+/**
+ * @typedef {object} Policy
+ * @property {string} title
+ * @property {string} path Below a namespace.
+ * @property {string} [topicPath] Below a topic, if it differs.
+ * @property {Json} example The value that its form starts with, which also gives the fields and their types.
+ * @property {string[]} keys The configuration keys that hold the broker's default.
+ */
+
+const RATE = { dispatchThrottlingRateInMsg: -1, dispatchThrottlingRateInByte: -1, ratePeriodInSecond: 1 };
+
+/** @type {Policy[]} */
+const POLICIES = [
+  { title: "Retention", path: "retention", example: { retentionTimeInMinutes: 1440, retentionSizeInMB: -1 }, keys: ["defaultRetentionTimeInMinutes", "defaultRetentionSizeInMB"] },
+  { title: "Message TTL in seconds", path: "messageTTL", example: 86_400, keys: ["ttlDurationDefaultInSeconds"] },
+  { title: "Deduplication", path: "deduplication", topicPath: "deduplicationEnabled", example: true, keys: ["brokerDeduplicationEnabled"] },
+  { title: "Persistence", path: "persistence", example: { bookkeeperEnsemble: 2, bookkeeperWriteQuorum: 2, bookkeeperAckQuorum: 2 }, keys: ["managedLedgerDefaultEnsembleSize", "managedLedgerDefaultWriteQuorum", "managedLedgerDefaultAckQuorum"] },
+  { title: "Producers per topic", path: "maxProducersPerTopic", topicPath: "maxProducers", example: 100, keys: ["maxProducersPerTopic"] },
+  { title: "Consumers per topic", path: "maxConsumersPerTopic", topicPath: "maxConsumers", example: 100, keys: ["maxConsumersPerTopic"] },
+  { title: "Unacknowledged per consumer", path: "maxUnackedMessagesPerConsumer", topicPath: "maxUnackedMessagesOnConsumer", example: 50_000, keys: ["maxUnackedMessagesPerConsumer"] },
+  { title: "Unacknowledged per subscription", path: "maxUnackedMessagesPerSubscription", topicPath: "maxUnackedMessagesOnSubscription", example: 200_000, keys: ["maxUnackedMessagesPerSubscription"] },
+  { title: "Dispatch rate per topic", path: "dispatchRate", example: RATE, keys: ["dispatchThrottlingRatePerTopicInMsg", "dispatchThrottlingRatePerTopicInByte"] },
+  { title: "Dispatch rate per subscription", path: "subscriptionDispatchRate", example: RATE, keys: ["dispatchThrottlingRatePerSubscriptionInMsg", "dispatchThrottlingRatePerSubscriptionInByte"] },
+];
+
+/** The policies of a namespace, or of one of its topics.
+ * @param {import("./ui.js").View} view @param {string} namespace @param {import("./api.js").Topic} [topic] */
+export function policies(view, namespace, topic) {
+  const level = topic ? "Topic" : "Namespace";
+  const inNamespace = (/** @type {Policy} */ policy) => `namespaces/${namespacePath(namespace)}/${policy.path}`;
+  const pathOf = (/** @type {Policy} */ policy) => (topic ? `${topic.path}/${policy.topicPath ?? policy.path}` : inNamespace(policy));
+
+  /** @param {Policy} policy @param {Json} configuration */
+  async function lookUp(policy, configuration) {
+    const path = pathOf(policy);
+    const levels = topic ? { Topic: path, "Topic, global": `${path}?isGlobal=true`, Namespace: inNamespace(policy) } : { Namespace: path };
+    for (const [origin, at] of Object.entries(levels)) {
+      const value = await get(at);
+      if (value !== null) return { policy, origin, value };
+    }
+    const value = topic ? await get(`${path}?applied=true`) : configuration && Object.fromEntries(policy.keys.map((key) => [key, configuration[key]]));
+    return { policy, origin: "Broker default", value };
+  }
+
+  /** @param {Policy} policy @param {Json} current */
+  function edit(policy, current) {
+    const isScalar = typeof policy.example !== "object";
+    const start = isScalar ? { value: current ?? policy.example } : { ...policy.example, ...current };
+    const names = isScalar ? ["value"] : Object.keys(policy.example);
+    const fields = names.map((name) => typeof start[name] === "boolean"
+      ? checkbox("Enabled", name, start[name])
+      : input(isScalar ? policy.title : name, name, { type: "number", value: start[name], required: true }));
+    ask(`${policy.title} of ${topic?.local ?? namespace}`, "Save", fields, async (values) => {
+      const given = Object.fromEntries(names.map((name) => [name, typeof start[name] === "boolean" ? name in values : Number(values[name])]));
+      // A topic's TTL is the only policy that is sent in the query.
+      const query = topic && policy.path === "messageTTL" ? `?messageTTL=${given.value}` : "";
+      await request("POST", pathOf(policy) + query, isScalar ? given.value : { ...start, ...given });
+      return `${policy.title} is saved.`;
+    });
+  }
+
+  /** @param {Policy} policy */
+  const remove = (policy) => ask(`Remove ${policy.title.toLowerCase()}`, "Remove", [muted("The inherited value will apply.")], async () => {
+    await request("DELETE", pathOf(policy));
+    return `${policy.title} is inherited again.`;
+  });
+
+  return view.live(async () => {
+    const configuration = topic ? null : await defaults();
+    return card("Policies", table([
+      text("Policy", ({ policy }) => policy.title),
+      text("In effect", ({ value }) => describe(value)),
+      text("Set by", ({ origin }) => badge(origin, origin === level ? "good" : "")),
+      number("Change", ({ policy, origin, value }) => row(
+        origin === level && button("Remove", () => remove(policy)),
+        button("Edit", () => edit(policy, topic || origin === level ? value : null)))),
+    ], await Promise.all(POLICIES.map((policy) => lookUp(policy, configuration)))));
+  }, Infinity);
+}
+
+/** The broker's configuration with its dynamic changes, or `null` if the user may not read it. */
+async function defaults() {
+  const atStart = await getIfAvailable("brokers/configuration/runtime");
+  return atStart && { ...atStart, ...(await getIfAvailable("brokers/configuration/values")) };
+}
+
+/** @param {Json} value */
+function describe(value) {
+  if (value === null) return "–";
+  if (typeof value !== "object") return String(value);
+  return facts(Object.fromEntries(Object.entries(value).map(([name, one]) => [name, String(one ?? "–")])));
+}
