@@ -27,6 +27,7 @@
 //! - To change the V1 paths, whose names contain a cluster, start in `v1_paths`.
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
 //!   `broker_stats`.
+//! - To change the web console, start in `console/app.js` of this crate. The module `console` embeds its files.
 //! - To change the health check, start in `health`.
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
@@ -39,6 +40,7 @@ mod broker_stats;
 mod brokers;
 mod clusters;
 mod compaction;
+mod console;
 mod extension;
 mod form;
 #[doc(hidden)]
@@ -69,6 +71,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod tiered_storage;
+mod topic_list;
 mod topic_policies;
 mod topics;
 mod transactions;
@@ -160,6 +163,7 @@ struct Inner {
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
     body_budget: body_budget::BodyBudget,
+    topic_snapshot: topic_list::SharedSnapshot,
 }
 
 impl Admin {
@@ -174,6 +178,7 @@ impl Admin {
                 samples: Box::new(samples),
                 next_partition: AtomicU32::new(0),
                 body_budget: body_budget::BodyBudget::new(),
+                topic_snapshot: topic_list::SharedSnapshot::default(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
             websockets: None,
@@ -253,6 +258,7 @@ fn routes() -> Routes {
         .nest("/admin/v2/persistent", topic_routes(Domain::Persistent))
         .nest("/admin/v2/non-persistent", topic_routes(Domain::NonPersistent))
         .nest("/admin/v2/broker-stats", broker_stats::routes())
+        .nest("/admin/v2/topic-list", topic_list::routes())
         .nest("/admin/v2/bookies", bookies::routes())
         .nest("/admin/v2/schemas", schemas::routes())
         .nest("/admin/namespaces", namespaces::v1_routes())
@@ -282,4 +288,5 @@ fn router(admin: Admin) -> Router {
         .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.
         .layer(middleware::from_fn_with_state(admin, authentication::authenticate))
+        .layer(middleware::from_fn(console::serve_files))
 }
