@@ -21,6 +21,23 @@ service:
   type: ClusterIP
   annotations: {}
 
+monitoring:
+  # A PodMonitor for the Prometheus Operator that scrapes the Hulse pods of this release.
+  podMonitor: false
+  # Fields that replace or add to those of its endpoint for standalone servers, brokers and proxies, such as
+  # `authorization`, or `port: https`, `scheme: https` and `tlsConfig` if the plaintext port is closed.
+  webEndpoint: {}
+  # The same for bookies and auto-recovery. With httpServerEnabled, set `port: admin`, and admit Prometheus to that
+  # port with a NetworkPolicy of your own.
+  bookieEndpoint: {}
+  # A PrometheusRule with monitoring/alerts.yaml. The rules cover all clusters that a Prometheus scrapes, so one
+  # release is enough.
+  alerts: false
+  # The labels by which your Prometheus selects these two resources, such as `release: kube-prometheus-stack`.
+  labels: {}
+  # A ConfigMap with monitoring/dashboard.json, labelled for Grafana's dashboard sidecar. One release is enough.
+  dashboard: false
+
 # ---- mode: standalone ----
 
 # Keys of Pulsar's standalone.conf. Set advertisedAddress for clients outside the Kubernetes cluster.

@@ -1,0 +1,55 @@
+{{- $monitoring := .Values.monitoring }}
+{{- if $monitoring.podMonitor }}
+{{- $isCluster := eq .Values.mode "cluster" }}
+{{- $cluster := .Values.config.clusterName | default "standalone" }}
+{{- if $isCluster }}
+{{- $cluster = .Values.broker.config.clusterName | default .Values.clusterName | default .Release.Name }}
+{{- end }}
+{{- /* Bookies do not know the name of their cluster, and the name of a pod outlasts its address. */}}
+{{- $relabelings := list
+  (dict "targetLabel" "cluster" "replacement" (toString $cluster))
+  (dict "targetLabel" "instance" "sourceLabels" (list "__meta_kubernetes_pod_name"))
+}}
+{{- $endpoints := list (merge (deepCopy $monitoring.webEndpoint) (dict "port" "http" "path" "/metrics/")) }}
+{{- if $isCluster }}
+{{- $endpoints = append $endpoints (merge (deepCopy $monitoring.bookieEndpoint) (dict "port" "metrics" "path" "/metrics")) }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson $monitoring.labels }}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/instance: {{ quote .Release.Name }}
+      app.kubernetes.io/name: hulse
+  podMetricsEndpoints:
+    {{- /* Without honorLabels, the Kubernetes namespace would replace Pulsar's in the label `namespace`. */}}
+    {{- range $endpoints }}
+    - {{ merge . (dict "honorLabels" true "relabelings" $relabelings) | toJson }}
+    {{- end }}
+{{- end }}
+
+{{- if $monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson $monitoring.labels }}
+spec: {{ .Files.Get "monitoring/alerts.yaml" | fromYaml | toJson }}
+{{- end }}
+
+{{- if $monitoring.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-dashboard
+  labels:
+    grafana_dashboard: "1"
+data:
+  hulse.json: {{ .Files.Get "monitoring/dashboard.json" | toJson }}
+{{- end }}
