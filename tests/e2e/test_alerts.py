@@ -306,7 +306,7 @@ def cluster_pages(tmp_path):
         until(broker.healthy, what="the health check")
         until(lambda: "hulse_lb_leader" in broker.get("/metrics/", raw=True), what="the first load report")
         # The name of a disk's metric has the path of this test's directory.
-        bookie = re.sub(r"(?<=ledger_dir_)\S+(?=_usage)", "data", running.bookies[0].get("/metrics", raw=True))
+        bookie = re.sub(r"(?<=ledger_dir_)\w+(?=_usage)", "data", running.bookies[0].get("/metrics", raw=True))
         return {"broker": broker.get("/metrics/", raw=True), "bookie": bookie}
     finally:
         running.stop_brokers()

@@ -199,7 +199,8 @@ fn bookie_families(context: &BookieHttpContext) -> Vec<Family> {
     for folder in &state.folders {
         if let Some(space) = folder.space {
             // The value is a percentage, and the directory is part of the metric name.
-            let name = format!("bookie_ledger_dir_{}_usage", folder.path.replace('/', "_"));
+            let path = folder.path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+            let name = format!("bookie_ledger_dir_{path}_usage");
             all.push(Family::gauge(name, space.used_share() * 100.0));
         }
     }
