@@ -8,10 +8,10 @@ use crate::sasl::scram::{Challenged, ClientFirst, Credential, Hash};
 use crate::{names, sasl};
 
 /// Decodes a request without its size field.
-pub fn kafka_request(bytes: &[u8]) {
-    let Some(&[key_high, key_low, version_high, version_low]) = bytes.first_chunk() else { return };
+pub fn kafka_request(input: &[u8]) {
+    let Some(&[key_high, key_low, version_high, version_low]) = input.first_chunk() else { return };
     let Ok(key) = ApiKey::try_from(i16::from_be_bytes([key_high, key_low])) else { return };
-    let (version, mut bytes) = (i16::from_be_bytes([version_high, version_low]), Bytes::copy_from_slice(bytes));
+    let (version, mut bytes) = (i16::from_be_bytes([version_high, version_low]), Bytes::copy_from_slice(input));
     if decode::<RequestHeader>(&mut bytes, key.request_header_version(version)).is_err() {
         return;
     }
@@ -32,14 +32,14 @@ pub fn kafka_request(bytes: &[u8]) {
     );
 }
 
-/// Parses the bytes as each SASL token, and as a topic name.
-pub fn kafka_text(bytes: &[u8]) {
-    let _ = (sasl::messages::plain(bytes), sasl::messages::oauth_bearer(bytes), ClientFirst::parse(bytes));
+/// Parses the input as each SASL token, and as a topic name.
+pub fn kafka_text(input: &[u8]) {
+    let _ = (sasl::messages::plain(input), sasl::messages::oauth_bearer(input), ClientFirst::parse(input));
     if let Ok(first) = ClientFirst::parse(b"n,,n=user,r=a") {
         let challenged = Challenged::new(Hash::Sha256, first, Credential::new(Hash::Sha256, 1, b"salt", b"key"), "b");
-        assert!(challenged.verify(bytes).is_err(), "a proof was guessed");
+        assert!(challenged.verify(input).is_err(), "a proof was guessed");
     }
-    if let (Ok(name), Ok(namespace)) = (str::from_utf8(bytes), "a/b".parse()) {
+    if let (Ok(name), Ok(namespace)) = (str::from_utf8(input), "a/b".parse()) {
         let namespaces = names::Namespaces { default: &namespace, metadata: &namespace };
         if let Ok(topic) = names::to_pulsar(name, namespaces) {
             assert_eq!(names::to_pulsar(&names::to_kafka(&topic, namespaces), namespaces).ok(), Some(topic));
