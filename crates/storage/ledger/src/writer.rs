@@ -143,6 +143,8 @@ struct PendingAdd {
     failed_by: u64,
     /// A copy to send to replacement bookies; `None` if this writer never replaces bookies.
     resend_copy: Option<EntryBuf>,
+    /// The length of [`NewAdd::payload`], with which the entry ends.
+    payload_len: usize,
     /// Payload bytes of the ledger up to and including this entry.
     length_after: u64,
     /// The value of [`NewAdd::owner`].
@@ -359,8 +361,12 @@ impl LedgerWriter {
     ///
     /// # Panics
     /// If the writer never replaces bookies, because it then keeps no payloads.
-    pub fn pending_payloads(&self) -> impl Iterator<Item = &Bytes> {
-        self.pending.iter().map(|add| add.resend_copy.as_ref().expect("the writer replaces bookies").payload())
+    pub fn pending_payloads(&self) -> impl Iterator<Item = Bytes> {
+        self.pending.iter().map(|add| {
+            // The buffer of a contiguous entry begins with the header and the prefix.
+            let buffer = add.resend_copy.as_ref().expect("the writer replaces bookies").payload();
+            buffer.slice(buffer.len() - add.payload_len..)
+        })
     }
 
     /// Gives an entry its id and sends it to its write set.
@@ -382,6 +388,7 @@ impl LedgerWriter {
             last_add_confirmed: self.last_confirmed,
             length: self.sent_length,
         };
+        let payload_len = add.payload.len();
         let bytes = EntryBuf::new(&header, &self.digester, add.prefix, add.payload, add.payload_crc);
         // Each remote bookie would otherwise make its own copy.
         let bytes = if self.quorums.write() > 1 { bytes.into_contiguous() } else { bytes };
@@ -394,6 +401,7 @@ impl LedgerWriter {
             acked_by: 0,
             failed_by: 0,
             resend_copy: (self.on_failure != OnFailure::Seal).then(|| bytes.clone()),
+            payload_len,
             length_after: self.sent_length,
             owner: add.owner,
             stored: Bytes::new(),

@@ -88,7 +88,7 @@ impl Appender {
     }
 
     /// The payloads of the unconfirmed entries of a stuck ledger, in order.
-    pub(crate) fn unconfirmed_payloads(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn unconfirmed_payloads(&self) -> impl Iterator<Item = Bytes> {
         self.writer.pending_payloads()
     }
 

@@ -102,7 +102,9 @@ fn the_adds_in_flight_go_to_a_ledger_with_a_smaller_ensemble() {
         let (ledgers, last) = (&fixture.context.ledgers, ml.last_confirmed().ledger);
         assert_eq!(block_on(ledgers.metadata(last)).unwrap().unwrap().ensemble_size, 2);
         let entries = block_on(ledgers.read(last, EntryId(0), EntryId(2), 1 << 20)).unwrap();
-        assert_eq!(entries.iter().map(|entry| *entry.payload().last().unwrap()).collect::<Vec<_>>(), b"123");
+        // The broker entry metadata comes first: a magic number of two bytes, a size of four, and that many bytes.
+        let payloads = entries.iter().map(|entry| entry.payload().slice(6 + usize::from(entry.payload()[5])..));
+        assert_eq!(payloads.collect::<Vec<_>>(), ["payload 1", "payload 2", "payload 3"]);
         assert_eq!(fixture.open().stats().entries, 4);
     }
 }

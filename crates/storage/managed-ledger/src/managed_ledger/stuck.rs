@@ -37,8 +37,8 @@ impl ManagedLedger {
             // The switch follows at once. Until then the writer may still be fenced, which fails the adds in flight.
             Roll::Ready(_) if self.info_put.is_none() => {
                 let again = self.adding.drain(..).zip(appender.unconfirmed_payloads()).map(|(add, payload)| NewEntry {
-                    payload: payload.clone(),
-                    payload_crc: crc32c::crc32c(payload),
+                    payload_crc: crc32c::crc32c(&payload),
+                    payload,
                     messages: add.messages,
                     token: add.token,
                 });
