@@ -28,6 +28,8 @@ def server(kafka):  # noqa: F811
 def broker_with_kafka(running):
     port = free_port()
     broker = running.broker(kafkaListeners=f"PLAINTEXT://127.0.0.1:{port}", transactionCoordinatorEnabled="true")
+    # The broker that is stopped last sees the other one close its connection.
+    broker.announce("connection lost")
     broker.bootstrap = f"127.0.0.1:{port}"
     return broker
 
