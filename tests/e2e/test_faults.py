@@ -296,6 +296,8 @@ def filled(serve, topics=("kept",)):
     server = serve().start()
     with connected(server) as client:
         for topic in topics:
+            # Without a subscription, the messages may be trimmed whenever the topic is opened again.
+            client.subscribe(topic, "audit").close()
             publish(client, topic, range(5))
     server.stop()
     return server
@@ -451,6 +453,7 @@ def test_an_older_copy_of_one_half_is_refused(serve, tmp_path):
     server.start()
     with connected(server) as client:
         publish(client, "kept", range(5, 10))
+        client.subscribe("later", "audit").close()
         publish(client, "later", range(5))
     server.stop()
     for half in ("metadata", "log"):
