@@ -143,7 +143,7 @@ impl Args {
         match &self.suites[..] {
             [] => vec![Subject {
                 title: "Cases",
-                servers: suites::ALL,
+                servers: suites::SELECTABLE,
                 versus: RatioReference::FirstServer,
                 cases: self.cases.clone(),
             }],

@@ -30,6 +30,8 @@ pub(crate) struct Subject {
 }
 
 pub(crate) const ALL: &[Kind] = &[Hulse, Floor, Pulsar, Kafka, KafkaNoSync];
+/// The servers that `--servers` can name. The suites leave out Hulse through Kafka's protocol.
+pub(crate) const SELECTABLE: &[Kind] = &[Hulse, Kind::HulseKafka, Floor, Pulsar, Kafka, KafkaNoSync];
 /// The servers that fsync before they confirm a message.
 const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
 
