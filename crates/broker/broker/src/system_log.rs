@@ -290,21 +290,8 @@ fn closed(topic: &TopicName) -> BrokerError {
 
 fn writer(topic: &TopicName, outbox: &Arc<Outbox>) -> NewProducer {
     NewProducer {
-        topic: topic.clone(),
-        producer_id: 0,
-        name: None,
-        epoch: 0,
-        user_provided_name: false,
         access_mode: AccessMode::ExclusiveWithFencing,
-        topic_epoch: None,
-        encrypted: false,
-        metadata: Default::default(),
-        schema: None,
-        initial_subscription: None,
-        supports_partial_producer: false,
-        queued: None,
-        peer: Peer::default(),
-        outbox: outbox.clone(),
+        ..crate::publishing::shared_producer(topic.clone(), outbox.clone())
     }
 }
 
