@@ -1,5 +1,5 @@
 """Measures SQL over topics: the rate and memory of an aggregate, a query of the last minute of a large topic that is
-partly offloaded, and the latency of another topic meanwhile."""
+partly offloaded, and the latency of another topic meanwhile. With --engine, it runs the tutorial's examples instead."""
 
 import argparse
 import contextlib
@@ -18,6 +18,7 @@ import time
 import languages
 import offloading
 import pulsar
+import sql_engines
 import sql_support
 from hulse import BINARY, Server
 from sql_support import Producer, avro_long, avro_text, batch, record, upload
@@ -146,12 +147,24 @@ def measure(server, options):
         yield f"{name}: {busy:.2f} ms, and {quiet:.2f} ms without", busy <= 1.3 * quiet
 
 
+def on_one_server(options, folder):
+    (folder / "cold").mkdir()
+    cold = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": f"file://{folder}/cold"}
+    server = Server(folder / "data", settings=offloading.SETTINGS | cold).start()
+    try:
+        yield from measure(server, options)
+    finally:
+        server.stop()
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=10_000_000, help="records of the aggregate, a multiple of 10 000")
     parser.add_argument("--gigabytes", type=float, default=5, help="size of the topic whose last minute is queried")
     parser.add_argument("--seconds", type=float, default=5, help="duration of each measurement of latency")
     parser.add_argument("--profile", default="sql", help="directory of hulse-sql in target/compute; `sql` is built")
+    about = "compare the example of docs/iot.md for this engine with hulse sql; it needs Java and Maven"
+    parser.add_argument("--engine", action="append", choices=sql_engines.ENGINES, help=about)
     options = parser.parse_args()
     if options.profile == "sql" and not pathlib.Path(BINARY).with_name("hulse-sql").exists():
         print("building hulse-sql", flush=True)
@@ -159,15 +172,14 @@ def main():
         subprocess.run(build, cwd=languages.HERE.parent.parent / "compute", check=True)
     is_met = True
     with tempfile.TemporaryDirectory() as folder:
-        os.mkdir(f"{folder}/cold")
-        cold = {"managedLedgerOffloadDriver": "filesystem", "fileSystemURI": f"file://{folder}/cold"}
-        server = Server(f"{folder}/data", settings=offloading.SETTINGS | cold).start()
-        try:
-            for figure, is_good in measure(server, options):
-                print(figure, "" if is_good else "MISSED", flush=True)
-                is_met &= is_good
-        finally:
-            server.stop()
+        folder = pathlib.Path(folder)
+        if options.engine:
+            figures = sql_engines.compare(options.engine, folder, lambda *asked: query(*asked, options.profile)[0])
+        else:
+            figures = on_one_server(options, folder)
+        for figure, is_good in figures:
+            print(figure, "" if is_good else "MISSED", flush=True)
+            is_met &= is_good
     return 0 if is_met else 1
 
 

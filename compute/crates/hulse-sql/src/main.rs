@@ -9,6 +9,7 @@ mod server;
 mod shell;
 
 use std::error::Error;
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ use cli_common::connection_args::Cluster;
 use cli_common::sql::{AUTH_PARAMS_VARIABLE, Arguments, Command};
 use cli_common::terminal::print_error;
 use client::ClientConf;
-use topic_tables::{AdminApi, Audience, Engine, Limits, Settings};
+use topic_tables::{AdminApi, Audience, Limits, Settings};
+
+use crate::server::session_process::{self, SESSION_VARIABLE};
 
 /// Query topics with SQL, on any Pulsar server, or serve them to PostgreSQL clients
 #[derive(Parser)]
@@ -30,13 +33,22 @@ struct Cli {
 type Failure = Box<dyn Error + Send + Sync>;
 
 const TIME_OPTION: &str = "--max-query-seconds";
-const LOCAL_LIMITS: Limits = Limits { memory_bytes: 1 << 30, time: None, time_setting: TIME_OPTION, read_bytes: None };
-const SERVER_LIMITS: Limits = Limits {
-    memory_bytes: 256 << 20,
-    time: Some(Duration::from_secs(60)),
+const LOCAL_LIMITS: Limits = Limits {
+    memory_bytes: 1 << 30,
+    time: None,
+    time_spent: Duration::ZERO,
     time_setting: TIME_OPTION,
-    read_bytes: Some(10 << 30),
+    read_bytes: None,
 };
+const SERVER_LIMITS: Limits =
+    Limits { memory_bytes: 256 << 20, time: Some(Duration::from_secs(60)), read_bytes: Some(10 << 30), ..LOCAL_LIMITS };
+
+/// The stacks of the threads that plan and run statements. The server limits the depth of statements, and the terminal
+/// only their length.
+const LOCAL_STACK_BYTES: usize = 512 << 20;
+const SERVER_STACK_BYTES: usize = 32 << 20;
+/// The limit on the worker threads of the server and of each of its session processes.
+const MAX_SERVER_THREADS: usize = 8;
 
 fn main() -> ExitCode {
     let mut words: Vec<_> = std::env::args_os().collect();
@@ -44,8 +56,9 @@ fn main() -> ExitCode {
         words.push(format!("--auth-params={value}").into());
     }
     let arguments = Cli::parse_from(words).arguments;
+    let stack_bytes = if arguments.command.is_some() { SERVER_STACK_BYTES } else { LOCAL_STACK_BYTES };
     // The main thread's stack is too small for deeply nested statements.
-    let thread = std::thread::Builder::new().stack_size(Engine::STACK_BYTES).spawn(|| run(arguments));
+    let thread = std::thread::Builder::new().stack_size(stack_bytes).spawn(move || run(arguments, stack_bytes));
     match thread.map_err(Failure::from).and_then(|thread| thread.join().unwrap_or(Ok(ExitCode::FAILURE))) {
         Ok(code) => code,
         Err(error) => {
@@ -55,9 +68,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().thread_stack_size(Engine::STACK_BYTES).enable_all().build()?;
+fn run(arguments: Arguments, stack_bytes: usize) -> Result<ExitCode, Failure> {
+    let is_session = arguments.command.is_some() && std::env::var_os(SESSION_VARIABLE).is_some();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if is_session {
+        // The stacks of further threads, which only resolve host names, count towards the limit on its memory.
+        builder.max_blocking_threads(1);
+    }
+    let runtime = builder.worker_threads(threads(&arguments)).thread_stack_size(stack_bytes).enable_all().build()?;
     let mut conf = arguments.access.conf(arguments.url.as_deref(), &["PULSAR_CLIENT_CONF"])?;
     let outcome = match &arguments.command {
         None => {
@@ -76,15 +94,23 @@ fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             for key in ["authPlugin", "authParams", "tlsCertificateFilePath", "tlsKeyFilePath"] {
                 conf.set(key, Some(String::new()));
             }
-            let audience = Audience::Remote { max_running_queries: serve.max_running_queries.into() };
-            let (cluster, settings) = settings(&arguments, &conf, audience, SERVER_LIMITS)?;
+            let (cluster, settings) = settings(&arguments, &conf, Audience::Remote, SERVER_LIMITS)?;
             tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-            runtime.block_on(server::run(serve, cluster, settings, &arguments.namespace)).map(|()| ExitCode::SUCCESS)
+            let outcome = match is_session {
+                true => runtime.block_on(session_process::run(cluster, settings)),
+                false => runtime.block_on(server::run(serve, cluster, settings.limits, &arguments.namespace)),
+            };
+            outcome.map(|()| ExitCode::SUCCESS)
         }
     };
     // A cancelled query may still be computing.
     runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
+}
+
+fn threads(arguments: &Arguments) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    if arguments.command.is_some() { cores.min(MAX_SERVER_THREADS) } else { cores }
 }
 
 fn settings(
@@ -102,11 +128,11 @@ fn settings(
     let limits = Limits {
         memory_bytes: arguments.max_query_memory.map_or(Ok(defaults.memory_bytes), usize::try_from)?,
         time: arguments.max_query_seconds.map(seconds).or(defaults.time),
-        time_setting: TIME_OPTION,
         read_bytes: arguments.max_query_bytes.or(defaults.read_bytes),
+        ..defaults
     };
     let time_margin = (!arguments.no_time_pushdown).then(|| seconds(arguments.publish_time_margin));
-    Ok((cluster, Settings { audience, limits, admin: AdminApi { url, tls }, time_margin }))
+    Ok((cluster, Settings { audience, limits, threads: threads(arguments), admin: AdminApi { url, tls }, time_margin }))
 }
 
 fn usual_admin_url(cluster: &Cluster) -> String {

@@ -37,6 +37,10 @@ impl QueryError {
         QueryError { kind, message: message.into() }
     }
 
+    pub fn out_of_memory() -> Self {
+        Self::limit("memory", "--max-query-memory")
+    }
+
     pub(crate) fn limit(what: &str, option: &str) -> Self {
         Self::new(ErrorKind::Limit, format!("the query exceeded its limit of {what} ({option})"))
     }
@@ -116,7 +120,7 @@ impl From<DataFusionError> for QueryError {
                 let message = format!("column \"{}\" does not exist{nearest}", field.flat_name());
                 QueryError::new(ErrorKind::UnknownColumn, message)
             }
-            DataFusionError::ResourcesExhausted(_) => QueryError::limit("memory", "--max-query-memory"),
+            DataFusionError::ResourcesExhausted(_) => QueryError::out_of_memory(),
             _ => QueryError::new(ErrorKind::Other, with_hint(root.message().into_owned())),
         }
     }

@@ -19,6 +19,7 @@ mod complexity;
 mod copy;
 mod decode;
 mod error;
+pub mod fuzz;
 mod listing;
 mod padding;
 mod pushdown;
@@ -26,6 +27,7 @@ mod query;
 mod rows;
 mod scan;
 mod session;
+mod staging;
 pub mod text;
 
 pub use self::error::{ErrorKind, QueryError};

@@ -17,6 +17,8 @@ pub struct Limits {
     pub memory_bytes: usize,
     /// It includes the time for which the query waits for its turn, and for its reader.
     pub time: Option<Duration>,
+    /// The part of `time` that has passed already.
+    pub time_spent: Duration,
     /// The name of the setting that `time` comes from.
     pub time_setting: &'static str,
     /// For the payloads, keys and properties that are read.
@@ -41,10 +43,18 @@ pub struct Query {
 
 impl Limits {
     /// Runs `work` within the time limit.
-    pub(crate) async fn timed<T>(&self, work: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
-        let Some(time) = self.time else { return work.await };
-        let late = || Err(QueryError::limit(&format!("{time:?}"), self.time_setting));
-        tokio::time::timeout(time, work).await.unwrap_or_else(|_| late())
+    pub async fn timed<T>(self, work: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
+        let Some(left) = self.time_left() else { return work.await };
+        tokio::time::timeout(left, work).await.unwrap_or_else(|_| Err(self.late()))
+    }
+
+    /// Returns the error of a query that has exceeded the time limit.
+    pub fn late(&self) -> QueryError {
+        QueryError::limit(&format!("{:?}", self.time.unwrap_or_default()), self.time_setting)
+    }
+
+    pub(crate) fn time_left(&self) -> Option<Duration> {
+        self.time.map(|time| time.saturating_sub(self.time_spent))
     }
 }
 
@@ -81,6 +91,11 @@ impl Query {
 
     pub fn progress(&self) -> &Progress {
         &self.progress
+    }
+
+    /// Returns `false` once nothing is computed any more, although there may be rows left to take.
+    pub fn is_running(&self) -> bool {
+        !self.batches.is_closed()
     }
 
     /// Returns the next rows, or `None` at the end. This method is cancellation safe.

@@ -16,6 +16,7 @@ use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{FunctionRegistry as _, SessionState, SessionStateBuilder, TaskContext};
 use datafusion::logical_expr::{ColumnarValue, LogicalPlan, ScalarUDF, Volatility, create_udf};
 use datafusion::physical_plan::execute_stream;
+use datafusion::physical_plan::memory::MemoryStream;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion::sql::parser::{DFParser, Statement};
 use datafusion::sql::sqlparser::ast::{
@@ -30,10 +31,10 @@ use datafusion_postgres::datafusion_pg_catalog::pg_catalog::{
     PG_CATALOG_TABLES, PgCatalogSchemaProvider, PgCatalogStaticTables, setup_pg_catalog,
 };
 use datafusion_postgres::datafusion_pg_catalog::sql::PostgresCompatibilityParser;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use pulsar_proto::NamespaceName;
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::catalog::{CATALOG, Catalog, PG_CATALOG, Topics};
 use crate::decode::UTC;
@@ -41,6 +42,7 @@ use crate::error::{ErrorKind, QueryError};
 use crate::listing::AdminApi;
 use crate::padding::BoundedPadding;
 use crate::query::{Limits, Query};
+use crate::staging::Staging;
 use crate::{complexity, copy};
 
 const INFORMATION_SCHEMA: &str = "information_schema";
@@ -61,7 +63,7 @@ pub enum Audience {
         raw_csv: bool,
     },
     /// Clients of the PostgreSQL port. They have `pg_catalog`, and no access to files.
-    Remote { max_running_queries: usize },
+    Remote,
 }
 
 /// What all sessions of a process have in common.
@@ -69,6 +71,8 @@ pub enum Audience {
 pub struct Settings {
     pub audience: Audience,
     pub limits: Limits,
+    /// The number of threads that a query uses, and of partitions that it reads at once.
+    pub threads: usize,
     pub admin: AdminApi,
     /// How far the publish times of a partition may be out of order. With `None`, time ranges read whole topics.
     pub time_margin: Option<Duration>,
@@ -79,8 +83,6 @@ pub struct Engine {
     settings: Settings,
     template: SessionState,
     postgres: Option<(PostgresCompatibilityParser, Arc<PgCatalogStaticTables>)>,
-    /// One permit for each query that may run.
-    turns: Semaphore,
 }
 
 /// One user's view of a cluster, with a client of its own.
@@ -90,6 +92,8 @@ pub struct Session {
     catalog: Arc<Catalog>,
     /// A time limit that the user has set. It counts only if it is below that of the engine.
     pub time_limit: Option<Duration>,
+    /// When the engine's time limit has begun to count, if that was before the statement.
+    pub counts_from: Option<Instant>,
 }
 
 /// A statement that is allowed and whose tables exist. It can be started any number of times.
@@ -101,26 +105,23 @@ pub struct Plan {
 }
 
 impl Engine {
-    /// The size of the stack that the threads need on which statements are planned and run.
-    pub const STACK_BYTES: usize = 512 << 20;
-
     /// Creates an engine whose sessions have `functions` besides the usual ones.
     pub fn new(settings: Settings, functions: Vec<ScalarUDF>) -> Result<Arc<Self>, QueryError> {
         let mut config =
             SessionConfig::new().with_information_schema(true).with_default_catalog_and_schema(CATALOG, "");
+        config.options_mut().execution.target_partitions = settings.threads;
         config.options_mut().execution.time_zone = Some(UTC.to_owned());
         config.options_mut().execution.sort_spill_reservation_bytes = (settings.limits.memory_bytes / 64).min(10 << 20);
-        let (mut runtime, mut turns) = (RuntimeEnvBuilder::new(), Semaphore::MAX_PERMITS);
-        if let Audience::Remote { max_running_queries } = settings.audience {
+        let mut runtime = RuntimeEnvBuilder::new();
+        if settings.audience == Audience::Remote {
             runtime =
                 runtime.with_disk_manager_builder(DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled));
-            turns = max_running_queries;
         }
         let builder = SessionStateBuilder::new().with_default_features().with_config(config);
         let mut context = SessionContext::new_with_state(builder.with_runtime_env(runtime.build_arc()?).build());
         datafusion_functions_json::register_all(&mut context)?;
         let mut postgres = None;
-        if let Audience::Remote { .. } = settings.audience {
+        if settings.audience == Audience::Remote {
             context.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
             UNBOUNDED_FUNCTIONS.into_iter().for_each(|name| SessionContext::deregister_udf(&context, name));
             for name in ["lpad", "rpad"] {
@@ -130,7 +131,7 @@ impl Engine {
             postgres = Some((PostgresCompatibilityParser::new(), Arc::new(PgCatalogStaticTables::try_new()?)));
         }
         functions.into_iter().for_each(|function| SessionContext::register_udf(&context, function));
-        Ok(Arc::new(Engine { settings, template: context.state(), postgres, turns: Semaphore::new(turns) }))
+        Ok(Arc::new(Engine { settings, template: context.state(), postgres }))
     }
 }
 
@@ -148,7 +149,7 @@ impl Session {
         }
         let mut state = engine.template.clone();
         state.register_catalog_list(catalogs);
-        let mut session = Session { engine: engine.clone(), state, catalog, time_limit: None };
+        let mut session = Session { engine: engine.clone(), state, catalog, time_limit: None, counts_from: None };
         session.use_namespace(namespace)?;
         Ok(session)
     }
@@ -213,9 +214,12 @@ impl Session {
         }
     }
 
-    pub async fn plan(&self, statement: Statement) -> Result<Plan, QueryError> {
-        let statement = self.expand_show(statement)?;
-        self.check(&statement)?;
+    pub async fn plan(&self, statement: &Statement) -> Result<Plan, QueryError> {
+        let statement = match self.expand_show(statement)? {
+            Some(query) => query,
+            // The check comes first, because cloning recurses as deeply as the statement is nested.
+            None => self.check(statement).map(|()| statement.clone())?,
+        };
         self.limits().timed(self.plan_allowed(statement)).await
     }
 
@@ -270,22 +274,32 @@ impl Session {
         let (engine, topics, limits) = (self.engine.clone(), self.catalog.topics.clone(), self.limits());
         let (mut state, Plan { logical, lists }) = (self.state.clone(), plan.clone());
         Query::start(limits, move |progress, batches| async move {
-            let _turn = engine.turns.acquire().await;
             if lists {
                 topics.forget_tables();
                 topics.list().await?;
             }
             state.mark_start_execution();
-            let physical = state.create_physical_plan(&logical.with_param_values(parameters)?).await?;
+            let mut logical = logical.with_param_values(parameters)?;
+            let staging = match &mut logical {
+                LogicalPlan::Copy(copy) => Some(Staging::redirect(&mut copy.output_url)?),
+                _ => None,
+            };
+            let physical = state.create_physical_plan(&logical).await?;
             let pool: Arc<dyn MemoryPool> = match engine.settings.audience {
                 Audience::Local { .. } => Arc::new(FairSpillPool::new(limits.memory_bytes)),
-                Audience::Remote { .. } => Arc::new(GreedyMemoryPool::new(limits.memory_bytes)),
+                Audience::Remote => Arc::new(GreedyMemoryPool::new(limits.memory_bytes)),
             };
             let runtime =
                 RuntimeEnvBuilder::from_runtime_env(state.runtime_env()).with_memory_pool(pool).build_arc()?;
             let config = state.config().clone().with_extension(progress);
             let context = TaskContext::from(&state).with_runtime(runtime).with_session_config(config);
             let mut stream = execute_stream(physical, Arc::new(context))?;
+            if let Some(staging) = staging {
+                // The number of rows is reported only when the files are in place.
+                let count: Vec<_> = stream.by_ref().try_collect().await?;
+                staging.publish()?;
+                stream = Box::pin(MemoryStream::try_new(count, stream.schema(), None)?);
+            }
             while let Some(batch) = stream.try_next().await? {
                 if batches.send(batch).await.is_err() {
                     break;
@@ -295,10 +309,14 @@ impl Session {
         })
     }
 
-    fn limits(&self) -> Limits {
-        let limits = self.engine.settings.limits;
-        match self.time_limit.filter(|own| limits.time.is_none_or(|most| *own < most)) {
-            Some(own) => Limits { time: Some(own), time_setting: "statement_timeout", ..limits },
+    /// Returns the limits for work that starts now.
+    pub fn limits(&self) -> Limits {
+        let time_spent = self.counts_from.map_or(Duration::ZERO, |start| start.elapsed());
+        let limits = Limits { time_spent, ..self.engine.settings.limits };
+        match self.time_limit.filter(|own| limits.time_left().is_none_or(|left| *own < left)) {
+            Some(own) => {
+                Limits { time: Some(own), time_spent: Duration::ZERO, time_setting: "statement_timeout", ..limits }
+            }
             None => limits,
         }
     }
@@ -310,7 +328,7 @@ impl Session {
             Statement::CopyTo(_) if matches!(self.engine.settings.audience, Audience::Local { .. }) => Ok(()),
             Statement::Statement(sql) if only_reads(sql) => match self.engine.settings.audience {
                 Audience::Local { .. } => Ok(()),
-                Audience::Remote { .. } => complexity::check(sql),
+                Audience::Remote => complexity::check(sql),
             },
             _ => Err(self.not_allowed()),
         }
@@ -319,7 +337,7 @@ impl Session {
     fn not_allowed(&self) -> QueryError {
         let message = match self.engine.settings.audience {
             Audience::Local { .. } => "topics are read-only: use SELECT, EXPLAIN, SHOW, DESCRIBE, USE or COPY … TO",
-            Audience::Remote { .. } => {
+            Audience::Remote => {
                 "this server only reads topics and has no access to files: use SELECT, EXPLAIN, SHOW, DESCRIBE or USE"
             }
         };
@@ -327,8 +345,8 @@ impl Session {
     }
 
     /// Replaces `SHOW TABLES` and `SHOW SCHEMAS` with queries that list only topics and namespaces.
-    fn expand_show(&self, statement: Statement) -> Result<Statement, QueryError> {
-        let Statement::Statement(sql) = &statement else { return Ok(statement) };
+    fn expand_show(&self, statement: &Statement) -> Result<Option<Statement>, QueryError> {
+        let Statement::Statement(sql) = statement else { return Ok(None) };
         let is_plain = |options: &ShowStatementOptions| {
             options.filter_position.is_none() && options.starts_with.is_none() && options.limit.is_none()
         };
@@ -351,9 +369,9 @@ impl Session {
             Sql::ShowSchemas { .. } | Sql::ShowTables { .. } => {
                 return Err(QueryError::new(ErrorKind::Syntax, "to filter the list, query information_schema.tables"));
             }
-            _ => return Ok(statement),
+            _ => return Ok(None),
         };
-        Ok(DFParser::parse_sql(&query)?.pop_front().unwrap_or(statement))
+        Ok(DFParser::parse_sql(&query)?.pop_front())
     }
 }
 

@@ -96,10 +96,10 @@ pub struct ServeArguments {
     /// Accept connections from other machines without TLS, although tokens then travel unencrypted (insecure)
     #[arg(long, conflicts_with = "tls_cert")]
     pub allow_plaintext: bool,
-    /// Maximum number of connections
+    /// Maximum number of connections, each of which is a process. One user may have half of them
     #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_connections: u16,
-    /// Maximum number of queries that run at once; others wait
+    /// Maximum number of queries that run at once; others wait. One user may run half of them
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_running_queries: u16,
 }

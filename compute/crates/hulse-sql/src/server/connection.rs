@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use datafusion::arrow::array::{RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
@@ -20,12 +21,13 @@ use datafusion_postgres::pgwire::messages::extendedquery::{
 use datafusion_postgres::pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, ReadyForQuery, TransactionStatus,
 };
-use tokio::sync::Notify;
+use tokio::time::timeout;
 use topic_tables::{Plan, Query, Session};
 
 use super::error::{Ended, Refusal};
 use super::parameters::Parameter;
 use super::results::ResultColumns;
+use super::turn::{State, Turn};
 use super::variables;
 use super::wire::{Bind, Formats, MAX_REQUEST_BYTES, Request, Target, Wire};
 
@@ -37,7 +39,7 @@ const MAX_PORTALS: usize = 16;
 pub(super) struct Connection<'a> {
     wire: &'a mut Wire,
     session: Session,
-    cancel: Arc<Notify>,
+    turn: Turn,
     statements: HashMap<String, Arc<Prepared>>,
     portals: HashMap<String, Portal>,
     is_in_transaction: bool,
@@ -77,9 +79,9 @@ struct Portal {
 }
 
 impl<'a> Connection<'a> {
-    pub(super) fn new(wire: &'a mut Wire, session: Session, cancel: Arc<Notify>) -> Self {
+    pub(super) fn new(wire: &'a mut Wire, session: Session, turn: Turn) -> Self {
         let (statements, portals) = (HashMap::new(), HashMap::new());
-        Connection { wire, session, cancel, statements, portals, is_in_transaction: false }
+        Connection { wire, session, turn, statements, portals, is_in_transaction: false }
     }
 
     pub(super) async fn run(mut self) -> Result<(), Ended> {
@@ -87,6 +89,7 @@ impl<'a> Connection<'a> {
         // After an error in the extended protocol, requests are ignored up to the next Sync.
         let mut is_skipping = false;
         loop {
+            self.rest().await?;
             let request = self.wire.read(MAX_REQUEST_BYTES).await?;
             let is_last = matches!(request, Request::Sync) || matches!(request, Request::Query(_)) && !is_skipping;
             let outcome = match request {
@@ -127,12 +130,41 @@ impl<'a> Connection<'a> {
         self.wire.flush().await
     }
 
+    /// Gives the turn back as soon as it is not needed, unless the next request comes first.
+    async fn rest(&mut self) -> Result<(), Ended> {
+        while self.turn.state != State::NotHeld && !self.wire.has_request() {
+            if !self.needs_turn() {
+                self.turn.give_back().await?;
+            } else if let Ok(received) = timeout(Duration::from_millis(50), self.wire.receive()).await {
+                received?;
+                self.turn.forget_cancellations();
+            }
+        }
+        Ok(())
+    }
+
+    /// Each query queues for a turn of its own. Only queries that are open at the same time share one.
+    async fn take_turn(&mut self) -> Result<(), Ended> {
+        if self.turn.state == State::Used && !self.needs_turn() {
+            self.turn.give_back().await?;
+        }
+        self.turn.take(&mut self.session).await
+    }
+
+    /// Returns whether a query that is fetched in parts still runs, or has left large rows.
+    fn needs_turn(&self) -> bool {
+        let mut queries = self.portals.values().filter_map(|portal| portal.query.as_ref());
+        queries.any(|query| query.is_running() || self.turn.memory.is_large())
+    }
+
     async fn simple_query(&mut self, sql: &str) -> Result<(), Ended> {
+        self.take_turn().await?;
         let statements = self.session.parse(sql)?;
         if statements.is_empty() {
             return self.wire.send(Response::EmptyQueryResponse(EmptyQueryResponse::new())).await;
         }
         for statement in statements {
+            self.take_turn().await?;
             let prepared = self.prepare(Some(statement), &[]).await?;
             if !prepared.parameters.is_empty() {
                 return Err(Refusal::new("42P02", "only a prepared statement can have parameters").into());
@@ -152,6 +184,7 @@ impl<'a> Connection<'a> {
         } else if self.statements.contains_key(&name) {
             return Err(Refusal::new("42P05", format!("prepared statement \"{name}\" already exists")).into());
         }
+        self.take_turn().await?;
         let mut statements = self.session.parse(sql)?;
         if statements.len() > 1 {
             return Err(Refusal::new("42601", "a prepared statement must be a single statement").into());
@@ -171,7 +204,7 @@ impl<'a> Connection<'a> {
             None => Action::Nothing,
             Some(statement) => match session_action(&statement) {
                 Some(action) => action,
-                None => Action::Query(Box::new(self.session.plan(statement.clone()).await?), Box::new(statement)),
+                None => Action::Query(Box::new(self.session.plan(&statement).await?), Box::new(statement)),
             },
         };
         let mut implied = if let Action::Query(plan, _) = &action { plan.parameter_types()? } else { Vec::new() };
@@ -205,6 +238,8 @@ impl<'a> Connection<'a> {
 
     async fn bind(&mut self, bind: Bind) -> Result<(), Ended> {
         let mut prepared = self.statement(&bind.statement)?.clone();
+        self.portals.remove(&bind.portal);
+        self.take_turn().await?;
         // Clients bind the unnamed statement right after they have prepared it.
         if !bind.statement.is_empty() {
             prepared = self.refresh(prepared).await?;
@@ -220,7 +255,6 @@ impl<'a> Connection<'a> {
                 None => parameter.null()?,
             });
         }
-        self.portals.remove(&bind.portal);
         if self.portals.len() >= MAX_PORTALS {
             return Err(Refusal::new("53400", "the connection has too many open portals: close some").into());
         }
@@ -271,7 +305,13 @@ impl<'a> Connection<'a> {
             Action::Nothing => return self.wire.send(Response::EmptyQueryResponse(EmptyQueryResponse::new())).await,
             Action::Query(plan, _) => {
                 if let Some(values) = portal.values.take() {
+                    self.take_turn().await?;
                     portal.query = Some(self.session.start(plan, values));
+                }
+                if portal.query.is_some() {
+                    // A query that has ended may have left rows, whose conversion takes memory too.
+                    self.turn.take(&mut self.session).await?;
+                    self.turn.state = State::Used;
                 }
                 return self.send_rows(portal, max_rows).await;
             }
@@ -303,9 +343,6 @@ impl<'a> Connection<'a> {
     }
 
     async fn send_rows(&mut self, portal: &mut Portal, max_rows: u32) -> Result<(), Ended> {
-        // It receives a cancellation from now on, also while rows are being written.
-        let cancel = self.cancel.clone();
-        let mut cancelled = std::pin::pin!(cancel.notified());
         let mut sent = 0_u64;
         while max_rows == 0 || sent < max_rows.into() {
             if let Some(row) = portal.rows.as_mut().and_then(RowEncoder::next_row) {
@@ -317,9 +354,8 @@ impl<'a> Connection<'a> {
                 // A cancellation comes first, so that a stream of rows cannot hide it. No branch loses anything.
                 Some(query) => tokio::select! {
                     biased;
-                    () = &mut cancelled => return Err(Refusal::new("57014", "the query was cancelled").into()),
+                    () = self.turn.cancelled() => return Err(Refusal::cancelled().into()),
                     batch = query.next() => batch?,
-                    () = self.wire.disconnected() => return Err(Ended::Disconnected),
                 },
                 None => None,
             };

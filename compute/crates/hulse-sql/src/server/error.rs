@@ -38,6 +38,10 @@ impl Refusal {
         Refusal { routine: Some("RevalidateCachedQuery"), ..Self::new("0A000", message) }
     }
 
+    pub(super) fn cancelled() -> Self {
+        Self::new("57014", "the query was cancelled")
+    }
+
     pub(super) fn protocol(message: impl Into<String>) -> Self {
         Self::new("08P01", message)
     }

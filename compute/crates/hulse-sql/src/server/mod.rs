@@ -1,15 +1,21 @@
 //! `hulse sql serve`: the PostgreSQL port. This module accepts connections and logs users in.
 //!
 //! The server has no rights of its own. Each connection gets a Pulsar client with the user's token, so the broker
-//! decides what it may read.
+//! decides what it may read. The statements of a connection run in a [`session_process`] of its own, which a
+//! [`supervisor`] watches, and only while it has a [`turn`].
 //!
 //! `pgwire` encodes the responses, but its server is not used: that one accepts requests of 1 GB before the login,
 //! panics on malformed ones, and keeps the whole result of a prepared statement in memory.
 
 mod connection;
 mod error;
+mod memory;
 mod parameters;
 mod results;
+pub(crate) mod session_process;
+mod supervisor;
+mod turn;
+mod users;
 mod variables;
 mod wire;
 
@@ -22,25 +28,28 @@ use std::time::Duration;
 
 use cli_common::connection_args::Cluster;
 use cli_common::sql::ServeArguments;
-use client::Credentials;
+use client::{Credentials, RequestError};
 use datafusion_postgres::pgwire::messages::PgWireBackendMessage as Response;
 use datafusion_postgres::pgwire::messages::startup::{
     Authentication, BackendKeyData, NegotiateProtocolVersion, ParameterStatus, SecretKey,
 };
 use parking_lot::Mutex;
+use pulsar_proto::NamespaceName;
 use rand::Rng as _;
 use tls::{ClientAuth, Identity, ProtocolSettings, ServerSettings, ServerTls};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use topic_tables::{Engine, ErrorKind, Session, Settings};
+use topic_tables::{ErrorKind, Limits, QueryError};
 use tracing::{debug, info, warn};
 
-use self::connection::Connection;
 use self::error::{Ended, Refusal};
+use self::session_process::Login;
+use self::supervisor::Supervisor;
+use self::users::{User, Users};
 use self::wire::{Opening, Request, Wire};
 use crate::Failure;
 
@@ -52,12 +61,12 @@ const SPARE_CONNECTIONS: usize = 256;
 const ANONYMOUS: &str = "anonymous";
 
 struct Server {
-    engine: Arc<Engine>,
+    limits: Limits,
     /// It has no credentials.
     cluster: Cluster,
     namespace: String,
     tls: Option<ServerTls>,
-    sessions: Semaphore,
+    users: Users,
     /// Set once the broker has refused an invalid token.
     needs_tokens: AtomicBool,
     /// What cancels the running query of each connection, by the connection's secret key.
@@ -73,7 +82,7 @@ struct Registration<'a> {
 pub(crate) async fn run(
     arguments: &ServeArguments,
     cluster: Cluster,
-    settings: Settings,
+    limits: Limits,
     namespace: &str,
 ) -> Result<(), Failure> {
     let identity = arguments.tls_cert.clone().zip(arguments.tls_key.clone());
@@ -82,20 +91,19 @@ pub(crate) async fn run(
         let way_out = "give --tls-cert and --tls-key, or --allow-plaintext";
         return Err(format!("tokens would travel unencrypted to {}: {way_out}", arguments.bind).into());
     }
-    let engine = Engine::new(settings, variables::functions())?;
     // An invalid namespace is reported now instead of at each login.
-    Session::new(&engine, &cluster, namespace)?;
+    NamespaceName::parse(namespace)?;
     let address = SocketAddr::new(arguments.bind, arguments.port);
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(|error| format!("cannot listen on {address}: {error}; choose another --port"))?;
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     info!(address = %listener.local_addr()?, tls = tls.is_some(), cluster = %cluster.url, "serving the PostgreSQL protocol");
     let server = Arc::new(Server {
-        engine,
+        limits,
         cluster,
         namespace: namespace.to_owned(),
         tls,
-        sessions: Semaphore::new(arguments.max_connections.into()),
+        users: Users::new(arguments.max_connections.into(), arguments.max_running_queries.into()),
         needs_tokens: AtomicBool::new(false),
         cancellations: Mutex::default(),
     });
@@ -136,10 +144,8 @@ impl Server {
             return debug!(%peer, "the connection ended before its login");
         };
         if let Err(Ended::Refused(refusal)) = self.converse(&mut wire, opening, is_encrypted).await {
-            info!(%peer, reason = refusal.message, "connection refused");
-            if wire.queue(refusal.response("FATAL")).is_ok() {
-                let _ = wire.flush().await;
-            }
+            info!(%peer, reason = refusal.message, "connection ended with an error");
+            wire.refuse(&refusal).await;
         }
     }
 
@@ -180,9 +186,11 @@ impl Server {
             wire.queue(Response::NegotiateProtocolVersion(NegotiateProtocolVersion::new(3 << 16, extensions)))?;
         }
         let late = |_| Refusal::new("57014", "the login took too long");
-        let session = timeout(LOGIN_TIME, self.log_in(wire, &parameters)).await.map_err(late)??;
-        let full = |_| Refusal::new("53300", "the server has reached its limit of connections (--max-connections)");
-        let _permit = self.sessions.try_acquire().map_err(full)?;
+        let (user, login) = timeout(LOGIN_TIME, self.log_in(wire, &parameters)).await.map_err(late)??;
+        let share = self.users.share(user);
+        let _permit = share.connection()?;
+        let failed = |error| Refusal::new("53000", format!("cannot start a process for the connection: {error}"));
+        let supervisor = Supervisor::start(&login).await.map_err(failed)?;
         let cancel = Arc::new(Notify::new());
         let registration = self.register(cancel.clone());
         let key = i64::from_be_bytes(registration.key);
@@ -191,26 +199,40 @@ impl Server {
             wire.queue(Response::ParameterStatus(ParameterStatus::new((*name).to_owned(), (*value).to_owned())))?;
         }
         wire.queue(Response::BackendKeyData(BackendKeyData::new((key >> 32) as i32, SecretKey::I32(key as i32))))?;
-        Connection::new(wire, session, cancel).run().await
+        wire.flush().await?;
+        supervisor.run(wire, &share, &cancel, self.limits).await
     }
 
-    async fn log_in(&self, wire: &mut Wire, parameters: &HashMap<String, String>) -> Result<Session, Ended> {
-        let mut cluster = self.cluster.clone();
-        if parameters.get("user").is_none_or(|user| user != ANONYMOUS) && self.needs_tokens().await? {
+    async fn log_in(&self, wire: &mut Wire, parameters: &HashMap<String, String>) -> Result<(User, Login), Ended> {
+        let (name, mut token) = (parameters.get("user").cloned().unwrap_or_default(), None);
+        if name != ANONYMOUS && self.needs_tokens().await? {
             wire.queue(Response::Authentication(Authentication::CleartextPassword))?;
             wire.flush().await?;
-            let Request::Password(token) = wire.read(wire::MAX_LOGIN_BYTES).await? else {
+            let Request::Password(password) = wire.read(wire::MAX_LOGIN_BYTES).await? else {
                 return Err(Refusal::protocol("expected a password").into());
             };
-            if token.trim().is_empty() {
+            if password.trim().is_empty() {
                 return Err(Refusal::new("28P01", "the password must be a token").into());
             }
-            cluster.options.credentials = Credentials::token(token);
+            token = Some(password);
         }
         let namespace = parameters.get("database").filter(|name| name.contains('/')).unwrap_or(&self.namespace);
-        let session = Session::new(&self.engine, &cluster, namespace)?;
-        session.connect().await?;
-        Ok(session)
+        NamespaceName::parse(namespace).map_err(|error| Refusal::new("3D000", error.to_string()))?;
+        self.authenticate(token.as_deref()).await?;
+        let user = token.as_deref().map_or(User::Name(name), User::of_token);
+        Ok((user, Login { token, namespace: namespace.clone() }))
+    }
+
+    /// Checks that the broker can be reached and accepts the token, or a client without one.
+    async fn authenticate(&self, token: Option<&str>) -> Result<(), QueryError> {
+        let mut cluster = self.cluster.clone();
+        if let Some(token) = token {
+            cluster.options.credentials = Credentials::token(token);
+        }
+        let client = cluster.client();
+        let outcome = client.connect().await;
+        client.close().await;
+        Ok(outcome.map_err(RequestError::from)?)
     }
 
     /// Finds out whether the broker checks tokens, so that nobody is asked for a password that would be ignored.
@@ -218,9 +240,7 @@ impl Server {
         if self.needs_tokens.load(Ordering::Relaxed) {
             return Ok(true);
         }
-        let mut cluster = self.cluster.clone();
-        cluster.options.credentials = Credentials::token("none");
-        match Session::new(&self.engine, &cluster, &self.namespace)?.connect().await {
+        match self.authenticate(Some("none")).await {
             Ok(()) => Ok(false),
             Err(error) if error.kind == ErrorKind::Unauthenticated => {
                 self.needs_tokens.store(true, Ordering::Relaxed);

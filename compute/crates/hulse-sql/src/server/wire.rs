@@ -16,7 +16,7 @@ pub(super) const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 const FLUSH_BYTES: usize = 64 << 10;
 /// A client that takes nothing for this long is disconnected.
-const WRITE_TIME: Duration = Duration::from_secs(600);
+pub(super) const WRITE_TIME: Duration = Duration::from_secs(600);
 
 /// The first message of a connection, which has no type byte.
 pub(super) enum Opening {
@@ -66,7 +66,7 @@ pub(super) struct Bind {
 #[derive(Default)]
 pub(super) struct Formats(Vec<bool>);
 
-trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
 
@@ -193,17 +193,21 @@ impl Wire {
         }
     }
 
-    /// Resolves when the client disconnects. Requests that arrive meanwhile are kept. It is cancellation safe.
-    pub(super) async fn disconnected(&mut self) {
-        while self.input.len() < MAX_REQUEST_BYTES {
-            if self.receive().await.is_err() {
-                return;
-            }
-        }
-        std::future::pending().await
+    /// Returns whether [`read`](Self::read) would not wait.
+    pub(super) fn has_request(&self) -> bool {
+        self.input.first_chunk::<5>().is_some_and(|&[_, a, b, c, d]| {
+            let size = u32::from_be_bytes([a, b, c, d]) as usize;
+            self.input.len() > size || size > MAX_REQUEST_BYTES
+        })
     }
 
-    async fn receive(&mut self) -> Result<(), Ended> {
+    /// Returns what has been received and not yet read, and the socket.
+    pub(super) fn unbuffered(&mut self) -> (BytesMut, &mut dyn Socket) {
+        (std::mem::take(&mut self.input), &mut *self.socket)
+    }
+
+    /// Waits for more input. It is cancellation safe.
+    pub(super) async fn receive(&mut self) -> Result<(), Ended> {
         self.input.reserve(4096);
         match self.socket.read_buf(&mut self.input).await {
             Ok(1..) => Ok(()),
@@ -222,9 +226,20 @@ impl Wire {
         if self.output.len() >= FLUSH_BYTES { self.flush().await } else { Ok(()) }
     }
 
+    /// Tells the client why the connection ends, if it still listens.
+    pub(super) async fn refuse(&mut self, refusal: &Refusal) {
+        if self.queue(refusal.response("FATAL")).is_ok() {
+            let _ = self.flush().await;
+        }
+    }
+
     pub(super) async fn flush(&mut self) -> Result<(), Ended> {
+        let has_grown = self.output.len() > MAX_REQUEST_BYTES;
         let write = async {
             self.socket.write_all_buf(&mut self.output).await?;
+            if has_grown {
+                self.output = BytesMut::new();
+            }
             self.socket.flush().await
         };
         tokio::time::timeout(WRITE_TIME, write).await.map_err(|_| Ended::Disconnected)?.map_err(Ended::of_io)

@@ -4,6 +4,8 @@ mod avro;
 mod avro_schema;
 mod column;
 mod json;
+#[cfg(test)]
+mod properties;
 mod protobuf;
 #[cfg(test)]
 mod tests;

@@ -34,17 +34,17 @@ fn decode(newest: &Schema, written: &Schema, payloads: &[&[u8]]) -> Vec<String> 
     errors.into_iter().map(line).collect()
 }
 
-fn record(kind: SchemaType, fields: Value) -> Schema {
+pub(super) fn record(kind: SchemaType, fields: Value) -> Schema {
     of(kind, &json!({"type": "record", "name": "n.R", "fields": fields}).to_string())
 }
 
-fn with_properties(mut schema: Schema, properties: &[(&str, &str)]) -> Schema {
+pub(super) fn with_properties(mut schema: Schema, properties: &[(&str, &str)]) -> Schema {
     schema.properties =
         properties.iter().map(|(key, value)| KeyValue { key: (*key).into(), value: (*value).into() }).collect();
     schema
 }
 
-fn logical(of: &str, name: &str) -> Value {
+pub(super) fn logical(of: &str, name: &str) -> Value {
     json!({"type": of, "logicalType": name, "precision": 5, "scale": 2})
 }
 
@@ -152,7 +152,7 @@ fn primitives_and_pairs_have_the_bytes_of_the_java_client() {
     }
 }
 
-fn protobuf_schema() -> Schema {
+pub(super) fn protobuf_schema() -> Schema {
     let field = |name: &str, number, of: Type, label: Label| FieldDescriptorProto {
         name: Some(name.to_owned()),
         number: Some(number),
@@ -176,7 +176,7 @@ fn protobuf_schema() -> Schema {
     of(SchemaType::ProtobufNative, &json!({"fileDescriptorSet": files, "rootMessageTypeName": "M"}).to_string())
 }
 
-const PROTOBUF: &[u8] = b"\x08\x05\x12\x01a\x12\x01b\x1a\x02\x08\x06";
+pub(super) const PROTOBUF: &[u8] = b"\x08\x05\x12\x01a\x12\x01b\x1a\x02\x08\x06";
 
 #[test]
 fn protobuf_messages_become_columns() {
@@ -189,6 +189,14 @@ fn protobuf_messages_become_columns() {
         {"number":3,"name":"next","type":"MESSAGE","label":"LABEL_OPTIONAL","definition":null}]"#;
     let flat = with_properties(of(SchemaType::Protobuf, "{}"), &[("__PARSING_INFO__", info)]);
     assert_eq!(decode(&flat, &flat, &[PROTOBUF]), ["5 0806"]);
+}
+
+#[test]
+fn a_protobuf_schema_of_an_unknown_syntax_gives_bytes() {
+    let file = vec![FileDescriptorProto { syntax: Some("editions".to_owned()), ..Default::default() }];
+    let files = base64::engine::general_purpose::STANDARD.encode(FileDescriptorSet { file }.encode_to_vec());
+    let definition = json!({"fileDescriptorSet": files, "rootMessageTypeName": "M"});
+    assert!(Layout::new(Some(&of(SchemaType::ProtobufNative, &definition.to_string()))).is_bytes());
 }
 
 #[test]
