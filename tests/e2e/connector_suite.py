@@ -115,6 +115,8 @@ class SinkTarget(Target):
     kind = "sink"
     # The keys that differ when the rate is measured, such as a larger batch.
     bulk_configs = {}
+    # How many times the suite's records are written then. A load must last long enough to hide the instance's start.
+    bulk_factor = 1
 
     def read(self):
         """Returns the last `n` of each `id`."""
@@ -413,15 +415,21 @@ def check_source(bench, parts):
 
 
 def measure_sink(bench, count):
-    """Returns the records per second of the sink and of the target's own bulk load, which may be None."""
+    """Returns the records per second of the sink and of the target's own bulk load, which may be None, and the
+    megabytes of the instance when it is idle again. The sink's time begins before it connects to the target, and ends
+    when the broker has all acknowledgements."""
+    count *= bench.target.bulk_factor
     rows = [(f"rate{n}", n) for n in range(count)]
-    seconds = bench.target.bulk_load(rows)
     bench.listen("rate", "rate").close()
     bench.send([bench.target.message(*row) for row in rows], "rate", batching_max_messages=1000)
+    seconds = bench.target.bulk_load(rows)
     instance = bench.start(bench.target.bulk_configs, name="rate", inputs=["rate"])
     began = time.monotonic()
     instance.until(lambda: bench.backlog("rate", "rate") == 0, "an empty backlog")
     rate = count / (time.monotonic() - began)
+    # A sink frees its batches after a second.
+    time.sleep(2)
+    megabytes = instance.rss_mb()
     instance.stop()
     assert instance.count("processed") == count
-    return rate, seconds and count / seconds
+    return rate, seconds and count / seconds, megabytes

@@ -184,6 +184,7 @@ class TableSource(SourceTarget):
 
 class PostgresSink(TableSink, Postgres):
     connector = Postgres.sink
+    bulk_factor = 10
 
     def bulk_load(self, rows):
         text = "".join(f"{key}\t{n}\n" for key, n in rows).encode()

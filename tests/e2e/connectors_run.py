@@ -18,22 +18,27 @@ MAX_IDLE_MB = 30
 MIN_SHARES = {"jdbc-postgres": 0.7, "elastic_search": 0.7}
 
 
-def run(target, count, folder):
+def run(target, options, folder):
     """Returns the figures of one connector, and its misses."""
+    figures, idle, rate, bulk = [], [], None, None
     server = Server(folder / "broker").start()
     try:
         with suite.Bench(server, target(folder / "target")) as bench:
-            megabytes = suite.check(bench, count)
-            rate, bulk = suite.measure_sink(bench, count) if target.kind == "sink" else (None, None)
+            if options.part != "rate":
+                idle.append(suite.check(bench, options.records))
+                figures.append(f"passed, idle {idle[-1]:.1f} MB")
+            if options.part != "faults" and target.kind == "sink":
+                rate, bulk, megabytes = suite.measure_sink(bench, options.records)
+                idle.append(megabytes)
+                figures.append(f"idle after a load {megabytes:.1f} MB, {rate:,.0f} records/s")
     finally:
         server.stop()
-    figures = f"passed, idle {megabytes:.1f} MB" + (f", {rate:,.0f} records/s" if rate else "")
-    misses = [f"more than {MAX_IDLE_MB} MB when idle"] if megabytes > MAX_IDLE_MB else []
+    misses = [f"more than {MAX_IDLE_MB} MB when idle"] if max(idle, default=0) > MAX_IDLE_MB else []
     if bulk:
-        figures += f", {rate / bulk:.0%} of the bulk load's {bulk:,.0f}"
+        figures.append(f"{rate / bulk:.0%} of the bulk load's {bulk:,.0f}")
         if rate / bulk < MIN_SHARES.get(target.connector, 0):
             misses.append(f"less than {MIN_SHARES[target.connector]:.0%} of the bulk load's rate")
-    return figures, misses
+    return ", ".join(figures) or "no rate", misses
 
 
 def main():
@@ -41,6 +46,7 @@ def main():
     parser = argparse.ArgumentParser(prog="cargo xtask connectors", description=__doc__)
     parser.add_argument("--records", type=int, default=100_000, help="for each connector (default: %(default)s)")
     parser.add_argument("--only", nargs="+", choices=targets, default=list(targets), help="the targets (default: all)")
+    parser.add_argument("--part", choices=["faults", "rate"], help="only the suite, or only the rates (default: both)")
     parser.add_argument("--hulse-io", metavar="PROGRAM", help="the program to test (default: a release build)")
     options = parser.parse_args()
     if not options.hulse_io:
@@ -56,7 +62,7 @@ def main():
         if not target.missing():
             with tempfile.TemporaryDirectory() as folder:
                 try:
-                    figures, misses = run(target, options.records, pathlib.Path(folder))
+                    figures, misses = run(target, options, pathlib.Path(folder))
                 except Exception:
                     figures, misses = f"FAILED\n{traceback.format_exc()}", ["the suite has failed"]
         print(figures, flush=True)

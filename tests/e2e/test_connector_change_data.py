@@ -4,13 +4,17 @@ import base64
 import contextlib
 import json
 import pathlib
+import random
+import shutil
 import signal
+import tarfile
 
+import languages
 import pulsar
 import pytest
-from connector_suite import PASSWORD, PATIENCE
+from connector_suite import PASSWORD, PATIENCE, Instance
 from connector_targets_database import Mariadb, Mysql, Postgres
-from database_support import ALL, MYSQLS, bench, databases, db, on  # noqa: F401
+from database_support import ALL, MYSQLS, DatabaseBench, bench, databases, db, on  # noqa: F401
 from hulse import until
 
 # ruff: noqa: F811
@@ -105,7 +109,7 @@ MYSQL_TYPES = [
     ("double", "-1e300", -1e300),
     ("decimal(30, 11)", "-1.5", "3RNNpAA=", -1.5),
     ("decimal(2, 2)", "0", "AA==", 0),
-    ("bit(1)", "1", True),
+    ("bit(1)", "1", True, 1),
     ("bit(10)", "b'1000000001'", "AQI=", 513),
     ("year", "0", 0),
     ("date", "'1969-12-31'", -1, "1969-12-31"),
@@ -126,7 +130,7 @@ MYSQL_TYPES = [
     ("longblob", "x'00ff'", "AP8="),
     ("enum('a', 'it''s')", "2", "it's"),
     ("set('a', 'b', 'c')", "5", "a,c", ["a", "c"]),
-    ("point", "ST_GeomFromText('POINT(1 2)')", {"wkb": POINT, "srid": None}, POINT),
+    ("point", "ST_GeomFromText('POINT(1 2)')", {"x": 1, "y": 2, "wkb": POINT, "srid": None}, "POINT (1 2)"),
     ("text", "NULL", None),
 ]
 TYPES = {
@@ -186,9 +190,49 @@ def test_each_type_has_the_same_value_in_the_snapshot_and_in_the_log(bench, db):
         [found], [other] = debezium.take(1), maxwell.take(1)
         assert list(found["after"].values()) == [case[2] for case in types], round
         assert list(other["data"].values()) == [case[-1] for case in types], round
+        assert [value is True for value in other["data"].values()] == [case[-1] is True for case in types], round
         # The last row has a definition that only the log knows.
         again = ["DROP TABLE t", f"CREATE TABLE t ({columns})"] if round else []
         db.sql(*lenient, *again, f"INSERT INTO t VALUES ({values})")
+
+
+@on(*MYSQLS)
+def test_random_numbers_and_times_in_the_binlog_are_what_the_server_prints(bench, db):
+    seeded = random.Random(1)
+    number = seeded.randrange
+
+    def digits(most):
+        return "".join(seeded.choices("00123456789", k=seeded.choice([most, number(most + 1)])))
+
+    def clock(hours, scale):
+        return f"{number(hours)}:{number(60)}:{number(60)}.{digits(scale) or 0}"
+
+    def sign():
+        return seeded.choice(["", "-"])
+
+    # Each type with the function that makes a value of it.
+    types = [("date", lambda: f"{number(1000, 10_000)}-{number(1, 13)}-{number(1, 29)}")]
+    for name, bits in (("tinyint", 8), ("smallint", 16), ("mediumint", 24), ("int", 32), ("bigint", 64)):
+        types += [(name, lambda n=2 ** (bits - 1): number(-n, n)), (f"{name} unsigned", lambda n=2**bits: number(n))]
+    for whole, scale in [(number(1, 36), number(31)) for _ in range(30)]:
+        types += [(f"decimal({whole + scale}, {scale})", lambda w=whole, s=scale: f"{sign()}0{digits(w)}.{digits(s)}")]
+    for scale in range(7):
+        types += [
+            (f"time({scale})", lambda s=scale: sign() + clock(seeded.choice([1, 838]), s)),
+            (f"datetime({scale})", lambda s=scale: f"{number(1000, 10_000)}-12-31 {clock(24, s)}"),
+            (f"timestamp({scale}) NULL", lambda s=scale: f"{number(1971, 2038)}-01-01 {clock(24, s)}"),
+        ]
+    columns = ", ".join(f"c{at} {name}" for at, (name, _) in enumerate(types))
+    db.sql(f"CREATE TABLE t (id int PRIMARY KEY, {columns})", "INSERT INTO t (id) VALUES (0)")
+    changes = Changes(bench, "out")
+    bench.source(MAXWELL)
+    changes.take(1)
+    rows = [", ".join([str(key), *(f"'{make()}'" for _, make in types)]) for key in range(1, 201)]
+    db.sql(f"INSERT INTO t VALUES ({'), ('.join(rows)})")
+    texts = ", ".join(f"CAST(c{at} AS char)" for at in range(len(types)))
+    for expected in db.sql(f"SELECT {texts} FROM t WHERE id > 0 ORDER BY id"):
+        found = json.loads(changes.message().data(), parse_float=str, parse_int=str)["data"]
+        assert tuple(found.values())[1:] == expected
 
 
 @on(*ALL)
@@ -419,3 +463,26 @@ def test_a_user_without_the_right_to_a_global_lock(bench, db):
     assert not instance.error()
     db.sql("UPDATE t SET a = 'b'")
     assert changes.rows(2) == [("r", {"id": 1, "a": "a"}), ("u", {"id": 1, "a": "b"})]
+
+
+@on(Postgres)
+def test_positions_in_their_first_format_are_read(configured, db, tmp_path):
+    """The archive is never written anew. It has a broker's data with the offsets of two sources, and the binlog that
+    one of them has read up to its last transaction. Only the stored definition tells the columns of that change."""
+    if Mariadb.missing():
+        languages.missing(Mariadb.missing())
+    with tarfile.open(pathlib.Path(__file__).parent / "golden/change-data-offsets-1.tar.gz") as archive:
+        archive.extractall(tmp_path)
+
+    class Restored(Mariadb):
+        def install(self, options):
+            super().install(options)
+            shutil.copytree(tmp_path / "binlog", self.data, dirs_exist_ok=True)
+
+    server = configured()
+    with DatabaseBench(server, Restored(tmp_path / "mariadb"), tmp_path) as bench:
+        changes = Changes(bench, "resumed")
+        bench.source(MAXWELL, name="mysql", sink={"topic": "resumed"})
+        assert changes.take(1)[0]["data"] == {"id": 3, "size": "large", "a": "é", "added": 4294967295}
+        bench.instances.append(Instance(server, "source", db.source, db.source_configs(), tmp_path, "postgres"))
+        assert "the changes after 0/19417B0 cannot be read" in bench.wait_for_error("another server")

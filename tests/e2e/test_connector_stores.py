@@ -137,6 +137,42 @@ def test_the_kafka_source_passes_the_markers_of_transactions(bench, kind):
     assert instance.exceptions == [] and "ERROR" not in instance.log_text()
 
 
+@pytest.mark.parametrize("kind", [store.KafkaSource, pytest.param(store.ApacheKafkaSource, marks=slow)])
+def test_the_isolation_level_of_the_kafka_source(bench, kind):
+    bench = bench(kind)
+    everything, committed = bench.listen("out"), bench.listen("committed")
+    plain = confluent_kafka.Producer(bench.target.options())
+    producer = confluent_kafka.Producer(bench.target.options(transactional_id="t"))
+    producer.init_transactions(4 * PATIENCE)
+
+    def send(producer, value):
+        producer.produce("rows", value, partition=0, headers=[("null", None)])
+        assert producer.flush(PATIENCE) == 0
+
+    def start_committed():
+        properties = {"consumerConfigProperties": {"isolation.level": "read_committed"}}
+        return bench.start(properties, name="committed", sink={"topic": "committed"})
+
+    def take(consumer, count):
+        return b" ".join(message.data() for message in receive(consumer, count))
+
+    for value, end in ((b"a", producer.abort_transaction), (b"b", producer.commit_transaction), (b"c", None)):
+        producer.begin_transaction()
+        send(producer, value)
+        send(plain, value.upper())
+        if end:
+            end(4 * PATIENCE)
+    bench.start({"copyHeadersEnabled": True})
+    instance = start_committed()
+    assert (take(everything, 6), take(committed, 3)) == (b"a A b B c C", b"A b B")
+    instance.stop()
+    producer.abort_transaction(4 * PATIENCE)
+    send(plain, b"D")
+    start_committed()
+    assert (take(everything, 1), take(committed, 2)) == (b"D", b"C D")
+    assert [one.exceptions for one in bench.instances] == [[], [], []]
+
+
 @slow
 def test_mongo_copies_a_database_and_its_sink_repeats_nothing(bench):
     bench = bench(store.MongoSource)

@@ -20,6 +20,7 @@ mod backoff;
 pub mod catalog;
 mod config;
 mod error;
+mod fields;
 mod json;
 mod key;
 mod plan;
@@ -40,10 +41,11 @@ pub use serde_json::{Value, json};
 
 pub use self::config::{Config, Identity, nearest};
 pub use self::error::Error;
+pub use self::fields::{Field, Fields};
 pub use self::key::Key;
 pub use self::plan::{Needs, clear_text_secrets, run, validate};
 pub use self::record::{Datum, Record};
-pub use self::sink::{Batching, NO_FIELD_IS_A_COLUMN, Rejection, Sink};
+pub use self::sink::{Batching, NO_FIELD_IS_A_COLUMN, Reads, Rejection, Sink};
 pub use self::source::{Output, Source, SourceRecord};
 
 /// A kind of sink or source.

@@ -10,7 +10,8 @@ use client::Message;
 use client::schema::{self, Codec, Schema, SchemaType};
 use serde_json::{Map, Value};
 
-use crate::json::parse;
+use crate::Fields;
+use crate::json::{self, parse};
 
 /// One record for a sink.
 #[derive(Debug, Clone)]
@@ -33,7 +34,7 @@ pub struct Datum {
     bytes: Option<Bytes>,
     format: Format,
     /// The value, or for a string the JSON in it.
-    decoded: OnceLock<Result<Value, String>>,
+    decoded: OnceLock<Box<Result<Value, String>>>,
     /// The value of a string.
     string: OnceLock<Box<Result<Value, String>>>,
 }
@@ -183,13 +184,14 @@ impl Datum {
     pub fn json(&self) -> Result<&Value, String> {
         let Some(bytes) = &self.bytes else { return Ok(&Value::Null) };
         let value = match &self.format {
-            Format::String => &**self.string.get_or_init(|| Box::new(utf8(bytes).map(Value::from))),
+            Format::String => self.string.get_or_init(|| Box::new(utf8(bytes).map(Value::from))),
             Format::Typed(typed) if typed.kind != SchemaType::Json => self.decoded.get_or_init(|| {
-                typed.codec.decode(None, Some(bytes)).map_err(|error| format!("cannot decode the record: {error}"))
+                let value = typed.codec.decode(None, Some(bytes));
+                Box::new(value.map_err(|error| format!("cannot decode the record: {error}")))
             }),
-            Format::Bytes | Format::Typed(_) => self.decoded.get_or_init(|| parse(bytes)),
+            Format::Bytes | Format::Typed(_) => self.decoded.get_or_init(|| Box::new(parse(bytes))),
         };
-        value.as_ref().map_err(String::clone)
+        Result::as_ref(value).map_err(String::clone)
     }
 
     /// Returns the fields of a record, or of the JSON object in plain bytes or in a string.
@@ -199,11 +201,25 @@ impl Datum {
     pub fn object(&self) -> Result<&Map<String, Value>, String> {
         let value = match (&self.format, &self.bytes) {
             (Format::String, Some(bytes)) => {
-                self.decoded.get_or_init(|| parse(bytes)).as_ref().map_err(String::clone)?
+                Result::as_ref(self.decoded.get_or_init(|| Box::new(parse(bytes)))).map_err(String::clone)?
             }
             _ => self.json()?,
         };
         value.as_object().ok_or_else(|| "the record is not a JSON object".to_owned())
+    }
+
+    /// Like [`object`](Self::object), but JSON text is parsed at each call, and nothing is kept.
+    ///
+    /// # Errors
+    /// The value is not a record or a JSON object.
+    pub fn fields(&self) -> Result<Fields<'_>, String> {
+        let text = self.bytes.as_ref().filter(|_| self.is_text());
+        text.and_then(|text| json::fields(text)).map_or_else(|| self.object().map(Fields::from), Ok)
+    }
+
+    /// Returns whether the bytes are taken as text, and need no decoding by a schema.
+    pub(crate) fn is_text(&self) -> bool {
+        matches!(self.kind(), SchemaType::None | SchemaType::String | SchemaType::Json)
     }
 
     /// Returns plain bytes, a string or JSON unchanged, and a value of another schema as JSON text.
@@ -212,10 +228,7 @@ impl Datum {
     /// The value is null, is not UTF-8, or does not match its schema.
     pub fn text(&self) -> Result<Cow<'_, str>, String> {
         let bytes = self.bytes.as_ref().ok_or("the value is null")?;
-        match self.kind() {
-            SchemaType::None | SchemaType::String | SchemaType::Json => utf8(bytes).map(Cow::Borrowed),
-            _ => self.json().map(|value| value.to_string().into()),
-        }
+        if self.is_text() { utf8(bytes).map(Cow::Borrowed) } else { self.json().map(|value| value.to_string().into()) }
     }
 }
 
@@ -279,6 +292,7 @@ mod tests {
             (Datum::null(), Some(Value::Null), false, None),
         ] {
             assert_eq!(datum.object().ok(), object.as_object().filter(|_| is_object), "{datum:?}");
+            assert_eq!(datum.fields(), datum.object().map(Fields::from), "{datum:?}");
             assert_eq!(datum.json().ok(), json.as_ref(), "{datum:?}");
             assert_eq!(datum.text().ok().as_deref(), expected_text, "{datum:?}");
         }

@@ -17,6 +17,8 @@
 mod change;
 mod decimal;
 mod endpoint;
+#[doc(hidden)]
+pub mod fuzz;
 mod jdbc;
 mod mysql;
 mod postgres;

@@ -1,14 +1,15 @@
 //! The sink `jdbc-clickhouse`, which inserts through ClickHouse's HTTP interface.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use connector::{
-    Batching, Config, Connector, Error, Key, NO_FIELD_IS_A_COLUMN, Record, Rejection, Role, Sink, Value, async_trait,
+    Batching, Config, Connector, Error, Field, Fields, Key, NO_FIELD_IS_A_COLUMN, Reads, Record, Rejection, Role, Sink,
+    Value, async_trait,
 };
 use reqwest::header::HeaderValue;
 use reqwest::{Method, RequestBuilder};
-use serde::Deserialize;
-use serde_json::Map;
+use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::transport::{self, Reply, Transport};
@@ -57,11 +58,15 @@ struct ClickHouse {
     batching: Batching,
 }
 
-#[derive(Deserialize)]
 struct Column {
     name: String,
-    r#type: String,
-    default_type: String,
+    type_name: String,
+    /// The name in JSON, with the colon.
+    label: String,
+    is_text: bool,
+    is_nullable: bool,
+    /// The values of an integer type. ClickHouse stores only the lower bits of any other, without an error.
+    range: Option<RangeInclusive<i128>>,
 }
 
 impl ClickHouse {
@@ -101,7 +106,13 @@ impl ClickHouse {
     async fn columns(&self) -> Result<Vec<Column>, Error> {
         #[derive(Deserialize)]
         struct Description {
-            data: Vec<Column>,
+            data: Vec<Described>,
+        }
+        #[derive(Deserialize)]
+        struct Described {
+            name: String,
+            r#type: String,
+            default_type: String,
         }
         let request = self.query("DESCRIBE TABLE").body(format!("{} FORMAT JSON", self.table));
         let mut columns = transport::send(request).await?.successful()?.json::<Description>()?.data;
@@ -113,7 +124,30 @@ impl ClickHouse {
             }
             columns.retain(|column| declared.iter().any(|name| column.name.eq_ignore_ascii_case(name)));
         }
-        Ok(columns)
+        Ok(columns.into_iter().map(|column| Column::new(column.name, column.r#type)).collect())
+    }
+}
+
+impl Column {
+    fn new(name: String, type_name: String) -> Self {
+        let kind = type_name.trim_start_matches("LowCardinality(");
+        let (signed, unsigned) =
+            (|bits: u32| -(1_i128 << (bits - 1))..=(1 << (bits - 1)) - 1, |bits: u32| 0..=(1_i128 << bits) - 1);
+        let range = match kind.split(['(', ')']).find(|word| !matches!(*word, "Array" | "Nullable" | "LowCardinality"))
+        {
+            Some("Int8") => Some(signed(8)),
+            Some("Int16") => Some(signed(16)),
+            Some("Int32") => Some(signed(32)),
+            Some("Int64") => Some(signed(64)),
+            Some("UInt8") => Some(unsigned(8)),
+            Some("UInt16") => Some(unsigned(16)),
+            Some("UInt32" | "DateTime") => Some(unsigned(32)),
+            Some("UInt64") => Some(unsigned(64)),
+            _ => None,
+        };
+        let is_text = kind.trim_start_matches("Nullable(").starts_with("String");
+        let is_nullable = kind.starts_with("Nullable(");
+        Column { label: format!("{}:", Value::from(name.as_str())), name, type_name, is_text, is_nullable, range }
     }
 }
 
@@ -123,8 +157,8 @@ impl Sink for ClickHouse {
         self.batching
     }
 
-    fn reads_json(&self) -> bool {
-        true
+    fn reads(&self) -> Reads {
+        Reads::Fields
     }
 
     async fn connect(&mut self) -> Result<(), Error> {
@@ -135,12 +169,12 @@ impl Sink for ClickHouse {
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
         // They are read for each batch, so that a new column gets its values from the start.
         let columns = self.columns().await?;
-        let (body, rejected) = crate::lines(records, |record| {
+        let (body, rejected) = crate::lines(records, |record, body| {
             if let Some(action) = record.property("ACTION").filter(|action| !matches!(*action, "INSERT" | "UPSERT")) {
                 return Err(format!("the action `{action}` is not supported. {ONLY_INSERTS}"));
             }
-            let key = record.is_key_value.then(|| record.key.object().ok()).flatten();
-            row(&columns, record.value.object()?, key)
+            let key = record.is_key_value.then(|| record.key.fields().ok()).flatten();
+            append_row(&columns, &record.value.fields()?, key.as_ref(), body)
         });
         if body.is_empty() {
             return Ok(rejected);
@@ -158,62 +192,59 @@ impl Sink for ClickHouse {
     }
 }
 
-/// Returns the row for the fields of a value, and for those of its key.
-fn row(columns: &[Column], value: &Map<String, Value>, key: Option<&Map<String, Value>>) -> Result<String, String> {
-    let (mut row, mut uses_value, mut has_gap) = (Map::new(), false, false);
+/// Appends the row for the fields of a value, and for those of its key.
+fn append_row<'a>(
+    columns: &[Column],
+    value: &Fields<'a>,
+    key: Option<&Fields<'a>>,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    let (start, mut uses_value, mut has_gap) = (out.len(), false, false);
     for column in columns {
-        let in_value = field(value, &column.name);
-        let field = in_value.or_else(|| field(key?, &column.name));
+        let in_value = value.find(&column.name, |_| false);
+        let field = in_value.or_else(|| key?.find(&column.name, |_| false)).map(|(_, field)| field);
         uses_value |= in_value.is_some();
         has_gap |= field.is_none();
-        let kind = column.r#type.trim_start_matches("LowCardinality(");
-        let is_text = kind.trim_start_matches("Nullable(").starts_with("String");
-        let cell = match field {
-            None => continue,
-            Some(Value::Null) if !kind.starts_with("Nullable(") => continue,
-            Some(same @ (Value::Null | Value::String(_))) => same.clone(),
-            Some(other) if is_text => other.to_string().into(),
-            Some(Value::Bool(flag)) => u8::from(*flag).into(),
-            Some(other) => other.clone(),
-        };
-        if !fits(kind, &cell) {
-            return Err(format!("column `{}`: the number is out of range for {}", column.name, column.r#type));
+        let is_default = |field: &&Field<'_>| !column.is_nullable && matches!(field, Field::Other(v) if v.is_null());
+        let Some(field) = field.filter(|field| !is_default(field)) else { continue };
+        if column.range.as_ref().is_some_and(|range| !fits(range, field)) {
+            return Err(format!("column `{}`: the number is out of range for {}", column.name, column.type_name));
         }
-        row.insert(column.name.clone(), cell);
+        out.push(if out.len() == start { b'{' } else { b',' });
+        out.extend_from_slice(column.label.as_bytes());
+        match field {
+            Field::String(text) => append_json(text, out),
+            Field::Other(other) if column.is_text && !other.is_null() => append_json(&other.to_string(), out),
+            Field::Other(other) => match other.as_bool() {
+                Some(flag) => append_json(&u8::from(flag), out),
+                None => append_json(other, out),
+            },
+        }
     }
-    if row.is_empty() {
-        Err("no field of the record has a column".to_owned())
-    } else if has_gap && !uses_value && !value.is_empty() {
-        Err(NO_FIELD_IS_A_COLUMN.to_owned())
-    } else {
-        Ok(Value::from(row).to_string())
+    if out.len() == start {
+        return Err("no field of the record has a column".to_owned());
     }
+    if has_gap && !uses_value && !value.is_empty() {
+        return Err(NO_FIELD_IS_A_COLUMN.to_owned());
+    }
+    out.push(b'}');
+    Ok(())
 }
 
-fn field<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
-    fields.get(name).or_else(|| Some(fields.iter().find(|(other, _)| other.eq_ignore_ascii_case(name))?.1))
+fn append_json(value: &impl Serialize, out: &mut Vec<u8>) {
+    serde_json::to_writer(out, value).expect("writing to memory cannot fail");
 }
 
-/// ClickHouse stores only the lower bits of an integer that is too large, without an error.
-fn fits(kind: &str, cell: &Value) -> bool {
-    let number = match cell {
-        Value::Array(items) => return items.iter().all(|item| fits(kind, item)),
-        Value::Number(number) => number.as_i128().or(number.as_f64().map(|number| number as i128)),
-        Value::String(text) => text.parse().ok(),
-        Value::Null | Value::Bool(_) | Value::Object(_) => None,
+fn fits(range: &RangeInclusive<i128>, field: &Field<'_>) -> bool {
+    let number = match field {
+        Field::String(text) => text.parse().ok(),
+        Field::Other(value) => match &**value {
+            Value::Array(items) => return items.iter().all(|item| fits(range, &item.into())),
+            Value::Number(number) => number.as_i128().or_else(|| number.as_f64().map(|number| number as i128)),
+            Value::Null | Value::Bool(_) | Value::String(_) | Value::Object(_) => None,
+        },
     };
-    let Some(number) = number else { return true };
-    match kind.split(['(', ')']).find(|word| !matches!(*word, "Array" | "Nullable" | "LowCardinality")) {
-        Some("Int8") => i8::try_from(number).is_ok(),
-        Some("Int16") => i16::try_from(number).is_ok(),
-        Some("Int32") => i32::try_from(number).is_ok(),
-        Some("Int64") => i64::try_from(number).is_ok(),
-        Some("UInt8") => u8::try_from(number).is_ok(),
-        Some("UInt16") => u16::try_from(number).is_ok(),
-        Some("UInt32" | "DateTime") => u32::try_from(number).is_ok(),
-        Some("UInt64") => u64::try_from(number).is_ok(),
-        _ => true,
-    }
+    number.is_none_or(|number| range.contains(&number))
 }
 
 fn error_code(reply: &Reply) -> Option<u32> {
@@ -260,9 +291,9 @@ fn parse_jdbc_url(text: &str) -> Result<(Url, [Option<String>; 2]), String> {
 
 #[cfg(test)]
 mod tests {
-    use connector::json;
+    use connector::{Datum, Value, json};
 
-    use super::{Column, parse_jdbc_url, quote, row};
+    use super::{Column, append_row, parse_jdbc_url, quote};
 
     #[test]
     fn jdbc_urls_name_the_http_interface() {
@@ -282,13 +313,21 @@ mod tests {
     #[test]
     fn fields_go_to_their_columns() {
         let columns = [("id", "Int64"), ("On", "UInt8"), ("doc", "String"), ("a", "Nullable(Int8)"), ("b", "Int8")];
-        let columns =
-            columns.map(|(name, kind)| Column { name: name.into(), r#type: kind.into(), default_type: String::new() });
+        let columns = columns.map(|(name, kind)| Column::new(name.into(), kind.into()));
+        let row = |value: Value, key: Value| {
+            let (value, key, mut out) = (Datum::of_json(&value), Datum::of_json(&key), Vec::new());
+            append_row(&columns, &value.fields().unwrap(), key.fields().ok().as_ref(), &mut out).ok()?;
+            String::from_utf8(out).ok()
+        };
         let value = json!({"on": true, "doc": {"x": "\n"}, "a": null, "b": null, "other": 1});
+        assert_eq!(row(value, json!({"id": 7})).unwrap(), r#"{"id":7,"On":1,"doc":"{\"x\":\"\\n\"}","a":null}"#);
+        assert_eq!(row(json!({"other": 1}), Value::Null), None);
         assert_eq!(
-            row(&columns, value.as_object().unwrap(), json!({"id": 7}).as_object()).unwrap(),
-            r#"{"id":7,"On":1,"doc":"{\"x\":\"\\n\"}","a":null}"#
+            row(json!({"on": 255, "a": -128, "b": "127"}), Value::Null).unwrap(),
+            r#"{"On":255,"a":-128,"b":"127"}"#
         );
-        row(&columns, json!({"other": 1}).as_object().unwrap(), None).unwrap_err();
+        for value in [json!({"on": 256}), json!({"on": -1}), json!({"a": [-129]}), json!({"b": "128"})] {
+            assert_eq!(row(value, Value::Null), None);
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, Value, async_trait};
+use connector::{Batching, Config, Connector, Error, Key, Reads, Record, Rejection, Role, Sink, Value, async_trait};
 use pulsar_proto::TopicName;
 use reqwest::header::HeaderValue;
 use reqwest::{Method, RequestBuilder};
@@ -136,8 +136,8 @@ impl Sink for InfluxDb {
         self.batching
     }
 
-    fn reads_json(&self) -> bool {
-        true
+    fn reads(&self) -> Reads {
+        Reads::Object
     }
 
     async fn connect(&mut self) -> Result<(), Error> {
@@ -149,9 +149,12 @@ impl Sink for InfluxDb {
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
         let topics: BTreeSet<&str> = records.iter().map(|record| record.message.topic()).collect();
         let shifts: BTreeMap<&str, i64> = topics.into_iter().map(|topic| (topic, shift(topic))).collect();
-        let (body, rejected) = crate::lines(records, |record| {
+        let (body, rejected) = crate::lines(records, |record, body| {
             let key = record.is_key_value.then(|| record.key.object().ok()).flatten();
-            self.mapping.line(record.value.object()?, key, time_ns(record, shifts[record.message.topic()]))
+            let line =
+                self.mapping.line(record.value.object()?, key, time_ns(record, shifts[record.message.topic()]))?;
+            body.extend_from_slice(line.as_bytes());
+            Ok(())
         });
         if body.is_empty() {
             return Ok(rejected);

@@ -21,16 +21,20 @@ use connector::{Connector, Record, Rejection};
 pub const CONNECTORS: &[Connector] =
     &[clickhouse::SINK, elasticsearch::SINK, influxdb::SINK, kinesis::SINK, kinesis::SOURCE, webhook::SINK];
 
-/// Returns the lines that `line` makes of the records, and the records for which it fails.
-fn lines(records: &[Record], line: impl Fn(&Record) -> Result<String, String>) -> (Vec<u8>, Vec<Rejection>) {
+/// Returns the lines that `append` writes for the records, and the records for which it fails.
+fn lines(
+    records: &[Record],
+    append: impl Fn(&Record, &mut Vec<u8>) -> Result<(), String>,
+) -> (Vec<u8>, Vec<Rejection>) {
     let (mut body, mut rejected) = (Vec::new(), Vec::new());
     for (index, record) in records.iter().enumerate() {
-        match line(record) {
-            Ok(line) => {
-                body.extend_from_slice(line.as_bytes());
-                body.push(b'\n');
+        let start = body.len();
+        match append(record, &mut body) {
+            Ok(()) => body.push(b'\n'),
+            Err(reason) => {
+                body.truncate(start);
+                rejected.push(Rejection { index, reason });
             }
-            Err(reason) => rejected.push(Rejection { index, reason }),
         }
     }
     (body, rejected)

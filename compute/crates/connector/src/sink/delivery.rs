@@ -53,6 +53,10 @@ pub(super) struct Delivery<R: Item> {
     /// What remains to be done for the current batch.
     tasks: VecDeque<Task<R>>,
     is_busy: bool,
+    /// The empty list of an earlier batch. The pages of a new one would cost about as much time as decoding its records.
+    spare: Vec<R>,
+    /// The records of the latest batch. Each new record frees one, so the target does not wait while all are freed.
+    written: Vec<R>,
     /// The unacknowledged entries, oldest first.
     entries: VecDeque<Entry<R>>,
     unacknowledged: usize,
@@ -91,6 +95,8 @@ impl<R: Item> Delivery<R> {
             waiting_bytes: 0,
             tasks: VecDeque::new(),
             is_busy: false,
+            spare: Vec::new(),
+            written: Vec::new(),
             entries: VecDeque::new(),
             unacknowledged: 0,
             received: 0,
@@ -109,21 +115,32 @@ impl<R: Item> Delivery<R> {
             && self.unacknowledged < self.batching.max_records.saturating_mul(2).saturating_add(MAX_FURTHER_MESSAGES)
     }
 
-    /// Adds the messages of one entry, and their records, of which there may be any number.
+    /// Adds the messages of one entry, and their records, of which there may be any number. Returns whether that can
+    /// change what [`settle`](Self::settle) or [`next`](Self::next) return, because they are the first or fill a batch.
     pub(super) fn received(
         &mut self,
         now: Instant,
         origin: R::Origin,
         ids: Vec<R::Id>,
         records: impl Iterator<Item = R>,
-    ) {
+    ) -> bool {
+        let (is_first, due) = (self.waiting.is_empty(), now + self.batching.max_delay);
         for record in records {
+            self.written.truncate(self.written.len().saturating_sub(1));
             self.waiting_bytes += record.bytes();
-            self.waiting.push_back(Waiting { record, number: self.received, due: now + self.batching.max_delay });
+            self.waiting.push_back(Waiting { record, number: self.received, due });
             self.received += 1;
         }
         self.unacknowledged += ids.len();
         self.entries.push_back(Entry { origin, ids, end: self.received });
+        is_first || !self.wants_input()
+    }
+
+    /// Frees the memory that only a further batch would use.
+    pub(super) fn shrink(&mut self) {
+        (self.spare, self.written) = (Vec::new(), Vec::new());
+        self.waiting.shrink_to_fit();
+        self.entries.shrink_to_fit();
     }
 
     /// Stops waiting for batches to fill.
@@ -190,7 +207,8 @@ impl<R: Item> Delivery<R> {
 
     fn begin_batch(&mut self) {
         let Batching { max_records, max_bytes, .. } = self.batching;
-        let (mut records, mut bytes) = (Vec::with_capacity(self.waiting.len().min(max_records)), 0);
+        let (mut records, mut bytes) = (std::mem::take(&mut self.spare), 0);
+        records.reserve_exact(self.waiting.len().min(max_records));
         for count in 0..max_records {
             let fits = |next: &mut Waiting<R>| count == 0 || bytes + next.record.bytes() <= max_bytes;
             let Some(Waiting { record, .. }) = self.waiting.pop_front_if(fits) else { break };
@@ -213,18 +231,19 @@ impl<R: Item> Delivery<R> {
             // The delays keep growing while the target accepts connections and fails writes.
             Task::Connect => self.is_connected = true,
             Task::DeadLetter(..) => self.pause = None,
-            Task::Write(records) => {
+            Task::Write(mut records) => {
                 (self.pause, self.rejections) = (None, 0);
                 assert!(
                     rejected.iter().all(|one| one.index < records.len()),
                     "a sink rejects only records of its batch"
                 );
-                let mut reasons: BTreeMap<_, _> = rejected.into_iter().map(|one| (one.index, one.reason)).collect();
-                for (index, record) in records.into_iter().enumerate().rev() {
-                    if let Some(reason) = reasons.remove(&index) {
-                        self.tasks.push_front(Task::DeadLetter(record, reason));
-                    }
+                let reasons: BTreeMap<_, _> = rejected.into_iter().map(|one| (one.index, one.reason)).collect();
+                // From the last to the first, so that a removal moves no record that is still needed.
+                for (index, reason) in reasons.into_iter().rev() {
+                    self.tasks.push_front(Task::DeadLetter(records.swap_remove(index), reason));
                 }
+                self.spare = std::mem::replace(&mut self.written, records);
+                self.spare.clear();
             }
         }
     }

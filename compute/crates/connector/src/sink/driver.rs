@@ -1,6 +1,7 @@
 //! The two loops of a sink, which perform the I/O around `delivery` on one thread: one receives, the other writes.
 
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use client::dead_letters::letter;
 use client::{
@@ -27,6 +28,10 @@ const DEAD_LETTER_SUBSCRIPTION: &str = "dead-letters";
 const REASON_PROPERTY: &str = "DEAD_LETTER_REASON";
 /// A limit on the number of messages alone would let large ones exhaust the memory.
 const RECEIVER_QUEUE_BYTES: usize = 8 << 20;
+/// The number of messages after which the receiving loop lets the other loop and the connections work.
+const MESSAGES_PER_TURN: usize = 256;
+/// The time without a record after which the memory for batches is freed.
+const IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// What a sink's instance is made of.
 pub(crate) struct Parts {
@@ -86,7 +91,7 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts) -> Re
         is_ordered,
         is_stopping: Cell::new(false),
     };
-    let intake = Intake::new(client.clone(), transform, sink.reads_json());
+    let intake = Intake::new(client.clone(), transform, sink.reads());
     let mut dead_letters = DeadLetterTopic::new(&client, dead_letter_topic.clone(), subscription);
     info!(sink = settings.function, instance = process.start.instance_id, "instance started");
     process.report_ready();
@@ -116,7 +121,7 @@ pub(crate) async fn serve(process: &Process, client: Client, parts: Parts) -> Re
 
 impl Shared {
     async fn receive(&self, mut intake: Intake, dead_letter_topic: &TopicName) -> Fatal {
-        let (mut entry, mut records) = (Vec::new(), Vec::new());
+        let (mut entry, mut records, mut in_turn) = (Vec::new(), Vec::new(), 0);
         loop {
             while !self.delivery.borrow().wants_input() {
                 self.has_room.notified().await;
@@ -129,6 +134,7 @@ impl Shared {
             }
             let Some(first) = entry.first() else { continue };
             let origin = origin(first);
+            in_turn += entry.len();
             let mut ids: Vec<MessageId> = entry.iter().map(Message::id).collect();
             if self.is_at_most_once {
                 ids.clear();
@@ -144,10 +150,14 @@ impl Shared {
             }
             self.status.stats.lock().received(entry.len());
             intake.convert(&mut entry, &mut records, &self.status).await;
-            self.delivery.borrow_mut().received(Instant::now(), origin, ids, records.drain(..));
-            self.has_work.notify_one();
-            // Buffered messages are received without waiting, so the other loop needs its turn.
-            tokio::task::coop::consume_budget().await;
+            if self.delivery.borrow_mut().received(Instant::now(), origin, ids, records.drain(..)) {
+                self.has_work.notify_one();
+            }
+            // Buffered messages are received without waiting.
+            if in_turn >= MESSAGES_PER_TURN {
+                in_turn = 0;
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -167,7 +177,13 @@ impl Shared {
                     () = self.has_work.notified() => {}
                     () = sleep_until(time) => {}
                 },
-                Err(None) => self.has_work.notified().await,
+                Err(None) => {
+                    if timeout(IDLE_TIME, self.has_work.notified()).await.is_err() {
+                        self.delivery.borrow_mut().shrink();
+                        allocator::release_free_pages();
+                        self.has_work.notified().await;
+                    }
+                }
             }
         }
     }

@@ -9,6 +9,7 @@ use instance::{Handler, chain};
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::Reads;
 use crate::backoff;
 use crate::record::{Layout, Record};
 use crate::status::Status;
@@ -19,15 +20,15 @@ const MAX_LAYOUTS: usize = 256;
 pub(super) struct Intake {
     client: Client,
     transform: Option<Box<dyn Handler>>,
-    reads_json: bool,
+    reads: Reads,
     /// The layouts by topic, ledger and schema version, or why a schema cannot be used. A topic that is deleted and
     /// created again uses the same versions for other schemas, but has other ledgers.
     layouts: HashMap<(String, i64, i64), Result<Arc<Layout>, String>>,
 }
 
 impl Intake {
-    pub(super) fn new(client: Client, transform: Option<Box<dyn Handler>>, reads_json: bool) -> Self {
-        Intake { client, transform, reads_json, layouts: HashMap::new() }
+    pub(super) fn new(client: Client, transform: Option<Box<dyn Handler>>, reads: Reads) -> Self {
+        Intake { client, transform, reads, layouts: HashMap::new() }
     }
 
     /// Takes the messages of one entry, and appends their records.
@@ -55,9 +56,11 @@ impl Intake {
                 _ => records.push(record),
             }
         }
-        if self.reads_json {
-            // The sink gets the same error later.
-            records.iter().for_each(|record| _ = record.value.object());
+        for value in records.iter().map(|record| &record.value) {
+            if self.reads == Reads::Object || (self.reads == Reads::Fields && !value.is_text()) {
+                // The sink gets the same error later.
+                _ = value.object();
+            }
         }
     }
 

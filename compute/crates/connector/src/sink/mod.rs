@@ -22,10 +22,9 @@ pub const NO_FIELD_IS_A_COLUMN: &str = "no field of the value has the name of a 
 pub trait Sink {
     fn batching(&self) -> Batching;
 
-    /// Returns whether the sink needs the fields of every value. They are then decoded while the target is busy with the
-    /// previous batch.
-    fn reads_json(&self) -> bool {
-        false
+    /// Returns how the sink reads every value. What can be kept is decoded while the target has the previous batch.
+    fn reads(&self) -> Reads {
+        Reads::Bytes
     }
 
     /// Replaces the connection. It is called before the first write, and after each [`Error::Unavailable`] or timeout.
@@ -40,6 +39,14 @@ pub trait Sink {
     /// # Errors
     /// Any part of the batch may have been written. The same records come again, in the same order.
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error>;
+}
+
+/// The method of [`Datum`](crate::Datum) that a sink calls for every value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reads {
+    Bytes,
+    Fields,
+    Object,
 }
 
 /// The limits of a batch. It is written as soon as it reaches one of the first three.

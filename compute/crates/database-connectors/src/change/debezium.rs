@@ -6,7 +6,7 @@ use connector::schema::{self, Encoding};
 use super::json::{self, Object};
 use super::settings::{Decimals, Settings, Times};
 use super::value::{Civil, Value, finite_decimal, time_text};
-use super::{Change, Origin, Place, Table};
+use super::{Change, Origin, Place, Table, geometry};
 use crate::decimal;
 
 pub(super) fn message(
@@ -88,7 +88,7 @@ fn write(settings: &Settings, out: &mut Vec<u8>, value: &Value<'_>) {
     match value {
         Value::Null | Value::Absent => json::write(out, &()),
         Value::Unchanged => json::write(out, &settings.placeholder),
-        Value::Bool(value) => json::write(out, value),
+        Value::Bool(value) | Value::Bit(value) => json::write(out, value),
         Value::Int(number) => json::write(out, number),
         Value::Unsigned(number) if settings.precise_unsigned => {
             json::base64(out, &decimal::to_unscaled(&number.to_string(), 0));
@@ -130,6 +130,10 @@ fn write(settings: &Settings, out: &mut Vec<u8>, value: &Value<'_>) {
         Value::Interval { micros, .. } => json::write(out, micros),
         Value::Geometry { srid, wkb } => {
             let mut object = Object::new(out);
+            if let Some([x, y]) = geometry::coordinates(wkb) {
+                json::float(object.member("x"), x);
+                json::float(object.member("y"), y);
+            }
             json::base64(object.member("wkb"), wkb);
             object.field("srid", Some(*srid).filter(|srid| *srid != 0));
         }

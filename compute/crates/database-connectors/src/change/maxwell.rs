@@ -4,7 +4,7 @@ use connector::OutgoingMessage;
 
 use super::json::{self, Object};
 use super::value::{Value, finite_decimal, time_text};
-use super::{Change, Origin, Table};
+use super::{Change, Origin, Table, geometry};
 
 /// Maxwell has no message for a truncation.
 pub(super) fn message(table: &Table, change: Change<'_>, origin: Origin<'_>) -> Option<OutgoingMessage> {
@@ -33,13 +33,11 @@ pub(super) fn message(table: &Table, change: Change<'_>, origin: Origin<'_>) -> 
         write(data.labelled(&column.label), value);
     }
     drop(data);
-    if let Some(before) = before {
+    let former = before.into_iter().flat_map(|before| table.published(before));
+    let mut changed = former.filter(|(index, _, value)| is_known(value) && **value != row[*index]).peekable();
+    if changed.peek().is_some() {
         let mut old = Object::new(object.member("old"));
-        for (index, column, value) in table.published(before) {
-            if is_known(value) && *value != row[index] {
-                write(old.labelled(&column.label), value);
-            }
-        }
+        changed.for_each(|(_, column, value)| write(old.labelled(&column.label), value));
     }
     drop(object);
 
@@ -58,6 +56,7 @@ fn write(out: &mut Vec<u8>, value: &Value<'_>) {
     match value {
         Value::Null | Value::Absent | Value::Unchanged => json::write(out, &()),
         Value::Bool(value) => json::write(out, value),
+        Value::Bit(value) => json::write(out, &u8::from(*value)),
         Value::Int(number) => json::write(out, number),
         Value::Unsigned(number) => json::write(out, number),
         Value::Float(number) => json::float(out, *number),
@@ -81,7 +80,10 @@ fn write(out: &mut Vec<u8>, value: &Value<'_>) {
         }
         Value::Infinity { is_negative, .. } => json::write(out, if *is_negative { "-infinity" } else { "infinity" }),
         Value::Interval { text, .. } => json::write(out, text),
-        Value::Geometry { wkb, .. } => json::base64(out, wkb),
+        Value::Geometry { wkb, .. } => match geometry::text(wkb) {
+            Some(text) => json::write(out, &text),
+            None => json::base64(out, wkb),
+        },
         Value::Array(items) => json::array(out, items, write),
     }
 }

@@ -1,6 +1,7 @@
 //! What the sources of change data share: a change to a row, and how it is published.
 
 mod debezium;
+mod geometry;
 mod json;
 mod maxwell;
 pub(crate) mod settings;
@@ -145,7 +146,7 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 /// Returns the messages for one change, in order.
-fn messages(
+pub(crate) fn messages(
     settings: &Settings,
     table: &Table,
     change: Change<'_>,

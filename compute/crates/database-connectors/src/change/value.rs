@@ -14,6 +14,8 @@ pub(crate) enum Value<'a> {
     /// A large value that an update has left alone, and that PostgreSQL has therefore not logged.
     Unchanged,
     Bool(bool),
+    /// A `BIT(1)`.
+    Bit(bool),
     Int(i64),
     /// A `BIGINT UNSIGNED`.
     Unsigned(u64),

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use chrono::DateTime;
-use connector::{Datum, SchemaType, Value};
+use connector::{Datum, Field, SchemaType, Value};
 
 use crate::decimal;
 
@@ -42,27 +42,38 @@ pub(super) enum Cell<'a> {
 
 impl<'a> Cell<'a> {
     /// Converts the field `name` of `datum`, whose schema may give it a logical type.
-    pub(super) fn new(field: &'a Value, kind: &Kind, datum: &Datum, name: &str) -> Result<Cell<'a>, String> {
+    pub(super) fn new(field: &Field<'a>, kind: &Kind, datum: &Datum, name: &str) -> Result<Cell<'a>, String> {
+        match field {
+            Field::String(text) => Cell::of_string(text.clone(), kind, datum, name),
+            Field::Other(value) => Cell::of_value(value, kind, datum, name),
+        }
+    }
+
+    fn of_string(text: Cow<'a, str>, kind: &Kind, datum: &Datum, name: &str) -> Result<Cell<'a>, String> {
         let is_avro = || datum.kind() == SchemaType::Avro;
-        let logical = || datum.definition().and_then(|schema| logical_type(schema, name));
-        Ok(match (field, kind) {
-            (Value::Null, _) => Cell::Null,
-            (Value::String(text), Kind::Binary) if is_avro() => Cell::Bytes(avro_bytes(text)),
-            (Value::String(text), Kind::Binary) => {
-                Cell::Bytes(STANDARD.decode(text).map_err(|_| "expected bytes in Base64")?)
-            }
-            (_, Kind::Binary) => return Err("expected bytes in Base64".into()),
-            (Value::String(text), Kind::Decimal) if is_avro() => match logical() {
+        Ok(match kind {
+            Kind::Binary if is_avro() => Cell::Bytes(avro_bytes(&text)),
+            Kind::Binary => Cell::Bytes(STANDARD.decode(&*text).map_err(|_| "expected bytes in Base64")?),
+            Kind::Decimal if is_avro() => match datum.definition().and_then(|schema| logical_type(schema, name)) {
                 Some(logical) if logical["logicalType"] == "decimal" => {
-                    let (bytes, scale) = (avro_bytes(text), logical["scale"].as_u64().unwrap_or(0) as usize);
+                    let (bytes, scale) = (avro_bytes(&text), logical["scale"].as_u64().unwrap_or(0) as usize);
                     if bytes.len().max(scale) > MAX_DECIMAL {
                         return Err("the decimal has too many digits".into());
                     }
                     Cell::Text(decimal::from_unscaled(bytes, scale).into())
                 }
-                _ => Cell::Text(text.into()),
+                _ => Cell::Text(text),
             },
-            (Value::String(text), _) => Cell::text(text.into(), kind)?,
+            _ => Cell::text(text, kind)?,
+        })
+    }
+
+    fn of_value(field: &Value, kind: &Kind, datum: &Datum, name: &str) -> Result<Cell<'a>, String> {
+        let logical = || datum.definition().and_then(|schema| logical_type(schema, name));
+        Ok(match (field, kind) {
+            (Value::Null, _) => Cell::Null,
+            (Value::String(text), _) => Cell::of_string(text.clone().into(), kind, datum, name)?,
+            (_, Kind::Binary) => return Err("expected bytes in Base64".into()),
             (_, Kind::Json) => Cell::Text(field.to_string().into()),
             (Value::Bool(value), Kind::Integer) => Cell::Integer(i64::from(*value)),
             (Value::Bool(value), _) => Cell::Bool(*value),
@@ -78,7 +89,7 @@ impl<'a> Cell<'a> {
             },
             (Value::Array(items), Kind::Array(element)) => {
                 let inner = |item: &Value| if item.is_array() && **element != Kind::Json { kind } else { &**element };
-                let cells = items.iter().map(|item| Cell::new(item, inner(item), datum, name));
+                let cells = items.iter().map(|item| Cell::of_value(item, inner(item), datum, name));
                 Cell::Array(cells.collect::<Result<_, _>>()?)
             }
             (Value::Array(_) | Value::Object(_), Kind::Integer) => return Err("expected an integer".into()),
@@ -141,8 +152,8 @@ mod tests {
     use super::*;
 
     fn check(field: Value, kind: Kind, expected: &str) {
-        let found =
-            Cell::new(&field, &kind, &Datum::null(), "f").map_or_else(|error| error, |cell| format!("{cell:?}"));
+        let found = Cell::new(&Field::from(&field), &kind, &Datum::null(), "f")
+            .map_or_else(|error| error, |cell| format!("{cell:?}"));
         assert_eq!(found, expected);
     }
 

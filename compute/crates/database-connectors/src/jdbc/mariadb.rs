@@ -6,6 +6,7 @@ use mysql_async::{Conn, DriverError, Value};
 
 use super::cell::{Cell, Kind};
 use super::row::{Action, Column, Layout, Row, Table};
+use super::rows::Rows;
 use super::{LOCK_TIMEOUT_SECONDS, Session};
 use crate::endpoint::Endpoint;
 use crate::mysql::connection::{self, quote};
@@ -102,7 +103,8 @@ impl Session for Mariadb {
         self.0.query_drop(statement).await.map_err(classify)
     }
 
-    async fn apply(&mut self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error> {
+    async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error> {
+        let (layout, rows) = (rows.layout, &rows.take_run(first));
         match rows[0].action {
             Action::Insert | Action::Upsert => self.insert(layout, rows).await.map_err(classify),
             Action::Update | Action::Delete => self.change(layout, rows).await.map_err(classify),

@@ -4,13 +4,15 @@ mod cell;
 mod mariadb;
 mod postgres;
 mod row;
+mod rows;
 mod url;
 
 use std::time::Duration;
 
-use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
+use connector::{Batching, Config, Connector, Error, Key, Reads, Record, Rejection, Role, Sink, async_trait};
 
 use self::row::{Action, Layout, Mapping, Row, Table};
+use self::rows::Rows;
 use self::url::JdbcUrl;
 use crate::endpoint;
 
@@ -69,8 +71,8 @@ trait Session {
 
     async fn execute(&mut self, statement: &str) -> Result<(), Error>;
 
-    /// Writes rows of which [`Row::joins`] holds, with the effect of writing them one after the other.
-    async fn apply(&mut self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error>;
+    /// Writes `first` and the next rows that [join](Row::joins) it, with the effect of writing them one after the other.
+    async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error>;
 }
 
 struct JdbcSink {
@@ -149,21 +151,7 @@ impl JdbcSink {
         records: &[Record],
     ) -> Result<Vec<Rejection>, Error> {
         loop {
-            let (mut rows, mut rejections) = (Vec::with_capacity(records.len()), Vec::new());
-            for (index, record) in records.iter().enumerate() {
-                let key = (record.is_key_value || row::is_tombstone(&record.value)).then_some(&record.key);
-                match layout.row(&self.mapping, key, &record.value, record.property("ACTION")) {
-                    Ok(row) => rows.push(row),
-                    Err(reason) => rejections.push(Rejection { index, reason }),
-                }
-            }
-            // A field is dropped, or a record rejected, only after a look at the table, which may have been altered.
-            let in_doubt = !rejections.is_empty() || rows.iter().any(|row| row.has_other_fields);
-            if in_doubt && self.refresh(session, layout).await? {
-                continue;
-            }
-            match self.write_rows(session, layout, &rows).await {
-                Ok(()) => return Ok(rejections),
+            match self.write_rows(session, layout, records).await {
                 Err(Error::Rejected(reason)) => {
                     // A request that is too large breaks the connection, and is still the fault of its records.
                     let is_usable = !self.uses_transactions || session.execute("ROLLBACK").await.is_ok();
@@ -171,24 +159,32 @@ impl JdbcSink {
                         return Err(Error::Rejected(reason));
                     }
                 }
-                Err(error) => return Err(error),
+                other => return other,
             }
         }
     }
 
-    async fn write_rows(&self, session: &mut dyn Session, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error> {
+    async fn write_rows(
+        &self,
+        session: &mut dyn Session,
+        layout: &mut Layout,
+        records: &[Record],
+    ) -> Result<Vec<Rejection>, Error> {
         // Even a single statement needs this. If the instance is killed while the statement waits for a lock, the
         // server must not commit it later, over the newer values that the next instance has written.
         if self.uses_transactions {
             session.execute("BEGIN").await?;
         }
-        for run in rows.chunk_by(Row::joins) {
-            session.apply(layout, run).await?;
+        let position = apply_all(session, Rows::while_fitting(layout, &self.mapping, records)).await?.position;
+        // A field is dropped, or a record rejected, only after a look at the table, which may have been altered.
+        if position < records.len() {
+            self.refresh(session, layout).await?;
         }
+        let rows = apply_all(session, Rows::rest(layout, &self.mapping, records, position)).await?;
         if self.uses_transactions {
             session.execute("COMMIT").await?;
         }
-        Ok(())
+        Ok(rows.rejections.unwrap_or_default())
     }
 }
 
@@ -198,8 +194,8 @@ impl Sink for JdbcSink {
         Batching { max_records: self.max_records, max_delay: self.max_delay, ..Batching::default() }
     }
 
-    fn reads_json(&self) -> bool {
-        true
+    fn reads(&self) -> Reads {
+        Reads::Fields
     }
 
     async fn connect(&mut self) -> Result<(), Error> {
@@ -222,4 +218,12 @@ impl Sink for JdbcSink {
         self.open = is_usable.then_some((session, layout));
         result
     }
+}
+
+/// Writes all rows, and returns their emptied source.
+async fn apply_all<'a>(session: &mut dyn Session, mut rows: Rows<'a>) -> Result<Rows<'a>, Error> {
+    while let Some(first) = rows.take() {
+        session.apply(first, &mut rows).await?;
+    }
+    Ok(rows)
 }

@@ -18,12 +18,13 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::cell::{Cell, Kind};
 use super::row::{Action, Column, Layout, Row, Table};
+use super::rows::Rows;
 use super::url::JdbcUrl;
 use super::{LOCK_TIMEOUT_SECONDS, Session};
 use crate::endpoint::{KEEPALIVE, TlsMode};
 
 /// The size of the pieces of a `COPY`, so that the server parses one while the next is made.
-const COPY_CHUNK_BYTES: usize = 64 << 10;
+const COPY_CHUNK_BYTES: usize = 16 << 10;
 
 /// A value is cast to the type without its length or domain. An explicit cast would cut off a text that is too long,
 /// whereas the assignment to the column refuses it.
@@ -78,17 +79,18 @@ impl Postgres {
         Ok(session)
     }
 
-    async fn copy(&self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), tokio_postgres::Error> {
-        let columns = layout.inserted(&rows[0]);
+    async fn copy<'a>(&self, first: &Row<'a>, rows: &mut Rows<'a>) -> Result<(), tokio_postgres::Error> {
+        let (layout, columns) = (rows.layout, rows.layout.inserted(first));
         let names = layout.list(&columns, ", ", |name, _| name.into());
         let statement = format!("COPY {} ({names}) FROM STDIN", layout.table.quoted);
         let mut sink = pin!(self.client.copy_in::<_, Bytes>(statement.as_str()).await?);
         let mut chunk = Vec::new();
-        for row in rows {
+        write_line(first, &columns, &mut chunk);
+        while let Some(row) = rows.take_like(first) {
             if chunk.len() >= COPY_CHUNK_BYTES {
                 sink.send(std::mem::replace(&mut chunk, Vec::with_capacity(2 * COPY_CHUNK_BYTES)).into()).await?;
             }
-            write_line(row, &columns, &mut chunk);
+            write_line(&row, &columns, &mut chunk);
         }
         sink.send(chunk.into()).await?;
         sink.finish().await.map(drop)
@@ -133,11 +135,12 @@ impl Session for Postgres {
         self.client.batch_execute(statement).await.map_err(classify)
     }
 
-    async fn apply(&mut self, layout: &Layout, rows: &[Row<'_>]) -> Result<(), Error> {
-        if rows[0].action == Action::Insert && layout.table.takes_copy {
-            return self.copy(layout, rows).await.map_err(classify);
+    async fn apply<'a>(&mut self, first: Row<'a>, rows: &mut Rows<'a>) -> Result<(), Error> {
+        let layout = rows.layout;
+        if first.action == Action::Insert && layout.table.takes_copy {
+            return self.copy(&first, rows).await.map_err(classify);
         }
-        for part in without_repeated_keys(layout, rows) {
+        for part in without_repeated_keys(layout, &rows.take_run(first)) {
             self.unnest(layout, &part).await.map_err(classify)?;
         }
         Ok(())

@@ -2,8 +2,7 @@
 
 use std::borrow::Cow;
 
-use connector::{Datum, NO_FIELD_IS_A_COLUMN, SchemaType, Value};
-use serde_json::Map;
+use connector::{Datum, Field, Fields, NO_FIELD_IS_A_COLUMN, SchemaType};
 
 use super::cell::{Cell, Kind};
 
@@ -157,10 +156,11 @@ impl Layout {
             return Err("the action needs a primary key, or the columns in `key`".into());
         }
         let key = key.filter(|key| !key.is_null());
-        let value = value.map(|value| value.object().map(|fields| (value, fields))).transpose()?;
-        let key_fields = key.and_then(|key| Some((key, key.object().ok()?)));
+        let value = value.map(|value| value.fields().map(|fields| (value, fields))).transpose()?;
+        let key_fields = key.and_then(|key| Some((key, key.fields().ok()?)));
+        let (value, key_fields) = (value.as_ref(), key_fields.as_ref());
 
-        let mut cells = vec![Cell::Omitted; self.table.columns.len()];
+        let mut cells: Vec<_> = self.table.columns.iter().map(|_| Cell::Omitted).collect();
         let mut taken = 0;
         let (first, second): (&[usize], &[usize]) = match action {
             Action::Insert | Action::Upsert => (&self.inserted, &[]),
@@ -177,7 +177,7 @@ impl Layout {
                 (Some((datum, (name, field))), _) => Cell::new(field, &column.kind, datum, name),
                 (None, Some(key)) if key_fields.is_none() && self.key == [index] => match key.kind() {
                     SchemaType::None | SchemaType::String => key.text().and_then(|text| plain_key(text, &column.kind)),
-                    _ => key.json().and_then(|field| Cell::new(field, &column.kind, key, &column.name)),
+                    _ => key.json().and_then(|field| Cell::new(&field.into(), &column.kind, key, &column.name)),
                 },
                 (None, _) if column.falls_back_to_default => Ok(Cell::Omitted),
                 (None, _) => Ok(Cell::Null),
@@ -205,11 +205,8 @@ impl Layout {
 
     /// Returns the field of a column's name, or else one that differs only in case and is not that of another column.
     /// PostgreSQL turns a name without quotation marks into lower case.
-    fn field<'a>(&self, fields: &'a Map<String, Value>, column: &Column) -> Option<(&'a String, &'a Value)> {
-        let is_similar = |name: &String| {
-            name.eq_ignore_ascii_case(&column.name) && self.table.columns.iter().all(|other| other.name != *name)
-        };
-        fields.get_key_value(&column.name).or_else(|| fields.iter().find(|(name, _)| is_similar(name)))
+    fn field<'f, 'a>(&self, fields: &'f Fields<'a>, column: &Column) -> Option<(&'f str, &'f Field<'a>)> {
+        fields.find(&column.name, |name| self.table.columns.iter().any(|other| other.name == name))
     }
 }
 

@@ -217,7 +217,7 @@ fn value<'a>(
         Storage::Decimal { precision, scale } => {
             Value::Decimal { text: decimal(data, precision, scale)?.into(), scale: Some(scale) }
         }
-        Storage::Bit { bits: 1 } => Value::Bool(data.byte()? != 0),
+        Storage::Bit { bits: 1 } => Value::Bit(data.byte()? != 0),
         Storage::Bit { bits } => Value::Bits(data.take(bits.div_ceil(8))?.into()),
         Storage::Year => Value::Int(data.byte().map(|year| if year == 0 { 0 } else { 1900 + i64::from(year) })?),
         Storage::Date => {

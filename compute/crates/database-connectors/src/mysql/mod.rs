@@ -6,6 +6,7 @@ pub(crate) mod connection;
 mod definition;
 mod event;
 mod follower;
+pub(crate) mod fuzz;
 mod snapshot;
 mod stream;
 mod tokens;

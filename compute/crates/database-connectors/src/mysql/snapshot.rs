@@ -181,7 +181,7 @@ fn value<'a>(cell: &'a mysql_async::Value, column: &Column, kind: &Kind) -> Resu
             Value::Time { micros: if is_negative { -micros } else { micros }, digits }
         }
         Cell::Bytes(ref bytes) => match kind {
-            Kind::Bit if column.column_length() == 1 => Value::Bool(bytes.iter().any(|byte| *byte != 0)),
+            Kind::Bit if column.column_length() == 1 => Value::Bit(bytes.iter().any(|byte| *byte != 0)),
             Kind::Bit => Value::Bits(bytes.into()),
             Kind::Geometry => cells::geometry(bytes)?,
             Kind::Text(charset) if charset == "binary" => Value::Bytes(bytes.into()),

@@ -6,6 +6,7 @@
 
 mod catalogue;
 mod connection;
+pub(crate) mod fuzz;
 mod pgoutput;
 mod snapshot;
 mod stream;

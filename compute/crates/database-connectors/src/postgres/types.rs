@@ -80,7 +80,8 @@ impl Kind {
             (Kind::Date | Kind::Timestamp { .. }, "infinity" | "-infinity") => {
                 Value::Infinity { is_negative: text.starts_with('-'), is_date: *self == Kind::Date }
             }
-            (Kind::Bool | Kind::Bit, _) => Value::Bool(matches!(text, "t" | "1")),
+            (Kind::Bool, _) => Value::Bool(text == "t"),
+            (Kind::Bit, _) => Value::Bit(text == "1"),
             (Kind::Integer, _) => Value::Int(text.parse().ok()?),
             (Kind::Float, _) => Value::Float(text.parse().ok()?),
             (Kind::Double, _) => Value::Double(text.parse().ok()?),

@@ -1,8 +1,10 @@
 //! The sink and the source `kafka`, and their connection.
 
+mod fetch;
 pub(crate) mod sink;
 pub(crate) mod source;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +40,7 @@ const METADATA_AGE: Duration = Duration::from_secs(60);
 /// One topic of a Kafka cluster, and how to reach it.
 struct Topic {
     name: String,
-    servers: Vec<String>,
+    servers: Vec<Address>,
     client_id: String,
     tls: Option<Tls>,
     sasl: Option<SaslConfig>,
@@ -72,7 +74,7 @@ impl Topic {
         let own = &config.instance;
         Ok(Topic {
             name: config.text("topic").to_owned(),
-            servers: Address::list(config, "bootstrapServers", 9092)?.iter().map(Address::to_string).collect(),
+            servers: Address::list(config, "bootstrapServers", 9092)?,
             client_id: property(config, properties, "client.id").unwrap_or_else(|| format!("{}-{}", own.name, own.id)),
             tls: protocol.ends_with("SSL").then_some(tls),
             sasl,
@@ -87,8 +89,8 @@ impl Topic {
             deadline: Some(Duration::from_millis(400)),
             ..Default::default()
         };
-        let mut builder =
-            ClientBuilder::new(self.servers.clone()).client_id(self.client_id.as_str()).backoff_config(backoff);
+        let servers = self.servers.iter().map(Address::to_string).collect();
+        let mut builder = ClientBuilder::new(servers).client_id(self.client_id.as_str()).backoff_config(backoff);
         if let Some(tls) = &self.tls {
             builder = builder.tls_config(Arc::new(tls.client_config()?));
         }
@@ -114,7 +116,7 @@ impl Topic {
     }
 }
 
-async fn in_time<T>(doing: &str, request: impl Future<Output = rskafka::client::error::Result<T>>) -> Result<T, Error> {
+async fn in_time<T, E: Display>(doing: &str, request: impl Future<Output = Result<T, E>>) -> Result<T, Error> {
     let answer =
         tokio::time::timeout(REQUEST_TIME, request).await.map_err(|error| Error::unavailable(doing, &error))?;
     // The driver's errors already quote their causes.
@@ -164,6 +166,19 @@ mod tests {
         for end in 0..line.len() - 1 {
             assert_eq!(jaas_option(&line[..end], "password"), None);
         }
+    }
+
+    #[test]
+    fn the_isolation_level_is_one_of_kafkas() {
+        let check = |level: &str| {
+            let properties = json!({"isolation.level": level});
+            refusal(
+                &source::SOURCE,
+                json!({"bootstrapServers": "a", "topic": "t", "consumerConfigProperties": properties}),
+            )
+        };
+        assert_eq!([check("read_committed"), check("read_uncommitted")], ["", ""]);
+        assert!(check("serializable").contains("`isolation.level`"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The source `kafka`. It joins no consumer group: each instance reads its share of the partitions, and the offset of a
 //! partition is the next one to read.
 
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -10,24 +11,23 @@ use base64::engine::general_purpose::STANDARD;
 use connector::{Config, Connector, Error, Key, OutgoingMessage, Output, Role, Source, SourceRecord, async_trait};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use kafka_records::{Batch, BatchError, Record};
 use rskafka::client::Client;
-use rskafka::client::error::{Error as KafkaError, ProtocolError};
-use rskafka::client::partition::{OffsetAt, PartitionClient};
-use rskafka::record::RecordAndOffset;
-use tokio::time::{Instant, sleep};
-use tracing::instrument::WithSubscriber as _;
-use tracing::subscriber::NoSubscriber;
+use rskafka::client::error::ProtocolError;
+use rskafka::client::partition::OffsetAt;
+use rskafka::protocol::messages::IsolationLevel;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{METADATA_AGE, Topic, in_time};
+use super::fetch::{self, Answer, Broker, FETCH_BYTES};
+use super::{METADATA_AGE, Topic, in_time, property};
+use crate::Address;
 
 pub(crate) const SOURCE: Connector = Connector {
     name: "kafka",
     description: "Publishes the records of a Kafka topic, with their keys, values and times.\n\n\
         The source joins no consumer group, and neither reads nor commits offsets in Kafka. Its instances share the \
-        partitions, and store an offset only when the records before it are published. As with Kafka's default isolation \
-        level, the records of aborted transactions are published too, and a topic with transactions is read one batch at a time. \
-        A record with a header whose value is null cannot be \
-        read, and stops the source with an error in its status.",
+        partitions, and store an offset only when the records before it are published. As with Kafka's consumer, the \
+        records of aborted transactions are published too, unless `isolation.level` is `read_committed`.",
     keys: &[super::KEYS, KEYS, connector::tls::KEYS],
     role: Role::Source(new),
 };
@@ -42,7 +42,7 @@ const KEYS: &[Key] = &[
     Key::choice("autoOffsetReset", &["earliest", "latest"], "Where a partition is first read. An offset that Kafka no longer has continues at the earliest.").default("earliest"),
     Key::int("fetchMinBytes", 1..=FETCH_BYTES as i64, "The bytes that Kafka waits for, for up to 2 s, before it answers.").default("1"),
     Key::bool("copyHeadersEnabled", "Copy headers into properties, in Base64, and add `__kafka_topic`, `__kafka_partition` and `__kafka_offset`.").default("false"),
-    Key::map(PROPERTIES, "`client.id`, as for Kafka's consumer."),
+    Key::map(PROPERTIES, "`client.id` and `isolation.level`, as for Kafka's consumer."),
     Key::fixed("keyDeserializationClass", "org.apache.kafka.common.serialization.StringDeserializer", AS_BYTES),
     Key::fixed("valueDeserializationClass", "org.apache.kafka.common.serialization.ByteArrayDeserializer", AS_BYTES),
     Key::fixed("autoCommitEnabled", "false", NO_GROUP),
@@ -51,37 +51,32 @@ const KEYS: &[Key] = &[
     Key::refused("heartbeatIntervalMs", NO_GROUP),
 ];
 
-/// The limit of one answer for one partition. Kafka exceeds it if the first batch is larger.
-const FETCH_BYTES: i32 = 1 << 20;
-const FETCH_WAIT: Duration = Duration::from_secs(2);
-
-/// After a marker, this many batches are fetched one by one, because more markers are likely to follow.
-const SINGLE_FETCHES: u32 = 32;
-
-enum Fetched {
-    /// The records, and the offset after the last one of the partition.
-    Records(Vec<RecordAndOffset>, i64),
-    /// The answer has the marker that ends a transaction. The driver cannot read any of such an answer.
-    Marker,
-    OutOfRange,
-}
+/// The time before a partition is fetched again after a failure, and the least time for a fetch that brings nothing.
+const PAUSE: Duration = Duration::from_millis(200);
 
 struct KafkaSource {
     topic: Topic,
     group: String,
     start: OffsetAt,
-    min_bytes: i32,
+    options: fetch::Options,
     copies_headers: bool,
     instance: u32,
     parallelism: u32,
 }
 
 fn new(config: &Config) -> Result<Box<dyn Source>, String> {
+    let isolation = match property(config, PROPERTIES, "isolation.level").as_deref() {
+        None | Some("read_uncommitted") => IsolationLevel::ReadUncommitted,
+        Some("read_committed") => IsolationLevel::ReadCommitted,
+        Some(_) => {
+            return Err("the property `isolation.level` must be `read_uncommitted` or `read_committed`".to_owned());
+        }
+    };
     Ok(Box::new(KafkaSource {
-        topic: Topic::new(config, PROPERTIES, &[])?,
+        topic: Topic::new(config, PROPERTIES, &["isolation.level"])?,
         group: config.text("groupId").to_owned(),
         start: if config.text("autoOffsetReset") == "latest" { OffsetAt::Latest } else { OffsetAt::Earliest },
-        min_bytes: config.int("fetchMinBytes") as i32,
+        options: fetch::Options { min_bytes: config.int("fetchMinBytes") as i32, isolation },
         copies_headers: config.bool("copyHeadersEnabled"),
         instance: config.instance.id,
         parallelism: config.instance.parallelism,
@@ -97,9 +92,11 @@ impl Source for KafkaSource {
             let count = self.topic.partition_count(&client).await?;
             // All that a partition holds which is added while the source runs is new.
             let start = if known == 0 { self.start } else { OffsetAt::Earliest };
+            let leaders = if known < count { fetch::leaders(&self.topic).await? } else { HashMap::new() };
             for index in (known..count).filter(|index| index.unsigned_abs() % self.parallelism == self.instance) {
-                let (partition, offset) = self.open(&client, output, index, start).await?;
-                readers.push(self.read(partition, offset, output));
+                let broker = self.connect(&leaders, index).await?;
+                let offset = self.first_offset(&client, output, index, start).await?;
+                readers.push(self.read(&client, broker, index, offset, output));
             }
             known = known.max(count);
             // After a crash, `latest` would be a later offset.
@@ -116,91 +113,119 @@ impl Source for KafkaSource {
 }
 
 impl KafkaSource {
-    fn offset_name(&self, partition: &PartitionClient) -> String {
-        format!("kafka:{}:{}:{}", self.group, self.topic.name, partition.partition())
+    fn offset_name(&self, index: i32) -> String {
+        format!("kafka:{}:{}:{index}", self.group, self.topic.name)
     }
 
-    async fn open(
+    async fn connect(&self, leaders: &HashMap<i32, Address>, index: i32) -> Result<Broker, Error> {
+        let missing = || Error::Unavailable(format!("the partition {index} of {} has no leader", self.topic.name));
+        Broker::connect(&self.topic, leaders.get(&index).ok_or_else(missing)?).await
+    }
+
+    async fn offset_at(&self, client: &Client, index: i32, at: OffsetAt) -> Result<i64, Error> {
+        in_time("cannot read an offset of Kafka", self.topic.partition(client, index).await?.get_offset(at)).await
+    }
+
+    async fn first_offset(&self, client: &Client, output: &Output, index: i32, start: OffsetAt) -> Result<i64, Error> {
+        let name = self.offset_name(index);
+        if let Some(offset) = output.offset(&name).and_then(|offset| offset.as_i64()) {
+            return Ok(offset);
+        }
+        let offset = self.offset_at(client, index, start).await?;
+        output.checkpoint(&name, offset.into());
+        Ok(offset)
+    }
+
+    async fn read(
         &self,
         client: &Client,
-        output: &Output,
+        mut broker: Broker,
         index: i32,
-        start: OffsetAt,
-    ) -> Result<(PartitionClient, i64), Error> {
-        let partition = self.topic.partition(client, index).await?;
-        let name = self.offset_name(&partition);
-        if let Some(offset) = output.offset(&name).and_then(|offset| offset.as_i64()) {
-            return Ok((partition, offset));
-        }
-        let offset = in_time("cannot read an offset of Kafka", partition.get_offset(start)).await?;
-        output.checkpoint(&name, offset.into());
-        Ok((partition, offset))
-    }
-
-    async fn read(&self, partition: PartitionClient, mut offset: i64, output: &Output) -> Result<Infallible, Error> {
-        // `single_fetches` counts down the fetches that ask for one batch only.
-        let (name, mut empty_answers, mut single_fetches) = (self.offset_name(&partition), 0, 0u32);
+        mut offset: i64,
+        output: &Output,
+    ) -> Result<Infallible, Error> {
+        let name = self.offset_name(index);
         loop {
-            let (asked_at, is_single) = (Instant::now(), single_fetches > 0);
-            single_fetches = single_fetches.saturating_sub(1);
-            // Kafka always returns the first batch whole, and nothing else beyond the limit.
-            let min_bytes = if empty_answers == 0 && !is_single { self.min_bytes } else { 1 };
-            let max_bytes = if is_single { 1 } else { FETCH_BYTES };
-            let (records, end) = match fetch(&partition, offset, min_bytes, max_bytes).await? {
-                Fetched::Records(records, end) => (records, end),
-                Fetched::Marker => {
-                    // If the only batch is a marker, there is no record at this offset.
-                    offset += i64::from(is_single);
-                    (single_fetches, empty_answers) = (SINGLE_FETCHES, 0);
-                    continue;
-                }
-                Fetched::OutOfRange => {
-                    let earliest =
-                        in_time("cannot read an offset of Kafka", partition.get_offset(OffsetAt::Earliest)).await?;
-                    output.warn(&format!(
-                        "the partition {} of {} no longer has the offset {offset}; continuing at {earliest}",
-                        partition.partition(),
-                        self.topic.name
-                    ));
-                    (offset, empty_answers) = (earliest, 0);
-                    sleep(FETCH_WAIT).await;
-                    continue;
+            let (asked_at, asked_for) = (Instant::now(), offset);
+            let answer = match self.fetch(&broker, index, offset).await {
+                Ok(answer) => answer,
+                // A partition that has only moved does not interrupt the others.
+                Err(_) => {
+                    sleep(PAUSE).await;
+                    broker = self.connect(&fetch::leaders(&self.topic).await?, index).await?;
+                    self.fetch(&broker, index, offset).await?
                 }
             };
-            if let Some(last) = records.last() {
-                (offset, empty_answers) = (last.offset + 1, 0);
-                for record in records {
-                    output.send(self.convert(partition.partition(), record)).await?;
+            match answer {
+                Some(answer) => offset = self.publish(answer, index, offset, output).await?,
+                None => {
+                    offset = self.offset_at(client, index, OffsetAt::Earliest).await?;
+                    output.warn(&format!(
+                        "the partition {index} of {} no longer has the offset {asked_for}; continuing at {offset}",
+                        self.topic.name
+                    ));
                 }
-                output.checkpoint(&name, offset.into());
-                continue;
             }
-            // Compaction may leave a batch without records, and one at the end of a segment is all that a fetch returns.
-            // Kafka answers before the wait is over only if it has a batch, so an early answer without records means
-            // that there is none at this offset. It is believed the second time, and never stored.
-            let had_batch = asked_at.elapsed() < FETCH_WAIT;
-            match (offset < end, had_batch, empty_answers) {
-                (true, true, 1..) => (offset, empty_answers) = (offset + 1, 0),
-                (true, _, _) => empty_answers = 1,
-                (false, true, _) => sleep(Duration::from_millis(100)).await,
-                (false, false, _) => empty_answers = 0,
+            if offset == asked_for {
+                sleep_until(asked_at + PAUSE).await;
+            } else {
+                output.checkpoint(&name, offset.into());
             }
         }
     }
 
-    fn convert(&self, partition: i32, RecordAndOffset { record, offset }: RecordAndOffset) -> SourceRecord {
+    /// Returns `None` if the partition does not have the offset.
+    async fn fetch(&self, broker: &Broker, index: i32, offset: i64) -> Result<Option<Answer>, Error> {
+        let answer = broker.fetch(&self.topic, index, offset, self.options).await?;
+        match answer.error {
+            None => Ok(Some(answer)),
+            Some(ProtocolError::OffsetOutOfRange) => Ok(None),
+            Some(error) => Err(Error::Unavailable(format!("cannot fetch the partition {index} from Kafka: {error}"))),
+        }
+    }
+
+    /// Publishes the records from `next` on, and returns the offset after the last whole batch.
+    async fn publish(&self, answer: Answer, index: i32, mut next: i64, output: &Output) -> Result<i64, Error> {
+        let Answer { mut aborted, batches, .. } = answer;
+        let mut rest = batches.as_slice();
+        while !rest.is_empty() {
+            let unreadable = move |error: BatchError| {
+                Error::unavailable(&format!("cannot read the offset {next} of the partition {index} in Kafka"), &error)
+            };
+            let (batch, after) = match Batch::parse(rest) {
+                Err(BatchError::Truncated) if rest.len() < batches.len() => break,
+                parsed => parsed.map_err(unreadable)?,
+            };
+            let header = &batch.header;
+            if aborted.lets_pass(header) {
+                let records = batch.decompress(fetch::MAX_BYTES).map_err(unreadable)?;
+                // A damaged batch is fetched again, so no part of it may be published each time.
+                header.records(&records).try_for_each(|record| record.map(drop)).map_err(unreadable)?;
+                for record in header.records(&records).flatten() {
+                    let offset = header.base_offset.saturating_add(record.offset_delta.into());
+                    if offset >= next {
+                        output.send(self.convert(index, offset, record)).await?;
+                    }
+                }
+            }
+            // Compaction keeps the last offset of a batch, even if it removes all records.
+            next = next.max(header.base_offset.saturating_add(i64::from(header.last_offset_delta) + 1));
+            rest = after;
+        }
+        Ok(next)
+    }
+
+    fn convert(&self, partition: i32, offset: i64, record: Record<'_>) -> SourceRecord {
         let mut message = OutgoingMessage {
             is_null: record.value.is_none(),
-            payload: record.value.unwrap_or_default().into(),
-            event_time_ms: u64::try_from(record.timestamp.timestamp_millis()).ok(),
+            payload: record.value.unwrap_or_default().to_vec().into(),
+            event_time_ms: u64::try_from(record.timestamp_ms).ok(),
             ..OutgoingMessage::default()
         };
-        match record.key.map(String::from_utf8) {
-            Some(Ok(text)) => message.key = Some(text),
-            Some(Err(binary)) => {
-                (message.key, message.key_is_base64) = (Some(STANDARD.encode(binary.as_bytes())), true)
-            }
-            None => {}
+        if let Some(key) = record.key {
+            let text = std::str::from_utf8(key);
+            message.key_is_base64 = text.is_err();
+            message.key = Some(text.map_or_else(|_| STANDARD.encode(key), str::to_owned));
         }
         if self.copies_headers {
             let origin = [
@@ -208,25 +233,14 @@ impl KafkaSource {
                 ("partition", partition.to_string()),
                 ("offset", offset.to_string()),
             ];
-            message.properties.extend(record.headers.into_iter().map(|(name, value)| (name, STANDARD.encode(value))));
-            message.properties.extend(origin.map(|(name, value)| (format!("__kafka_{name}"), value)));
+            let headers = record.headers.map(|(name, value)| {
+                (String::from_utf8_lossy(name).into_owned(), STANDARD.encode(value.unwrap_or_default()))
+            });
+            // Of several properties with one name, the last one counts.
+            let all: BTreeMap<_, _> =
+                headers.chain(origin.map(|(name, value)| (format!("__kafka_{name}"), value))).collect();
+            message.properties.extend(all);
         }
         SourceRecord { message, ..SourceRecord::default() }
     }
-}
-
-async fn fetch(partition: &PartitionClient, offset: i64, min_bytes: i32, max_bytes: i32) -> Result<Fetched, Error> {
-    let request = async {
-        match partition.fetch_records(offset, min_bytes..max_bytes + 1, FETCH_WAIT.as_millis() as i32).await {
-            Err(KafkaError::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {
-                Ok(Fetched::OutOfRange)
-            }
-            Err(KafkaError::Request(error)) if error.to_string().contains("Unknown control batch record") => {
-                Ok(Fetched::Marker)
-            }
-            other => other.map(|(records, end)| Fetched::Records(records, end)),
-        }
-    };
-    // The driver would log an error for each marker.
-    in_time("cannot fetch from Kafka", request.with_subscriber(NoSubscriber::default())).await
 }

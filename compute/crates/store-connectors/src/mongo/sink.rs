@@ -1,6 +1,8 @@
 //! The sink `mongo`. Every write is an upsert or a deletion by `_id`, so it can be repeated.
 
-use connector::{Batching, Config, Connector, Datum, Error, Key, Record, Rejection, Role, Sink, Value, async_trait};
+use connector::{
+    Batching, Config, Connector, Datum, Error, Key, Reads, Record, Rejection, Role, Sink, Value, async_trait,
+};
 use mongodb::Database;
 use mongodb::bson::{self, Bson, Document, doc};
 use mongodb::error::ErrorKind;
@@ -82,8 +84,8 @@ impl Sink for MongoSink {
         Batching { ..self.batching }
     }
 
-    fn reads_json(&self) -> bool {
-        true
+    fn reads(&self) -> Reads {
+        Reads::Object
     }
 
     async fn connect(&mut self) -> Result<(), Error> {

@@ -6,7 +6,7 @@ mod index_name;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait, json};
+use connector::{Batching, Config, Connector, Error, Key, Reads, Record, Rejection, Role, Sink, async_trait, json};
 use reqwest::header::{CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
@@ -303,8 +303,8 @@ impl Sink for Elasticsearch {
         self.batching
     }
 
-    fn reads_json(&self) -> bool {
-        self.documents.reads_fields()
+    fn reads(&self) -> Reads {
+        if self.documents.reads_fields() { Reads::Object } else { Reads::Bytes }
     }
 
     async fn connect(&mut self) -> Result<(), Error> {
