@@ -8,6 +8,13 @@ import { PAGES, askFor, backlog, checkAccessibility, complete, dialog, main, ope
 
 const HOSTILE = "<b>\"x\" 😀 שלום";
 
+/** Pages whose rows have buttons, on the server of the scenario `readOnly`. */
+const PAGES_WITH_ROWS = [
+  ["subscription", { topic: topic("later"), name: "mail", tab: "delayed" }, "Due in"],
+  ["topic", { topic: topic("parts") }, "parts-partition-1"],
+  ["access", { namespace: "public/default" }, "reader"],
+];
+
 /** Reaches a link or button with the Tab key, and presses Enter. */
 async function pressWithKeyboard(name) {
   await page.locator("main:not([aria-busy]) :is(a, button)").getByText(name, { exact: true }).waitFor();
@@ -205,6 +212,24 @@ const operating = {
     await see(/^[≤>] \d/, main.locator(".tile", { hasText: "Write p99" }));
   },
 
+  async "rates follow the time at which the server read its counters"() {
+    const rates = await page.evaluate(async () => {
+      const traffic = new (await import("/console/chart.js")).Traffic();
+      // The same snapshot comes twice, and at the end the server's clock is set back.
+      return [[1000, 0], [3000, 200], [3000, 200], [8000, 700], [2000, 800], [4000, 900]].map(([time, msgInCounter]) => {
+        traffic.add({ msgInCounter }, 0, time);
+        return traffic.now("msgInCounter");
+      });
+    });
+    assert.deepEqual(rates, ["…", "100/s", "100/s", "100/s", "…", "50/s"]);
+  },
+
+  async "the bookie shows its disk and its fsync latency"() {
+    await open("bookies");
+    await see(/^\d+ %$/);
+    await see(/^[\d.]+ ms$/);
+  },
+
   async "a delayed message is listed and cancelled"() {
     await open("subscription", { topic: topic("later"), name: "mail", tab: "delayed" });
     const [first, second] = await main.locator("tbody a").allTextContents();
@@ -360,4 +385,36 @@ const traced = {
   },
 };
 
-await run({ everyday, operating, guarded, traced });
+const readOnly = {
+  async "no page has a control that changes anything"() {
+    const namesOf = (buttons) => buttons.map((one) => one.textContent).filter((name) => !/^\d+:\d+/.test(name));
+    const found = new Set();
+    for (const [name, params, expected] of [...PAGES, ...PAGES_WITH_ROWS]) {
+      await open(name, params);
+      await see(expected);
+      for (const button of await main.getByRole("button").evaluateAll(namesOf)) found.add(button);
+      assert.equal(await main.getByRole("columnheader", { name: "Change" }).count(), 0, name);
+    }
+    assert.deepEqual([...found].sort(), ["Find", "Refresh", "Show"]);
+    await see("Read-only", page.locator("header"));
+  },
+
+  async "the server refuses every change from the page"() {
+    const statuses = await page.evaluate((path) => Promise.all([
+      ["DELETE", `/admin/v2/${path}?force=true`],
+      ["POST", `/admin/v2/${path}/subscription/billing/skip_all`],
+      ["POST", `/topics/${path}`, { messages: [{ payload: "x" }] }],
+      ["PUT", "/admin/v2/tenants/acme", { allowedClusters: ["standalone"] }],
+      ["POST", "/admin/v3/functions/public/default/f/stop"],
+      // A statement passes, and fails only because there is no SQL server.
+      ["POST", "/admin/v2/sql", { sql: "SELECT 1" }],
+    ].map(async ([method, to, body]) => {
+      const response = await fetch(to, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+      return response.status;
+    })), "persistent/public/default/orders");
+    assert.deepEqual(statuses, [403, 403, 403, 403, 403, 412]);
+    assert.equal(await backlog("orders", "billing"), Number(values[0]));
+  },
+};
+
+await run({ everyday, operating, guarded, readOnly, traced });

@@ -21,7 +21,9 @@ if (process.env.CONSOLE_FROM_DISK) {
 
 const problems = [];
 page.on("pageerror", (error) => problems.push(error.stack));
-page.on("request", (request) => request.url().startsWith(url) || problems.push(`request to ${request.url()}`));
+// Chromium also announces the target of a redirect that the page does not follow. If it did follow, there would be a response.
+page.on("request", (request) => request.url().startsWith(url) || request.redirectedFrom() || problems.push(`request to ${request.url()}`));
+page.on("response", (response) => response.url().startsWith(url) || problems.push(`response from ${response.url()}`));
 page.on("console", (line) => line.type() !== "error" || line.text().startsWith("Failed to load resource") || problems.push(line.text()));
 
 export const main = page.locator("main");

@@ -88,6 +88,12 @@ const cluster = {
     await see(values[0], main.locator("tr:has(rect.slowest)"));
   },
 
+  async "the bundles are shown with their traffic"() {
+    await open("brokers");
+    await see("Topics", main.locator(".card", { hasText: "Bundles of this broker" }).locator("thead"));
+    assert.doesNotMatch(await main.innerText(), /NaN|undefined/);
+  },
+
   async "the page of a topic leads to its new owner"() {
     await open("topic", { topic: topic("t") });
     await see(`Served by ${new URL(url).host}`);
@@ -102,6 +108,14 @@ const cluster = {
     await open("bookies");
     await see(/^down$/, main.getByRole("row", { name: values[0] }));
     await see(/^writable$/);
+    await see(/^\d+ %$/, main.getByRole("row", { name: "writable" }));
+    await see(/^([\d.]+ ms|idle)$/, main.getByRole("row", { name: "writable" }));
+  },
+
+  async "its ledgers are counted as under-replicated"() {
+    await see(/^[1-9]\d* ledgers? with too few copies/);
+    const { underReplicatedLedgers } = await rest("bookie-figures");
+    assert.ok(underReplicatedLedgers > 0 && underReplicatedLedgers <= Number(await askFor("count_marked")));
   },
 };
 

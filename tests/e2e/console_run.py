@@ -48,8 +48,12 @@ def check_crowded(folder: pathlib.Path, options: argparse.Namespace) -> None:
 
 
 def check_cluster(folder: pathlib.Path, _: argparse.Namespace) -> None:
-    running = cluster.Cluster(folder, cluster.etcd(folder / "etcd"), hosts=[HERE] * 2, zkTimeout=30_000)
-    slow = running.bookies[1]
+    settings = {"zkTimeout": 30_000, "autoRecoveryDaemonEnabled": "true"}
+    running = cluster.Cluster(folder, cluster.etcd(folder / "etcd"), hosts=[HERE] * 2, **settings)
+    healthy, slow = running.bookies
+    for bookie in running.bookies:
+        # No bookie is left to take the copies of the one that stops.
+        bookie.announce("replicat|lost")
     try:
         brokers = [running.broker((2, 2, 2), metadataStoreSessionTimeoutMillis=30_000) for _ in range(2)]
         with contextlib.closing(connect(brokers[0])) as app:
@@ -74,8 +78,14 @@ def check_cluster(folder: pathlib.Path, _: argparse.Namespace) -> None:
                 assert (answer := owner.call("PUT", path))[0] == 204, answer
                 return str(other.web)
 
-            drive(SCRIPT, "cluster", owner, slow.id, slowed_publish=slowed_publish, move=move, stop_bookie=slow.stop)
+            def count_marked() -> int:
+                return len(healthy.get("/api/v1/autorecovery/list_under_replicated_ledger"))
+
+            actions = {"slowed_publish": slowed_publish, "move": move, "stop_bookie": slow.stop}
+            drive(SCRIPT, "cluster", owner, slow.id, count_marked=count_marked, **actions)
     finally:
+        for broker in running.brokers:
+            broker.kill9()
         running.stop()
 
 

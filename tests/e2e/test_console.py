@@ -6,6 +6,7 @@ import gzip
 import http.client
 import json
 import shutil
+import time
 import urllib.parse
 
 import languages
@@ -137,6 +138,23 @@ def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
         assert server.call("GET", path)[0] == 401
 
 
+def test_a_read_only_console_changes_nothing(browse, configured):
+    server = configured(consoleReadOnly="true")
+    app = client(server)
+    clients = fill(server, app)
+    # Clients other than browsers still make changes.
+    assert server.call("PUT", f"{TOPICS}/parts/partitions", 2)[0] == 204
+    assert server.call("POST", "/admin/v2/namespaces/public/default/permissions/reader", ["consume"])[0] == 204
+    later = app.create_producer("later")
+    assert server.call("PUT", f"{TOPICS}/later/subscription/mail")[0] == 204
+    later.send(b"m", deliver_after=datetime.timedelta(days=1))
+
+    browse("readOnly", server, server.get(f"{TOPICS}/orders/stats")["subscriptions"]["billing"]["msgBacklog"])
+    assert any("/orders?force=true" in line and '"status":403' in line for line in server.log_text().splitlines())
+    del clients
+    app.close()
+
+
 def test_the_topic_list_is_filtered_sorted_and_paged(server):
     def page(**query):
         return server.get("/admin/v2/topic-list/public/default?" + urllib.parse.urlencode(query))
@@ -164,6 +182,9 @@ def test_the_topic_list_is_filtered_sorted_and_paged(server):
     assert (names(second), second["next"]) == (["c", "d"], None)
     assert names(page(filter="PARTS")) == ["parts"]
     assert names(page(replicated="true")) == []
+    assert server.call("PUT", f"{TOPICS}/" + urllib.parse.quote("Ärger"))[0] == 204
+    assert names(page(filter="äR", time=first["time"])) == ["Ärger"], "a short list is never answered from a snapshot"
+    assert first["time"] <= page()["time"] <= time.time() * 1000
     assert names(server.get("/admin/v2/topic-list?filter=parts")) == ["parts-partition-0", "parts-partition-1"]
     for query in ("limit=0", "limit=101", "after=x", "sort=colour"):
         assert server.call("GET", f"/admin/v2/topic-list?{query}")[0] == 400

@@ -161,6 +161,7 @@ def test_the_context_has_configuration_secrets_logs_and_metrics(worker):
     labels += ',fqfn="public/default/f"'
     until(lambda: f"pulsar_function_processed_successfully_total{{{labels}}} 1\n" in function.metrics(), what="metrics")
     assert f'pulsar_function_user_metric_sum{{{labels},metric="size"}} 1.5\n' in function.metrics()
+    assert f'pulsar_function_process_latency_ms{{{labels},quantile="0.99"}} ' in function.metrics()
     pid = function.running()["pid"]
     log = next(pathlib.Path(function.server.folder).rglob("f-0.log")).read_text()
     assert "line 99" in log
@@ -336,6 +337,7 @@ def test_java_functions(worker):
     assert "asked to fail" in status["latestUserExceptions"][0]["exceptionString"]
     assert function.state("count")["numberValue"] == 4
     until(lambda: 'metric="length"} 6\n' in function.metrics(), what="the user's metric")
+    assert 'fqfn="public/default/context",quantile="0.99"} ' in function.metrics()
     log = next(pathlib.Path(function.server.folder).rglob("context-0.log")).read_text()
     assert SECRET not in log + support.command_line(status["pid"])
     function.delete()

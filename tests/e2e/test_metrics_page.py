@@ -14,7 +14,7 @@ HEAD = """# Metrics
 
 This page lists the metrics that each process serves at `/metrics` in the Prometheus text format. A test generates it from running processes.
 The names are those of Apache Pulsar and BookKeeper, so their dashboards work. Names that begin with `hulse_` exist only in Hulse.
-`cargo xtask dashboards DIRECTORY…` reports which broker queries in your Grafana dashboards return data.
+`cargo xtask dashboards DIRECTORY…` reports which queries of your Grafana dashboards [return data](dashboards.md).
 
 | Broker setting | Effect |
 |--|--|
@@ -33,7 +33,7 @@ etcd add `hulse_metadata_latency_seconds`.
 histogram_quantile(0.99, sum by (namespace, le) (rate(hulse_write_latency_seconds_bucket[5m])))
 ```
 
-As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` series, because the message log is on the bookies.
+As in Pulsar, some series that only increase have the type gauge. `hulse broker` has no `hulse_log_…` and `bookie_…` series, because the message log is on the bookies.
 It adds the metrics of [load balancing](load-balancing.md#seeing-what-the-balancer-does).
 """
 

@@ -86,6 +86,10 @@ def test_a_message_is_traced_from_its_arrival_to_its_acknowledgement(configured)
     assert at in hulse_trace(server, "t")
     assert json.loads(hulse_trace(server, "--output", "json", "t", at)) == trace
     assert "There is no trace of message 999:0" in hulse_trace(server, "t", "999:0", code=1)
+    for more in ([], ["--slow"], ["1:2"]):
+        assert "Topic persistent://public/default/typo not found" in hulse_trace(server, "typo", *more, code=1)
+    assert server.call("PUT", f"{TOPICS}/unused")[0] == 204
+    assert "No node has such a trace" in hulse_trace(server, "unused")
     assert "expected LEDGER:ENTRY" in hulse_trace(server, "t", "12", code=2)
     app.close()
 

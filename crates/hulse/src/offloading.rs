@@ -114,6 +114,11 @@ impl Offloading {
                 }
             }
         }
+        for (old, current) in OLD_NAMES {
+            let renamed = |sample: &Sample| Sample { name: old, kind: "gauge", ..sample.clone() };
+            let copies: Vec<Sample> = samples.iter().filter(|sample| sample.name == current).map(renamed).collect();
+            samples.extend(copies);
+        }
         samples
     }
 }
@@ -147,6 +152,19 @@ const NUMBERS: [Number; 8] = [
     (names!("read_bytes_total"), "counter", None, |topic| topic.read_bytes as f64),
     (names!("delete_offload_ops_total"), "counter", Some("succeed"), |topic| topic.deletions as f64),
     (names!("delete_offload_ops_total"), "counter", Some("failed"), |topic| topic.failed_deletions as f64),
+];
+
+/// Names that only dashboards use, each with the metric that it stands for.
+const OLD_NAMES: [(&str, &str); 9] = [
+    ("pulsar_ledgeroffloader_offload_error", "brk_ledgeroffloader_offload_error_total"),
+    ("pulsar_ledgeroffloader_offloadError", "brk_ledgeroffloader_offload_error_total"),
+    ("pulsar_ledgeroffloader_write_storage_error", "brk_ledgeroffloader_write_storage_error_total"),
+    ("pulsar_ledgeroffloader_writeError", "brk_ledgeroffloader_write_storage_error_total"),
+    ("pulsar_ledgeroffloader_read_offload_error", "brk_ledgeroffloader_read_offload_error_total"),
+    ("pulsar_ledgeroffloader_readOffloadError", "brk_ledgeroffloader_read_offload_error_total"),
+    ("pulsar_ledgeroffloader_writeRate", "brk_ledgeroffloader_offload_rate"),
+    ("pulsar_ledgeroffloader_readOffloadRate", "brk_ledgeroffloader_read_offload_rate"),
+    ("pulsar_ledgeroffloader_readLedgerLatencyBuckets", "brk_ledgeroffloader_read_ledger_latency"),
 ];
 
 /// A summary in microseconds: the names of its quantiles, count and sum, and its values.

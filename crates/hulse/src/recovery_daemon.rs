@@ -195,7 +195,17 @@ pub(crate) fn families(stats: &Stats) -> Vec<Family> {
         };
         Family::summary(name, &of(&timed.succeeded, &timed.succeeded_ms), &of(&timed.failed, &timed.failed_ms))
     };
+    // BookKeeper keeps these as summaries, and its dashboards query their parts.
+    let part = |name: &str, value: &AtomicU64| {
+        let mut family = counter(name, value);
+        family.metrics[0].labels.push(("success", "true".to_owned()));
+        family
+    };
     vec![
+        part("auditor_NUM_UNDER_REPLICATED_LEDGERS_count", &auditor.under_replicated),
+        part("auditor_NUM_UNDER_REPLICATED_LEDGERS_sum", &auditor.under_replicated),
+        part("replication_worker_NUM_BYTES_READ_sum", &worker.bytes_read),
+        part("replication_worker_NUM_BYTES_WRITTEN_sum", &worker.bytes_written),
         gauge("hulse_is_auditor", &auditor.is_auditor),
         counter("auditor_NUM_UNDER_REPLICATED_LEDGERS", &auditor.under_replicated),
         counter("auditor_NUM_BOOKIE_AUDITS_DELAYED", &auditor.delayed),

@@ -1,9 +1,14 @@
 //! The samples for `/metrics` that do not come from the broker itself: connections, the embedded bookie and the
 //! process.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use admin::Sample;
+use bookie::{Bookie, DiskSpace};
+use broker::api::since_start;
+use disk::{Disk as _, RealDisk};
+use telemetry::Window;
 
 /// Returns the connection metrics of a Pulsar listener. `host` is the advertised host of this broker.
 pub(crate) fn connections(stats: &pulsar_listener::PulsarListenerStats, host: &str) -> Vec<Sample> {
@@ -31,8 +36,31 @@ pub(crate) fn sums(lists: impl Iterator<Item = Vec<Sample>>) -> Vec<Sample> {
     lists.reduce(add).unwrap_or_default()
 }
 
-/// Returns the metrics of the bookie in this process.
-pub(crate) fn log(log: &bookie::Stats) -> Vec<Sample> {
+/// Returns a function that reads the metrics of the bookie in this process. The fsync latency and the disk usage have
+/// BookKeeper's names, so that the same alerts cover them.
+pub(crate) fn embedded_bookie(bookie: Arc<Bookie>, disk: Arc<RealDisk>) -> impl Fn() -> Vec<Sample> + Send + Sync {
+    let window = Window::default();
+    move || {
+        let mut all = log(&bookie.stats());
+        let syncs = bookie.reader().commit_stats().sync_us;
+        let recent = syncs.since(&window.earlier(since_start(), &syncs));
+        let (name, success) = ("bookie_journal_JOURNAL_SYNC", || ("success", "true".to_owned()));
+        all.extend([0.5, 0.99, 0.999, 1.0].map(|share| {
+            let labels = vec![success(), ("quantile", format!("{share:?}"))];
+            Sample { name, kind: "summary", labels, value: recent.quantile(share) as f64 / 1000.0 }
+        }));
+        let part = |name, value| Sample { name, kind: "", labels: vec![success()], value };
+        all.push(part("bookie_journal_JOURNAL_SYNC_count", syncs.count() as f64));
+        all.push(part("bookie_journal_JOURNAL_SYNC_sum", syncs.sum() as f64 / 1000.0));
+        if let (Ok(total), Ok(usable)) = (disk.total_bytes(), disk.available_bytes()) {
+            let value = DiskSpace { total, usable }.used_share() * 100.0;
+            all.push(Sample { value, ..Sample::gauge("bookie_ledger_dir_data_usage", 0) });
+        }
+        all
+    }
+}
+
+fn log(log: &bookie::Stats) -> Vec<Sample> {
     vec![
         Sample::counter("hulse_log_commits_total", log.commits),
         Sample::counter("hulse_log_entry_bytes_total", log.entry_bytes),

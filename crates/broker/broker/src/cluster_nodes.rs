@@ -1,9 +1,9 @@
-//! The admin addresses of the other nodes of the cluster, for requests that go to all of them.
+//! What the metadata says about the other nodes of the cluster: their admin addresses, and the state of the bookies.
 
 use std::collections::BTreeMap;
 
 use bookkeeper_proto::service_info::BOOKIE_RPC;
-use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo};
+use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo, UnderReplicationPaths};
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
 use tenancy::metadata_error;
 
@@ -27,6 +27,19 @@ impl Broker {
         let mut writable = store.children(&available).await.map_err(|error| metadata_error(&available, error))?;
         writable.retain(|name| name != LedgersRoot::READ_ONLY);
         Ok((writable, store.children(&read_only).await.map_err(|error| metadata_error(&read_only, error))?))
+    }
+
+    /// Counts the ledgers that are marked as under-replicated. Each marker has a directory of its own, four levels deep.
+    pub async fn under_replicated_ledgers(&self) -> Result<usize, BrokerError> {
+        let mut paths = vec![UnderReplicationPaths::new(&LedgersRoot::default()).ledgers()];
+        for _ in 0..4 {
+            for path in std::mem::take(&mut paths) {
+                let names = self.inner().storage.metadata.children(&path).await;
+                let names = names.map_err(|error| metadata_error(&path, error))?;
+                paths.extend(names.iter().map(|name| format!("{path}/{name}")));
+            }
+        }
+        Ok(paths.len())
     }
 
     /// Returns the URL of a bookie's admin port, as the bookie has registered it.

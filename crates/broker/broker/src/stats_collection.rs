@@ -4,9 +4,12 @@
 use std::collections::BTreeMap;
 
 use broker_types::{BrokerError, BrokerErrorKind};
+use pulsar_proto::TopicName;
 use tokio::sync::oneshot;
 use topics::Command;
-use topics::stats::{MetricsDetail, PublishLatencyStats, ShardInspector, TopicLoad, TopicMetrics, TopicTraffic};
+use topics::stats::{
+    MetricsDetail, PublishLatencyStats, ShardInspector, TopicLoad, TopicMetrics, TopicSummary, TopicTraffic,
+};
 
 use crate::serving::Broker;
 
@@ -82,6 +85,11 @@ impl Broker {
     /// Returns the load of each topic in a batch.
     pub async fn loads_of(&self, batch: TopicBatch) -> Vec<TopicLoad> {
         self.inspect_batch(batch, |inspector, key| inspector.load(key)).await
+    }
+
+    /// Returns the main figures of each topic in a batch.
+    pub async fn summaries_of(&self, batch: TopicBatch) -> Vec<(TopicName, TopicSummary)> {
+        self.inspect_batch(batch, |inspector, key| inspector.summary(key)).await
     }
 
     /// Returns the traffic of each topic in a batch.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use self::inspector::{PublishLatencyStats, ShardInspector, TopicLoad, TopicTraffic};
 pub use self::replication::{ReplicationMetrics, ReplicatorStats, SnapshotStats};
 pub use self::transactions::{BufferStats, LogStats, MessageState, PendingAckStats, TransactionCounts};
+pub use crate::topic::summary::TopicSummary;
 pub use crate::topic::{PUBLISH_US, PublishCounts, ReadRate, StorageMetrics, WindowHistogram};
 
 /// Selects the optional parts of a topic's statistics.

@@ -1,6 +1,7 @@
 package hulse.function;
 
 import io.prometheus.client.CollectorRegistry;
+import java.util.ArrayList;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
@@ -15,6 +16,8 @@ import org.apache.pulsar.functions.proto.InstanceCommunication.FunctionStatus.Ex
 final class Reporter {
     private static final int MAX_METRICS = 1000;
     private static final int MAX_METRIC_NAME_CHARS = 200;
+    private static final String LATENCY = "pulsar_function_process_latency_ms";
+    private static final List<String> QUANTILES = List.of("0.5", "0.9", "0.99", "0.999");
     private static final List<String> CONNECTOR_EXCEPTIONS =
             List.of("pulsar_source_source_exceptions_total", "pulsar_sink_sink_exceptions_total");
 
@@ -37,11 +40,16 @@ final class Reporter {
         }
         long userExceptions = status.getNumUserExceptions();
         Map<String, Number> latency = new HashMap<>();
+        List<Double> quantiles = new ArrayList<>();
         Map<String, Map<String, Number>> metrics = new HashMap<>();
         for (var family : Collections.list(registry.metricFamilySamples())) {
             for (var sample : family.samples) {
                 if (CONNECTOR_EXCEPTIONS.contains(sample.name)) {
                     userExceptions += (long) sample.value;
+                }
+                if (sample.name.equals(LATENCY) && Double.isFinite(sample.value) && quantiles.size() < QUANTILES.size()
+                        && sample.labelValues.get(sample.labelValues.size() - 1).equals(QUANTILES.get(quantiles.size()))) {
+                    quantiles.add(sample.value);
                 }
                 String part = sample.name.substring(sample.name.lastIndexOf('_') + 1);
                 if (!(part.equals("count") || part.equals("sum")) || !Double.isFinite(sample.value)) {
@@ -49,7 +57,7 @@ final class Reporter {
                 }
                 Number value = part.equals("count") ? (Number) (long) sample.value : (Number) sample.value;
                 int label = sample.labelNames.indexOf("metric");
-                if (family.name.equals("pulsar_function_process_latency_ms")) {
+                if (family.name.equals(LATENCY)) {
                     latency.put(part, value);
                 } else if (label >= 0 && sample.labelValues.get(label).length() <= MAX_METRIC_NAME_CHARS) {
                     String name = sample.labelValues.get(label);
@@ -59,7 +67,7 @@ final class Reporter {
                 }
             }
         }
-        Control.send(Map.of(
+        Map<String, Object> stats = new HashMap<>(Map.of(
                 "type", "stats",
                 "received", status.getNumReceived(),
                 "processed", status.getNumSuccessfullyProcessed(),
@@ -71,6 +79,10 @@ final class Reporter {
                 "newUserExceptions", since(userExceptions(status), userExceptions(reported)),
                 "newSystemExceptions",
                 since(status.getLatestSystemExceptionsList(), reported.getLatestSystemExceptionsList())));
+        if (quantiles.size() == QUANTILES.size()) {
+            stats.put("latencyQuantilesMs", quantiles);
+        }
+        Control.send(stats);
         reported = status;
     }
 

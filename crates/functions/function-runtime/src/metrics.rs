@@ -1,9 +1,12 @@
 //! The metrics `pulsar_function_*`, `pulsar_source_*` and `pulsar_sink_*`, in Prometheus's text format.
 
+use std::collections::BTreeSet;
+
 use function_model::Kind;
 use telemetry::{Labels, Page};
 
-use crate::{Counters, Instance, InstanceStatus, Summary};
+use crate::status::LATENCY_QUANTILES;
+use crate::{Counters, Exception, Instance, InstanceStatus, Summary};
 
 type Count = fn(&Counters) -> u64;
 
@@ -64,31 +67,72 @@ fn write_families(page: &mut Page, kind: Kind, instances: &[(Labels, InstanceSta
     }
     numbers("last_invocation", "gauge", &|status| status.last_invocation_ms);
 
-    let mut summaries = |name: &str, samples: Vec<(&Labels, Option<&str>, Summary)>| {
-        let name = format!("pulsar_{word}_{name}");
-        page.family(&name, "summary");
-        for (labels, metric, Summary { count, sum }) in samples {
-            let metric = metric.map(|metric| ("metric", metric));
-            page.value_with(&format!("{name}_count"), labels, metric.as_slice(), count.into());
-            page.value_with(&format!("{name}_sum"), labels, metric.as_slice(), sum.into());
+    // Pulsar's names for the latest exceptions are those of the counters, in the singular.
+    let [.., (system, _), (user, _)] = counts(kind);
+    let mut exceptions = |name: &str, of: fn(&InstanceStatus) -> &[Exception]| {
+        let name = format!("pulsar_{word}_{}", name.trim_end_matches('s'));
+        page.family(&name, "gauge");
+        for (labels, status) in instances {
+            let types: BTreeSet<&str> = of(status).iter().map(|exception| type_of(&exception.text)).collect();
+            types.into_iter().for_each(|error| page.value_with(&name, labels, &[("error", error)], 1_u64.into()));
         }
     };
-    let latencies = |of: fn(&InstanceStatus) -> Counters| {
-        instances.iter().map(|(labels, status)| (labels, None, of(status).latency_ms)).collect()
-    };
+    exceptions(system, |status| &status.system_exceptions);
+    exceptions(user, |status| &status.user_exceptions);
+
     if kind == Kind::Function {
-        summaries("process_latency_ms", latencies(|status| status.total));
-        summaries("process_latency_ms_1min", latencies(|status| status.last_minute));
+        let name = "pulsar_function_process_latency_ms";
+        page.family(name, "summary");
+        for (labels, status) in instances {
+            for (quantile, ms) in LATENCY_QUANTILES.into_iter().zip(status.latency_quantiles_ms.into_iter().flatten()) {
+                page.value_with(name, labels, &[("quantile", quantile)], ms.into());
+            }
+            write_summary(page, name, labels, &[], status.total.latency_ms);
+        }
+        let name = "pulsar_function_process_latency_ms_1min";
+        page.family(name, "summary");
+        for (labels, status) in instances {
+            write_summary(page, name, labels, &[], status.last_minute.latency_ms);
+        }
     }
-    let user_metrics = instances.iter().flat_map(|(labels, status)| {
-        status.user_metrics.iter().map(move |(name, summary)| (labels, Some(name.as_str()), *summary))
-    });
-    summaries("user_metric", user_metrics.collect());
+    let name = format!("pulsar_{word}_user_metric");
+    page.family(&name, "summary");
+    for (labels, status) in instances {
+        for (metric, summary) in &status.user_metrics {
+            write_summary(page, &name, labels, &[("metric", metric)], *summary);
+        }
+    }
+}
+
+fn write_summary(page: &mut Page, name: &str, labels: &Labels, more: &[(&str, &str)], summary: Summary) {
+    page.value_with(&format!("{name}_count"), labels, more, summary.count.into());
+    page.value_with(&format!("{name}_sum"), labels, more, summary.sum.into());
+}
+
+/// Returns the class that the text of an exception starts with, or `other`. The rest may quote a message or a secret,
+/// and the page shows all tenants to whoever scrapes it.
+fn type_of(text: &str) -> &str {
+    let name = text.split(':').next().unwrap_or_default();
+    let is_name = name.len() <= 100 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._$".contains(&byte));
+    if is_name && (name.ends_with("Error") || name.ends_with("Exception")) { name } else { "other" }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_class_of_an_exception_is_shown() {
+        let texts =
+            ["KeyError: 'card 4711'", "KeyError: 'x'", "java.io.IOException", "secret: wrong", "a secret Error"];
+        let user_exceptions = texts.map(|text| Exception { text: text.to_owned(), time_ms: 1 }).into();
+        let status = InstanceStatus { user_exceptions, ..InstanceStatus::default() };
+        let mut page = Page::default();
+        write_families(&mut page, Kind::Sink, &[(Labels::default(), status)]);
+        let shown: Vec<_> =
+            page.text().lines().filter_map(|line| line.strip_prefix("pulsar_sink_sink_exception{")).collect();
+        assert_eq!(shown, ["error=\"KeyError\"} 1", "error=\"java.io.IOException\"} 1", "error=\"other\"} 1"]);
+    }
 
     #[test]
     fn the_name_of_a_user_metric_stays_text() {

@@ -12,6 +12,9 @@ const MAX_USER_METRICS: usize = 1000;
 const MAX_METRIC_NAME_BYTES: usize = 200;
 const WINDOW: Duration = Duration::from_secs(60);
 
+/// The quantiles that Pulsar exports.
+pub(crate) const LATENCY_QUANTILES: [&str; 4] = ["0.5", "0.9", "0.99", "0.999"];
+
 /// What is known about an instance. The numbers count from [`crate::Supervisor::start`], over all restarts.
 #[derive(Debug, Clone, Default)]
 pub struct InstanceStatus {
@@ -31,6 +34,8 @@ pub struct InstanceStatus {
     pub user_exceptions: Vec<Exception>,
     pub system_exceptions: Vec<Exception>,
     pub user_metrics: BTreeMap<String, Summary>,
+    /// The quantiles 0.5, 0.9, 0.99 and 0.999 of the recent calls. Only the runtimes of Python and Java report them.
+    pub latency_quantiles_ms: Option<[f64; 4]>,
 }
 
 /// Numbers of messages and failures.
@@ -69,6 +74,7 @@ pub(crate) struct Stats {
     pub counters: Counters,
     pub last_invocation_ms: u64,
     pub user_metrics: BTreeMap<String, Summary>,
+    pub latency_quantiles_ms: Option<[f64; 4]>,
     pub new_user_exceptions: Vec<Exception>,
     pub new_system_exceptions: Vec<Exception>,
     /// Why a native connector makes no progress at present. Empty if nothing is wrong.
@@ -136,6 +142,7 @@ impl History {
         let status = &mut self.status;
         status.total = self.earlier.plus(stats.counters);
         status.last_invocation_ms = status.last_invocation_ms.max(stats.last_invocation_ms);
+        status.latency_quantiles_ms = stats.latency_quantiles_ms;
         if let Some(error) = stats.error {
             status.error = shortened(error);
         }

@@ -10,6 +10,9 @@ export const token = {
   clear: () => sessionStorage.removeItem(TOKEN),
 };
 
+/** What the server offers. The frame asks once, before the first page. */
+export const server = { isKnown: false, readOnly: false, sql: false };
+
 export class ApiError extends Error {
   /**
    * @param {"unreachable" | "unavailable" | "unauthenticated" | "denied" | "elsewhere" | "missing" | "refused"} kind

@@ -2,7 +2,7 @@
 //
 // A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
 
-import { ApiError, getIfAvailable, parseTopic, request, token } from "./api.js";
+import { ApiError, get, getIfAvailable, parseTopic, request, server, token } from "./api.js";
 import { clock } from "./format.js";
 import { access } from "./pages/access.js";
 import { bookies, brokers } from "./pages/cluster.js";
@@ -50,8 +50,6 @@ const main = element("main");
 /** Aborted when the user leaves the page that is shown. */
 let visit = new AbortController();
 let isSignedOut = false;
-/** Whether the server has an SQL server for the query page. It is asked once. @type {boolean | undefined} */
-let hasSql;
 
 function currentLink() {
   const [page, ...rest] = location.hash.replace(/^#\/?/, "").split("?");
@@ -72,7 +70,7 @@ async function showPage() {
   main.setAttribute("aria-busy", "true");
   let content;
   try {
-    hasSql ??= (await getIfAvailable("sql"))?.configured ?? false;
+    if (!server.isKnown) Object.assign(server, await get("console"), { isKnown: true });
     content = Object.hasOwn(PAGES, page) ? await PAGES[page](view) : [heading("No such page"), link("Go to the overview", "")];
   } catch (error) {
     if (is(error, "unauthenticated")) return signal.aborted ? undefined : showSignIn();
@@ -148,7 +146,7 @@ async function ownerUrl(params) {
 
 function showFrame() {
   const { page } = currentLink();
-  const items = isSignedOut ? [] : NAVIGATION.filter(([title]) => title !== "Query" || hasSql).map(([title, pages, icon]) =>
+  const items = isSignedOut ? [] : NAVIGATION.filter(([title]) => title !== "Query" || server.sql).map(([title, pages, icon]) =>
     h("a", { href: href(pages[0]), "aria-current": pages.includes(page) && "page" },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: icon })), title));
   patch(element("header nav"), h("nav", { "aria-label": "Pages" }, items));
@@ -157,7 +155,7 @@ function showFrame() {
     showPage();
   };
   const session = token.get() ? button("Sign out", signOut) : [badge("Open without signing in", "warn"), button("Use a token", showSignIn)];
-  patch(element("#session"), h("div", { id: "session" }, button("Light or dark", switchTheme), !isSignedOut && session));
+  patch(element("#session"), h("div", { id: "session" }, server.readOnly && badge("Read-only"), button("Light or dark", switchTheme), !isSignedOut && session));
 }
 
 function showSignIn() {

@@ -16,12 +16,16 @@ export class Traffic {
   /** @type {Sample | undefined} */
   #last;
 
-  /** @param {Record<string, number>} stats @param {number} backlog */
-  add(stats, backlog) {
-    const [last, time] = [this.#last, Date.now()];
-    if (last && time - last.time < 500) return;
+  /** @param {Record<string, number>} stats @param {number} backlog @param {number} time When the counters were read. */
+  add(stats, backlog, time = Date.now()) {
+    const last = this.#last;
+    if (last && Math.abs(time - last.time) < 500) return;
     this.#last = { ...stats, time };
-    if (!last) return;
+    if (!last || time < last.time) {
+      // This is the first reading, or the clock was set back.
+      this.samples = [];
+      return;
+    }
     // Counters start again when a topic is unloaded.
     const rates = COUNTERS.map((name) => [name, (Math.max(0, (stats[name] ?? 0) - (last[name] ?? 0)) * 1000) / (time - last.time)]);
     this.samples = [...this.samples.slice(1 - MAX_SAMPLES), { ...Object.fromEntries(rates), backlog, time }];
@@ -49,7 +53,9 @@ export class Traffic {
 export function chart(title, samples, series, format) {
   const lines = Object.entries(series);
   const highest = Math.max(1, ...samples.flatMap((sample) => lines.map(([, field]) => sample[field])));
-  const step = 10 ** Math.floor(Math.log10(highest));
+  // The axis ends at a round number of the unit in which it is labelled.
+  const unit = format === bytes ? 1024 ** Math.floor(Math.log2(highest) / 10) : 1;
+  const step = unit * 10 ** Math.floor(Math.log10(highest / unit));
   const top = Math.ceil(highest / step) * step;
   const end = samples.at(-1)?.time ?? Date.now();
   const span = Math.max(MIN_SPAN_MS, end - (samples[0]?.time ?? end));

@@ -2,7 +2,7 @@
 
 import { get, getIfAvailable, namespacePath, request } from "./api.js";
 import { ask } from "./dialog.js";
-import { badge, button, card, checkbox, facts, input, muted, number, row, table, text } from "./ui.js";
+import { badge, card, changeButton, changeColumn, checkbox, facts, input, muted, row, table, text } from "./ui.js";
 
 /** @typedef {import("./api.js").Json} Json */
 /**
@@ -76,11 +76,11 @@ export function policies(view, namespace, topic) {
     const configuration = topic ? null : await defaults();
     return card("Policies", table([
       text("Policy", ({ policy }) => policy.title),
-      text("In effect", ({ value }) => describe(value)),
+      text("In effect", ({ policy, value }) => describe(policy, value)),
       text("Set by", ({ origin }) => badge(origin, origin === level ? "good" : "")),
-      number("Change", ({ policy, origin, value }) => row(
-        origin === level && button("Remove", () => remove(policy)),
-        button("Edit", () => edit(policy, topic || origin === level ? value : null)))),
+      ...changeColumn(({ policy, origin, value }) => row(
+        origin === level && changeButton("Remove", () => remove(policy)),
+        changeButton("Edit", () => edit(policy, topic || origin === level ? value : null)))),
     ], await Promise.all(POLICIES.map((policy) => lookUp(policy, configuration)))));
   }, Infinity);
 }
@@ -91,9 +91,11 @@ async function defaults() {
   return atStart && { ...atStart, ...(await getIfAvailable("brokers/configuration/values")) };
 }
 
-/** @param {Json} value */
-function describe(value) {
+/** @param {Policy} policy @param {Json} value */
+function describe(policy, value) {
   if (value === null) return "–";
-  if (typeof value !== "object") return String(value);
-  return facts(Object.fromEntries(Object.entries(value).map(([name, one]) => [name, String(one ?? "–")])));
+  // Each policy that is a single number is a limit, which 0 turns off.
+  const shown = (/** @type {Json} */ one) => (typeof policy.example === "number" && String(one) === "0" ? "0 (no limit)" : String(one ?? "–"));
+  if (typeof value !== "object") return shown(value);
+  return facts(Object.fromEntries(Object.entries(value).map(([name, one]) => [name, shown(one)])));
 }

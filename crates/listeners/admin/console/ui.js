@@ -1,5 +1,7 @@
 // The elements that pages are built from. Strings always become text nodes, never HTML.
 
+import { server } from "./api.js";
+
 /** @typedef {Node | string | number | false | null | undefined} Leaf */
 /** @typedef {Leaf | {[index: number]: Child, flat: Function}} Child A leaf, or an array of any depth. */
 /** @typedef {"good" | "warn" | "bad" | ""} Tone */
@@ -98,6 +100,9 @@ export const badge = (text, tone = "") => h("span", { class: `badge ${tone}` }, 
 /** @param {string} text @param {() => unknown} onclick @param {"primary" | "danger" | ""} kind */
 export const button = (text, onclick, kind = "") => h("button", { type: "button", class: kind, onclick }, text);
 
+/** A button that leads to a change. A read-only console has none. @param {Parameters<typeof button>} parts */
+export const changeButton = (...parts) => !server.readOnly && button(...parts);
+
 /** @param {Tone} tone @param {string} title @param {Child[]} text */
 export const notice = (tone, title, ...text) => h("div", { class: `notice ${tone}` }, h("strong", {}, title), h("p", {}, ...text));
 
@@ -150,6 +155,9 @@ export const text = (title, cell) => ({ title, cell });
 
 /** @param {string} title @param {Column["cell"]} cell @returns {Column} */
 export const number = (title, cell) => ({ title, cell, isNumber: true });
+
+/** The column with the buttons that change a row, as a list that is empty in a read-only console. @param {Column["cell"]} cell */
+export const changeColumn = (cell) => (server.readOnly ? [] : [number("Change", cell)]);
 
 /** A table of at most `limit` rows. @param {Column[]} fields @param {unknown[]} rows @param {Child} whenEmpty */
 export function table(fields, rows, whenEmpty = null, limit = 100) {

@@ -1,4 +1,5 @@
-//! Serves the files of the web console, which are embedded from the crate's `console` directory.
+//! Serves the files of the web console, which are embedded from the crate's `console` directory, and enforces its
+//! read-only mode.
 //!
 //! The files are public and are served before authentication, so that the sign-in form can be shown. They contain no
 //! data: the pages call the ordinary REST API with the user's credentials.
@@ -6,12 +7,15 @@
 use std::io::Write as _;
 use std::sync::OnceLock;
 
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flate2::write::GzEncoder;
 use flate2::{Compression, Crc};
+
+use crate::reply::Refusal;
+use crate::{Admin, sql};
 
 /// Allows only the console's own files and requests to its own origin, and forbids HTML from strings.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -82,6 +86,20 @@ pub(crate) async fn serve_files(request: Request, next: Next) -> Response {
     } else {
         (headers, content).into_response()
     }
+}
+
+/// Middleware that refuses every change from a browser if the console is read-only.
+///
+/// A browser adds the header `Origin` to each request that is not a GET or HEAD, and no script can remove it. The tools
+/// and other brokers do not send it.
+pub(crate) async fn refuse_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+    // A statement of the query page is posted, but can only read.
+    let is_change = !request.method().is_safe() && request.uri().path() != sql::ROOT;
+    if admin.settings().is_console_read_only && is_change && request.headers().contains_key(header::ORIGIN) {
+        let reason = "the console is read-only (consoleReadOnly=true): make the change with `hulse admin`";
+        return Refusal::new(StatusCode::FORBIDDEN, reason).into_response();
+    }
+    next.run(request).await
 }
 
 /// Returns an index of [`FILES`]. The path has already lost its trailing slash.

@@ -35,6 +35,7 @@
 mod audit;
 mod authentication;
 mod body_budget;
+mod bookie_figures;
 mod bookies;
 mod broker_stats;
 mod brokers;
@@ -150,6 +151,8 @@ pub struct Settings {
     pub is_secret: Option<fn(&str) -> bool>,
     /// The server that runs the queries of the console (`sqlServiceUrl`).
     pub sql: Option<SqlService>,
+    /// Whether changes from browsers are refused (`consoleReadOnly`).
+    pub is_console_read_only: bool,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
@@ -173,7 +176,7 @@ struct Inner {
     /// Bounds the memory of concurrent scrapes, which hold one permit for each topic whose metrics they keep in memory.
     scrape_permits: Arc<Semaphore>,
     body_budget: body_budget::BodyBudget,
-    topic_snapshot: topic_list::SharedSnapshot,
+    topic_snapshots: topic_list::SharedSnapshots,
 }
 
 impl Admin {
@@ -188,7 +191,7 @@ impl Admin {
                 samples: Box::new(samples),
                 next_partition: AtomicU32::new(0),
                 body_budget: body_budget::BodyBudget::new(),
-                topic_snapshot: topic_list::SharedSnapshot::default(),
+                topic_snapshots: topic_list::SharedSnapshots::default(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
             websockets: None,
@@ -272,7 +275,7 @@ fn routes() -> Routes {
         .nest("/admin/v2/broker-stats", broker_stats::routes())
         .nest("/admin/v2/topic-list", topic_list::routes())
         .nest("/admin/v2/traces", message_traces::routes())
-        .nest("/admin/v2/sql", sql::routes())
+        .nest(sql::ROOT, sql::routes())
         .nest("/admin/v2/bookies", bookies::routes())
         .nest("/admin/v2/schemas", schemas::routes())
         .nest("/admin/namespaces", namespaces::v1_routes())
@@ -288,6 +291,7 @@ fn routes() -> Routes {
         .merge(metrics::routes())
         .merge(log_filter::routes())
         .merge(console_figures::routes())
+        .merge(bookie_figures::routes())
         .merge(brokers::status_routes())
 }
 
@@ -301,6 +305,7 @@ fn router(admin: Admin) -> Router {
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(admin.clone(), extension::dispatch))
         .layer(middleware::from_fn(cross_site::refuse_forms))
+        .layer(middleware::from_fn_with_state(admin.clone(), console::refuse_changes))
         .layer(middleware::from_fn_with_state(admin.clone(), audit::log_changes))
         .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.

@@ -8,7 +8,7 @@ use authorization::{Permission, TopicOperation};
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
-use broker::api::{ErrorChain, peer_url};
+use broker::api::{ErrorChain, TopicName, peer_url};
 use broker::{BrokerError, BrokerErrorKind};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,8 @@ use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
 
 /// How long a node has to answer, and the size of its answer.
-const LIMITS: http_client::Limits = http_client::Limits { time: Duration::from_secs(2), response_bytes: 8 << 20 };
+pub(crate) const LIMITS: http_client::Limits =
+    http_client::Limits { time: Duration::from_secs(2), response_bytes: 8 << 20 };
 
 /// Where a broker and a bookie answer for themselves only.
 const BROKER_ROOT: &str = "/admin/v2/traces/local";
@@ -117,17 +118,16 @@ async fn set_sampling_everywhere(State(admin): State<Admin>, body: Body) -> Answ
 }
 
 async fn list_all(State(admin): State<Admin>, Query(query): Query<traces::Query>) -> Answer {
-    list(&admin, query).await
+    list(Gathering::search_newest(&admin, query).await?)
 }
 
 async fn list_of_topic(State(admin): State<Admin>, Topic(topic): Topic, Query(query): Query<traces::Query>) -> Answer {
-    list(&admin, traces::Query { topic: Some(topic.to_string()), ..query }).await
+    let found = Gathering::search_newest(&admin, traces::Query { topic: Some(topic.to_string()), ..query }).await?;
+    found.check_topic(&topic).await?;
+    list(found)
 }
 
-async fn list(admin: &Admin, query: traces::Query) -> Answer {
-    let mut found =
-        Gathering::search_brokers(admin, &traces::Query { ledger_id: None, entry_id: None, ..query }).await?;
-    traces::Query::keep_newest(&mut found.spans);
+fn list(found: Gathering<'_>) -> Answer {
     reply::json(json!({ "traces": found.spans, "unanswered": found.unanswered }))
 }
 
@@ -145,6 +145,7 @@ async fn trace(
     let of_entry = traces::Query { ledger_id: Some(ledger), entry_id: Some(entry), ..traces::Query::default() };
     let of_topic = traces::Query { topic: Some(topic.to_string()), ..of_entry.clone() };
     let mut found = Gathering::search_brokers(&admin, &of_topic).await?;
+    found.check_topic(&topic).await?;
     // Bookies know no topics. They are asked only once a broker has confirmed that the entry is one of this topic.
     found.path = spans_path(&of_entry);
     found.ask_bookies(found.spans.iter().filter_map(Span::bookie).map(str::to_owned).collect()).await;
@@ -179,6 +180,23 @@ impl<'a> Gathering<'a> {
         gathering.spans = tracer()?.find(query);
         gathering.ask_brokers().await;
         Ok(gathering)
+    }
+
+    async fn search_newest(admin: &'a Admin, query: traces::Query) -> Result<Self, Refusal> {
+        let mut found =
+            Self::search_brokers(admin, &traces::Query { ledger_id: None, entry_id: None, ..query }).await?;
+        traces::Query::keep_newest(&mut found.spans);
+        Ok(found)
+    }
+
+    /// Fails if nothing was found because the topic does not exist. The traces of a deleted topic are still shown, and
+    /// only its owner knows whether a non-persistent topic exists.
+    async fn check_topic(&self, topic: &TopicName) -> Result<(), Refusal> {
+        let is_in_doubt = self.spans.is_empty() && self.unanswered.is_empty() && topic.is_persistent();
+        if is_in_doubt && matches!(in_time(self.admin.broker.topic_exists(topic)).await, Ok(false)) {
+            return Err(Refusal::not_found(format!("Topic {topic} not found")));
+        }
+        Ok(())
     }
 
     /// Reads a list of nodes. Traces are needed most when something is down, so a failure is only noted.
@@ -243,7 +261,7 @@ impl<'a> Gathering<'a> {
     }
 }
 
-async fn in_time<T>(request: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
+pub(crate) async fn in_time<T>(request: impl Future<Output = Result<T, BrokerError>>) -> Result<T, BrokerError> {
     let late = |_| BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("no answer within {:?}", LIMITS.time));
     tokio::time::timeout(LIMITS.time, request).await.map_err(late)?
 }

@@ -22,6 +22,8 @@ use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
 
+pub(crate) const ROOT: &str = "/admin/v2/sql";
+
 /// The limits of a result. What is beyond them is left out.
 const MAX_ROWS: usize = 1000;
 const MAX_BYTES: usize = 2 << 20;

@@ -2,6 +2,8 @@
 //!
 //! The figures are those of the topics that this broker has loaded. Listing never loads a topic.
 
+mod snapshots;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,22 +11,25 @@ use std::sync::Arc;
 use authorization::{NamespaceOperation, Permission};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{Domain, TopicName, TopicsMode, is_system};
-use broker::stats::TopicStats;
+use broker::api::{Domain, NamespaceName, TopicName, TopicsMode, is_system};
+use broker::stats::TopicSummary;
+use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::sync::Mutex;
-use tokio::time::Instant;
 
+use self::snapshots::{Snapshot, Snapshots};
 use crate::permission_checks::{Routes, get};
+use crate::producing::now_ms;
 use crate::reply::{self, Answer, Refusal};
 use crate::{Admin, path};
 
 const MAX_PAGE: usize = 100;
 
-/// A snapshot is reused for this multiple of the time that it took, which bounds the share of a core that any number of
-/// callers can use. With few topics, every request therefore gets new figures.
-const REUSE_FACTOR: u32 = 10;
+/// A list of up to this many topics takes a few milliseconds, so it is made anew for each request.
+const MAX_UNSHARED_TOPICS: usize = 2000;
+
+/// A shard gets this many batches at once, so that it does not wait for the next one.
+const BATCHES_IN_FLIGHT: usize = 8;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -32,32 +37,27 @@ pub(crate) fn routes() -> Routes {
         .route("/{tenant}/{namespace}", get(Permission::Namespace(NamespaceOperation::GetTopics), of_namespace))
 }
 
-/// The figures of every loaded topic except the internal ones.
-type Snapshot = Arc<Vec<(TopicName, Figures)>>;
-
-/// The last snapshot, and the time until which it is reused.
+/// What all callers share, if there are many topics.
 #[derive(Default)]
-pub(crate) struct SharedSnapshot(Mutex<Option<(Snapshot, Instant)>>);
+pub(crate) struct SharedSnapshots {
+    loaded: Snapshots<LoadedTopics>,
+    namespaces: Snapshots<NamespaceTopics>,
+}
 
-/// The figures of one topic, or the sum of several.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Figures {
-    /// The number of loaded topics or partitions that these figures cover.
-    loaded: u64,
-    msg_rate_in: f64,
-    msg_rate_out: f64,
-    msg_in_counter: u64,
-    msg_out_counter: u64,
-    bytes_in_counter: u64,
-    bytes_out_counter: u64,
-    msg_backlog: u64,
-    storage_size: u64,
-    producers: u64,
-    subscriptions: u64,
-    consumers: u64,
-    replicators: u64,
-    replication_backlog: u64,
+/// The figures of every loaded topic except the internal ones.
+struct LoadedTopics {
+    unix_ms: u64,
+    topics: Vec<(TopicName, TopicSummary)>,
+}
+
+/// All topics of a namespace, loaded or not.
+struct NamespaceTopics {
+    loaded: Arc<LoadedTopics>,
+    /// The number of topics, with each partition as one.
+    count: usize,
+    /// The topics that are not partitions, each with its index in `loaded`.
+    plain: Vec<(String, Option<usize>)>,
+    partitioned: BTreeMap<String, TopicSummary>,
 }
 
 #[derive(Debug, Serialize)]
@@ -65,7 +65,7 @@ struct Row<'a> {
     name: &'a str,
     partitioned: bool,
     #[serde(flatten)]
-    figures: Figures,
+    figures: &'a TopicSummary,
 }
 
 /// The order of the list. Figures are sorted in descending order, and equal ones by name.
@@ -92,14 +92,15 @@ struct PageQuery {
     /// The `next` of the previous page: the sort value and the name of its last row, separated by a space.
     after: Option<String>,
     limit: Option<usize>,
+    /// The `time` of an earlier response. Figures of that age will do.
+    time: Option<u64>,
 }
 
 /// Lists the topics and partitions that this broker has loaded.
 async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> Answer {
-    let snapshot = snapshot(&admin).await;
-    let rows =
-        snapshot.iter().map(|(topic, figures)| Row { name: topic.as_str(), partitioned: false, figures: *figures });
-    page(rows, &query)
+    let loaded = LoadedTopics::get(&admin, query.time).await?;
+    let rows = loaded.topics.iter().map(|(topic, figures)| Row { name: topic.as_str(), partitioned: false, figures });
+    page(rows, loaded.unix_ms, &query)
 }
 
 /// Lists all topics of a namespace, loaded or not. A partitioned topic is one row.
@@ -109,44 +110,81 @@ async fn of_namespace(
     Query(query): Query<PageQuery>,
 ) -> Answer {
     let namespace = path::namespace(&tenant, &namespace)?;
-    let names = admin.broker.topics(&namespace, TopicsMode::All, false).await?;
-    let mut partitioned = admin.broker.partitioned_topics(Domain::Persistent, &namespace).await?;
-    partitioned.extend(admin.broker.partitioned_topics(Domain::NonPersistent, &namespace).await?);
-    partitioned.retain(|name| TopicName::parse(name).is_ok_and(|topic| !is_internal(&topic)));
-    let snapshot = snapshot(&admin).await;
-
-    let inside = snapshot.iter().filter(|(topic, _)| topic.namespace_str() == namespace.as_str());
-    let loaded: HashMap<&str, &Figures> = inside.map(|(topic, figures)| (topic.as_str(), figures)).collect();
-    let mut sums: BTreeMap<&str, Figures> =
-        partitioned.iter().map(|name| (name.as_str(), Figures::default())).collect();
-    let mut rows = Vec::with_capacity(names.len());
-    for name in &names {
-        let figures = loaded.get(name.as_str()).map_or_else(Figures::default, |figures| **figures);
-        let partition = name.rsplit_once("-partition-").filter(|(_, index)| index.parse::<u32>().is_ok());
-        match partition.and_then(|(base, _)| sums.get_mut(base)) {
-            Some(sum) => sum.add(&figures),
-            None => rows.push(Row { name, partitioned: false, figures }),
-        }
-    }
-    let sums = sums.into_iter().map(|(name, figures)| Row { name, partitioned: true, figures });
-    page(rows.into_iter().chain(sums), &query)
+    let collect = NamespaceTopics::collect(&admin, &namespace, query.time);
+    let topics = admin.inner.topic_snapshots.namespaces.get(namespace.as_str(), query.time, collect).await?;
+    let not_loaded = TopicSummary::default();
+    let plain = topics.plain.iter().map(|(name, index)| {
+        let figures = index.map_or(&not_loaded, |index| &topics.loaded.topics[index].1);
+        Row { name, partitioned: false, figures }
+    });
+    let partitioned = topics.partitioned.iter().map(|(name, figures)| Row { name, partitioned: true, figures });
+    page(plain.chain(partitioned), topics.unix_ms(), &query)
 }
 
-async fn snapshot(admin: &Admin) -> Snapshot {
-    // The lock is held while collecting, so that concurrent callers wait for one collection instead of starting more.
-    let mut last = admin.inner.topic_snapshot.0.lock().await;
-    let started = Instant::now();
-    if let Some((snapshot, _)) = last.as_ref().filter(|(_, until)| started < *until) {
-        return Arc::clone(snapshot);
+impl LoadedTopics {
+    async fn get(admin: &Admin, accepted_ms: Option<u64>) -> Result<Arc<Self>, Refusal> {
+        let collect = async {
+            let (unix_ms, batches) = (now_ms(), admin.broker.open_topics().await);
+            let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
+            let mut answers =
+                stream::iter(batches).map(|batch| admin.broker.summaries_of(batch)).buffered(BATCHES_IN_FLIGHT);
+            while let Some(batch) = answers.next().await {
+                topics.extend(batch.into_iter().filter(|(topic, _)| !is_internal(topic)));
+            }
+            Ok(Self { unix_ms, topics })
+        };
+        admin.inner.topic_snapshots.loaded.get("", accepted_ms, collect).await
     }
-    let mut topics = Vec::new();
-    for batch in admin.broker.open_topics().await {
-        let loads = admin.broker.loads_of(batch).await.into_iter().filter(|load| !is_internal(&load.topic));
-        topics.extend(loads.map(|load| (load.topic, Figures::of(&load.stats))));
+}
+
+impl Snapshot for LoadedTopics {
+    fn unix_ms(&self) -> u64 {
+        self.unix_ms
     }
-    let snapshot = Arc::new(topics);
-    *last = Some((Arc::clone(&snapshot), Instant::now() + started.elapsed() * REUSE_FACTOR));
-    snapshot
+
+    fn is_worth_keeping(&self) -> bool {
+        self.topics.len() > MAX_UNSHARED_TOPICS
+    }
+}
+
+impl NamespaceTopics {
+    async fn collect(admin: &Admin, namespace: &NamespaceName, accepted_ms: Option<u64>) -> Result<Self, Refusal> {
+        let names = admin.broker.topics(namespace, TopicsMode::All, false).await?;
+        let mut bases = admin.broker.partitioned_topics(Domain::Persistent, namespace).await?;
+        bases.extend(admin.broker.partitioned_topics(Domain::NonPersistent, namespace).await?);
+        bases.retain(|name| TopicName::parse(name).is_ok_and(|topic| !is_internal(&topic)));
+        let loaded = LoadedTopics::get(admin, accepted_ms).await?;
+
+        let mut indexes = HashMap::with_capacity(names.len().min(loaded.topics.len()));
+        for (index, (topic, _)) in loaded.topics.iter().enumerate() {
+            if topic.namespace_str() == namespace.as_str() {
+                indexes.insert(topic.as_str(), index);
+            }
+        }
+        let mut partitioned: BTreeMap<_, _> = bases.into_iter().map(|name| (name, TopicSummary::default())).collect();
+        let (count, mut plain) = (names.len(), Vec::with_capacity(names.len()));
+        for name in names {
+            let index = indexes.get(name.as_str()).copied();
+            let base = name.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
+            let base = base.and_then(|(rest, _)| rest.strip_suffix("-partition"));
+            match (base.and_then(|base| partitioned.get_mut(base)), index) {
+                (Some(sum), Some(index)) => sum.add(&loaded.topics[index].1),
+                (Some(_), None) => {}
+                (None, _) => plain.push((name, index)),
+            }
+        }
+        Ok(Self { loaded, count, plain, partitioned })
+    }
+}
+
+impl Snapshot for NamespaceTopics {
+    fn unix_ms(&self) -> u64 {
+        self.loaded.unix_ms
+    }
+
+    fn is_worth_keeping(&self) -> bool {
+        self.count > MAX_UNSHARED_TOPICS
+    }
 }
 
 /// Whether the broker keeps the topic for itself: a system topic, or the topic of its health check.
@@ -155,7 +193,7 @@ fn is_internal(topic: &TopicName) -> bool {
 }
 
 /// Responds with one page of the rows that match, their number and their totals.
-fn page<'a>(rows: impl Iterator<Item = Row<'a>>, query: &PageQuery) -> Answer {
+fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery) -> Answer {
     let invalid = |reason: &str| Refusal::new(StatusCode::BAD_REQUEST, reason);
     let limit = query.limit.unwrap_or(MAX_PAGE);
     if !(1..=MAX_PAGE).contains(&limit) {
@@ -166,15 +204,16 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, query: &PageQuery) -> Answer {
         cursor.ok_or_else(|| invalid("`after` must be the `next` of the previous page"))
     });
     let after = after.transpose()?;
-    let key = |row: &Row<'a>| (query.sort.value(&row.figures), row.name);
+    let key = |row: &Row<'a>| (query.sort.value(row.figures), row.name);
     let filter = query.filter.to_lowercase();
 
-    let (mut count, mut totals, mut rest) = (0u64, Figures::default(), Vec::new());
+    let (mut count, mut totals, mut rest) = (0u64, TopicSummary::default(), Vec::new());
+    let mut lowercase = String::new();
     for row in rows {
-        let matches = filter.is_empty() || row.name.to_lowercase().contains(&filter);
+        let matches = filter.is_empty() || to_lowercase(row.name, &mut lowercase).contains(&filter);
         if matches && (!query.replicated || row.figures.replicators > 0) {
             count += 1;
-            totals.add(&row.figures);
+            totals.add(row.figures);
             if after.is_none_or(|after| order(after, key(&row)).is_lt()) {
                 rest.push(row);
             }
@@ -187,7 +226,18 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, query: &PageQuery) -> Answer {
     }
     rest.sort_unstable_by(|a, b| order(key(a), key(b)));
     let next = rest.last().filter(|_| has_more).map(key).map(|(value, name)| format!("{value} {name}"));
-    reply::json(json!({ "topics": rest, "count": count, "totals": totals, "next": next }))
+    reply::json(json!({ "topics": rest, "count": count, "totals": totals, "next": next, "time": unix_ms }))
+}
+
+/// Like `str::to_lowercase`, without an allocation for each ASCII name.
+fn to_lowercase<'a>(name: &str, buffer: &'a mut String) -> &'a str {
+    if name.is_ascii() {
+        name.clone_into(buffer);
+        buffer.make_ascii_lowercase();
+    } else {
+        *buffer = name.to_lowercase();
+    }
+    buffer
 }
 
 fn order(a: (f64, &str), b: (f64, &str)) -> Ordering {
@@ -195,7 +245,7 @@ fn order(a: (f64, &str), b: (f64, &str)) -> Ordering {
 }
 
 impl Sort {
-    fn value(self, figures: &Figures) -> f64 {
+    fn value(self, figures: &TopicSummary) -> f64 {
         match self {
             Self::Name => 0.0,
             Self::MsgRateIn => figures.msg_rate_in,
@@ -204,43 +254,5 @@ impl Sort {
             Self::StorageSize => figures.storage_size as f64,
             Self::ReplicationBacklog => figures.replication_backlog as f64,
         }
-    }
-}
-
-impl Figures {
-    fn of(stats: &TopicStats) -> Self {
-        Self {
-            loaded: 1,
-            msg_rate_in: stats.msg_rate_in,
-            msg_rate_out: stats.msg_rate_out,
-            msg_in_counter: stats.msg_in_counter,
-            msg_out_counter: stats.msg_out_counter,
-            bytes_in_counter: stats.bytes_in_counter,
-            bytes_out_counter: stats.bytes_out_counter,
-            msg_backlog: stats.subscriptions.values().map(|one| one.msg_backlog).sum(),
-            storage_size: stats.storage_size,
-            producers: stats.publishers.len() as u64,
-            subscriptions: stats.subscriptions.len() as u64,
-            consumers: stats.subscriptions.values().map(|one| one.consumers.len() as u64).sum(),
-            replicators: stats.replication.len() as u64,
-            replication_backlog: stats.replication.values().map(|one| one.replication_backlog).sum(),
-        }
-    }
-
-    fn add(&mut self, other: &Self) {
-        self.loaded += other.loaded;
-        self.msg_rate_in += other.msg_rate_in;
-        self.msg_rate_out += other.msg_rate_out;
-        self.msg_in_counter += other.msg_in_counter;
-        self.msg_out_counter += other.msg_out_counter;
-        self.bytes_in_counter += other.bytes_in_counter;
-        self.bytes_out_counter += other.bytes_out_counter;
-        self.msg_backlog += other.msg_backlog;
-        self.storage_size += other.storage_size;
-        self.producers += other.producers;
-        self.subscriptions += other.subscriptions;
-        self.consumers += other.consumers;
-        self.replicators += other.replicators;
-        self.replication_backlog += other.replication_backlog;
     }
 }

@@ -390,7 +390,7 @@ impl Connection {
     fn answer_oldest(&mut self) -> Result<(), CloseReason> {
         let Some(Started { key, header, reply, since, .. }) = self.started.pop_front() else { return Ok(()) };
         self.last_active = Instant::now();
-        self.state.shared.requests.ended(key, self.last_active - since);
+        self.state.shared.requests.answered(key, self.last_active - since);
         if !self.is_established && sasl::is_admitted(&self.state) {
             self.is_established = true;
             self.transport.mark_established();
@@ -439,7 +439,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         for request in &self.started {
-            self.state.shared.requests.ended(request.key, request.since.elapsed());
+            self.state.shared.requests.abandoned(request.key, request.since.elapsed());
         }
     }
 }

@@ -4,54 +4,99 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use broker::api::since_start;
 use kafka_protocol::messages::ApiKey;
 use network::ListenerStats;
 pub use telemetry::Sample;
+use telemetry::{Latencies, LatencyCounts, Window};
 
 use crate::area::Offered;
 
-/// The counters of requests, indexed by API key.
-pub(crate) struct Requests(Box<[OfApi]>);
+/// The durations of answered Produce requests, and of single reads of a partition.
+static LATENCIES: Latencies = Latencies::new("hulse_kafka_latency_seconds", "operation");
+
+/// The series of [`LATENCIES`], each with the metric that shows its recent quantiles.
+const QUANTILES: [(&str, &str); 2] = [("produce", "kop_server_MESSAGE_PUBLISH"), ("read", "kop_server_MESSAGE_READ")];
+
+/// The counters of requests.
+pub(crate) struct Requests {
+    /// Indexed by API key.
+    apis: Box<[OfApi]>,
+    windows: [Window<LatencyCounts>; QUANTILES.len()],
+}
 
 #[derive(Default)]
 struct OfApi {
     started: AtomicU64,
-    ended: AtomicU64,
+    answered: Ended,
+    abandoned: Ended,
+}
+
+#[derive(Default)]
+struct Ended {
+    count: AtomicU64,
     micros: AtomicU64,
+}
+
+impl Ended {
+    fn add(&self, took: Duration) {
+        self.count.fetch_add(1, Relaxed);
+        self.micros.fetch_add(took.as_micros() as u64, Relaxed);
+    }
 }
 
 impl Requests {
     pub(crate) fn new(offered: &Offered) -> Requests {
         let highest = offered.apis().map(|api| api.key as usize).max().unwrap_or(0);
-        Requests((0..=highest).map(|_| OfApi::default()).collect())
+        Requests { apis: (0..=highest).map(|_| OfApi::default()).collect(), windows: Default::default() }
     }
 
     pub(crate) fn started(&self, key: ApiKey) {
-        self.0[key as usize].started.fetch_add(1, Relaxed);
+        self.apis[key as usize].started.fetch_add(1, Relaxed);
     }
 
-    /// Records that a request has been answered, or that its connection has closed.
-    pub(crate) fn ended(&self, key: ApiKey, took: Duration) {
-        let of_api = &self.0[key as usize];
-        of_api.ended.fetch_add(1, Relaxed);
-        of_api.micros.fetch_add(took.as_micros() as u64, Relaxed);
+    pub(crate) fn answered(&self, key: ApiKey, took: Duration) {
+        self.apis[key as usize].answered.add(took);
+        if key == ApiKey::Produce {
+            LATENCIES.observe("produce", took);
+        }
+    }
+
+    /// Records that the connection of a request has closed before the answer.
+    pub(crate) fn abandoned(&self, key: ApiKey, took: Duration) {
+        self.apis[key as usize].abandoned.add(took);
     }
 
     pub(crate) fn samples(&self, offered: &Offered, out: &mut Vec<Sample>) {
         let mut unanswered = 0;
         for api in offered.apis() {
-            let OfApi { started, ended, micros } = &self.0[api.key as usize];
-            let ended = ended.load(Relaxed);
+            let OfApi { started, answered, abandoned } = &self.apis[api.key as usize];
+            let ended = answered.count.load(Relaxed) + abandoned.count.load(Relaxed);
             unanswered += started.load(Relaxed).saturating_sub(ended);
-            if ended > 0 {
-                let labels = || vec![("request", format!("{:?}", api.key))];
-                let counter = |name, value| Sample { name, kind: "counter", labels: labels(), value };
-                out.push(counter("kop_server_REQUEST_LATENCY_count", ended as f64));
-                out.push(counter("kop_server_REQUEST_LATENCY_sum", micros.load(Relaxed) as f64 / 1000.0));
+            for (success, Ended { count, micros }) in [("true", answered), ("false", abandoned)] {
+                if ended > 0 {
+                    let labels = || vec![("request", format!("{:?}", api.key)), ("success", success.to_owned())];
+                    let counter = |name, value| Sample { name, kind: "counter", labels: labels(), value };
+                    out.push(counter("kop_server_REQUEST_LATENCY_count", count.load(Relaxed) as f64));
+                    out.push(counter("kop_server_REQUEST_LATENCY_sum", micros.load(Relaxed) as f64 / 1000.0));
+                }
             }
         }
         out.push(Sample::gauge("kop_server_REQUEST_QUEUE_SIZE", unanswered));
+        for ((operation, name), window) in QUANTILES.into_iter().zip(&self.windows) {
+            let counts = LATENCIES.counts(operation);
+            let earlier = window.earlier(since_start(), &counts);
+            out.extend([0.5, 0.99, 0.999, 1.0].map(|share| {
+                let value = counts.quantile_since(&earlier, share).map_or(f64::NAN, |seconds| seconds * 1000.0);
+                Sample { name, kind: "summary", labels: vec![("quantile", format!("{share:?}"))], value }
+            }));
+        }
     }
+}
+
+/// Records one read of a partition's log, without the time that a Fetch request waits for messages.
+pub(crate) fn record_read(took: Duration) {
+    LATENCIES.observe("read", took);
 }
 
 /// Appends the sums over all ports.

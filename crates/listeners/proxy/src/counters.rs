@@ -61,6 +61,7 @@ pub(crate) struct Counters {
     pub(crate) partition_requests: Counter,
     /// Requests for the topics of a namespace.
     pub(crate) listings: Counter,
+    pub(crate) http_requests: Counter,
 }
 
 #[derive(Default)]
@@ -91,9 +92,18 @@ impl Counters {
             ("pulsar_proxy_rejected_lookup_requests_total", "counter", self.rejected_lookups.get()),
             ("pulsar_proxy_partitions_metadata_requests_total", "counter", self.partition_requests.get()),
             ("pulsar_proxy_get_topics_of_namespace_requests_total", "counter", self.listings.get()),
+            // The proxy limits only lookups. These requests are limited by the broker.
+            ("pulsar_proxy_rejected_partitions_metadata_requests_total", "counter", 0.0),
+            ("pulsar_proxy_rejected_get_topics_of_namespace_requests_total", "counter", 0.0),
+            ("jetty_requests_total", "counter", self.http_requests.get()),
         ];
         let mut page = Page::default();
-        page.samples(&own.map(|(name, kind, value)| Sample { name, kind, labels: Vec::new(), value }));
+        let own = own.map(|(name, kind, value)| Sample { name, kind, labels: Vec::new(), value });
+        page.samples(&own);
+        // Dashboards also query the names of older releases of Pulsar, which lack the suffix.
+        let without_suffix = |sample: Sample| Some(Sample { name: sample.name.strip_suffix("_total")?, ..sample });
+        let of_proxy = own.into_iter().filter(|sample| sample.name.starts_with("pulsar_proxy_"));
+        page.samples(&of_proxy.filter_map(without_suffix).collect::<Vec<_>>());
         page.samples(more);
         page.registered();
         page.into_text()

@@ -76,6 +76,7 @@ pub(crate) fn router(shared: Arc<Shared>) -> Router {
 }
 
 async fn handle(shared: &Shared, request: Request) -> Result<Response, Refusal> {
+    shared.counters.http_requests.add(1);
     let settings = &shared.settings;
     let refuse = |status, reason: &str| Err(Refusal(status, reason.to_owned()));
     let (mut head, body) = request.into_parts();

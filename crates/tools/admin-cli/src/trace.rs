@@ -25,7 +25,7 @@ Examples:
 
 Exit codes:
   0  The trace or the list was printed
-  1  There is no such trace, or the request failed
+  1  There is no such trace or topic, or the request failed
   2  The command line is wrong
 
 Options:

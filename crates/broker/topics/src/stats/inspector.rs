@@ -4,7 +4,7 @@ use managed_ledger::Now;
 use pulsar_proto::TopicName;
 use rustc_hash::FxHashMap;
 
-use super::{MetricsDetail, PublishCounts, TopicMetrics, TopicStats};
+use super::{MetricsDetail, PublishCounts, TopicMetrics, TopicStats, TopicSummary};
 use crate::topic::{Env, Topic};
 
 /// A view of a shard's open topics. The shard is blocked while it exists. Topics are addressed by key, and the methods
@@ -60,6 +60,10 @@ impl ShardInspector<'_> {
     /// Returns the topic's part of the broker-wide topic statistics.
     pub fn load(&self, key: u64) -> Option<TopicLoad> {
         Some(self.topics.get(&key)?.load(self.env, self.now))
+    }
+
+    pub fn summary(&self, key: u64) -> Option<(TopicName, TopicSummary)> {
+        self.topics.get(&key).map(|topic| (topic.name.clone(), topic.summary(self.now)))
     }
 
     pub fn traffic(&self, key: u64) -> Option<TopicTraffic> {

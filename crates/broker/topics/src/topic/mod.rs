@@ -27,6 +27,7 @@ mod rates;
 mod stats;
 mod storage_metrics;
 mod subscriptions;
+pub(crate) mod summary;
 mod termination;
 mod throttling;
 mod tokens;

@@ -215,7 +215,9 @@ class Instance:
         stats.last_invocation = started = time.time()
         try:
             result = self._function(source.codec.decode(message), context)
-            stats.latency_seconds += time.time() - started
+            took = time.time() - started
+            stats.latency_seconds += took
+            stats.recent_seconds.append(took)
             output = None
             if result is not None and self._output:
                 output = _pulsar.MessageBuilder()

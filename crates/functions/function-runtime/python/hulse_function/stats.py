@@ -16,6 +16,8 @@ from .control import Control
 INTERVAL_SECONDS = 0.25
 MAX_METRICS = 1000
 MAX_METRIC_NAME_BYTES = 200
+QUANTILES = (0.5, 0.9, 0.99, 0.999)
+RECENT_CALLS = 1000
 
 
 def describe(error: BaseException) -> str:
@@ -32,6 +34,7 @@ class Stats:
         self.received = 0
         self.processed = 0
         self.latency_seconds = 0.0
+        self.recent_seconds = collections.deque[float](maxlen=RECENT_CALLS)
         self.last_invocation = 0.0
         self._control = control
         self._lock = threading.Lock()
@@ -72,9 +75,17 @@ class Stats:
             }
             if totals != self._reported:
                 self._reported = totals
-                self._control.send({**totals, **{f"new{kind}Exceptions": list(new) for kind, new in self._new.items()}})
+                exceptions = {f"new{kind}Exceptions": list(new) for kind, new in self._new.items()}
+                self._control.send({**totals, **exceptions, "latencyQuantilesMs": self._quantiles_ms()})
                 for new in self._new.values():
                     new.clear()
+
+    def _quantiles_ms(self) -> list[float] | None:
+        # The copy is atomic, while an iteration would fail if the function's thread appended to the deque.
+        ordered = sorted(self.recent_seconds.copy())
+        if not ordered:
+            return None
+        return [max(0.0, ordered[math.ceil(len(ordered) * share) - 1] * 1000) for share in QUANTILES]
 
     def _record(self, kind: str, text: str) -> None:
         with self._lock:

@@ -206,6 +206,7 @@ fn stats(status: &FunctionStatus, previous: &FunctionStatus, metrics: MetricsDat
     let summary = |(name, sum)| (name, Summary { count: 1, sum: finite(sum) });
     Stats {
         error: None,
+        latency_quantiles_ms: None,
         counters: Counters {
             received: status.received,
             processed: status.processed,

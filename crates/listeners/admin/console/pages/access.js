@@ -2,7 +2,7 @@
 
 import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
-import { badge, button, card, checkbox, empty, facts, heading, input, linkForm, muted, namespaceInput, notice, number, row, table, text } from "../ui.js";
+import { badge, card, changeButton, changeColumn, checkbox, empty, facts, heading, input, linkForm, muted, namespaceInput, notice, row, table, text } from "../ui.js";
 
 const ACTIONS = ["produce", "consume", "functions", "sources", "sinks", "packages"];
 
@@ -28,9 +28,9 @@ export async function access(view) {
   const listing = view.live(async () => card(`Roles in ${namespace}`, table([
     text("Role", ([role]) => role),
     text("May", ([, actions]) => actions.map((/** @type {string} */ action) => [badge(action), " "])),
-    number("Change", ([role, actions]) => row(button("Edit", () => grant(role, actions)), button("Revoke", () => revoke(role), "danger"))),
+    ...changeColumn(([role, actions]) => row(changeButton("Edit", () => grant(role, actions)), changeButton("Revoke", () => revoke(role), "danger"))),
   ], Object.entries(await get(path)).sort(), empty("No role has a permission on this namespace", "Grant a role the right to produce or consume.")),
-  button("Grant", () => grant("", ["consume"]), "primary")), Infinity).catch((error) => {
+  changeButton("Grant", () => grant("", ["consume"]), "primary")), Infinity).catch((error) => {
     if (error.kind !== "denied" && error.kind !== "missing") throw error;
     return notice("warn", "The permissions cannot be listed", error.message);
   });

@@ -2,8 +2,8 @@
 
 import { get, getIfAvailable, namespacePath, request, segment } from "../api.js";
 import { ask } from "../dialog.js";
-import { count, dateTime, rate } from "../format.js";
-import { badge, button, card, empty, h, heading, link, muted, number, row, table, text } from "../ui.js";
+import { count, dateTime, plural, rate } from "../format.js";
+import { badge, card, changeButton, changeColumn, empty, h, heading, link, muted, notice, number, row, table, text, tiles } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
@@ -17,7 +17,9 @@ export async function brokers(view) {
   let own;
   const ownedBy = (/** @type {string} */ id) => getIfAvailable(`brokers/${segment(clusterName)}/${segment(id)}/ownedNamespaces`);
   return [heading("Brokers", [], muted(`Cluster ${clusterName}`)), await view.live(async () => {
-    const [ids, leader, balance] = await Promise.all([get("brokers"), getIfAvailable("brokers/leaderBroker"), getIfAvailable("broker-stats/load-balancer")]);
+    const [ids, leader, balance, report] = await Promise.all([
+      get("brokers"), ...["brokers/leaderBroker", "broker-stats/load-balancer", "broker-stats/load-report"].map(getIfAvailable),
+    ]);
     let owned = null;
     for (const id of own ? [own] : ids) {
       if ((owned = await ownedBy(id))) {
@@ -29,6 +31,11 @@ export async function brokers(view) {
     const load = (title, format) => number(title, (id) => {
       const found = balance.brokers.find((/** @type {Json} */ one) => one.broker === id);
       return found ? format(found) : "–";
+    });
+    /** @type {(title: string, field: string, format: (value: number) => string) => import("../ui.js").Column} */
+    const traffic = (title, field, format) => number(title, ({ namespace, range }) => {
+      const found = report.lastStats[`${namespace}/${range}`];
+      return found ? format(found[field]) : "–";
     });
     // A broker's id contains its plain HTTP port, to which a page that came over TLS must not lead.
     const address = (/** @type {string} */ id) => (id === own || location.protocol !== "http:" ? id : h("a", { href: `http://${id}/console/#/brokers` }, id));
@@ -53,7 +60,8 @@ export async function brokers(view) {
       card("Bundles of this broker", table([
         text("Namespace", ({ namespace }) => link(namespace, "topics", { namespace })),
         text("Hash range", ({ range }) => h("code", {}, range)),
-        number("Change", (bundle) => row(button("Split", () => change(bundle, "Split")), button("Unload", () => change(bundle, "Unload")))),
+        ...(report?.lastStats ? [traffic("Topics", "topics", count), traffic("In/s", "msgRateIn", rate), traffic("Out/s", "msgRateOut", rate)] : []),
+        ...changeColumn((bundle) => row(changeButton("Split", () => change(bundle, "Split")), changeButton("Unload", () => change(bundle, "Unload")))),
       ], Object.keys(owned ?? {}).sort().map(parseBundle), empty("No bundles", "A broker takes a bundle when one of its topics is first used."))),
     ];
   })];
@@ -77,13 +85,30 @@ function change({ namespace, range }, verb) {
 /** @param {import("../ui.js").View} view */
 export async function bookies(view) {
   return [heading("Bookies"), await view.live(async () => {
-    const [states, groups] = await Promise.all([get("bookie-states"), get("bookies/racks-info")]);
+    const [states, groups, figures] = await Promise.all([get("bookie-states"), get("bookies/racks-info"), get("bookie-figures")]);
     const placed = new Map(Object.entries(groups).flatMap(([group, members]) => Object.entries(members).map(([id, info]) => [id, { ...info, group }])));
-    return card("Bookies", table([
-      text("Bookie", (id) => id),
-      text("State", (id) => (Object.hasOwn(states, id) ? badge(...BOOKIE_STATES[states[id]]) : badge("never joined", "warn"))),
-      text("Rack", (id) => placed.get(id)?.rack ?? "–"),
-      text("Group", (id) => placed.get(id)?.group ?? "–"),
-    ], [...new Set([...Object.keys(states), ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")));
+    const [measured, lacking] = [new Map(Object.entries(figures.bookies)), figures.underReplicatedLedgers];
+    const having = (/** @type {string[]} */ ...wanted) => count(Object.values(states).filter((state) => wanted.includes(state)).length);
+    /** @type {(title: string, field: string, format: (value: number) => import("../ui.js").Child) => import("../ui.js").Column} */
+    const figure = (title, field, format) => number(title, (id) => {
+      const value = measured.get(id)?.[field];
+      return typeof value === "number" ? format(value) : "–";
+    });
+    const unanswered = [...measured].filter(([, one]) => one.error).slice(0, 5);
+    return [
+      lacking > 0 && notice("warn", `${plural(lacking, "ledger")} with too few copies`,
+        "Auto-recovery copies their entries to other bookies. If the number does not fall, check that it runs and that a spare bookie is writable."),
+      tiles({ Writable: having("running", "writable"), "Read-only": having("readOnly"), Down: having("down"), "Under-replicated ledgers": count(lacking) }),
+      card("Bookies", [table([
+        text("Bookie", (id) => id),
+        text("State", (id) => (Object.hasOwn(states, id) ? badge(...BOOKIE_STATES[states[id]]) : badge("never joined", "warn"))),
+        text("Rack", (id) => placed.get(id)?.rack ?? "–"),
+        text("Group", (id) => placed.get(id)?.group ?? "–"),
+        figure("Disk used", "diskUsagePercent", (percent) =>
+          row(h("meter", { value: percent, max: 100, low: 75, high: 90, optimum: 0, "aria-hidden": "true" }), `${count(percent)} %`)),
+        figure("Journal fsync p99", "journalSyncP99Ms", (ms) => (ms > 0 ? `${ms.toFixed(ms < 10 ? 2 : 0)} ms` : "idle")),
+      ], [...new Set([...Object.keys(states), ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")),
+      unanswered.map(([id, { error }]) => muted(`${id} gave no figures: ${error}`))]),
+    ];
   })];
 }

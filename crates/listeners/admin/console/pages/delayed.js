@@ -3,7 +3,7 @@
 import { get, request, subscriptionPath } from "../api.js";
 import { ask } from "../dialog.js";
 import { dateTime, duration } from "../format.js";
-import { button, card, empty, h, link, muted, number, table, text } from "../ui.js";
+import { button, card, changeButton, changeColumn, empty, h, link, muted, number, table, text } from "../ui.js";
 
 /** @param {import("../ui.js").View} view @param {import("../api.js").Topic} topic @param {string} name */
 export function delayed(view, topic, name) {
@@ -25,7 +25,7 @@ export function delayed(view, topic, name) {
       text("Message", ({ messageId }) => link(messageId, "topic", { topic: topic.name, tab: "messages", id: messageId })),
       text("Due at", (one) => h("time", {}, dateTime(one.deliverAtTime))),
       number("Due in", (one) => duration((one.deliverAtTime - Date.now()) / 1000)),
-      number("Change", ({ messageId }) => button("Cancel", () => cancel(messageId), "danger")),
+      ...changeColumn(({ messageId }) => changeButton("Cancel", () => cancel(messageId), "danger")),
     ], page.messages, nothing),
     from && go("First page", ""), page.next && go("Next page", page.next), button("Refresh", () => dispatchEvent(new Event("changed"))));
   }, Infinity);

@@ -3,7 +3,7 @@
 import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, plural } from "../format.js";
-import { badge, button, card, empty, h, heading, input, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, empty, h, heading, input, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /**
@@ -71,7 +71,7 @@ export async function functions(view) {
 async function cardOf({ counters, own }, path, name) {
   const [config, status] = await Promise.all([getIfAvailable(path), getIfAvailable(`${path}/status`)]);
   if (!config || !status) return card(name, muted("Its status is not available."));
-  const action = (/** @type {string} */ verb) => button(verb, () => ask(`${verb} ${name}`, verb, [muted("This applies to all of its instances.")], async () => {
+  const action = (/** @type {string} */ verb) => changeButton(verb, () => ask(`${verb} ${name}`, verb, [muted("This applies to all of its instances.")], async () => {
     await request("POST", `${path}/${verb.toLowerCase()}`);
     return `${name} is ${verb === "Stop" ? "stopped" : `${verb.toLowerCase()}ed`}.`;
   }));

@@ -17,7 +17,7 @@ export async function overview(view) {
     reads.add(latencies.read);
     const impaired = Object.keys(bookies ?? {}).filter((id) => bookies[id] === "down" || bookies[id] === "readOnly");
     const { totals } = busiest;
-    traffic.add(totals, totals.msgBacklog);
+    traffic.add(totals, totals.msgBacklog, busiest.time);
     const sorted = (/** @type {string} */ figure, /** @type {string} */ sort) => link(figure, "topics", { sort });
     return [
       impaired.length > 0 && notice("warn", `${plural(impaired.length, "bookie")} cannot take writes`, link(impaired.slice(0, 5).join(", "), "bookies")),

@@ -3,7 +3,7 @@
 import { get, getIfAvailable, ledgersOf, request } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { bytes, count, plural } from "../format.js";
-import { badge, button, card, columns, muted, number, row, table, text, tiles } from "../ui.js";
+import { badge, card, changeButton, columns, muted, number, row, table, text, tiles } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../api.js").Topic} Topic */
@@ -24,13 +24,13 @@ export function storage(view, topic, isAdmin) {
         compaction && card("Compaction", [
           stateOf(compaction),
           muted(compacted?.ledgerId >= 0 ? `The compacted view has ${plural(compacted.entries, "entry")}.` : "Builds a view with the newest message of each key."),
-        ], compaction.status !== "RUNNING" && button("Compact", () => compact(topic))),
+        ], compaction.status !== "RUNNING" && changeButton("Compact", () => compact(topic))),
         offloading && card("Tiered storage", [
           stateOf(offloading),
           muted(offloading.progress
             ? `${bytes(offloading.progress.bytesDone)} of ${bytes(offloading.progress.bytes)} are copied.`
             : closed.length > 0 ? `${plural(closed.length, "closed ledger")} can be offloaded.` : "No closed ledger is left to offload."),
-        ], offloading.status !== "RUNNING" && closed.length > 0 && button("Offload", () => offload(topic, closed, ledgers[ledgers.length - 1]))),
+        ], offloading.status !== "RUNNING" && closed.length > 0 && changeButton("Offload", () => offload(topic, closed, ledgers[ledgers.length - 1]))),
       ),
       card("Ledgers", table([
         text("Ledger", (ledger) => ledger.ledgerId),
@@ -38,7 +38,7 @@ export function storage(view, topic, isAdmin) {
         number("Entries", (ledger) => count(ledger.entries)),
         number("Size", (ledger) => bytes(ledger.size)),
       ], ledgers.toReversed(), muted("The topic has no ledger.")),
-      internal.state === "Terminated" ? badge("terminated", "warn") : isAdmin && button("Terminate", () => terminate(topic), "danger")),
+      internal.state === "Terminated" ? badge("terminated", "warn") : isAdmin && changeButton("Terminate", () => terminate(topic), "danger")),
     ];
   }, 2000);
 }

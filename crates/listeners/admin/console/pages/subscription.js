@@ -5,7 +5,7 @@ import { Traffic, chart } from "../chart.js";
 import { diagnose } from "../diagnosis.js";
 import { ask, askDestructive } from "../dialog.js";
 import { ago, count, dateTime, duration, plural, rate } from "../format.js";
-import { badge, button, card, checkbox, clientColumns, columns, empty, facts, h, heading, href, input, link, linkForm, muted, notice, number, table, tabs, text, tiles, topicLink } from "../ui.js";
+import { badge, card, changeButton, checkbox, clientColumns, columns, empty, facts, h, heading, href, input, link, linkForm, muted, notice, number, table, tabs, text, tiles, topicLink } from "../ui.js";
 import { delayed } from "./delayed.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -103,8 +103,8 @@ export async function subscription(view) {
     });
   return [
     heading(name, [link(topic.namespace, "topics", { namespace: topic.namespace }), topicLink(topic.name, topic.local)],
-      topic.isPersistent && [button("Reset", reset), partitions === 0 && button("Skip", skip), button("Clear backlog", clear, "danger")],
-      button("Delete", remove, "danger")),
+      topic.isPersistent && [changeButton("Reset", reset), partitions === 0 && changeButton("Skip", skip), changeButton("Clear backlog", clear, "danger")],
+      changeButton("Delete", remove, "danger")),
     topic.isPersistent && tabs(view, { "": "Activity", delayed: "Delayed messages" }),
     view.param("tab") !== "delayed" ? await activity() : [
       partitions > 0 && linkForm(view, "Show", { from: "" },

@@ -4,7 +4,7 @@ import { get, namespacePath, request, segment } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { plural } from "../format.js";
 import { policies } from "../policies.js";
-import { button, card, columns, empty, facts, h, heading, href, input, link, linkForm, muted, number, table, text } from "../ui.js";
+import { card, changeButton, columns, empty, facts, h, heading, href, input, link, linkForm, muted, number, table, text } from "../ui.js";
 
 const PAGE = 24;
 
@@ -30,7 +30,7 @@ export async function tenants(view) {
     return `${values.name} is created.`;
   });
   return [
-    heading("Tenants", [], button("Create tenant", create, "primary")),
+    heading("Tenants", [], changeButton("Create tenant", create, "primary")),
     linkForm(view, "Show", {}, input("Name contains", "filter", { type: "search", value: view.param("filter") })),
     list,
   ];
@@ -53,7 +53,7 @@ async function tenantCard(tenant) {
       text("Namespace", (name) => link(name, "namespace", { namespace: name })),
       number("Contents", (name) => link("Topics", "topics", { namespace: name })),
     ], namespaces, muted("No namespaces yet.")),
-  ], namespaces.length === 0 && button("Delete", remove, "danger"), button("Create namespace", create));
+  ], namespaces.length === 0 && changeButton("Delete", remove, "danger"), changeButton("Create namespace", create));
 }
 
 /** @param {import("../ui.js").View} view */
@@ -68,7 +68,7 @@ export async function namespace(view) {
   });
   const go = (/** @type {string} */ title, /** @type {string} */ page) => h("a", { class: "button", href: href(page, { namespace: name }) }, title);
   return [
-    heading(name, [link("Tenants", "tenants")], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), button("Delete", remove, "danger")),
+    heading(name, [link("Tenants", "tenants")], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), changeButton("Delete", remove, "danger")),
     card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
     list,
   ];

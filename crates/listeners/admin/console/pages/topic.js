@@ -7,7 +7,7 @@ import { diagnose } from "../diagnosis.js";
 import { ask, askDestructive } from "../dialog.js";
 import { bytes, count, dateTime, plural, rate } from "../format.js";
 import { policies } from "../policies.js";
-import { badge, button, card, checkbox, clientColumns, empty, facts, h, heading, href, input, link, muted, number, table, tabs, text, tiles, topicLink } from "../ui.js";
+import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, heading, href, input, link, muted, number, table, tabs, text, tiles, topicLink } from "../ui.js";
 import { messages, produce } from "./messages.js";
 import { replicatorColumns } from "./replication.js";
 import { storage } from "./storage.js";
@@ -32,11 +32,11 @@ export async function topic(view) {
   return [
     heading(shown.local, whole.name === shown.name ? crumbs : [...crumbs, topicLink(whole.name, whole.local)],
       isAdmin && [
-        partitions > 0 && button("Add partitions", () => addPartitions(shown, partitions)),
-        button("Unload", () => unload(shown)),
-        whole.name === shown.name && button("Delete", () => remove(shown, partitions), "danger"),
+        partitions > 0 && changeButton("Add partitions", () => addPartitions(shown, partitions)),
+        changeButton("Unload", () => unload(shown)),
+        whole.name === shown.name && changeButton("Delete", () => remove(shown, partitions), "danger"),
       ],
-      shown.isPersistent && button("Produce", () => produce(shown), "primary")),
+      shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
     tabs(view, {
       "": "Activity",
       ...(shown.isPersistent && { messages: "Messages" }),
@@ -76,7 +76,7 @@ function activity(view, topic, partitions) {
         number("Out/s", (one) => rate(one.msgRateOut)),
         number("Backlog", (one) => count(one.msgBacklog)),
       ], subscriptions.sort((a, b) => b.msgBacklog - a.msgBacklog), empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.")),
-      topic.isPersistent && button("Create subscription", () => subscribe(topic))),
+      topic.isPersistent && changeButton("Create subscription", () => subscribe(topic))),
       traffic.charts(),
       card("Producers", table([
         text("Producer", (one) => one.producerName),

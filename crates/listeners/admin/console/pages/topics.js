@@ -3,7 +3,7 @@
 import { administers, parseTopic, request, someNamespaces, topicList } from "../api.js";
 import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
-import { badge, button, card, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink } from "../ui.js";
 
 /** @param {import("../ui.js").View} view */
 export async function topics(view) {
@@ -11,9 +11,11 @@ export async function topics(view) {
   const oninput = (/** @type {Event & {target: HTMLInputElement}} */ event) => {
     history.replaceState(null, "", view.link({ filter: event.target.value, after: "" }));
     clearTimeout(typing);
-    typing = setTimeout(() => dispatchEvent(new Event("changed")), 120);
+    typing = setTimeout(() => dispatchEvent(new Event("changed")), 50);
   };
   let typing = 0;
+  /** What the list shows. @type {{filter: string, time: string} | undefined} */
+  let shown;
   /** @type {(column: import("../ui.js").Column, by: string) => import("../ui.js").Column} */
   const sortable = (column, by) => ({
     ...column,
@@ -25,7 +27,10 @@ export async function topics(view) {
 
   const listing = view.live(async () => {
     const [filter, after] = [view.param("filter"), view.param("after")];
-    const page = await topicList(namespace, { sort, filter, limit: "50", ...(after && { after }) });
+    // A key stroke narrows the list that is shown, so the server need not collect its figures again.
+    const age = shown && shown.filter !== filter && { time: shown.time };
+    const page = await topicList(namespace, { sort, filter, limit: "50", ...(after && { after }), ...age });
+    shown = { filter, time: String(page.time) };
     const nothing = filter
       ? empty("No topic matches", `No name contains "${filter}".`)
       : empty("No topics here", namespace ? "Create one, or just publish to it." : "This broker has no topic loaded. Choose a namespace to see all of its topics.");
@@ -51,7 +56,7 @@ export async function topics(view) {
   });
   const [list, suggestions, mayCreate] = await Promise.all([listing, someNamespaces(), administers(namespace || "public/default")]);
   return [
-    heading("Topics", [], mayCreate && button("Create topic", () => create(namespace || "public/default"), "primary")),
+    heading("Topics", [], mayCreate && changeButton("Create topic", () => create(namespace || "public/default"), "primary")),
     linkForm(view, "Show", { after: "" }, namespaceInput(namespace, suggestions),
       input("Name contains", "filter", { type: "search", value: view.param("filter"), oninput })),
     list,

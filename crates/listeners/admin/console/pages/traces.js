@@ -3,7 +3,7 @@
 import { ApiError, fullTopicName, get, getIfAvailable, parseTopic, request } from "../api.js";
 import { ask, show } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
-import { badge, button, card, empty, facts, h, heading, input, link, linkForm, muted, notice, number, row, svg, table, tabs, text, topicLink } from "../ui.js";
+import { badge, button, card, changeButton, empty, facts, h, heading, input, link, linkForm, muted, notice, number, row, svg, table, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../ui.js").View} View */
@@ -32,7 +32,7 @@ export async function traces(view) {
   const content = position
     ? notice("warn", "Which topic is the message in?", "A message id is looked up in a topic.")
     : await view.live(() => list(`${topic ? `${topic.path}/traces` : "traces"}?${query}`));
-  return [heading("Traces", [], sampling && button("Sampling", changeSampling)), search, tabs(view, { "": "Newest", notable: "Slow and failed" }), content];
+  return [heading("Traces", [], sampling && changeButton("Sampling", changeSampling)), search, tabs(view, { "": "Newest", notable: "Slow and failed" }), content];
 }
 
 /** @param {Json[]} nodes */

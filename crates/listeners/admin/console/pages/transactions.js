@@ -3,7 +3,7 @@
 import { get, request } from "../api.js";
 import { ask } from "../dialog.js";
 import { duration } from "../format.js";
-import { badge, button, card, empty, h, heading, input, link, linkForm, muted, number, table, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, changeColumn, empty, h, heading, input, link, linkForm, muted, number, table, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
@@ -29,7 +29,7 @@ export async function transactions(view) {
         Object.keys(names).map((name) => link(name, "subscription", { topic, name }))))),
       number("Age", (one) => duration((Date.now() - one.openTimestamp) / 1000)),
       number("Times out in", (one) => duration((one.openTimestamp + one.timeoutAt - Date.now()) / 1000)),
-      number("Change", (one) => one.status === "OPEN" && button("Abort", () => abort(one.txnId), "danger")),
+      ...changeColumn((one) => one.status === "OPEN" && changeButton("Abort", () => abort(one.txnId), "danger")),
     ], open.sort((a, b) => a.openTimestamp - b.openTimestamp),
     empty(`No transaction is open for ${seconds} s or longer`, "An open transaction holds back all later messages of the topics that it publishes to.")));
   });

@@ -22,13 +22,20 @@ impl Page {
             stats.decisions.iter().filter(|one| one.action == action && one.succeeded).map(|one| one.count).sum()
         };
         for (name, metric, count) in [
-            ("pulsar_lb_unload_broker_total", "bundleUnloading", stats.relieved_brokers),
-            ("pulsar_lb_unload_bundle_total", "bundleUnloading", done("move")),
-            ("pulsar_lb_bundles_split_total", "bundlesSplit", done("split")),
+            ("pulsar_lb_unload_broker", "bundleUnloading", stats.relieved_brokers),
+            ("pulsar_lb_unload_bundle", "bundleUnloading", done("move")),
+            ("pulsar_lb_bundles_split", "bundlesSplit", done("split")),
         ] {
-            self.family(name, "counter");
-            self.value(name, &[("metric", metric)], count.into());
+            // Dashboards also query the names that end in `_count`.
+            for name in [format!("{name}_total"), format!("{name}_count")] {
+                self.family(&name, "counter");
+                self.value(&name, &[("metric", metric)], count.into());
+            }
         }
+        // Dashboards take the number of a broker's bundles from the size of this cache of Pulsar.
+        self.family("caffeine_cache_estimated_size", "gauge");
+        let owned = broker.owned_bundles().len() as u64;
+        self.value("caffeine_cache_estimated_size", &[("cache", "owned-bundles")], owned.into());
         self.family("hulse_lb_leader", "gauge");
         self.value("hulse_lb_leader", &[], u64::from(stats.is_leader).into());
         self.family("hulse_lb_decisions_total", "counter");

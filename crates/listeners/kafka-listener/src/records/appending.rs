@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use broker::api::{
     BrokerError, BrokerErrorKind, NewProducer, Outbox, Peer, Producer, ProducerSequence, PublishHeader, PublishRefusal,
-    Sequencing, TxnId, ValidPublish, shared_producer,
+    Sequencing, TxnId, ValidPublish, shared_producer, since_start,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -139,6 +139,7 @@ impl Part {
             is_compacted: config.is_compacted,
             limit_bytes,
         };
+        let converting_since = (target.format == EntryFormat::Pulsar).then(since_start);
         let block = match to_entry(&Batch { header, body }, &options) {
             Ok(block) => block,
             Err(error @ BatchError::TooLarge { .. }) => return Err(error),
@@ -148,8 +149,10 @@ impl Part {
             }
         };
         target.next_sequence.fetch_add(header.count.into(), Relaxed);
-        if target.format == EntryFormat::Pulsar {
-            target.partition.counters.converted_in.fetch_add(header.count.into(), Relaxed);
+        if let Some(started) = converting_since {
+            let counters = &target.partition.counters;
+            counters.converted_in.fetch_add(header.count.into(), Relaxed);
+            counters.converting_in_ns.fetch_add((since_start() - started).as_nanos() as u64, Relaxed);
         }
         self.append_time_ms = config.uses_log_append_time.then_some(now_ms);
         let (sequence_id, messages, transaction) = (self.ticket, header.count, *transaction);

@@ -90,6 +90,8 @@ pub(super) struct Counters {
     pub(super) messages_out: AtomicU64,
     pub(super) entries_out: AtomicU64,
     pub(super) converted_out: AtomicU64,
+    pub(super) converting_in_ns: AtomicU64,
+    pub(super) converting_out_ns: AtomicU64,
 }
 
 impl TopicKey {
@@ -218,7 +220,7 @@ impl Partitions {
         self.sweep(since_start());
         let partitions: Vec<_> = self.by_name.lock().values().map(|(partition, _)| Arc::clone(partition)).collect();
         type Select = fn(&Counters) -> &AtomicU64;
-        let families: [(_, Select); 7] = [
+        let families: [(_, Select); 9] = [
             ("kop_server_BYTES_IN", |all| &all.bytes_in),
             ("kop_server_MESSAGE_IN", |all| &all.messages_in),
             ("kop_server_PRODUCE_MESSAGE_CONVERSIONS", |all| &all.converted_in),
@@ -226,6 +228,8 @@ impl Partitions {
             ("kop_server_MESSAGE_OUT", |all| &all.messages_out),
             ("kop_server_ENTRIES_OUT", |all| &all.entries_out),
             ("kop_server_CONSUME_MESSAGE_CONVERSIONS", |all| &all.converted_out),
+            ("kop_server_PRODUCE_MESSAGE_CONVERSIONS_TIME_NANOS", |all| &all.converting_in_ns),
+            ("kop_server_CONSUME_MESSAGE_CONVERSIONS_TIME_NANOS", |all| &all.converting_out_ns),
         ];
         for (name, counter) in families {
             out.extend(partitions.iter().map(|partition| Sample {

@@ -17,7 +17,7 @@ use tracing::warn;
 use super::cache::CacheKey;
 use super::in_background;
 use super::partition::{Failure, Partition, PartitionKey};
-use crate::{Code, Cx, Refusal, Shared};
+use crate::{Code, Cx, Refusal, Shared, metrics};
 
 /// An entry, or a chunked message, may decompress to this many times `maxMessageSize`.
 const MAX_EXPANSION: usize = 8;
@@ -65,7 +65,9 @@ impl OpenLog {
 
     /// Reads about `fetch.max_bytes`, and at least one batch if the log has anything at or after the offset.
     pub(super) async fn read(&mut self, fetch: Fetch, options: ReadOptions) -> Result<Read, FetchError> {
+        let started = since_start();
         let fetched = self.log.fetch(fetch).await?;
+        metrics::record_read(since_start() - started);
         let (mut entries, mut next_offset) = (fetched.entries, fetched.next_offset);
         let codec_bytes = limit_work(&mut entries, &mut next_offset, &options);
         let conversion = Conversion { entries, next_offset, max_bytes: fetch.max_bytes, options };
@@ -144,6 +146,13 @@ impl Conversion {
     /// Converts entries until the limit is reached. If the first visible one is the last chunk of a message, it is
     /// returned instead.
     fn run(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
+        let started = since_start();
+        let converted = self.convert(partition);
+        partition.counters.converting_out_ns.fetch_add((since_start() - started).as_nanos() as u64, Relaxed);
+        converted
+    }
+
+    fn convert(self, partition: &Partition) -> (Read, Option<(FetchedEntry, ChunkedMessage)>) {
         let batches = Vec::with_capacity(self.entries.len());
         let mut read = Read { batches, bytes: 0, messages: 0, next_offset: self.next_offset };
         // Aborted messages are left out, which spares the client from filtering them.

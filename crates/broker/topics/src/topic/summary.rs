@@ -1,0 +1,71 @@
+//! The main figures of a topic, which are cheap enough to collect for every topic of a broker at once.
+
+use managed_ledger::Now;
+use serde::Serialize;
+
+use super::Topic;
+
+/// The main figures of one topic, or the sum of several. The serialized field names are a public interface.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TopicSummary {
+    /// The number of loaded topics or partitions that these figures cover.
+    pub loaded: u64,
+    pub msg_rate_in: f64,
+    pub msg_rate_out: f64,
+    pub msg_in_counter: u64,
+    pub msg_out_counter: u64,
+    pub bytes_in_counter: u64,
+    pub bytes_out_counter: u64,
+    pub msg_backlog: u64,
+    pub storage_size: u64,
+    pub producers: u64,
+    pub subscriptions: u64,
+    pub consumers: u64,
+    pub replicators: u64,
+    pub replication_backlog: u64,
+}
+
+impl TopicSummary {
+    pub fn add(&mut self, other: &Self) {
+        self.loaded += other.loaded;
+        self.msg_rate_in += other.msg_rate_in;
+        self.msg_rate_out += other.msg_rate_out;
+        self.msg_in_counter += other.msg_in_counter;
+        self.msg_out_counter += other.msg_out_counter;
+        self.bytes_in_counter += other.bytes_in_counter;
+        self.bytes_out_counter += other.bytes_out_counter;
+        self.msg_backlog += other.msg_backlog;
+        self.storage_size += other.storage_size;
+        self.producers += other.producers;
+        self.subscriptions += other.subscriptions;
+        self.consumers += other.consumers;
+        self.replicators += other.replicators;
+        self.replication_backlog += other.replication_backlog;
+    }
+}
+
+impl Topic {
+    pub(crate) fn summary(&self, now: Now) -> TopicSummary {
+        let (messages_out, bytes_out) = self.out_counters();
+        let [rate_in, _, rate_out, _] = self.meters.rates.per_second();
+        let subscriptions = &self.consuming.subscriptions;
+        let replicators = self.followers.replication.stats(&self.ledger, &self.publishing, now);
+        TopicSummary {
+            loaded: 1,
+            msg_rate_in: rate_in,
+            msg_rate_out: rate_out,
+            msg_in_counter: self.meters.counters.messages_in,
+            msg_out_counter: messages_out,
+            bytes_in_counter: self.meters.counters.bytes_in,
+            bytes_out_counter: bytes_out,
+            msg_backlog: subscriptions.values().map(|one| self.backlog_entries(one)).sum(),
+            storage_size: self.ledger.stats().bytes,
+            producers: self.publishing.local_producers().count() as u64,
+            subscriptions: subscriptions.len() as u64,
+            consumers: self.consuming.consumers.len() as u64,
+            replicators: replicators.len() as u64,
+            replication_backlog: replicators.values().map(|one| one.replication_backlog).sum(),
+        }
+    }
+}
