@@ -137,10 +137,9 @@ async fn serve(
         ]
         .concat(),
     };
-    let bookie = Arc::clone(&storage.bookie);
+    let log_samples = samples::embedded_bookie(Arc::clone(&storage.bookie), Arc::clone(&storage.disk));
     let context = storage.context(serving, &budget, &offloading);
     let on_initialized = || consistency::record_commits_in_log(&storage.metadata, &storage.bookie);
-    let log_samples = move || samples::log(&bookie.stats());
     let frontend = Frontend::open(ports, deployment, serving, &budget, context, on_initialized, log_samples).await?;
 
     frontend.announce(&format!("data      {}", args.data_dir.display()));
@@ -190,6 +189,7 @@ fn advertised_host(configured: &Host, bind: IpAddr) -> String {
 pub(crate) struct Storage {
     pub(crate) metadata: Arc<EmbeddedStore>,
     pub(crate) bookie: Arc<Bookie>,
+    disk: Arc<RealDisk>,
     access: Arc<dyn BookieAccess>,
     pub(crate) ledgers: Arc<Ledgers>,
     /// The BookKeeper instance id of the cluster that this node forms.
@@ -227,7 +227,7 @@ impl Storage {
             ..BookieConfig::default()
         };
         let accepted = AcceptedLoss { log: args.accept_log_loss, metadata: args.accept_metadata_loss };
-        let (metadata, bookie) = consistency::open(disk, &args.data_dir, bookie_config, accepted).await?;
+        let (metadata, bookie) = consistency::open(disk.clone(), &args.data_dir, bookie_config, accepted).await?;
         let access: Arc<dyn BookieAccess> =
             Arc::new(InProcess::new(Arc::clone(&bookie), budget.reads, max_message_bytes as usize));
         let instance_id = ledger::initialize(&*metadata, &uuid::Uuid::new_v4().to_string()).await?;
@@ -237,7 +237,7 @@ impl Storage {
             ledger::LedgersConfig { verify: ledger::Verify::Identity, ..Default::default() },
             rand::rngs::StdRng::from_os_rng(),
         ));
-        Ok(Self { metadata, bookie, access, ledgers, instance_id })
+        Ok(Self { metadata, bookie, disk, access, ledgers, instance_id })
     }
 
     fn context(&self, keys: &ServingKeys, budget: &Budget, offloading: &Offloading) -> Context {

@@ -5,8 +5,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus::core::Metric as _;
 use prometheus::local::LocalHistogram;
 use prometheus::{HistogramOpts, HistogramVec};
+
+use crate::LatencyCounts;
 
 /// The upper bounds of the buckets. They include the thresholds of the alert rules.
 const BOUNDS_SECONDS: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0];
@@ -28,6 +31,13 @@ impl Latencies {
     /// Records a duration. The series stays for ever, so `value` must be one of a fixed set.
     pub fn observe(&self, value: &'static str, took: Duration) {
         self.series().with_label_values(&[value]).observe(took.as_secs_f64());
+    }
+
+    /// Reads a series of [`Self::observe`].
+    pub fn counts(&self, value: &'static str) -> LatencyCounts {
+        let mut counts = LatencyCounts::default();
+        counts.add(self.series().with_label_values(&[value]).metric().get_histogram());
+        counts
     }
 
     /// Returns a recorder for one thread. The series disappears with its last recorder.

@@ -8,6 +8,8 @@
 mod latencies;
 pub mod log_filter;
 mod page;
+mod readings;
 
 pub use latencies::{Latencies, LocalLatencies};
 pub use page::{Labels, Number, Page, Sample};
+pub use readings::{LatencyCounts, Window};

@@ -152,6 +152,10 @@ fn bookie_families(context: &BookieHttpContext) -> Vec<Family> {
         gauge("bookie_ACTIVE_ENTRY_LOG_SPACE_BYTES", stats.segment_bytes),
         counter("bookie_MAJOR_COMPACTION_TOTAL", compaction.major.runs),
         counter("bookie_MINOR_COMPACTION_TOTAL", compaction.minor.runs),
+        // Dashboards also query these older names.
+        gauge("bookie_storage_ledgers_count", stats.ledgers),
+        counter("bookie_DELETED_LEDGER_COUNT", garbage.deleted.load(Ordering::Relaxed)),
+        counter("bookie_MINOR_COMPACTION_COUNT", compaction.minor.runs),
         counter("bookie_RECLAIMED_COMPACTION_SPACE_BYTES", compaction.reclaimed_by_compaction_bytes),
         counter("bookie_RECLAIMED_DELETION_SPACE_BYTES", compaction.reclaimed_by_deletion_bytes),
         counter("hulse_compaction_merges_total", compaction.merges),
