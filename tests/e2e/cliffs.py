@@ -96,7 +96,36 @@ def holes(server, _, count, measured):
         assert client.stats()["msgBacklog"] == count
 
 
-CASES = {limits: 10_000, passing: 5000, backlogs: 2000, holes: 10_000}
+def written_bytes(server):
+    return int(pathlib.Path(f"/proc/{server.process.pid}/io").read_text().split("write_bytes:")[1].split()[0])
+
+
+def receipts(server, _, count, measured):
+    """acknowledgement receipts, one at a time, beside as many holes"""
+    client = Client(server, "receipts")
+    client.send(range(3 * count))
+    positions = []
+    while len(positions) < 3 * count:
+        kind, message, _ = client.consumer.read()
+        if kind == wire.MESSAGE:
+            positions.append(wire.position(message))
+            if len(positions) % WINDOW == 0:
+                client.consumer.flow(WINDOW)
+
+    def acknowledge(some):
+        for position in some:
+            client.consumer.ack(position, request=1)
+            assert client.consumer.read()[0] == wire.ACK_RESPONSE
+
+    acknowledge(positions[1 : 2 * count : 2])
+    before = written_bytes(server)
+    with measured():
+        acknowledge(positions[2 * count :])
+    assert client.stats()["msgBacklog"] == count
+    print(f"  each wrote {(written_bytes(server) - before) / count / 1000:.1f} KB to the disk", flush=True)
+
+
+CASES = {limits: 10_000, passing: 5000, backlogs: 2000, holes: 10_000, receipts: 10_000}
 
 
 def play(case, count):

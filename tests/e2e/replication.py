@@ -13,9 +13,11 @@ from crashing import XTASK, Cluster  # noqa: E402
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=1000, help="written before; the bookies hold it three times")
-    parser.add_argument("--batch", type=int, default=10, help="rereplicationEntryBatchSize")
+    parser.add_argument("--batch", type=int, help="rereplicationEntryBatchSize")
+    parser.add_argument("--rate", type=int, help="replicationRateByBytes")
     arguments = parser.parse_args()
-    settings = {"autoRecoveryDaemonEnabled": "true", "rereplicationEntryBatchSize": arguments.batch}
+    given = {"rereplicationEntryBatchSize": arguments.batch, "replicationRateByBytes": arguments.rate}
+    settings = {"autoRecoveryDaemonEnabled": "true", **{key: value for key, value in given.items() if value}}
     with tempfile.TemporaryDirectory() as folder:
         running = Cluster(pathlib.Path(folder), **settings)
         for bookie in running.bookies.values():

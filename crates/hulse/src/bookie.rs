@@ -329,7 +329,8 @@ async fn open_storage(
 ) -> Result<Arc<Storage>, AnyError> {
     let log = bookie::BookieConfig {
         recent_bytes: budget.recent,
-        index_cache_bytes: budget.indexes,
+        index_cache_bytes: budget.indexes / 2,
+        summary_bytes: budget.indexes / 2,
         read_ahead_bytes: budget.read_ahead,
         // Queued adds are slices of received requests, so the wire server's budget applies back-pressure before this
         // limit does.

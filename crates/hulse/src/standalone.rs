@@ -216,7 +216,8 @@ impl Storage {
         }
         let bookie_config = BookieConfig {
             recent_bytes: budget.recent_blocks(),
-            index_cache_bytes: budget.index_cache,
+            index_cache_bytes: budget.index_cache / 2,
+            summary_bytes: budget.index_cache / 2,
             // No read-ahead is needed, because the broker reads many entries at once.
             read_ahead_bytes: 0,
             allow_inline_commits: keys.commit_on_io_threads,

@@ -26,6 +26,7 @@ use broker::stats::{
     ConsumerMetrics, MetricsDetail, PUBLISH_US, PublishLatencyStats, QuotaChecks, SubscriptionMetrics, TopicMetrics,
 };
 use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
 use telemetry::{Labels, Number};
 
 use crate::Admin;
@@ -37,7 +38,9 @@ pub(crate) use self::monitoring::monitoring;
 use self::transactions::Transactions;
 
 /// A chunk of the response is sent when it reaches about this size.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 192 << 10;
+/// The capacity of a chunk, which ends only after a whole batch of topics.
+const CHUNK_CAPACITY: usize = 256 << 10;
 /// A chunk is also sent after this many rows, because most rows have no value for most metric families.
 const CHUNK_ROWS: usize = 8192;
 
@@ -71,8 +74,16 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let mut page = Page::new(&broker.config().cluster);
     let (mut sums, mut transactions, mut bundles) = (Sums::default(), Transactions::default(), Bundles::default());
     let mut rows = Vec::new();
-    for batch in broker.open_topics().await {
-        let topics = broker.metrics_of(batch, detail).await;
+    // The batches are listed shard by shard. Working on each part of the list at once keeps all shards busy, and asking
+    // for a second batch keeps them busy while this thread handles the first.
+    let mut batches = broker.open_topics().await.into_iter();
+    let per_shard = batches.len().div_ceil(broker.shards());
+    let parts = (0..broker.shards()).map(|_| {
+        let part: Vec<TopicBatch> = batches.by_ref().take(per_shard).collect();
+        stream::iter(part).map(|batch| broker.metrics_of(batch, detail)).buffered(2)
+    });
+    let mut collected = stream::select_all(parts.collect::<Vec<_>>());
+    while let Some(topics) = collected.next().await {
         for topic in &topics {
             sums.add(topic);
             transactions.topic(topic, settings.topic_metrics);
@@ -81,7 +92,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
             }
         }
         if settings.topic_metrics {
-            rows.push(topics.into_iter().map(Row::of_topic).collect());
+            rows.push(Rows::new(topics.into_iter().map(Row::of_topic).collect()));
         }
     }
     broker.running_coordinators().await.iter().for_each(|(id, stats)| transactions.coordinator(*id, stats));
@@ -106,12 +117,11 @@ async fn scrape(State(admin): State<Admin>) -> Response {
         page.bundles(broker, &bundles);
     }
     if !settings.topic_metrics {
-        rows.extend(
-            sums.namespaces.into_iter().map(|(name, sum)| vec![Row::new(&[("namespace", &name)], sum.metrics)]),
-        );
+        let row = |(name, sum): (String, Sum)| Row::new(&[("namespace", &name)], sum.metrics);
+        rows.extend(sums.namespaces.into_iter().map(|sum| Rows::new(vec![row(sum)])));
     }
     let writer = MetricsWriter { page, rows, family: 0, batch: 0 };
-    let chunks = futures_util::stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
+    let chunks = stream::unfold((writer, scrape_permit), |(mut writer, scrape_permit)| async {
         // Without this yield, a fast client would monopolize the thread that serves all HTTP requests.
         tokio::task::yield_now().await;
         let chunk = writer.next_chunk()?;
@@ -137,7 +147,11 @@ struct Sum {
 impl Sums {
     fn add(&mut self, topic: &TopicMetrics) {
         self.broker.add(topic);
-        self.namespaces.entry(namespace(&topic.topic).to_owned()).or_default().add(topic);
+        let namespace = namespace(&topic.topic);
+        match self.namespaces.get_mut(namespace) {
+            Some(sum) => sum.add(topic),
+            None => self.namespaces.entry(namespace.to_owned()).or_default().add(topic),
+        }
     }
 }
 
@@ -166,11 +180,50 @@ impl Row {
     }
 }
 
+/// The rows of one batch, and which kinds of families they have values for. Looking at a row misses the processor's
+/// cache, and most families have no value for most rows.
+#[derive(Default)]
+struct Rows {
+    rows: Vec<Row>,
+    has_storage: bool,
+    has_subscriptions: bool,
+    has_consumers: bool,
+    has_producers: bool,
+    has_replication: bool,
+}
+
+impl Rows {
+    fn new(rows: Vec<Row>) -> Self {
+        let any = |has: fn(&TopicMetrics) -> bool| rows.iter().any(|row| has(&row.metrics));
+        Self {
+            has_storage: any(|topic| topic.storage.is_some()),
+            has_subscriptions: any(|topic| !topic.subscription_metrics.is_empty()),
+            has_consumers: any(|topic| topic.subscription_metrics.iter().any(|one| !one.consumer_metrics.is_empty())),
+            has_producers: any(|topic| !topic.producer_metrics.is_empty()),
+            has_replication: any(|topic| !topic.replication.is_empty()),
+            rows,
+        }
+    }
+
+    /// Returns the rows, or none if none of them has a value in the family.
+    fn of(&self, family: &Family) -> &[Row] {
+        let has_values = match family {
+            Family::Topic(..) | Family::Quotas(..) => true,
+            Family::Storage(..) => self.has_storage,
+            Family::Subscription(..) | Family::Out(..) => self.has_subscriptions,
+            Family::Consumer(..) => self.has_consumers,
+            Family::Producer(..) => self.has_producers,
+            Family::Replication(..) => self.has_replication,
+        };
+        if has_values { &self.rows } else { &[] }
+    }
+}
+
 /// The state of the streamed response.
 struct MetricsWriter {
     page: Page,
     /// The rows, in the batches in which they were collected.
-    rows: Vec<Vec<Row>>,
+    rows: Vec<Rows>,
     /// Indexes of the next family to write, and of the next batch within that family.
     family: usize,
     batch: usize,
@@ -190,17 +243,21 @@ impl MetricsWriter {
             if self.batch == 0 {
                 self.page.family(family.name(), "gauge");
             }
-            rows.iter().for_each(|row| self.page.values_of(family, row));
-            seen += rows.len();
+            rows.of(family).iter().for_each(|row| self.page.values_of(family, row));
+            seen += 1 + rows.of(family).len();
             self.batch += 1;
             // Free each batch after its last family, because freeing all of them at once would take long.
             if self.family + 1 == FAMILIES.len() {
-                *rows = Vec::new();
+                seen += rows.rows.len();
+                *rows = Rows::default();
             }
         }
-        let chunk = Bytes::copy_from_slice(self.page.text().as_bytes());
-        self.page.clear();
-        Some(chunk)
+        // A short chunk is shrunk, so that a slow client's chunks hold no more memory than they have text.
+        let mut chunk = self.page.take(if self.family < FAMILIES.len() { CHUNK_CAPACITY } else { 0 });
+        if chunk.len() < CHUNK_BYTES {
+            chunk.shrink_to_fit();
+        }
+        Some(chunk.into())
     }
 }
 
@@ -397,12 +454,41 @@ fn namespace(topic: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use broker::stats::ReplicationMetrics;
+
     use super::*;
 
     #[test]
     fn the_namespace_is_cut_out() {
         assert_eq!(namespace("persistent://public/default/t"), "public/default");
         assert_eq!(namespace("persistent://t/n/with-partition-1"), "t/n");
+    }
+
+    #[test]
+    fn rows_are_looked_at_only_for_the_families_in_which_they_have_values() {
+        let consumed = SubscriptionMetrics { consumer_metrics: vec![Default::default()], ..Default::default() };
+        let replicated = ReplicationMetrics {
+            cluster: "there".to_owned(),
+            stats: Default::default(),
+            connected: 1,
+            disconnected: 0,
+        };
+        let topics = [
+            TopicMetrics::default(),
+            TopicMetrics { storage: Some(Box::default()), ..TopicMetrics::default() },
+            TopicMetrics { subscription_metrics: vec![Default::default()], ..TopicMetrics::default() },
+            TopicMetrics { subscription_metrics: vec![consumed], ..TopicMetrics::default() },
+            TopicMetrics { producer_metrics: vec![Default::default()], ..TopicMetrics::default() },
+            TopicMetrics { replication: vec![replicated], ..TopicMetrics::default() },
+        ];
+        for topic in topics {
+            let rows = Rows::new([TopicMetrics::default(), topic].map(Row::of_topic).into());
+            for family in FAMILIES {
+                let mut page = Page::new("here");
+                rows.rows.iter().for_each(|row| page.values_of(family, row));
+                assert_eq!(rows.of(family).is_empty(), page.text().is_empty(), "{}", family.name());
+            }
+        }
     }
 
     #[test]
@@ -414,7 +500,7 @@ mod tests {
             subscription_metrics: vec![SubscriptionMetrics { subscription: "s".to_owned(), ..Default::default() }],
             ..TopicMetrics::default()
         };
-        let portion = |first| (first..first + 10).map(topic).map(Row::of_topic).collect();
+        let portion = |first| Rows::new((first..first + 10).map(topic).map(Row::of_topic).collect());
         let rows = (0..5000).step_by(10).map(portion).collect();
         let mut writing = MetricsWriter { page: Page::new("here"), rows, family: 0, batch: 0 };
         let mut all = String::new();

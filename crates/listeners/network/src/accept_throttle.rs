@@ -10,8 +10,9 @@ use std::task::Poll;
 
 use tokio::sync::Semaphore;
 
-/// Cost units admitted between two polls of the sockets, which is about half a millisecond of work.
-const PER_ROUND: u32 = 16;
+/// Cost units admitted between two polls of the sockets, which is about a quarter of a millisecond of work. A publish
+/// changes tasks several times before its receipt, and may wait for a round each time.
+const PER_ROUND: u32 = 8;
 
 /// The throttle of one shard thread.
 pub(crate) struct AcceptThrottle(Semaphore);
@@ -64,7 +65,7 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_woken_together_proceed_a_few_at_a_time() {
-        for (cost, most) in [(AcceptCost::Plain, 16), (AcceptCost::Handshake, 4)] {
+        for (cost, most) in [(AcceptCost::Plain, 8), (AcceptCost::Handshake, 4)] {
             let (throttle, through) = (Arc::new(AcceptThrottle::new()), Arc::new(AtomicU32::new(0)));
             let (wake, waiting) = (watch::Sender::new(false), Arc::new(AtomicU32::new(0)));
             for _ in 0..1000 {

@@ -208,9 +208,10 @@ impl<F: Framing> Transport<F> {
         }
     }
 
-    /// Waits until the thread has time to close the socket, which is most of the cost of a short connection. Do not
+    /// Waits until the thread has time to close the connection, which is most of the cost of a short connection. Do not
     /// call it for an evicted connection: it has lost its permit, and permits bound the number of open sockets.
     pub async fn throttle_close(&mut self) {
+        self.free_empty_input();
         self.network.accept_throttle(self.shard()).pass(AcceptCost::Plain).await;
     }
 }

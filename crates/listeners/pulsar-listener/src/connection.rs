@@ -177,6 +177,12 @@ impl Connection {
         let span = info_span!("connection", cnx = %self.address);
         match self.serve().instrument(span.clone()).await {
             Ok(shard) => self.move_to(shard),
+            // Thousands of peers may vanish at once, and none of them waits for anything.
+            Err(reason @ CloseReason::Network(Closed::ByPeer | Closed::Lost(_))) => {
+                self.transport.throttle_close().await;
+                self.close(reason).instrument(span).await;
+                self.close_resources();
+            }
             Err(reason) => {
                 let has_permit = !matches!(reason, CloseReason::Network(Closed::Evicted));
                 self.close(reason).instrument(span).await;

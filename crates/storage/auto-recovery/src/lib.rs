@@ -23,6 +23,7 @@
 //! - The periodic checks of all ledgers: `auditor::checks` and `replicas`.
 //! - Which fragments of a ledger are missing: `fragments`; which bookies receive the copies: `replica_placement`.
 //! - Which ledger a worker tries next: `worker::candidates`; how long a ledger waits: `worker::deferrals`.
+//! - How large a batch of copies is, and when it is written: `worker::throttle`.
 //! - Markers and settings in the metadata store: `nodes`; ledger locks: `locks`. Their encoding is in
 //!   `bookkeeper_proto::under_replication`.
 

@@ -43,9 +43,9 @@ pub struct WorkerConfig {
     pub holder: String,
     /// How long a ledger is deferred.
     pub waits: DeferralConfig,
-    /// `rereplicationEntryBatchSize`: the number of entries that are copied in one batch.
+    /// `rereplicationEntryBatchSize`: the maximum number of entries that are copied in one batch.
     pub batch_size: usize,
-    /// `replicationRateByBytes`: the rate limit in bytes per second; `None` means unlimited.
+    /// `replicationRateByBytes`: the rate limit in bytes per second. With `None`, the rate adapts to the bookies.
     pub bytes_per_second: Option<u64>,
     /// `ensemblePlacementPolicy` and its related settings: how widely the replicas of an entry are spread.
     pub policy: Policy,

@@ -289,6 +289,39 @@ fn a_worker_that_is_killed_while_it_copies_leaves_work_for_another() {
     cluster.end();
 }
 
+/// One write of a whole batch can end up in several commits, so the batches are counted by the worker's progress.
+#[test]
+fn batches_are_as_large_as_the_key_and_the_limit_on_bytes_allow() {
+    // An entry has about 48 bytes, so 256 KiB are about 5500 entries.
+    for (ensemble, entries, batch_size, largest) in
+        [(2, 6000, 10_000, 5000..5800), (2, 300, 100, 100..101), (3, 300, 150, 150..151)]
+    {
+        let mut cluster = Cluster::start(4);
+        let ledger = cluster.write_ledger(ensemble, 2, entries);
+        cluster.kill(0);
+        cluster.lock(ledger);
+        let (config, stats) = (WorkerConfig { batch_size, ..worker_config() }, Arc::new(Stats::default()));
+        let mut repairer = Repairer::new(cluster.catalog(), cluster.bookies(), &config, stats.clone());
+        let (mut before, mut most) = (0, 0);
+        let done = cluster.block_on(async {
+            let mut repair = std::pin::pin!(repairer.repair(ledger, false));
+            let watched = std::future::poll_fn(|cx| {
+                let polled = repair.as_mut().poll(cx);
+                let written = stats.worker.entries_written.load(Ordering::Relaxed);
+                most = most.max(written - std::mem::replace(&mut before, written));
+                polled
+            });
+            watched.await.unwrap()
+        });
+        assert_eq!(done.outcome, Outcome::Complete);
+        assert!(largest.contains(&most), "{most} entries in a batch of at most {batch_size}");
+        if entries < 1000 {
+            cluster.check_every_replica(ledger, entries);
+        }
+        cluster.end();
+    }
+}
+
 #[test]
 fn a_stopped_bookie_is_decommissioned_and_a_running_one_is_not() {
     let mut cluster = Cluster::start(4);

@@ -49,7 +49,9 @@ fn main() {
     }
     let segments = bookie.reader().stats().segments;
     let each = (resident_bytes() - empty_bytes) as f64 / (ledgers * entries) as f64;
-    println!("{ledgers} ledgers in {segments} segments: {each:.0} bytes of memory for a ledger in a segment");
+    let summaries = bookie.reader().summary_memory_bytes() as f64 / 1e6;
+    println!("{ledgers} ledgers in {segments} segments: {each:.1} bytes of memory for a ledger in a segment");
+    println!("summaries and lists of segments take {summaries:.1} MB");
     drop(bookie);
 
     let began = Instant::now();

@@ -11,7 +11,7 @@ use crate::stats::Counters;
 impl BookieReader {
     /// Returns what [`BookieReader::read`] would return, or `None` if that requires reading from disk.
     pub fn read_cached(&self, ledger: LedgerId, entry: EntryId) -> Option<Result<Bytes, BookieError>> {
-        let candidates = match self.shared.state.read().candidates(ledger, entry) {
+        let candidates = match self.cached_candidates(ledger, entry)? {
             Ok(candidates) => candidates,
             Err(error) => return Some(Err(error)),
         };

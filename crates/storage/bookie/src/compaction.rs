@@ -25,6 +25,7 @@
 mod choice;
 mod config;
 mod merge;
+mod recount;
 mod status;
 mod switch;
 mod throttle;
@@ -38,15 +39,16 @@ use disk::SyncPoint;
 use self::choice::{Candidate, Limits, Selection};
 pub use self::config::{CompactionConfig, CompactionRate, InterleavedSorting, PeriodicCompaction};
 use self::merge::{Merge, MergeError};
+use self::recount::Recounts;
 pub(crate) use self::status::{CompactionControl, Garbage};
 pub use self::status::{CompactionKind, CompactionStatus, RunStatus};
 use self::switch::Switch;
 use self::throttle::CompactionThrottle;
-use crate::BookieConfig;
 use crate::format::SegmentId;
 use crate::reader::Shared;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier};
 use crate::stats::Counters;
+use crate::{BookieConfig, BookieReader};
 
 /// Makes the sorted tier's directory durable in its parent before anything in it is relied on.
 pub const SYNC_SORTED_FOLDER: SyncPoint = SyncPoint("sorted-folder");
@@ -84,6 +86,7 @@ pub struct Compactor {
     seen: BTreeMap<SegmentId, Duration>,
     /// The sealed log segments that are old and interleaved enough to be sorted.
     interleaved: BTreeSet<SegmentId>,
+    recounts: Recounts,
 }
 
 /// What the compactor is doing with the current merge.
@@ -139,6 +142,7 @@ impl Compactor {
             sweep_at: Duration::ZERO,
             seen: BTreeMap::new(),
             interleaved: BTreeSet::new(),
+            recounts: Recounts::default(),
         }
     }
 
@@ -176,6 +180,10 @@ impl Compactor {
         }
     }
 
+    fn reader(&self) -> BookieReader {
+        BookieReader { shared: self.shared.clone() }
+    }
+
     fn config(&self) -> &CompactionConfig {
         &self.shared.config.compaction
     }
@@ -196,6 +204,9 @@ impl Compactor {
         let (sort_immediately, sorts_interleaved) =
             (self.config().sort_immediately, self.config().interleaved.is_some());
         if sort_immediately && may_retry && self.start_merge(Selection::Log, true) {
+            return Duration::ZERO;
+        }
+        if self.recounts.step(&self.reader(), now.monotonic) {
             return Duration::ZERO;
         }
         if let Some(run) = &self.run {
@@ -255,6 +266,7 @@ impl Compactor {
             let is_due = now.monotonic >= due || is_requested_early && kind == CompactionKind::Minor;
             if is_forced || (is_due && !self.is_held_back(kind)) {
                 self.shared.compaction.began(kind);
+                self.recounts.begin(&self.reader(), now.monotonic);
                 let max_time = periodic.max_run_time.filter(|_| !is_forced);
                 self.run = Some(CompactionRun {
                     kind,
@@ -338,7 +350,7 @@ impl Compactor {
             state.segments.iter().filter(|(_, segment)| segment.tier == Tier::Log && is_candidate(segment))
         {
             let seen = *self.seen.entry(*id).or_insert(now);
-            if now.saturating_sub(seen) >= min_age && mean_run_bytes(&state, segment) < max_run_bytes {
+            if now.saturating_sub(seen) >= min_age && mean_run_bytes(segment) < max_run_bytes {
                 self.interleaved.insert(*id);
             }
         }
@@ -348,7 +360,7 @@ impl Compactor {
     /// much longer.
     fn merge_interleaved(&mut self) -> bool {
         let live_bytes =
-            |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live_bytes);
+            |id: &SegmentId| self.shared.state.read().segments.get(id).map_or(0, |segment| segment.live.bytes());
         let waiting: u64 = self.interleaved.iter().map(live_bytes).sum();
         if waiting < self.batch_bytes() / 2 {
             return false;
@@ -441,13 +453,13 @@ fn candidate(segment: &Segment) -> Candidate {
         // Padding and index are not counted: rewriting the segment would produce them again.
         Tier::Sorted => segment.totals.bytes,
     };
-    let live_share = segment.live_bytes as f64 / segment.totals.bytes.max(1) as f64;
+    let live_share = segment.live.bytes() as f64 / segment.totals.bytes.max(1) as f64;
     Candidate {
         id: segment.stamp.generation,
         tier: segment.tier,
         used_bytes,
         was_filled: segment.end > segment.file_bytes / 2,
-        live_bytes: segment.live_bytes,
+        live_bytes: segment.live.bytes(),
         entries: (segment.totals.entries as f64 * live_share).ceil() as u64,
     }
 }
@@ -460,10 +472,8 @@ pub(crate) fn reclaimable_bytes(state: &LogState, config: &CompactionConfig) -> 
 }
 
 /// Returns the average number of bytes per live ledger in the segment.
-fn mean_run_bytes(state: &LogState, segment: &Segment) -> u64 {
-    let is_live = |id: &bookkeeper_proto::LedgerId| state.ledgers.get(id).is_some_and(|ledger| !ledger.deleted);
-    let ledgers = segment.ledgers().filter(is_live).count() as u64;
-    segment.live_bytes.checked_div(ledgers).unwrap_or(u64::MAX)
+fn mean_run_bytes(segment: &Segment) -> u64 {
+    segment.live.bytes().checked_div(segment.live.runs()).unwrap_or(u64::MAX)
 }
 
 impl Shared {

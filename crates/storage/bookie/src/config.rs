@@ -32,6 +32,9 @@ pub struct BookieConfig {
     pub recent_bytes: usize,
     /// Bytes of index tables of sealed segments kept in memory for reads of old entries.
     pub index_cache_bytes: usize,
+    /// Bytes of summaries of sealed segments kept in memory. A summary takes 16 bytes for each ledger in its segment,
+    /// and those that do not fit are read from disk when they are needed.
+    pub summary_bytes: usize,
     /// Cache size for catch-up reads, in bytes; 0 disables it. Half holds entries read ahead for sequential readers,
     /// and half holds spans of the log that readers of interleaved ledgers share.
     pub read_ahead_bytes: usize,
@@ -64,6 +67,7 @@ impl Default for BookieConfig {
             prefill: true,
             recent_bytes: 8 << 20,
             index_cache_bytes: 8 << 20,
+            summary_bytes: 8 << 20,
             read_ahead_bytes: 16 << 20,
             reserve_bytes: 64 << 20,
             pool_segments: 4,

@@ -115,8 +115,7 @@ impl LogCopy {
             return false;
         }
         let state = self.shared.state.read();
-        let is_dead =
-            |part: &SegmentToCopy| state.segments.get(&part.id).is_some_and(|segment| segment.live_bytes == 0);
+        let is_dead = |part: &SegmentToCopy| state.segments.get(&part.id).is_some_and(|segment| segment.live.is_dead());
         self.parts.iter().any(is_dead)
     }
 

@@ -4,9 +4,11 @@ use bookkeeper_proto::{BookieError, EntryId, LedgerId};
 
 use crate::BookieReader;
 use crate::format::SegmentStamp;
-use crate::index::{SealedRun, Table};
+use crate::index::Table;
 use crate::reader::MAX_ATTEMPTS;
+use crate::run_pages::RunRef;
 use crate::state::Index;
+use crate::summaries::LoadError;
 
 /// A range of entries without gaps, from `first` to `last` inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,8 +17,8 @@ pub struct EntryRun {
     pub last: EntryId,
 }
 
-/// The location of an index table that must be loaded from a segment file.
-type TableLocation = (SegmentStamp, SealedRun);
+/// The location of an index table, or of the run that leads to it, that must be loaded from a segment file.
+type TableLocation = (SegmentStamp, RunRef);
 
 impl BookieReader {
     /// Returns the ids of all stored entries as sorted runs that neither overlap nor touch. A listed entry may still
@@ -34,7 +36,8 @@ impl BookieReader {
                 // A segment may have been recycled since the lookup. It is then no longer among the ledger's segments.
                 Err(_) if attempt < MAX_ATTEMPTS && self.known_runs(ledger)?.1 != to_load => {}
                 Err(error) => return Err(error),
-                Ok(()) => return Ok(merge(runs)),
+                Ok(true) => return Ok(merge(runs)),
+                Ok(false) => {}
             }
         }
     }
@@ -57,11 +60,11 @@ impl BookieReader {
         };
         let mut runs = Vec::new();
         let mut to_load = Vec::new();
-        for segment in found.segments.iter().filter_map(|id| state.segments.get(id)) {
+        for segment in found.segments.iter().filter_map(|id| state.segments.get(&id)) {
             match &segment.index {
                 Index::Open(open) => runs.extend(open.get(&ledger).into_iter().flat_map(|run| runs_of(&run.table))),
-                Index::Sealed(sealed) => match sealed.get(ledger) {
-                    Some(run) if run.is_dense() => runs.push(EntryRun { first: run.first, last: run.last }),
+                Index::Sealed(sealed) => match sealed.find(ledger) {
+                    Some(RunRef::Known(run)) if run.is_dense() => runs.push(run.bounds()),
                     Some(run) => to_load.push((segment.stamp, run)),
                     None => {}
                 },
@@ -70,18 +73,24 @@ impl BookieReader {
         Ok((runs, to_load))
     }
 
+    /// Returns `false` if `to_load` was [outdated](LoadError::Outdated).
     fn load_runs(
         &self,
         ledger: LedgerId,
         to_load: &[TableLocation],
         runs: &mut Vec<EntryRun>,
-    ) -> Result<(), BookieError> {
+    ) -> Result<bool, BookieError> {
         for (stamp, run) in to_load {
-            let table =
-                self.load_table(ledger, stamp, run).map_err(|error| self.failed(ledger, stamp.generation, &error))?;
-            runs.extend(runs_of(&table));
+            let failed = |error| self.failed(ledger, stamp.generation, &error);
+            match self.load_run(ledger, stamp, *run) {
+                Ok(Some(run)) if run.is_dense() => runs.push(run.bounds()),
+                Ok(Some(run)) => runs.extend(runs_of(&self.load_table(ledger, stamp, &run).map_err(failed)?)),
+                Ok(None) => {}
+                Err(LoadError::Outdated) => return Ok(false),
+                Err(LoadError::Failed(error)) => return Err(failed(error)),
+            }
         }
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -2,7 +2,7 @@
 //! ledger in one segment.
 //!
 //! The index of the active segment is in memory (one [`OpenRun`] per ledger). Sealing writes the index into the file
-//! after the last commit, and only one [`SealedRun`] per ledger stays in memory ([`SealedRuns`]).
+//! after the last commit, and at most one [`SealedRun`] per ledger stays in memory (`summaries.rs`).
 //!
 //! On disk the index is a summary (see [`encode`]) followed by one table per ledger. A table whose entry ids have no
 //! gap is *dense*, with 8 bytes per slot (offset u32, length u32). Any other table is *sparse*, with 16 bytes per slot
@@ -14,7 +14,9 @@ use std::io;
 use bookkeeper_proto::{EntryId, LedgerId};
 use rustc_hash::FxHashMap;
 
+use crate::EntryRun;
 use crate::format::{Footer, STATE_LEN, SegmentStamp, StateRecord, round_up};
+use crate::run_pages::RunPages;
 use crate::sealed_runs::SealedRuns;
 
 /// The location of a record in its segment.
@@ -244,10 +246,20 @@ pub(crate) struct SealedRun {
     pub(crate) table_at: u64,
 }
 
-const RUN_LEN: usize = 56;
+pub(crate) const RUN_LEN: usize = 56;
 const SUMMARY_HEAD_LEN: usize = 8;
 
 impl SealedRun {
+    /// The first and last entry. There may be gaps between them.
+    pub(crate) fn bounds(&self) -> EntryRun {
+        EntryRun { first: self.first, last: self.last }
+    }
+
+    /// Whether the entry is within the run's bounds.
+    pub(crate) fn covers(&self, entry: EntryId) -> bool {
+        (self.first..=self.last).contains(&entry)
+    }
+
     pub(crate) fn is_dense(&self) -> bool {
         self.last.0.checked_sub(self.first.0) == Some(i64::from(self.count) - 1)
     }
@@ -261,6 +273,8 @@ impl SealedRun {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) runs: SealedRuns,
+    /// Where `runs` are in the file.
+    pub(crate) pages: RunPages,
     /// The last state of each ledger that has one in this segment.
     pub(crate) states: Vec<StateRecord>,
 }
@@ -313,45 +327,52 @@ pub(crate) fn encode(
         summary.extend_from_slice(&run.checksum.to_le_bytes());
         sealed.push((ledger, run));
     }
+    let pages = RunPages::new(&summary[SUMMARY_HEAD_LEN..], end + SUMMARY_HEAD_LEN as u64, stamp);
     summary.extend_from_slice(&state_bytes);
     assert_eq!(summary.len(), summary_len, "table offsets are computed from the summary's length");
     let footer =
         Footer { end, summary_len: summary_len as u64, summary_checksum: stamp.checksum(&summary), last_sequence };
     summary.extend_from_slice(&tables);
-    (summary, footer, Summary { runs: SealedRuns::new(sealed), states })
+    (summary, footer, Summary { runs: SealedRuns::new(sealed), pages, states })
 }
 
-/// Returns `None` if the bytes do not match the footer's length and checksum.
+/// Returns `None` if the bytes do not match the footer's length and checksum, or are no summary.
 pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer, stamp: &SegmentStamp) -> Option<Summary> {
     if bytes.len() as u64 != footer.summary_len || stamp.checksum(bytes) != footer.summary_checksum {
         return None;
     }
-    let (head, mut rest) = bytes.split_at_checked(SUMMARY_HEAD_LEN)?;
+    let (head, rest) = bytes.split_at_checked(SUMMARY_HEAD_LEN)?;
     let counts: [usize; 2] = std::array::from_fn(|i| read_u32(head, i * 4) as usize);
-    let mut runs = Vec::with_capacity(counts[0].min(rest.len() / RUN_LEN));
-    for _ in 0..counts[0] {
-        let (run, behind) = rest.split_at_checked(RUN_LEN)?;
-        rest = behind;
-        let word = |i: usize| read_u64(run, i * 8);
-        let entry = |i: usize| EntryId(word(i) as i64);
-        let found = SealedRun {
-            first: entry(1),
-            last: entry(2),
-            lac: entry(3),
-            bytes: word(4),
-            table_at: word(5),
-            count: read_u32(run, 48),
-            checksum: read_u32(run, 52),
-        };
-        runs.push((LedgerId(word(0) as i64), found));
+    let (rows, mut rest) = rest.split_at_checked(counts[0].checked_mul(RUN_LEN)?)?;
+    let runs: Vec<(LedgerId, SealedRun)> = rows.chunks_exact(RUN_LEN).map(decode_run).collect();
+    // Pages are found by their first ledger.
+    if !runs.is_sorted_by(|(before, _), (after, _)| before < after) {
+        return None;
     }
-    let mut summary = Summary { runs: SealedRuns::new(runs), states: Vec::new() };
+    let pages = RunPages::new(rows, footer.end + SUMMARY_HEAD_LEN as u64, stamp);
+    let mut summary = Summary { runs: SealedRuns::new(runs), pages, states: Vec::new() };
     for _ in 0..counts[1] {
         let (state, len) = StateRecord::decode(rest)?;
         rest = &rest[len..];
         summary.states.push(state);
     }
     Some(summary)
+}
+
+/// Decodes the row of a summary with which `row` begins.
+pub(crate) fn decode_run(row: &[u8]) -> (LedgerId, SealedRun) {
+    let word = |i: usize| read_u64(row, i * 8);
+    let entry = |i: usize| EntryId(word(i) as i64);
+    let run = SealedRun {
+        first: entry(1),
+        last: entry(2),
+        lac: entry(3),
+        bytes: word(4),
+        table_at: word(5),
+        count: read_u32(row, 48),
+        checksum: read_u32(row, 52),
+    };
+    (LedgerId(word(0) as i64), run)
 }
 
 /// The most that one ledger's state record adds to an index, in bytes.

@@ -65,7 +65,7 @@ impl IndexCache {
 }
 
 /// An approximate LRU cache (second chance). The item inserted last is always kept, even if it exceeds the limit.
-struct Cache<Part, V> {
+pub(crate) struct Cache<Part, V> {
     items: FxHashMap<(TableKey, Part), CacheItem<V>>,
     /// The eviction order, next victim first.
     order: VecDeque<(TableKey, Part)>,
@@ -81,17 +81,17 @@ struct CacheItem<V> {
 }
 
 impl<Part: Copy + Eq + Hash, V> Cache<Part, V> {
-    fn new(limit_bytes: usize) -> Self {
+    pub(crate) fn new(limit_bytes: usize) -> Self {
         Cache { items: FxHashMap::default(), order: VecDeque::new(), bytes: 0, limit_bytes }
     }
 
-    fn get(&mut self, key: TableKey, part: Part) -> Option<&V> {
+    pub(crate) fn get(&mut self, key: TableKey, part: Part) -> Option<&V> {
         let item = self.items.get_mut(&(key, part))?;
         item.is_used = true;
         Some(&item.value)
     }
 
-    fn insert(&mut self, key: TableKey, part: Part, value: V, bytes: usize) {
+    pub(crate) fn insert(&mut self, key: TableKey, part: Part, value: V, bytes: usize) {
         // Two readers may have missed it at once.
         if self.items.contains_key(&(key, part)) {
             return;
@@ -110,7 +110,7 @@ impl<Part: Copy + Eq + Hash, V> Cache<Part, V> {
         self.order.push_back((key, part));
     }
 
-    fn forget(&mut self, segment: SegmentId) {
+    pub(crate) fn forget(&mut self, segment: SegmentId) {
         self.order.retain(|((id, _), _)| *id != segment);
         self.bytes -=
             self.items.extract_if(|((id, _), _), _| *id == segment).map(|(_, kept)| kept.bytes).sum::<usize>();

@@ -39,7 +39,8 @@
 //!   [`BookieStateMachine::mark_end`] distinguishes corruption from a torn write.
 //! - Background scrubbing: `scrub.rs` (what is verified), `storage/scrubbing.rs` (when and how fast).
 //! - Where an entry is in a sealed segment: `index.rs`, `sealed_runs.rs`, `index_cache.rs`. Which segment holds it:
-//!   `overlap.rs`.
+//!   `segment_list.rs`, `overlap.rs`.
+//! - How much of the sealed segments' indexes stays in memory: `summaries.rs`, `run_pages.rs`.
 //! - Read caches: `read_ahead.rs` (one ledger), `span_cache.rs` (interleaved ledgers), `recent.rs` (entries just
 //!   written).
 //! - Compaction and the sorted tier: `compaction.rs`, `compaction/`; the reasons are in `docs/decisions/compaction.md`.
@@ -75,15 +76,18 @@ mod overlap;
 mod read_ahead;
 mod reader;
 mod recent;
+mod run_pages;
 mod scan;
 mod scrub;
 mod sealed_runs;
+mod segment_list;
 mod sorted;
 mod span_cache;
 mod state;
 mod state_machine;
 mod stats;
 mod storage;
+mod summaries;
 
 pub use crate::admission::Admission;
 pub use crate::commit_report::CommitReport;

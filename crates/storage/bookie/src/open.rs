@@ -17,6 +17,7 @@ use crate::corruption::{CorruptRange, SuspectLedgers, Trail};
 use crate::format::{FORMAT_VERSION, Footer, Header, HeaderError, SegmentId, SegmentStamp};
 use crate::index::{Summary, decode_summary};
 use crate::reader::Shared;
+use crate::run_pages::SealedIndex;
 use crate::scan::{Scanned, scan, suspects_before};
 use crate::sorted::sorted_name;
 use crate::state::{CompactionRole, FoundRun, Index, Segment, file_name};
@@ -168,12 +169,12 @@ pub(crate) fn open(
     for (i, next) in found.iter().enumerate() {
         // A sorted segment is replayed at the position of its youngest source.
         while let Some(loaded) = sorted.pop_if(|loaded| loaded.segment.age < next.id) {
-            loaded.apply(&state_machine, &superseded);
+            loaded.apply(&state_machine, &superseded)?;
         }
         tail = load(&mut state_machine, &found, i, superseded.contains(&next.id), before_write, &mut recovered)?;
     }
     while let Some(loaded) = sorted.pop() {
-        loaded.apply(&state_machine, &superseded);
+        loaded.apply(&state_machine, &superseded)?;
     }
     check_for_missing_segments(&state_machine, tail.as_ref())?;
     shared.state.write().fence_suspects();
@@ -434,13 +435,13 @@ pub(crate) fn apply(
     let id = segment.stamp.generation;
     let is_superseded = segment.role == CompactionRole::Superseded;
     let (index, states) = match (summary, scanned) {
-        (Some(summary), _) => (Index::Sealed(summary.runs), summary.states),
+        (Some(summary), _) => (Index::Sealed(SealedIndex::new(summary.runs, summary.pages)), summary.states),
         (None, Some(scanned)) => (Index::Open(scanned.runs), scanned.states.into_values().collect()),
         (None, None) => (Index::Open(FxHashMap::default()), Vec::new()),
     };
     let runs: Vec<(LedgerId, FoundRun)> = match &index {
         Index::Open(runs) => runs.iter().map(|(ledger, run)| (*ledger, FoundRun::from(run))).collect(),
-        Index::Sealed(runs) => runs.iter().map(|(ledger, run)| (ledger, FoundRun::from(&run))).collect(),
+        Index::Sealed(index) => index.known_runs().map(|(ledger, run)| (ledger, FoundRun::from(&run))).collect(),
     };
     segment.set_index(index);
     segment.states = states.iter().map(|state| state.ledger).collect();
@@ -453,6 +454,7 @@ pub(crate) fn apply(
     for record in &states {
         state.apply_state(id, record);
     }
+    state.limit_summaries(state_machine.shared.config.half_of_summary_bytes());
 }
 
 /// Returns a random log number, which differs from other logs' and which clients cannot guess.

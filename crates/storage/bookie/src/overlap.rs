@@ -1,6 +1,8 @@
 //! Narrows down which segments (files of the log) may hold an entry of a ledger, by binary search instead of checking
 //! each of them.
 
+use std::ops::Range;
+
 use bookkeeper_proto::EntryId;
 
 use crate::EntryRun;
@@ -31,29 +33,40 @@ impl Overlap {
         self.0 = self.0.max(u64::try_from(back).unwrap_or(u64::MAX));
     }
 
-    /// Returns the subslice of `segments` (oldest first) outside which no segment holds the entry. `bounds` gives the
-    /// first and last entry in a segment, if known.
-    pub(crate) fn narrow<S>(self, segments: &[S], entry: EntryId, bounds: impl Fn(&S) -> Option<EntryRun>) -> &[S] {
-        let [_, .., youngest] = segments else { return segments };
+    /// Returns the indexes, among a ledger's `count` segments (oldest first), outside which no segment holds the entry.
+    /// `bounds` gives the first and last entry in a segment, if known. It is called only a few times if the entry is
+    /// in the segment `near` or the next.
+    pub(crate) fn narrow(
+        self,
+        count: usize,
+        near: usize,
+        entry: EntryId,
+        bounds: impl Fn(usize) -> Option<EntryRun>,
+    ) -> Range<usize> {
+        if count < 2 {
+            return 0..count;
+        }
         let (entry, overlap) = (i128::from(entry.0), i128::from(self.0));
         // Most reads are at the end of the ledger.
-        if bounds(youngest).is_some_and(|run| entry >= i128::from(run.first.0) + overlap) {
-            return &segments[segments.len() - 1..];
+        if bounds(count - 1).is_some_and(|run| entry >= i128::from(run.first.0) + overlap) {
+            return count - 1..count;
         }
-        let all_from_are_above = |one: &S| bounds(one).is_some_and(|run| i128::from(run.first.0) - overlap > entry);
-        let all_up_to_are_below = |one: &S| bounds(one).is_some_and(|run| i128::from(run.last.0) + overlap < entry);
-        let segments = &segments[..bisect(segments, all_from_are_above)];
-        &segments[bisect(segments, |one| !all_up_to_are_below(one))..]
+        let all_from_are_above = |one| bounds(one).is_some_and(|run| i128::from(run.first.0) - overlap > entry);
+        let all_up_to_are_below = |one| bounds(one).is_some_and(|run| i128::from(run.last.0) + overlap < entry);
+        let end = bisect(count, near, all_from_are_above);
+        bisect(end, end, |one| !all_up_to_are_below(one))..end
     }
 }
 
-/// Returns an index at which `predicate` holds and directly before which it does not, where those elements exist.
-/// Unlike `partition_point`, this holds even if the slice is not partitioned.
-pub(crate) fn bisect<S>(all: &[S], predicate: impl Fn(&S) -> bool) -> usize {
-    let (mut low, mut high) = (0, all.len());
+/// Returns an index up to `count` at which `predicate` holds and directly before which it does not, where those indexes
+/// are below `count`. Unlike `partition_point`, this holds even if the indexes are not partitioned. The first three
+/// probes are at and next to `near`.
+pub(crate) fn bisect(count: usize, near: usize, predicate: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high, mut probes) = (0, count, 0);
     while low < high {
-        let middle = low.midpoint(high);
-        if predicate(&all[middle]) { high = middle } else { low = middle + 1 }
+        let probe = if probes < 3 { near.clamp(low, high - 1) } else { low.midpoint(high) };
+        probes += 1;
+        if predicate(probe) { high = probe } else { low = probe + 1 }
     }
     low
 }
@@ -105,7 +118,8 @@ mod tests {
             for entry in (-1..next + 10).map(EntryId) {
                 let holders =
                     |runs: &[EntryRun]| runs.iter().filter(|run| (run.first..=run.last).contains(&entry)).count();
-                let narrowed = overlap.narrow(&runs, entry, |run| (run.first.0 % 11 > 0).then_some(*run));
+                let bounds = |index: usize| Some(runs[index]).filter(|run| run.first.0 % 11 > 0);
+                let narrowed = &runs[overlap.narrow(runs.len(), rng.random_range(0..25), entry, bounds)];
                 assert_eq!(holders(narrowed), holders(&runs), "seed {seed}, entry {entry} in {runs:?}");
             }
         }
@@ -118,18 +132,23 @@ mod tests {
             (0..10_000).map(|at| run(10 * at - if at == 77 { 3 } else { 0 }, 10 * at + 9)).collect();
         for (entry, expected) in [(0, 0..1), (768, 76..78), (50_005, 5000..5001), (100_000, 9999..10_000)] {
             let asked = Cell::new(0);
-            let bounds = |run: &EntryRun| {
+            let bounds = |index: usize| {
                 asked.set(asked.get() + 1);
-                Some(*run)
+                Some(runs[index])
             };
-            assert_eq!(overlap_of(&runs).narrow(&runs, EntryId(entry), bounds), &runs[expected]);
+            assert_eq!(overlap_of(&runs).narrow(runs.len(), 0, EntryId(entry), bounds), expected);
             assert!(asked.get() < 30, "{} for entry {entry}", asked.get());
+            // A reader that comes from the segment before needs no search.
+            asked.set(0);
+            let near = expected.end.saturating_sub(2);
+            assert_eq!(overlap_of(&runs).narrow(runs.len(), near, EntryId(entry), bounds), expected);
+            assert!(asked.get() < 8, "{} for entry {entry}", asked.get());
         }
     }
 
     #[test]
     fn the_highest_entry_id_does_not_overflow() {
         let runs = [run(i64::MAX, i64::MAX), run(0, 0), run(1, 1)];
-        assert_eq!(overlap_of(&runs).narrow(&runs, EntryId(i64::MAX), |run| Some(*run)), runs);
+        assert_eq!(overlap_of(&runs).narrow(3, 0, EntryId(i64::MAX), |index| Some(runs[index])), 0..3);
     }
 }

@@ -24,12 +24,14 @@ use crate::compaction::{CompactionControl, CompactionKind, CompactionStatus, Gar
 use crate::copying::PinnedSegments;
 use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp};
 use crate::index::{Location, PAGE_BYTES, Pages, SealedRun, Table};
-use crate::index_cache::{CacheLookup, IndexCache};
+use crate::index_cache::{Cache, CacheLookup, IndexCache};
 use crate::read_ahead::{ReadAhead, RecordPosition};
-use crate::scan::scan;
+use crate::scan::{Scanned, scan};
+use crate::sealed_runs::SealedRuns;
 use crate::span_cache::SpanCache;
 use crate::state::{Candidate, LogState, SharedTable, Tier, file_name};
 use crate::stats::{Counters, Stats};
+use crate::summaries::LoadError;
 
 /// The state shared by the log thread, the compactor and readers.
 pub(crate) struct Shared {
@@ -57,6 +59,8 @@ pub(crate) struct Shared {
     /// Buffers for large reads.
     blocks: Arc<BlockPool>,
     tables: Mutex<IndexCache>,
+    /// Pages of evicted runs, by segment and first ledger. It may be locked while `state` is.
+    pub(crate) run_pages: Mutex<Cache<(), SealedRuns>>,
     pub(crate) read_ahead: ReadAhead,
     span_cache: SpanCache,
 }
@@ -344,7 +348,7 @@ impl BookieReader {
             segment_bytes: of(Tier::Log).map(|segment| segment.file_bytes).sum(),
             sorted_segments: of(Tier::Sorted).count() as u64,
             sorted_bytes: of(Tier::Sorted).map(|segment| segment.file_bytes).sum(),
-            live_bytes: state.segments.values().map(|segment| segment.live_bytes).sum(),
+            live_bytes: state.segments.values().map(|segment| segment.live.bytes()).sum(),
             read_only: counters.read_only.load(Relaxed) != 0,
         }
     }
@@ -378,12 +382,28 @@ impl BookieReader {
     }
 
     fn locate(&self, ledger: LedgerId, entry: EntryId) -> Result<EntrySource, ReadAttemptError> {
-        let candidates = self.shared.state.read().candidates(ledger, entry).map_err(ReadAttemptError::Failed)?;
-        for candidate in candidates {
+        loop {
+            if let Some(source) = self.locate_once(ledger, entry)? {
+                return Ok(source);
+            }
+        }
+    }
+
+    /// Returns `None` if a candidate was [outdated](LoadError::Outdated).
+    fn locate_once(&self, ledger: LedgerId, entry: EntryId) -> Result<Option<EntrySource>, ReadAttemptError> {
+        for candidate in self.candidates(ledger, entry).map_err(ReadAttemptError::Failed)? {
             match candidate {
-                Candidate::InMemory(bytes) => return Ok(EntrySource::InMemory(bytes)),
-                Candidate::At(stamp, location) => return Ok(EntrySource::OnDisk(stamp, location)),
+                Candidate::InMemory(bytes) => return Ok(Some(EntrySource::InMemory(bytes))),
+                Candidate::At(stamp, location) => return Ok(Some(EntrySource::OnDisk(stamp, location))),
                 Candidate::InSealedRun(stamp, run) => {
+                    let run = match self.load_run(ledger, &stamp, run) {
+                        Ok(Some(run)) if run.covers(entry) => run,
+                        Ok(_) => continue,
+                        Err(LoadError::Outdated) => return Ok(None),
+                        Err(LoadError::Failed(error)) => {
+                            return Err(ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error)));
+                        }
+                    };
                     let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
                         // The segment may have been freed meanwhile, in which case its ledgers were moved first.
                         let is_there = self.shared.segment_path(stamp.generation).is_some();
@@ -394,7 +414,7 @@ impl BookieReader {
                         }
                     })?;
                     if let Some(location) = table.get(entry) {
-                        return Ok(EntrySource::OnDisk(stamp, location));
+                        return Ok(Some(EntrySource::OnDisk(stamp, location)));
                     }
                 }
             }
@@ -543,7 +563,7 @@ impl BookieReader {
         self.shared.segment_path(segment).map_or_else(|| PathBuf::from(file_name(segment)), |(_, path)| path)
     }
 
-    fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+    pub(crate) fn file(&self, segment: SegmentId, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         {
             let mut files = self.shared.files.lock();
             if let Some(at) = files.iter().position(|open| (open.segment, open.mode) == (segment, mode)) {
@@ -606,18 +626,23 @@ impl BookieReader {
         if let Some(table) = Table::decode(&bytes[..read], run, stamp) {
             return Ok(table);
         }
-        // The index can be rebuilt from the commits, unless the segment was freed and its file reused.
-        let (_, path) = self.shared.segment_path(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
-        tracing::warn!(%ledger, file = %path.display(), offset = run.table_at, "segment index is corrupt; scanning the segment instead");
-        let file_bytes = file.len()?;
-        let file = self.shared.open_segment_file(stamp.generation, OpenMode::Direct)?;
-        let first_sequence = match self.shared.segment_path(stamp.generation) {
-            Some((Tier::Sorted, _)) => Some(1),
-            _ => crate::open::read_header(&file)?.ok().map(|header| header.first_sequence),
-        };
-        let mut scanned = scan(&file, stamp, first_sequence, file_bytes)?;
+        let mut scanned = self.scan_instead_of_index(stamp)?;
         self.mark_corrupt(stamp, &scanned.corrupt);
         Ok(scanned.runs.remove(&ledger).map(|run| run.table).unwrap_or_default())
+    }
+
+    /// Reads the commits of a sealed segment whose index is corrupt. Fails if the segment has been freed.
+    pub(crate) fn scan_instead_of_index(&self, stamp: &SegmentStamp) -> io::Result<Scanned> {
+        let (tier, path) = self.shared.segment_path(stamp.generation).ok_or(io::ErrorKind::NotFound)?;
+        tracing::warn!(file = %path.display(), "segment index is corrupt; scanning the segment instead");
+        let file = self.shared.open_segment_file(stamp.generation, OpenMode::Direct)?;
+        let first_sequence = match tier {
+            Tier::Sorted => Some(1),
+            Tier::Log => crate::open::read_header(&file)?.ok().map(|header| header.first_sequence),
+        };
+        let mut scanned = scan(&file, stamp, first_sequence, file.len()?)?;
+        scanned.corrupt.extend(self.shared.state.read().lost_tail(stamp.generation, scanned.end));
+        Ok(scanned)
     }
 }
 
@@ -628,6 +653,7 @@ impl Shared {
             read_ahead: ReadAhead::new(config.read_ahead_bytes / 2),
             span_cache: SpanCache::new(config.read_ahead_bytes / 2),
             tables: Mutex::new(IndexCache::new(config.index_cache_bytes)),
+            run_pages: Mutex::new(Cache::new(config.half_of_summary_bytes())),
             config,
             disk,
             sorted_disk,
@@ -693,6 +719,7 @@ impl Shared {
         self.files.lock().retain(|open| open.segment != segment);
         self.span_cache.forget(segment);
         self.tables.lock().forget(segment);
+        self.run_pages.lock().forget(segment);
     }
 }
 

@@ -17,6 +17,7 @@ use crate::format::{SegmentId, SegmentStamp, round_up};
 use crate::index::{SealedRun, Table};
 use crate::open::{read_header, read_index, read_sorted_header};
 use crate::reader::is_record_of;
+use crate::run_pages::SealedIndex;
 use crate::scan::scan;
 use crate::sealed_runs::SealedRuns;
 use crate::state::{Index, Tier};
@@ -79,7 +80,7 @@ struct SealedSegment {
     file_bytes: u64,
     /// Where its commits end.
     end: u64,
-    runs: SealedRuns,
+    index: SealedIndex,
 }
 
 impl BookieReader {
@@ -155,10 +156,14 @@ impl BookieReader {
             found.push(finding(index, CorruptPart::Index, Vec::new()));
         }
         let mut hit: Vec<Vec<(LedgerId, EntryId)>> = vec![Vec::new(); ranges.len()];
-        let mut bad_tables = 0;
-        for (ledger, run) in sealed.runs.iter() {
+        let runs = match &sealed.index.runs {
+            Some(runs) => Some(runs.clone()),
+            None => sealed.index.pages.read_all(&file, &sealed.stamp)?,
+        };
+        let mut is_incomplete = runs.is_none();
+        for (ledger, run) in runs.iter().flat_map(SealedRuns::iter) {
             let Some(table) = read_table(&file, &run, &sealed.stamp)? else {
-                bad_tables += 1;
+                is_incomplete = true;
                 found.push(finding((run.table_at, run.table_len() as u64), CorruptPart::Index, Vec::new()));
                 continue;
             };
@@ -181,9 +186,11 @@ impl BookieReader {
             entries.retain(|(ledger, entry)| self.is_served_from(*ledger, *entry, id));
             found.push(finding(range, CorruptPart::Commits, entries));
         }
-        if bad_tables > 0 && !scanned.corrupt.is_empty() {
+        if is_incomplete {
             // Neither the index nor the commits list everything that the segment held.
-            self.mark_corrupt(&sealed.stamp, &scanned.corrupt);
+            let mut corrupt = scanned.corrupt;
+            corrupt.extend(self.shared.state.read().lost_tail(id, scanned.end));
+            self.mark_corrupt(&sealed.stamp, &corrupt);
         }
         Ok(found)
     }
@@ -191,35 +198,47 @@ impl BookieReader {
     fn sealed(&self, id: SegmentId) -> Option<SealedSegment> {
         let state = self.shared.state.read();
         let segment = state.segments.get(&id)?;
-        let Index::Sealed(runs) = &segment.index else { return None };
+        let Index::Sealed(index) = &segment.index else { return None };
         Some(SealedSegment {
             stamp: segment.stamp,
             file_bytes: segment.file_bytes,
             end: segment.end,
-            runs: runs.clone(),
+            index: index.clone(),
         })
     }
 
     /// Whether the entry is live and may be served from this segment.
     fn is_served_from(&self, ledger: LedgerId, entry: EntryId, segment: SegmentId) -> bool {
-        let state = self.shared.state.read();
-        let Some(found) = state.ledgers.get(&ledger).filter(|ledger| !ledger.deleted) else { return false };
         // An entry that was written twice is read from the newer segment. Only the bounds of sealed runs are checked,
         // so too many entries may be reported, but never too few.
-        let newer = found.segments.iter().rev().take_while(|id| **id != segment);
-        found.segments.contains(&segment)
-            && !newer.filter_map(|id| state.segments.get(id)).any(|newer| match &newer.index {
-                Index::Open(runs) => runs.get(&ledger).is_some_and(|run| run.table.get(entry).is_some()),
-                Index::Sealed(runs) => {
-                    runs.get(ledger).is_some_and(|run| run.is_dense() && (run.first..=run.last).contains(&entry))
+        let mut newer_runs = Vec::new();
+        {
+            let state = self.shared.state.read();
+            let Some(found) = state.ledgers.get(&ledger).filter(|ledger| !ledger.deleted) else { return false };
+            let mut newer = found.segments.iter().skip_while(|id| *id != segment);
+            if newer.next().is_none() {
+                return false;
+            }
+            for newer in newer.filter_map(|id| state.segments.get(&id)) {
+                match &newer.index {
+                    Index::Open(runs) if runs.get(&ledger).is_some_and(|run| run.table.get(entry).is_some()) => {
+                        return false;
+                    }
+                    Index::Open(_) => {}
+                    Index::Sealed(index) => newer_runs.extend(index.find(ledger).map(|run| (newer.stamp, run))),
                 }
-            })
+            }
+        }
+        let mut newer_runs =
+            newer_runs.into_iter().filter_map(|(stamp, run)| self.load_run(ledger, &stamp, run).ok()?);
+        !newer_runs.any(|run| run.is_dense() && run.covers(entry))
     }
 
     pub(crate) fn mark_corrupt(&self, stamp: &SegmentStamp, corrupt: &[CorruptRange]) {
         let mut state = self.shared.state.write();
         if let Some(segment) = state.segments.get_mut(&stamp.generation)
             && segment.corrupt.is_empty()
+            && !corrupt.is_empty()
             && matches!(segment.index, Index::Sealed(_))
         {
             segment.corrupt = corrupt.to_vec();
@@ -236,7 +255,7 @@ fn read_table(file: &Arc<dyn DiskFile>, run: &SealedRun, stamp: &SegmentStamp) -
 
 /// Reads around the page cache, which may hold a good copy of data that is corrupt on disk. Returns fewer bytes only at
 /// the end of the file.
-fn read_aligned(file: &Arc<dyn DiskFile>, start: u64, end: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_aligned(file: &Arc<dyn DiskFile>, start: u64, end: u64) -> io::Result<Vec<u8>> {
     let from = start / BLOCK as u64 * BLOCK as u64;
     let mut blocks = AlignedBuf::zeroed(round_up(end - from) as usize);
     let read = file.read_at(&mut blocks, from)?;

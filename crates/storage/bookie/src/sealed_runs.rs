@@ -1,8 +1,8 @@
 //! The compact in-memory form of a sealed segment's runs. A *run* summarizes the entries of one ledger in one segment
 //! file: their id range, and where their index table is.
 //!
-//! Each segment has one row per ledger for as long as the segment exists, so a backlog over ten thousand topics has
-//! millions of rows. Rows are therefore delta-encoded into about 15 bytes each, and a lookup decodes a few of them.
+//! Each segment has one row per ledger, so a backlog over ten thousand topics has millions of rows. To keep many of
+//! them in memory, rows are delta-encoded into about 15 bytes each, and a lookup decodes a few of them.
 
 use bookkeeper_proto::{EntryId, LedgerId};
 use bytes::{Buf, BufMut};
@@ -51,9 +51,8 @@ impl SealedRuns {
         (found == ledger).then_some(run)
     }
 
-    /// The number of rows, rounded up to a whole group.
-    pub(crate) fn rows(&self) -> usize {
-        self.groups.len() * GROUP_ROWS
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.rows.len() + size_of_val(&*self.groups)
     }
 
     /// Iterates in order of ledger id.
@@ -136,6 +135,6 @@ mod tests {
             (LedgerId(1_000_000 + 2 * index), SealedRun { table_at: (60 << 20) + 48 * index as u64, ..run })
         };
         let runs = SealedRuns::new((0..10_000).map(row).collect());
-        assert_eq!((runs.rows.len() + size_of_val(&*runs.groups)).div_ceil(10_000), 16);
+        assert_eq!(runs.memory_bytes().div_ceil(10_000), 16);
     }
 }

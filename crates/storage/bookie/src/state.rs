@@ -6,8 +6,9 @@
 //! afterwards. A *state record* stores a ledger's master key, fence, explicit LAC and deletion (its tombstone).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bookkeeper_proto::{BookieError, EntryId, LedgerId, MasterKey};
 use bytes::Bytes;
@@ -19,8 +20,10 @@ use crate::format::{RECORD_HEAD_LEN, SegmentId, SegmentSet, SegmentStamp, StateR
 use crate::index::{Location, OpenRun, SealedRun, Table};
 use crate::overlap::{Overlap, bisect};
 use crate::recent::RecentCommits;
-use crate::sealed_runs::SealedRuns;
+use crate::run_pages::{RunPage, RunPages, RunRef, SealedIndex};
+use crate::segment_list::SegmentList;
 use crate::sorted::{SortedHeader, sorted_name};
+use crate::summaries::Live;
 
 /// A reserved ledger whose explicit LAC holds the number of `Bookie::store_counter`. It is hidden from ledger listings
 /// and is not tracked in trails.
@@ -42,7 +45,9 @@ pub(crate) struct Ledger {
     /// The position of the record of `last`, or some position before it.
     pub(crate) last_at: (SegmentId, u32),
     /// The segments with entries of this ledger, oldest first. Empty once the ledger is deleted.
-    pub(crate) segments: Vec<SegmentId>,
+    pub(crate) segments: SegmentList,
+    /// The index in `segments` at which the last search for an older entry ended, and the next begins.
+    read_near: AtomicU32,
     /// How far the entry ranges of `segments` overlap.
     pub(crate) overlap: Overlap,
     /// The number of segments that hold any record of this ledger, including freed ones that a crash could bring back.
@@ -61,7 +66,8 @@ impl Ledger {
             header_lac: EntryId::NONE,
             last: EntryId::NONE,
             last_at: (SegmentId(0), 0),
-            segments: Vec::new(),
+            segments: SegmentList::default(),
+            read_near: AtomicU32::new(0),
             overlap: Overlap::default(),
             holders: 0,
             saved_in: None,
@@ -93,8 +99,8 @@ pub(crate) fn lac_of_blob(blob: &[u8]) -> Option<EntryId> {
 pub(crate) enum Index {
     /// The whole index is in memory.
     Open(FxHashMap<LedgerId, OpenRun>),
-    /// The tables are in the file; memory holds only their locations.
-    Sealed(SealedRuns),
+    /// The tables are in the file; memory holds at most their locations.
+    Sealed(SealedIndex),
 }
 
 /// The tier that a segment belongs to.
@@ -153,8 +159,7 @@ pub(crate) struct Segment {
     /// The sequence number of its last commit.
     pub(crate) last_sequence: u64,
     pub(crate) index: Index,
-    /// Length of the records of entries whose ledgers are not deleted.
-    pub(crate) live_bytes: u64,
+    pub(crate) live: Live,
     /// Valid only once the segment receives no more commits.
     pub(crate) totals: Totals,
     /// Ledgers with a state record in it, current or not.
@@ -175,7 +180,7 @@ impl Segment {
             end,
             last_sequence,
             index: Index::Open(FxHashMap::default()),
-            live_bytes: 0,
+            live: Live::default(),
             totals: Totals::default(),
             states: BTreeSet::new(),
             corrupt: Vec::new(),
@@ -204,30 +209,51 @@ impl Segment {
         (self.age, self.stamp.generation)
     }
 
-    fn has_run(&self, ledger: LedgerId) -> bool {
-        self.bounds(ledger).is_some()
+    /// Returns the pages of the runs if they are evicted, that is, only in the file.
+    pub(crate) fn evicted_pages(&self) -> Option<&RunPages> {
+        match &self.index {
+            Index::Sealed(SealedIndex { pages, runs: None }) => Some(pages),
+            Index::Sealed(_) | Index::Open(_) => None,
+        }
     }
 
-    /// The ledger's first and last entry in this segment. There may be gaps between them.
-    fn bounds(&self, ledger: LedgerId) -> Option<EntryRun> {
+    /// The memory that evicting the runs would free, in bytes.
+    pub(crate) fn summary_bytes(&self) -> usize {
+        match &self.index {
+            Index::Sealed(SealedIndex { runs: Some(runs), .. }) => runs.memory_bytes(),
+            Index::Sealed(_) | Index::Open(_) => 0,
+        }
+    }
+
+    /// The ledger's first and last entry in this segment. There may be gaps between them. `on_page` is asked for an
+    /// evicted run.
+    pub(crate) fn bounds(
+        &self,
+        ledger: LedgerId,
+        on_page: impl FnOnce(&SegmentStamp, &RunPage) -> Option<SealedRun>,
+    ) -> Option<EntryRun> {
         match &self.index {
             Index::Open(runs) => runs.get(&ledger).map(|run| EntryRun { first: run.first, last: run.last }),
-            Index::Sealed(runs) => runs.get(ledger).map(|run| EntryRun { first: run.first, last: run.last }),
+            Index::Sealed(index) => match index.find(ledger)? {
+                RunRef::Known(run) => Some(run.bounds()),
+                RunRef::OnPage(page) => on_page(&self.stamp, &page).map(|run| run.bounds()),
+            },
         }
     }
 
-    pub(crate) fn run_bytes(&self, ledger: LedgerId) -> u64 {
+    /// The length of the ledger's records, or `None` if it has no run in memory.
+    fn run_bytes(&self, ledger: LedgerId) -> Option<u64> {
         match &self.index {
-            Index::Open(runs) => runs.get(&ledger).map_or(0, |run| run.bytes),
-            Index::Sealed(runs) => runs.get(ledger).map_or(0, |run| run.bytes),
+            Index::Open(runs) => runs.get(&ledger).map(|run| run.bytes),
+            Index::Sealed(index) => index.runs.as_ref()?.get(ledger).map(|run| run.bytes),
         }
     }
 
-    /// The ledgers with entries in this segment.
-    pub(crate) fn ledgers(&self) -> Box<dyn Iterator<Item = LedgerId> + '_> {
+    /// The ledgers with a run in memory, each with the length of its records.
+    pub(crate) fn run_sizes(&self) -> Box<dyn Iterator<Item = (LedgerId, u64)> + '_> {
         match &self.index {
-            Index::Open(runs) => Box::new(runs.keys().copied()),
-            Index::Sealed(runs) => Box::new(runs.iter().map(|(ledger, _)| ledger)),
+            Index::Open(runs) => Box::new(runs.iter().map(|(ledger, run)| (*ledger, run.bytes))),
+            Index::Sealed(index) => Box::new(index.known_runs().map(|(ledger, run)| (ledger, run.bytes))),
         }
     }
 
@@ -235,28 +261,29 @@ impl Segment {
     pub(crate) fn ledger_count(&self) -> usize {
         let runs = match &self.index {
             Index::Open(runs) => runs.len(),
-            Index::Sealed(runs) => runs.rows(),
+            Index::Sealed(index) => index.pages.rows(),
         };
         runs + self.states.len()
     }
 
-    /// Installs the complete index and returns the previous one.
+    /// Installs the complete index, with all runs in memory, and returns the previous one.
     pub(crate) fn set_index(&mut self, index: Index) -> Index {
         self.totals = match &index {
             Index::Open(runs) => Totals::of(runs.values().map(|run| (run.table.len() as u64, run.bytes))),
-            Index::Sealed(runs) => Totals::of(runs.iter().map(|(_, run)| (u64::from(run.count), run.bytes))),
+            Index::Sealed(index) => Totals::of(index.known_runs().map(|(_, run)| (u64::from(run.count), run.bytes))),
         };
         std::mem::replace(&mut self.index, index)
     }
 
-    pub(crate) fn has_records_of(&self, ledger: LedgerId) -> bool {
-        self.has_run(ledger) || self.states.contains(&ledger)
+    /// The runs must not be evicted. Those of a segment that has taken the last commit never are.
+    fn has_records_of(&self, ledger: LedgerId) -> bool {
+        self.run_bytes(ledger).is_some() || self.states.contains(&ledger)
     }
 
-    /// All ledgers with a record in it.
+    /// All ledgers with a state record in it, or with a run in memory.
     pub(crate) fn ledgers_with_records(&self) -> Vec<LedgerId> {
-        let without_entries = self.states.iter().filter(|ledger| !self.has_run(**ledger));
-        self.ledgers().chain(without_entries.copied()).collect()
+        let without_entries = self.states.iter().filter(|ledger| self.run_bytes(**ledger).is_none());
+        self.run_sizes().map(|(ledger, _)| ledger).chain(without_entries.copied()).collect()
     }
 }
 
@@ -266,7 +293,7 @@ pub(crate) enum Candidate {
     InMemory(Bytes),
     At(SegmentStamp, Location),
     /// The entry may be in this run; the run's table in the file must be consulted.
-    InSealedRun(SegmentStamp, SealedRun),
+    InSealedRun(SegmentStamp, RunRef),
 }
 
 /// The in-memory state of the whole log.
@@ -281,6 +308,8 @@ pub(crate) struct LogState {
     /// Contains at least every segment that has corrupt ranges.
     pub(crate) corrupt: BTreeSet<SegmentId>,
     pub(crate) recent: RecentCommits,
+    /// At least the sum of [`Segment::summary_bytes`]. Freed segments count until the next eviction.
+    pub(crate) summary_bytes: usize,
 }
 
 impl LogState {
@@ -292,6 +321,7 @@ impl LogState {
             unrecorded_sorted: BTreeSet::new(),
             corrupt: BTreeSet::new(),
             recent: RecentCommits::default(),
+            summary_bytes: 0,
         }
     }
 
@@ -321,10 +351,15 @@ impl LogState {
     pub(crate) fn mark_deleted(&mut self, id: LedgerId) {
         let Some(ledger) = self.ledgers.get_mut(&id) else { return };
         ledger.deleted = true;
-        for segment in std::mem::take(&mut ledger.segments) {
-            if let Some(segment) = self.segments.get_mut(&segment) {
-                segment.live_bytes = segment.live_bytes.saturating_sub(segment.run_bytes(id));
-            }
+        for segment in std::mem::take(&mut ledger.segments).iter() {
+            self.remove_run(segment, id);
+        }
+    }
+
+    /// Records that the ledger no longer lists the segment.
+    fn remove_run(&mut self, segment: SegmentId, id: LedgerId) {
+        if let Some(segment) = self.segments.get_mut(&segment) {
+            segment.live.remove_run(segment.run_bytes(id));
         }
     }
 
@@ -345,15 +380,17 @@ impl LogState {
         runs.entry(id).or_insert_with(OpenRun::new).insert(entry, lac, location, record_bytes);
         // An add may share a commit with the deletion of its ledger, in which case the entry is dead from the start.
         if !ledger.deleted {
-            found.live_bytes += record_bytes;
             ledger.overlap.note(entry, ledger.last);
             if entry >= ledger.last {
                 ledger.last = entry;
                 ledger.last_at = (segment, location.offset);
             }
             ledger.header_lac = ledger.header_lac.max(lac);
-            if ledger.segments.last() != Some(&segment) {
+            if ledger.segments.last() == Some(segment) {
+                found.live.add_bytes(record_bytes);
+            } else {
                 ledger.segments.push(segment);
+                found.live.add_run(record_bytes);
             }
         }
     }
@@ -376,39 +413,58 @@ impl LogState {
         }
         ledger.header_lac = ledger.header_lac.max(run.lac);
         ledger.segments.push(segment);
-        found.live_bytes += run.bytes;
+        found.live.add_run(run.bytes);
     }
 
     /// Switches a ledger from the merge's sources to the sorted segment, which must be durable, in `segments`, and
-    /// already counted among the ledger's holders.
-    pub(crate) fn move_run(&mut self, id: LedgerId, sorted: SegmentId, sources: &BTreeSet<SegmentId>) {
+    /// already counted among the ledger's holders. `before` are the bounds of the ledger's entries in
+    /// [`LogState::segment_before`], if there is such a segment.
+    pub(crate) fn move_run(
+        &mut self,
+        id: LedgerId,
+        sorted: SegmentId,
+        sources: &BTreeSet<SegmentId>,
+        before: Option<EntryRun>,
+    ) {
         let Some(ledger) = self.ledgers.get_mut(&id).filter(|ledger| !ledger.deleted) else { return };
-        let moved: Vec<SegmentId> = ledger.segments.extract_if(.., |segment| sources.contains(segment)).collect();
-        for source in moved {
-            if let Some(source) = self.segments.get_mut(&source) {
-                source.live_bytes = source.live_bytes.saturating_sub(source.run_bytes(id));
+        let (moved, mut kept): (Vec<_>, Vec<_>) = ledger.segments.iter().partition(|one| sources.contains(one));
+        if let Some(new) = self.segments.get_mut(&sorted) {
+            assert!(new.evicted_pages().is_none(), "the runs of a merge's output stay in memory during the switch");
+            if let (Some(bounds), Some(bytes)) = (new.bounds(id, |_, _| None), new.run_bytes(id)) {
+                new.live.add_run(bytes);
+                let age = new.by_age();
+                let is_older = |other: &SegmentId| self.segments.get(other).is_some_and(|other| other.by_age() < age);
+                kept.insert(kept.partition_point(is_older), sorted);
+                if let Some(before) = before {
+                    ledger.overlap.note_merged(bounds.first, before);
+                }
             }
         }
-        let Some(new) = self.segments.get_mut(&sorted) else { return };
-        let Some(EntryRun { first, .. }) = new.bounds(id) else { return };
-        new.live_bytes += new.run_bytes(id);
-        let age = new.by_age();
-        let is_older = |other: &SegmentId| self.segments.get(other).is_some_and(|other| other.by_age() < age);
-        let at = ledger.segments.partition_point(is_older);
-        if let Some(before) = ledger.segments[..at].iter().rev().find_map(|other| self.segments.get(other)?.bounds(id))
-        {
-            ledger.overlap.note_merged(first, before);
-        }
-        ledger.segments.insert(at, sorted);
+        ledger.segments = kept.into_iter().collect();
+        moved.into_iter().for_each(|source| self.remove_run(source, id));
+    }
+
+    /// Returns the segment that will precede `sorted` among the ledger's segments once it has replaced `sources`.
+    pub(crate) fn segment_before(
+        &self,
+        ledger: &Ledger,
+        sorted: SegmentId,
+        sources: &BTreeSet<SegmentId>,
+    ) -> Option<&Segment> {
+        let age = self.segments.get(&sorted)?.by_age();
+        let at = |index| self.segments.get(&ledger.segments.get(index)?);
+        let older = bisect(ledger.segments.len(), 0, |index| at(index).is_some_and(|one| one.by_age() >= age));
+        (0..older).rev().filter_map(at).find(|one| !sources.contains(&one.stamp.generation))
     }
 
     /// Returns the ledger's segments whose [ages](Segment::by_age) are in this range, oldest first.
     pub(crate) fn segments_of(&self, ledger: &Ledger, ages: RangeInclusive<(SegmentId, SegmentId)>) -> Vec<&Segment> {
-        let age = |id: &SegmentId| self.segments.get(id).map(Segment::by_age);
-        debug_assert!(ledger.segments.iter().filter_map(age).is_sorted());
-        let ids = &ledger.segments[..bisect(&ledger.segments, |id| age(id).is_some_and(|age| age > *ages.end()))];
-        let ids = &ids[bisect(ids, |id| age(id).is_none_or(|age| age >= *ages.start()))..];
-        ids.iter().filter_map(|id| self.segments.get(id)).filter(|segment| ages.contains(&segment.by_age())).collect()
+        let at = |index| self.segments.get(&ledger.segments.get(index)?);
+        let age = |index| at(index).map(Segment::by_age);
+        debug_assert!((0..ledger.segments.len()).filter_map(age).is_sorted());
+        let end = bisect(ledger.segments.len(), 0, |index| age(index).is_some_and(|age| age > *ages.end()));
+        let start = bisect(end, end, |index| age(index).is_none_or(|age| age >= *ages.start()));
+        (start..end).filter_map(at).filter(|segment| ages.contains(&segment.by_age())).collect()
     }
 
     /// Returns the ids of all current segments.
@@ -426,6 +482,7 @@ impl LogState {
             self.ledgers.entry(ledger).or_insert_with(|| Ledger::new(None)).holders += 1;
         }
         self.corrupt.extend((!segment.corrupt.is_empty()).then_some(id));
+        self.summary_bytes += segment.summary_bytes();
         self.segments.insert(id, segment);
     }
 
@@ -451,22 +508,49 @@ impl LogState {
         }
     }
 
-    /// Returns where to look for an entry, newest location first.
+    /// Returns the indexes in the ledger's list of segments outside which no segment holds the entry. `on_page` is
+    /// asked for evicted runs, and the range is only wider if it does not know them.
+    pub(crate) fn possible_segments(
+        &self,
+        id: LedgerId,
+        entry: EntryId,
+        on_page: impl Fn(&SegmentStamp, &RunPage) -> Option<SealedRun>,
+    ) -> Range<usize> {
+        let Some(ledger) = self.ledgers.get(&id) else { return 0..0 };
+        let at = |index| self.segments.get(&ledger.segments.get(index)?);
+        let near = ledger.read_near.load(Ordering::Relaxed) as usize;
+        let possible =
+            ledger.overlap.narrow(ledger.segments.len(), near, entry, |index| at(index)?.bounds(id, &on_page));
+        let is_holder = |index: &usize| {
+            let bounds = at(*index).and_then(|segment| segment.bounds(id, |_, _| None));
+            bounds.is_some_and(|run| (run.first..=run.last).contains(&entry))
+        };
+        debug_assert!(
+            (0..ledger.segments.len()).filter(is_holder).all(|index| possible.contains(&index)),
+            "entry {entry} of ledger {id}"
+        );
+        possible
+    }
+
+    /// Returns where to look for an entry, newest location first. `possible` is the result of
+    /// [`LogState::possible_segments`] under the same lock.
     ///
     /// # Errors
     /// [`BookieError::NoLedger`], and the errors of [`LogState::missing_entry_error`].
-    pub(crate) fn candidates(&self, id: LedgerId, entry: EntryId) -> Result<Vec<Candidate>, BookieError> {
+    pub(crate) fn candidates(
+        &self,
+        id: LedgerId,
+        entry: EntryId,
+        possible: Range<usize>,
+    ) -> Result<Vec<Candidate>, BookieError> {
         let Some(ledger) = self.ledgers.get(&id).filter(|ledger| !ledger.deleted) else {
             return Err(self.missing_entry_error(id, entry));
         };
-        let bounds = |segment: &SegmentId| self.segments.get(segment)?.bounds(id);
-        let possible = ledger.overlap.narrow(&ledger.segments, entry, bounds);
-        let holders = |all: &[SegmentId]| {
-            all.iter().filter_map(bounds).filter(|run| (run.first..=run.last).contains(&entry)).count()
-        };
-        debug_assert_eq!(holders(possible), holders(&ledger.segments), "entry {entry} of ledger {id}");
+        if possible.end < ledger.segments.len() {
+            ledger.read_near.store(possible.end.saturating_sub(1) as u32, Ordering::Relaxed);
+        }
         let mut found = Vec::new();
-        for segment in possible.iter().rev().filter_map(|segment| self.segments.get(segment)) {
+        for segment in possible.rev().filter_map(|index| self.segments.get(&ledger.segments.get(index)?)) {
             match &segment.index {
                 Index::Open(runs) => {
                     let Some(location) = runs.get(&id).and_then(|run| run.table.get(entry)) else { continue };
@@ -476,12 +560,10 @@ impl LogState {
                     });
                     break;
                 }
-                Index::Sealed(runs) => {
-                    let Some(run) = runs.get(id).filter(|run| (run.first..=run.last).contains(&entry)) else {
-                        continue;
-                    };
-                    found.push(Candidate::InSealedRun(segment.stamp, run));
-                }
+                Index::Sealed(index) => match index.find(id) {
+                    Some(RunRef::Known(run)) if !run.covers(entry) => {}
+                    run => found.extend(run.map(|run| Candidate::InSealedRun(segment.stamp, run))),
+                },
             }
         }
         if found.is_empty() { Err(self.missing_entry_error(id, entry)) } else { Ok(found) }
@@ -532,6 +614,18 @@ impl LogState {
             }
             None => BookieError::NoEntry { ledger: id, entry },
         }
+    }
+
+    /// Returns the commits of a sealed segment after `scanned_end` as a corrupt range, if there are any. A scan takes
+    /// corrupt last commits for a torn write, because it does not know where the segment ended.
+    pub(crate) fn lost_tail(&self, id: SegmentId, scanned_end: u64) -> Option<CorruptRange> {
+        let segment = self.segments.get(&id).filter(|segment| scanned_end < segment.end)?;
+        let is_suspect = |(ledger, found): &(&LedgerId, &Ledger)| {
+            !found.deleted && (segment.states.contains(ledger) || found.segments.iter().any(|one| one == id))
+        };
+        let mut suspects: Vec<LedgerId> = self.ledgers.iter().filter(is_suspect).map(|(ledger, _)| *ledger).collect();
+        suspects.sort_unstable();
+        Some(CorruptRange::unknown(scanned_end, segment.end - scanned_end, SuspectLedgers::Only(suspects)))
     }
 
     /// The corrupt ranges that may have held records of the ledger.

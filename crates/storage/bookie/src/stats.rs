@@ -71,7 +71,8 @@ pub struct Stats {
     pub sorted_segments: u64,
     /// The total file size of the sorted segments.
     pub sorted_bytes: u64,
-    /// The total size of the records of live entries, in both tiers.
+    /// The total size of the records of live entries, in both tiers. After a deletion it may stay too high for a while
+    /// if the summaries exceed [`crate::BookieConfig::summary_bytes`].
     pub live_bytes: u64,
     /// Whether adds are refused at the moment.
     pub read_only: bool,

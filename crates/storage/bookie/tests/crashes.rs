@@ -50,6 +50,8 @@ struct History {
     compactor: Compactor,
     /// See [`Process::syncing_too_late`].
     is_late: bool,
+    /// The memory for the summaries of sealed segments: for all of them, for a few, or for none.
+    summary_bytes: usize,
     seconds: u64,
     compaction: Compaction,
     rng: SmallRng,
@@ -67,11 +69,15 @@ struct Compaction {
 
 type Outcome = Result<(), String>;
 
-fn open(disk: &SimDisk, is_late: bool) -> Result<(Process, BookieStateMachine), String> {
+fn open(disk: &SimDisk, is_late: bool, summary_bytes: usize) -> Result<(Process, BookieStateMachine), String> {
     let process = Process::new(disk.clone());
     let process = if is_late { process.syncing_too_late() } else { process };
-    let config =
-        BookieConfig { segment_bytes: 32 << 10, commit_bytes: 8 << 10, ..with_aggressive_compaction(config()) };
+    let config = BookieConfig {
+        segment_bytes: 32 << 10,
+        commit_bytes: 8 << 10,
+        summary_bytes,
+        ..with_aggressive_compaction(config())
+    };
     let mut opened = BookieStateMachine::open(config.clone(), Arc::new(process.clone()));
     // An injected fault that hits the start makes it fail; a later attempt succeeds.
     while matches!(&opened, Err(error) if format!("{error:?}").contains("injected")) {
@@ -90,7 +96,8 @@ impl History {
         if let Some(point) = skipped {
             disk.skip_sync(point);
         }
-        let (process, bookie) = open(&disk, is_late)?;
+        let summary_bytes = [1 << 20, 600, 0][seed as usize % 3];
+        let (process, bookie) = open(&disk, is_late, summary_bytes)?;
         let rng = SmallRng::seed_from_u64(seed);
         let (ledgers, compactor, compaction) = (BTreeMap::new(), bookie.compactor(), Compaction::default());
         Ok(History {
@@ -99,6 +106,7 @@ impl History {
             bookie,
             compactor,
             is_late,
+            summary_bytes,
             seconds: 0,
             compaction,
             rng,
@@ -112,7 +120,7 @@ impl History {
         let CompactionStatus { merges, failures, .. } = self.bookie.reader().compaction_status();
         self.compaction.merges += merges;
         self.compaction.failures += failures;
-        (self.process, self.bookie) = open(&self.disk, self.is_late)?;
+        (self.process, self.bookie) = open(&self.disk, self.is_late, self.summary_bytes)?;
         self.compactor = self.bookie.compactor();
         self.check()
     }
@@ -176,7 +184,7 @@ impl History {
         if self.rng.random_bool(0.3) {
             // Crash once more, during the start itself.
             self.disk.crash_at(self.rng.random_range(0..4));
-            if open(&self.disk, self.is_late).is_err() || self.disk.has_crashed() {
+            if open(&self.disk, self.is_late, self.summary_bytes).is_err() || self.disk.has_crashed() {
                 self.disk.crash_now();
                 self.disk = self.disk.after_crash(self.rng.random());
             }

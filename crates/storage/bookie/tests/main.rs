@@ -7,6 +7,7 @@ mod crashes;
 mod inline_commits;
 mod inspect;
 mod long_tables;
+mod many_ledgers;
 mod rules;
 mod scrub;
 mod storage;

@@ -177,6 +177,12 @@ impl<F: Framing> Transport<F> {
         }
     }
 
+    /// Frees the block into which the end of the stream was read. Thousands of connections that wait to be closed
+    /// would otherwise each make the heap grow by one.
+    pub(super) fn free_empty_input(&mut self) {
+        self.reading.input.before_wait();
+    }
+
     /// Gives back all memory of a connection that is closing.
     pub(super) fn stop_reading(&mut self) {
         self.network.budget().release_frame(self.outbox.id(), self.reading.charged + self.reading.reserved);

@@ -106,7 +106,7 @@ pub(super) fn with_limits(
             cache: Arc::new(CacheBudget::new(64 << 20)),
             tiered: None,
         };
-        let config = BrokerConfig { shards: Some(2), ..config };
+        let config = BrokerConfig { shards: config.shards.or(Some(2)), ..config };
         let broker = Broker::start(config, context).await.unwrap();
         let network = Network::new(broker.clone(), limits);
         let listener = listen(&network, listener_config);

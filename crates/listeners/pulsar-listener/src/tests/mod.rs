@@ -11,4 +11,5 @@ mod lookup;
 mod moving;
 mod permission_checks;
 mod publish_pause;
+mod storms;
 mod transactions;

@@ -16,18 +16,16 @@ use ledger::{BookieAccess, Quorums};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::throttle::ReplicationThrottle;
+use super::throttle::{ReplicationThrottle, batch_bytes};
 use crate::bookies::Bookies;
 use crate::catalog::Registered;
 use crate::fragments::{Fragment, Presence, entries_at};
 use crate::inspect::{ENTRY_BYTES, Verifier};
 use crate::stats::{WorkerStats, count};
 
-/// Maximum bytes of one read, unless its first entry is larger.
-const READ_BYTES: usize = 4 << 20;
-
-/// Number of concurrent single-entry reads for a striped ledger.
-const STRIPED_READS: usize = 16;
+/// Number of concurrent single-entry reads for a striped ledger. That many of the largest entries must fit into the
+/// 64 MiB of adds that a connection allows in flight.
+const STRIPED_READS: usize = 10;
 
 /// Why a fragment could not be copied.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -53,7 +51,7 @@ pub(super) struct Copier<'a> {
     pub(super) ledger: LedgerId,
     pub(super) metadata: &'a LedgerMetadata,
     pub(super) quorums: Quorums,
-    /// Number of entries that are written in one batch.
+    /// The maximum number of entries that are written in one batch.
     pub(super) batch_size: usize,
     /// The time origin of the rate limit.
     pub(super) began: Instant,
@@ -75,45 +73,58 @@ impl Copier<'_> {
         let access = self.bookies.reach(target).await.ok_or_else(unreachable)?;
         let mut entries = entries_at(self.metadata, fragment);
         let mut copied = 0;
-        let mut views = self.read_next(&verifier, (fragment, target), &mut entries).await?;
+        let mut views = self.read_next(&verifier, (fragment, target), &mut entries, batch_bytes(0)).await?;
         while !views.is_empty() {
-            let bytes = views.iter().map(|view| view.bytes().len() as u64).sum();
-            let wait = throttle.take(self.began.elapsed(), bytes);
+            let bytes = total_bytes(&views);
+            let wait = throttle.take(self.began.elapsed(), bytes as u64);
             if wait > Duration::ZERO {
                 tokio::time::sleep(wait).await;
             }
             copied += views.len();
             // The next batch is read while this one is written. An error in one does not cancel the other.
-            let write = self.write(target, &access, views);
-            let (written, next) = tokio::join!(write, self.read_next(&verifier, (fragment, target), &mut entries));
-            written?;
+            let read = self.read_next(&verifier, (fragment, target), &mut entries, batch_bytes(bytes / views.len()));
+            let write = async {
+                let began = Instant::now();
+                self.write(target, &access, views).await.map(|()| began.elapsed())
+            };
+            let (took, next) = tokio::join!(write, read);
+            throttle.written(bytes as u64, took?);
             views = next?;
         }
         Ok(copied)
     }
 
-    /// Reads the next entries of the fragment, up to one batch or one response. Returns none at the end.
+    /// Reads the next batch of the fragment, of about `max_bytes` at most. Returns no entries at the end.
     async fn read_next(
         &self,
         verifier: &Verifier,
         at: (Fragment, &BookieId),
         entries: &mut (impl Iterator<Item = EntryId> + Clone),
+        max_bytes: usize,
     ) -> Result<Vec<EntryView>, CopyError> {
         let Some(first) = entries.clone().next() else { return Ok(Vec::new()) };
         if self.quorums.ensemble() > self.quorums.write() {
-            let some: Vec<EntryId> = entries.take(self.batch_size.min(STRIPED_READS)).collect();
-            let read = |entry| self.read(verifier, at, entry, entry);
-            let views: Vec<Vec<EntryView>> = stream::iter(some).map(read).buffered(STRIPED_READS).try_collect().await?;
-            return Ok(views.into_iter().flatten().collect());
+            let mut views = Vec::new();
+            while total_bytes(&views) < max_bytes {
+                let some: Vec<EntryId> = entries.take(STRIPED_READS.min(self.batch_size - views.len())).collect();
+                if some.is_empty() {
+                    break;
+                }
+                let read = |entry| self.read(verifier, at, entry, entry, ENTRY_BYTES);
+                let read: Vec<Vec<EntryView>> =
+                    stream::iter(some).map(read).buffered(STRIPED_READS).try_collect().await?;
+                views.extend(read.into_iter().flatten());
+            }
+            return Ok(views);
         }
         // Without striping, every bookie holds all entries of its segment consecutively.
         let last = entries.clone().take(self.batch_size).last().unwrap_or(first);
-        let views = self.read(verifier, at, first, last).await?;
+        let views = self.read(verifier, at, first, last, if first == last { ENTRY_BYTES } else { max_bytes }).await?;
         entries.take(views.len()).for_each(drop);
         Ok(views)
     }
 
-    /// Reads the entries `first..=last` of one segment, as many as fit into one response, from the first replica that
+    /// Reads the entries `first..=last` of one segment, as many as fit into `max_bytes`, from the first replica that
     /// has `first`.
     async fn read(
         &self,
@@ -121,6 +132,7 @@ impl Copier<'_> {
         (fragment, target): (Fragment, &BookieId),
         first: EntryId,
         last: EntryId,
+        max_bytes: usize,
     ) -> Result<Vec<EntryView>, CopyError> {
         let ensemble = &self.metadata.segments[fragment.segment].bookies;
         let mut failed = CopyError::NoSource { entry: first };
@@ -136,7 +148,6 @@ impl Copier<'_> {
                 failed = CopyError::Unreachable { bookie: bookie.clone() };
                 continue;
             };
-            let max_bytes = if first == last { ENTRY_BYTES } else { READ_BYTES };
             let answer = match access.read(self.ledger, first, last, max_bytes).await {
                 Ok(entries) => entries,
                 Err(source) => {
@@ -157,7 +168,7 @@ impl Copier<'_> {
             }
             if !views.is_empty() {
                 count(&self.stats.entries_read, views.len());
-                count(&self.stats.bytes_read, views.iter().map(|view| view.bytes().len()).sum());
+                count(&self.stats.bytes_read, total_bytes(&views));
                 return Ok(views);
             }
         }
@@ -173,7 +184,7 @@ impl Copier<'_> {
         let key = MasterKey::from_password(&self.metadata.password.clone().unwrap_or_default());
         let (sender, mut completions) = mpsc::unbounded_channel();
         let sink: Arc<dyn AddSink> = Arc::new(CompletionSink(sender));
-        let (wanted, bytes) = (views.len(), views.iter().map(|view| view.bytes().len()).sum());
+        let (wanted, bytes) = (views.len(), total_bytes(&views));
         let first = views.first().map_or(EntryId::NONE, |view| view.header.entry);
         for view in views {
             let entry = view.header.entry;
@@ -198,6 +209,10 @@ impl Copier<'_> {
         count(&self.stats.bytes_written, bytes);
         Ok(())
     }
+}
+
+fn total_bytes(views: &[EntryView]) -> usize {
+    views.iter().map(|view| view.bytes().len()).sum()
 }
 
 /// Forwards the results of adds to the copier.

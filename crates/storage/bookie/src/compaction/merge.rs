@@ -19,12 +19,13 @@ use crate::block::{Block, BlockPool};
 use crate::commit::CommitBuffer;
 use crate::corruption::Trail;
 use crate::format::{RECORD_HEAD_LEN, RecordHead, RecordKind, SegmentId, SegmentStamp, round_up};
-use crate::index::{self, Location, OpenRun, SealedRun, Table};
+use crate::index::{self, Location, OpenRun, SealedRun, Summary, Table};
 use crate::open::read_index;
 use crate::reader::{BookieReader, Shared, is_record_of};
-use crate::sealed_runs::SealedRuns;
+use crate::run_pages::{RunRef, SealedIndex};
 use crate::sorted::{SortedHeader, sorted_name, unfinished_name};
 use crate::state::{CompactionRole, Index, Segment, Tier};
+use crate::summaries::LoadError;
 
 /// Records with a gap of up to this many bytes between them are read together.
 const MAX_GAP_BYTES: u64 = 64 << 10;
@@ -152,20 +153,22 @@ struct Output {
     /// Offset, length and checksum of everything that was written.
     chunks: Vec<(u64, usize, u32)>,
     /// The header and the index, once they have been written.
-    finished: Option<(SortedHeader, SealedRuns)>,
+    finished: Option<(SortedHeader, Summary)>,
 }
 
 /// One ledger's entries in one segment.
-enum Run {
-    Sealed(SealedRun),
+enum Run<S = SealedRun> {
+    Sealed(S),
     Open(Table),
 }
+
+/// A segment's age and identity, and one ledger's run in it.
+type RunIn<S> = ((SegmentId, SegmentId), SegmentStamp, Option<Run<S>>);
 
 impl Merge {
     /// Marks the chosen segments as sources, skipping those that no longer exist.
     pub(super) fn begin(shared: Arc<Shared>, chosen: &[SegmentId]) -> Merge {
         let mut sources = Vec::new();
-        let mut ledgers = Vec::new();
         let mut log = 0;
         {
             let mut state = shared.state.write();
@@ -173,14 +176,11 @@ impl Merge {
                 let Some(segment) = state.segments.get_mut(id) else { continue };
                 segment.role = CompactionRole::Source;
                 log = segment.stamp.log;
-                ledgers.extend(segment.ledgers());
                 let name = segment.file_name();
                 let (stamp, age, oldest) = (segment.stamp, segment.by_age(), segment.oldest);
                 sources.push(Source { stamp, age, oldest, file: None, name });
             }
         }
-        ledgers.sort_unstable();
-        ledgers.dedup();
         sources.sort_by_key(|source| source.age);
         let id = shared.allocate_id();
         let unfinished = shared.tier(Tier::Sorted).1.join(unfinished_name(id));
@@ -192,7 +192,7 @@ impl Merge {
             unfinished,
             ids: sources.iter().map(|source| source.stamp.generation).collect(),
             sources,
-            ledgers,
+            ledgers: Vec::new(),
             next_ledger: 0,
             planned: VecDeque::new(),
             window: Window::default(),
@@ -259,9 +259,9 @@ impl Merge {
     /// Keeps the tombstones of the output's ledgers for the life of this process, because the new file may reappear at
     /// the next start whatever happens to those ledgers until then.
     pub(super) fn pin_tombstones(&self) {
-        let Some((_, runs)) = &self.output.finished else { return };
+        let Some((_, summary)) = &self.output.finished else { return };
         let mut state = self.shared.state.write();
-        for (id, _) in runs.iter() {
+        for (id, _) in summary.runs.iter() {
             if let Some(ledger) = state.ledgers.get_mut(&id) {
                 ledger.holders += 1;
             }
@@ -272,6 +272,12 @@ impl Merge {
         for source in &mut self.sources {
             let opened = self.shared.open_segment_file(source.stamp.generation, OpenMode::Direct);
             source.file = Some(opened.map_err(|error| source.failed(0, error))?);
+            let runs = self.reader.run_sizes(source.stamp.generation).map_err(|error| source.failed(0, error))?;
+            source.check_intact(&self.shared)?;
+            self.ledgers.extend(runs.into_iter().map(|(ledger, _)| ledger));
+            // The stable sort merges the two sorted parts in one pass.
+            self.ledgers.sort();
+            self.ledgers.dedup();
         }
         self.output.file = Some(self.create().map_err(|source| self.output_failed(source))?);
         Ok(())
@@ -330,26 +336,17 @@ impl Merge {
 
     /// Returns, in order, the entries of one ledger whose newest version is in the sources.
     fn look_up(&self, ledger: LedgerId) -> Result<Vec<PlannedEntry>, MergeError> {
-        let mut parts = Vec::new();
-        let mut others = Vec::new();
-        // The new segment gets the age of the youngest source, whatever that source holds, so it would hide newer
-        // versions in segments between the sources.
-        let (Some(oldest), Some(youngest)) = (self.sources.first(), self.sources.last()) else { return Ok(Vec::new()) };
-        {
-            let state = self.shared.state.read();
-            let Some(found) = state.ledgers.get(&ledger).filter(|found| !found.deleted) else { return Ok(Vec::new()) };
-            for segment in state.segments_of(found, oldest.age..=youngest.age) {
-                let source = self.sources.iter().position(|source| source.stamp == segment.stamp);
-                let run = match &segment.index {
-                    Index::Sealed(runs) => runs.get(ledger).map(Run::Sealed),
-                    // Active segments are newer than every source.
-                    Index::Open(runs) => runs.get(&ledger).map(|run| Run::Open(run.table.clone())),
-                };
-                match (run, source) {
-                    (Some(run), Some(source)) => parts.push((source, run)),
-                    (Some(run), None) => others.push((segment.by_age(), segment.stamp, run)),
-                    (None, _) => {}
-                }
+        let (mut parts, mut others) = (Vec::new(), Vec::new());
+        for (age, stamp, run) in self.runs_of(ledger)? {
+            let source = self.sources.iter().position(|source| source.stamp == stamp);
+            if let Some(source) = source {
+                // An index that was rebuilt from corrupt commits lacks entries.
+                self.sources[source].check_intact(&self.shared)?;
+            }
+            match (run, source) {
+                (Some(run), Some(source)) => parts.push((source, run)),
+                (Some(run), None) => others.push((age, stamp, run)),
+                (None, _) => {}
             }
         }
         let mut found: Vec<PlannedEntry> = Vec::new();
@@ -367,9 +364,7 @@ impl Merge {
         for (age, stamp, run) in others {
             let is_older = |planned: &PlannedEntry| self.sources[planned.source as usize].age < age;
             let overlaps = match &run {
-                Run::Sealed(run) => {
-                    found.iter().any(|planned| is_older(planned) && (run.first..=run.last).contains(&planned.entry))
-                }
+                Run::Sealed(run) => found.iter().any(|planned| is_older(planned) && run.covers(planned.entry)),
                 Run::Open(_) => true,
             };
             if !overlaps {
@@ -378,8 +373,8 @@ impl Merge {
             let table = match run {
                 Run::Open(table) => table,
                 Run::Sealed(run) => {
-                    let failed = |error| io::Error::other(self.reader.failed(ledger, stamp.generation, &error));
-                    self.reader.load_table(ledger, &stamp, &run).map_err(|error| self.output_failed(failed(error)))?
+                    let table = self.reader.load_table(ledger, &stamp, &run);
+                    table.map_err(|error| self.read_failed(ledger, &stamp, error))?
                 }
             };
             found.retain(|planned| !is_older(planned) || table.get(planned.entry).is_none());
@@ -387,20 +382,61 @@ impl Merge {
         Ok(found)
     }
 
+    /// Returns the ledger's runs in the sources and in the segments between them, oldest first. The new segment gets
+    /// the age of the youngest source, whatever that source holds, so it would hide newer versions in the latter.
+    fn runs_of(&self, ledger: LedgerId) -> Result<Vec<RunIn<SealedRun>>, MergeError> {
+        'look_up: loop {
+            let mut runs = Vec::new();
+            for (age, stamp, run) in self.runs_in_memory(ledger) {
+                let run = match run {
+                    Some(Run::Sealed(run)) => match self.reader.load_run(ledger, &stamp, run) {
+                        Ok(run) => run.map(Run::Sealed),
+                        Err(LoadError::Outdated) => continue 'look_up,
+                        Err(LoadError::Failed(error)) => return Err(self.read_failed(ledger, &stamp, error)),
+                    },
+                    Some(Run::Open(table)) => Some(Run::Open(table)),
+                    None => None,
+                };
+                runs.push((age, stamp, run));
+            }
+            return Ok(runs);
+        }
+    }
+
+    /// Like [`Self::runs_of`], without loading evicted runs.
+    fn runs_in_memory(&self, ledger: LedgerId) -> Vec<RunIn<RunRef>> {
+        let (Some(oldest), Some(youngest)) = (self.sources.first(), self.sources.last()) else { return Vec::new() };
+        let state = self.shared.state.read();
+        let Some(found) = state.ledgers.get(&ledger).filter(|found| !found.deleted) else { return Vec::new() };
+        let run_in = |segment: &Segment| {
+            let run = match &segment.index {
+                Index::Sealed(index) => index.find(ledger).map(Run::Sealed),
+                // Active segments are newer than every source.
+                Index::Open(runs) => runs.get(&ledger).map(|run| Run::Open(run.table.clone())),
+            };
+            (segment.by_age(), segment.stamp, run)
+        };
+        state.segments_of(found, oldest.age..=youngest.age).into_iter().map(run_in).collect()
+    }
+
+    /// The error for an index that cannot be read. Only a source is blamed for that.
+    fn read_failed(&self, ledger: LedgerId, stamp: &SegmentStamp, error: io::Error) -> MergeError {
+        match self.sources.iter().find(|source| source.stamp == *stamp) {
+            Some(source) => source.failed(0, error),
+            None => self.output_failed(io::Error::other(self.reader.failed(ledger, stamp.generation, &error))),
+        }
+    }
+
     fn table_of_source(&self, ledger: LedgerId, source: &Source, run: &Run) -> Result<Table, MergeError> {
         let run = match run {
             Run::Open(table) => return Ok(table.clone()),
             Run::Sealed(run) => run,
         };
-        let id = source.stamp.generation;
         let table = self.reader.load_table(ledger, &source.stamp, run);
         let table = table.map_err(|error| source.failed(run.table_at, error))?;
         // If the table was corrupt, loading it scanned the segment and may have found corrupt commits too.
-        let corrupt = self.shared.state.read().segments.get(&id).and_then(|segment| segment.corrupt.first().cloned());
-        match corrupt {
-            Some(range) => Err(source.failed(range.offset, io::ErrorKind::InvalidData.into())),
-            None => Ok(table),
-        }
+        source.check_intact(&self.shared)?;
+        Ok(table)
     }
 
     /// Reads the next records of the window that are close together in one source.
@@ -522,7 +558,7 @@ impl Merge {
         let mut block = AlignedBuf::zeroed(BLOCK);
         header.encode(&mut block);
         output.write(0, &block)?;
-        output.finished = Some((header, summary.runs));
+        output.finished = Some((header, summary));
         output.file()?.sync(SYNC_SORTED_CONTENT)
     }
 
@@ -530,9 +566,9 @@ impl Merge {
     fn check(&mut self, piece: usize) -> io::Result<Stage> {
         let output = &self.output;
         let Some((offset, len, crc)) = output.chunks.get(piece).copied() else {
-            let Some((header, runs)) = &output.finished else { return Ok(Stage::Renaming) };
+            let Some((header, written)) = &output.finished else { return Ok(Stage::Renaming) };
             let found = read_index(output.file()?, &self.stamp, header.file_bytes)?;
-            let is_same = found.is_some_and(|(_, summary)| summary.runs == *runs);
+            let is_same = found.is_some_and(|(_, summary)| summary == *written);
             return if is_same { Ok(Stage::Renaming) } else { Err(io::ErrorKind::InvalidData.into()) };
         };
         let mut block = Block::to_fill(len, &self.pool);
@@ -553,15 +589,15 @@ impl Merge {
                 let _ = disk.remove(&self.unfinished);
                 None
             }
-            Some((header, runs)) => {
+            Some((header, summary)) => {
                 let path = folder.join(sorted_name(id));
                 let named = disk.rename(&self.unfinished, &path).and_then(|()| disk.sync_dir(folder, SYNC_SORTED_NAME));
                 if let Err(source) = named {
-                    self.output.finished = Some((header, runs));
+                    self.output.finished = Some((header, summary));
                     return Err(MergeError::RenameUncertain { file: path.display().to_string(), source });
                 }
                 let mut segment = Segment::sorted(self.stamp, &header, self.output.end, self.output.sequence);
-                segment.set_index(Index::Sealed(runs));
+                segment.set_index(Index::Sealed(SealedIndex::new(summary.runs, summary.pages)));
                 // Until reads have switched to the new segment, nothing in it counts as live. This role keeps it from
                 // being freed.
                 segment.role = CompactionRole::Source;
@@ -587,6 +623,15 @@ fn output_failed(shared: &Shared, stamp: SegmentStamp, source: io::Error) -> Mer
 }
 
 impl Source {
+    /// Fails if corrupt commits have been found in the segment since it was chosen.
+    fn check_intact(&self, shared: &Shared) -> Result<(), MergeError> {
+        let state = shared.state.read();
+        match state.segments.get(&self.stamp.generation).and_then(|segment| segment.corrupt.first()) {
+            Some(range) => Err(self.failed(range.offset, io::ErrorKind::InvalidData.into())),
+            None => Ok(()),
+        }
+    }
+
     fn failed(&self, offset: u64, source: io::Error) -> MergeError {
         MergeError::Source { segment: self.stamp.generation, file: self.name.clone(), offset, source }
     }

@@ -9,7 +9,9 @@ use bookkeeper_proto::LedgerId;
 use super::merge::Merged;
 use crate::format::SegmentId;
 use crate::reader::Shared;
+use crate::run_pages::RunRef;
 use crate::state::{CompactionRole, Segment};
+use crate::{BookieReader, EntryRun};
 
 const LEDGERS_PER_STEP: usize = 256;
 
@@ -42,9 +44,9 @@ impl Switch {
 
     /// Does the next step and returns whether the switch is complete.
     pub(super) fn step(&mut self, shared: &Arc<Shared>) -> bool {
-        let mut state = shared.state.write();
         match &mut self.stage {
             Stage::Holding(held) => {
+                let mut state = shared.state.write();
                 // These ledgers cannot be forgotten meanwhile: the sources hold their records too and cannot be freed.
                 for ledger in held.drain(held.len().saturating_sub(LEDGERS_PER_STEP)..) {
                     if let Some(ledger) = state.ledgers.get_mut(&ledger) {
@@ -54,6 +56,7 @@ impl Switch {
                 if held.is_empty() {
                     if let Some(segment) = self.merged.segment.take() {
                         state.unrecorded_sorted.insert(self.id);
+                        state.summary_bytes += segment.summary_bytes();
                         state.segments.insert(self.id, segment);
                     }
                     self.stage = Stage::Moving(0);
@@ -62,17 +65,20 @@ impl Switch {
             }
             Stage::Moving(next) if *next < self.merged.ledgers.len() => {
                 let until = (*next + LEDGERS_PER_STEP).min(self.merged.ledgers.len());
-                for ledger in &self.merged.ledgers[*next..until] {
-                    state.move_run(*ledger, self.id, &self.merged.sources);
+                let ledgers = &self.merged.ledgers[std::mem::replace(next, until)..until];
+                let reader = BookieReader { shared: shared.clone() };
+                let before: Vec<_> = ledgers.iter().map(|ledger| self.entries_before(&reader, *ledger)).collect();
+                let mut state = shared.state.write();
+                for (ledger, before) in ledgers.iter().zip(before) {
+                    state.move_run(*ledger, self.id, &self.merged.sources, before);
                 }
-                *next = until;
                 false
             }
             Stage::Moving(_) => {
-                let mut old_bytes = 0;
+                let (mut state, mut old_bytes) = (shared.state.write(), 0);
                 for source in &self.merged.sources {
                     let Some(source) = state.segments.get_mut(source) else { continue };
-                    assert_eq!(source.live_bytes, 0, "all live entries of the source have moved");
+                    assert!(source.live.is_dead(), "all live entries of the source have moved");
                     source.role = CompactionRole::Superseded;
                     old_bytes += source.file_bytes;
                 }
@@ -89,5 +95,23 @@ impl Switch {
                 true
             }
         }
+    }
+
+    /// Returns the bounds of the ledger's entries in the segment before the new one. It may read from disk. Only this
+    /// switch and the ledger's deletion change which segment that is.
+    fn entries_before(&self, reader: &BookieReader, id: LedgerId) -> Option<EntryRun> {
+        let state = reader.shared.state.read();
+        let ledger = state.ledgers.get(&id)?;
+        let segment = state.segment_before(ledger, self.id, &self.merged.sources)?;
+        let (stamp, mut evicted) = (segment.stamp, None);
+        let known = segment.bounds(id, |_, page| {
+            evicted = Some(RunRef::OnPage(*page));
+            None
+        });
+        // Bounds that are too high only make reads search more segments.
+        let highest = EntryRun { first: ledger.last, last: ledger.last };
+        drop(state);
+        let loaded = || Some(reader.load_run(id, &stamp, evicted?).ok()??.bounds());
+        Some(known.or_else(loaded).unwrap_or(highest))
     }
 }

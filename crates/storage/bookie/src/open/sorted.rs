@@ -32,10 +32,16 @@ pub(super) struct LoadedSorted {
     pub(super) segment: Segment,
     /// The segments that this one replaces. If they still exist, their entries are dead.
     pub(super) supersedes: Vec<SegmentId>,
-    /// The segment's index, if it is intact.
-    summary: Option<Summary>,
-    /// The result of scanning the segment, if its index is corrupt.
-    scanned: Option<Scanned>,
+    content: Content,
+}
+
+/// What a sorted segment holds.
+enum Content {
+    Indexed(Summary),
+    /// The index is intact, but was not kept for lack of memory.
+    IndexedIn(PathBuf, Arc<dyn DiskFile>),
+    /// The index is corrupt.
+    Scanned(Box<Scanned>),
 }
 
 /// Returns the files of the sorted tier and the highest id among them, unfinished files included. Unfinished merge
@@ -107,7 +113,19 @@ pub(super) fn load_sorted(
     found: Vec<FoundSorted>,
     recovered: &mut Recovered,
 ) -> Result<Vec<LoadedSorted>, OpenError> {
-    found.into_iter().map(|found| load(state_machine, found, recovered)).collect()
+    let mut summary_bytes = 0;
+    let load_one = |found: FoundSorted| {
+        let (path, file) = (found.path.clone(), found.file.clone());
+        let mut loaded = load(state_machine, found, recovered)?;
+        if let Content::Indexed(summary) = &loaded.content {
+            summary_bytes += summary.runs.memory_bytes();
+            if summary_bytes > state_machine.shared.config.half_of_summary_bytes() {
+                loaded.content = Content::IndexedIn(path, file);
+            }
+        }
+        Ok(loaded)
+    };
+    found.into_iter().map(load_one).collect()
 }
 
 fn load(
@@ -130,7 +148,7 @@ fn load(
     let stamp = SegmentStamp::new(state_machine.log, id);
     if let Some((footer, summary)) = read_index(&file, &stamp, header.file_bytes).map_err(failed)? {
         let segment = Segment::sorted(stamp, &header, footer.end, footer.last_sequence);
-        return Ok(LoadedSorted { segment, supersedes: header.sources, summary: Some(summary), scanned: None });
+        return Ok(LoadedSorted { segment, supersedes: header.sources, content: Content::Indexed(summary) });
     }
     // The file was complete when it got its final name, so anything incomplete is corruption rather than a torn write.
     let scanned = scan(&file, &stamp, Some(1), header.file_bytes).map_err(failed)?;
@@ -148,15 +166,29 @@ fn load(
         }
     }
     // Supersede nothing: if the sources still exist, they are useful again.
-    Ok(LoadedSorted { segment, supersedes: Vec::new(), summary: None, scanned: Some(scanned) })
+    Ok(LoadedSorted { segment, supersedes: Vec::new(), content: Content::Scanned(Box::new(scanned)) })
 }
 
 impl LoadedSorted {
     /// Applies the segment to the state; see [`apply`].
-    pub(super) fn apply(mut self, state_machine: &BookieStateMachine, superseded: &BTreeSet<SegmentId>) {
+    pub(super) fn apply(
+        mut self,
+        state_machine: &BookieStateMachine,
+        superseded: &BTreeSet<SegmentId>,
+    ) -> Result<(), OpenError> {
         if superseded.contains(&self.segment.stamp.generation) {
             self.segment.role = CompactionRole::Superseded;
         }
-        apply(state_machine, self.segment, self.summary, self.scanned);
+        let (summary, scanned) = match self.content {
+            Content::Indexed(summary) => (Some(summary), None),
+            Content::IndexedIn(path, file) => {
+                let index = read_index(&file, &self.segment.stamp, self.segment.file_bytes)
+                    .and_then(|index| index.ok_or_else(|| io::ErrorKind::InvalidData.into()));
+                (Some(index.map_err(|source| OpenError::Io { tried: "read", path, source })?.1), None)
+            }
+            Content::Scanned(scanned) => (None, Some(*scanned)),
+        };
+        apply(state_machine, self.segment, summary, scanned);
+        Ok(())
     }
 }

@@ -25,6 +25,8 @@ use crate::format::{
     StateRecord, round_up,
 };
 use crate::index::{self, index_bound, state_bound};
+use crate::run_pages::SealedIndex;
+use crate::sealed_runs::SealedRuns;
 use crate::state::{CompactionRole, Index, LogState, Segment, Tier, file_name};
 use crate::stats::Counters;
 
@@ -39,6 +41,8 @@ const MIN_RECLAIM_BYTES: u64 = 3 << 20;
 const FREED_ROWS: usize = 50_000;
 /// The fixed cost of freeing one segment, expressed in rows.
 const ROWS_PER_FILE: usize = 500;
+/// The cost of freeing a segment is multiplied by this if its runs must be read from the file.
+const EVICTED_FACTOR: usize = 4;
 
 impl BookieStateMachine {
     /// Whether `bytes` more of records fit into the active segment after the planned ones.
@@ -194,8 +198,11 @@ impl BookieStateMachine {
         match written {
             Ok(written) => {
                 Counters::add(&shared.counters.written_bytes, written as u64);
-                let sealed = Index::Sealed(summary.runs);
-                let open = shared.state.write().segments.get_mut(&id).map(|segment| segment.set_index(sealed));
+                let mut state = shared.state.write();
+                state.summary_bytes += summary.runs.memory_bytes();
+                let sealed = Index::Sealed(SealedIndex::new(summary.runs, summary.pages));
+                let open = state.segments.get_mut(&id).map(|segment| segment.set_index(sealed));
+                drop(state);
                 // The old index has a table per ledger, so drop it outside the lock that readers wait for.
                 drop(open);
             }
@@ -328,6 +335,8 @@ impl BookieStateMachine {
     /// Frees the segments without live entries, after rewriting the ledger states that only they hold.
     pub(super) fn collect(&mut self) {
         (self.may_collect, self.has_more_to_free) = (false, false);
+        // Every seal and every merge is followed by a collection.
+        self.shared.state.write().limit_summaries(self.shared.config.half_of_summary_bytes());
         let (mut rows, mut is_cut_short) = (0, false);
         let current = self.writer.as_ref().map(|writer| writer.stamp.generation);
         let mut plan = CommitPlan::default();
@@ -348,7 +357,7 @@ impl BookieStateMachine {
                 plan.push_state_if_any(ledger.record(id));
             }
             let is_dead = |segment: &&Segment| {
-                segment.live_bytes == 0
+                segment.live.is_dead()
                     && segment.role != CompactionRole::Source
                     && !state.has_unresolved_corruption(segment)
                     && Some(segment.stamp.generation) != current
@@ -366,7 +375,8 @@ impl BookieStateMachine {
                 }
                 plan.push_freed(id);
                 dead.push(id);
-                rows += ROWS_PER_FILE + segment.ledger_count();
+                let factor = if segment.evicted_pages().is_some() { EVICTED_FACTOR } else { 1 };
+                rows += factor * (ROWS_PER_FILE + segment.ledger_count());
                 // The next collection frees the rest.
                 if rows > FREED_ROWS || plan.bytes > self.shared.config.segment_bytes as usize / 8 {
                     (self.may_collect, is_cut_short) = (true, true);
@@ -399,6 +409,7 @@ impl BookieStateMachine {
     }
 
     fn free_segment(&mut self, id: SegmentId) {
+        let evicted = self.read_evicted_runs(id);
         let shared = self.shared.clone();
         let pinned = shared.pinned_segments.lock();
         // A copy has pinned the segment since it was found dead. It is collected again when that copy is done.
@@ -414,7 +425,10 @@ impl BookieStateMachine {
         }
         let gone = self.shared.state.write().segments.remove(&id);
         self.shared.forget_segment(id);
-        let Some(gone) = gone else { return };
+        let Some(mut gone) = gone else { return };
+        if let Index::Sealed(SealedIndex { runs: runs @ None, .. }) = &mut gone.index {
+            *runs = evicted;
+        }
         if gone.role != CompactionRole::Superseded {
             Counters::add(&self.shared.counters.reclaimed_by_deletion_bytes, gone.file_bytes);
         }
@@ -429,6 +443,19 @@ impl BookieStateMachine {
         }
         Counters::set(&self.shared.counters.free_segments, self.free.len() as u64);
         tracing::debug!(segment = %id, pooled = to_pool, "segment freed");
+    }
+
+    /// Returns the runs of a segment that is about to be freed, if they are evicted and can be read. Otherwise their
+    /// ledgers go on counting the segment as a holder, which only keeps their tombstones until the next start.
+    fn read_evicted_runs(&self, id: SegmentId) -> Option<SealedRuns> {
+        let (stamp, pages) = {
+            let state = self.shared.state.read();
+            let segment = state.segments.get(&id)?;
+            (segment.stamp, segment.evicted_pages()?.clone())
+        };
+        let read = self.shared.open_segment_file(id, OpenMode::Direct).and_then(|file| pages.read_all(&file, &stamp));
+        let runs = read.and_then(|runs| runs.ok_or_else(|| io::ErrorKind::InvalidData.into()));
+        runs.inspect_err(|error| tracing::warn!(segment = %id, %error, "cannot read the index of a dead segment")).ok()
     }
 
     /// Announces that about `bytes` will be written soon. Dead segments are kept for reuse for that amount, up to a
@@ -498,7 +525,7 @@ impl BookieStateMachine {
             state.ledgers.get(ledger).is_some_and(|ledger| !ledger.deleted && ledger.saved_in == Some(id))
         };
         let states = segment.states.iter().filter(lives_here).count() * (RECORD_HEAD_LEN + STATE_LEN);
-        let live_bytes = segment.live_bytes + states as u64;
+        let live_bytes = segment.live.bytes() + states as u64;
         live_bytes < segment.end / 5 && segment.end - live_bytes >= MIN_RECLAIM_BYTES
     }
 

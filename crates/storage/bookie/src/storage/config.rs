@@ -43,6 +43,7 @@ impl StorageConfig {
             queue_requests: all.queue_requests.div_ceil(folders),
             recent_bytes: all.recent_bytes / folders,
             index_cache_bytes: all.index_cache_bytes / folders,
+            summary_bytes: all.summary_bytes / folders,
             read_ahead_bytes: all.read_ahead_bytes / folders,
             compaction: CompactionConfig {
                 memory_bytes: all.compaction.memory_bytes / folders,

@@ -71,7 +71,8 @@ fn config() -> WorkerConfig {
         holder: "sim".to_owned(),
         waits,
         batch_size: 5,
-        bytes_per_second: None,
+        // Without a rate, the pauses between batches would depend on the real clock.
+        bytes_per_second: Some(u64::MAX),
         policy: Policy::default(),
         repairs_placement: false,
     }

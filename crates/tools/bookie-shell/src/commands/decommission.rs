@@ -24,8 +24,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The holder name stored in a ledger's replication lock while this process repairs the ledger.
 const HOLDER: &str = "hulse-shell-recover";
 
-/// The number of entries that are copied in one batch.
-const BATCH: usize = 100;
+/// The maximum number of entries that are copied in one batch.
+const BATCH: usize = 1000;
 
 /// `decommissionbookie`: waits until the cluster's auto-recovery has replaced a stopped bookie everywhere, and deletes its cookie.
 pub(super) async fn decommission(

@@ -1,0 +1,328 @@
+//! Keeps the summaries of sealed segments within [`BookieConfig::summary_bytes`]. A *summary* has one *run* for each
+//! ledger with entries in the segment, so a backlog over many topics has millions of runs.
+//!
+//! Half of the memory holds the runs of the newest segments. Those of older segments are *evicted*, and are read from
+//! the file page by page (`run_pages.rs`) through a cache that has the other half. The file is never read while the
+//! state is locked.
+//!
+//! Without a segment's runs, the deletion of a ledger cannot tell how many bytes have died in it. The number of its
+//! live runs stays exact, so the segment is freed as early as ever. Its live bytes stay too high until the compactor
+//! has [recounted](BookieReader::recount) them.
+//!
+//! **Invariant:** a run that cannot be read is never taken for absent.
+
+use std::cell::Cell;
+use std::io;
+
+use bookkeeper_proto::{BookieError, EntryId, LedgerId};
+use disk::OpenMode;
+
+use crate::format::{SegmentId, SegmentStamp};
+use crate::index::SealedRun;
+use crate::run_pages::{RunPage, RunRef, SealedIndex};
+use crate::scrub::read_aligned;
+use crate::state::{Candidate, CompactionRole, Index, LogState};
+use crate::{BookieConfig, BookieReader};
+
+/// A recount looks up this many ledgers each time it holds the lock that commits wait for.
+const LEDGERS_PER_LOCK: usize = 1024;
+
+/// Why a run could not be loaded.
+#[derive(Debug)]
+pub(crate) enum LoadError {
+    /// The segment has been freed, or its index has been rebuilt in memory. Looking the run up again will not lead to
+    /// the same page.
+    Outdated,
+    Failed(io::Error),
+}
+
+impl BookieConfig {
+    /// The limit of the runs that are kept whole, and also that of the cached pages.
+    pub(crate) fn half_of_summary_bytes(&self) -> usize {
+        self.summary_bytes / 2
+    }
+}
+
+impl LogState {
+    /// Evicts the runs of the oldest segments if all runs together exceed `limit_bytes`.
+    pub(crate) fn limit_summaries(&mut self, limit_bytes: usize) {
+        if self.summary_bytes <= limit_bytes {
+            return;
+        }
+        // Some room is left, so that not every new segment causes a pass over all.
+        let wanted = limit_bytes - limit_bytes / 8;
+        let (mut newer, mut kept) = (0, 0);
+        for segment in self.segments.values_mut().rev() {
+            let bytes = segment.summary_bytes();
+            newer += bytes;
+            match &mut segment.index {
+                // Reads are switched to the output of a merge by the runs in memory.
+                Index::Sealed(index) if newer > wanted && segment.role != CompactionRole::Source => index.runs = None,
+                Index::Sealed(_) | Index::Open(_) => kept += bytes,
+            }
+        }
+        self.summary_bytes = kept;
+    }
+}
+
+impl BookieReader {
+    /// Returns the bytes of memory that tell which segments hold which ledgers' entries, without the cached pages.
+    pub fn summary_memory_bytes(&self) -> usize {
+        let state = self.shared.state.read();
+        let pages = state.segments.values().map(|segment| match &segment.index {
+            Index::Sealed(index) => index.pages.memory_bytes() + segment.summary_bytes(),
+            Index::Open(_) => 0,
+        });
+        pages.chain(state.ledgers.values().map(|ledger| ledger.segments.memory_bytes())).sum()
+    }
+
+    /// Like [`LogState::candidates`], and reads the pages that the search needs.
+    pub(crate) fn candidates(&self, ledger: LedgerId, entry: EntryId) -> Result<Vec<Candidate>, BookieError> {
+        // The search begins again after each read. It makes progress even if the cache keeps nothing.
+        let mut loaded = Vec::new();
+        loop {
+            let (stamp, page) = match self.search(ledger, entry, &loaded) {
+                Ok(candidates) => return candidates,
+                Err(wanted) => wanted,
+            };
+            match self.load_run(ledger, &stamp, RunRef::OnPage(page)) {
+                Ok(run) => loaded.push((stamp.generation, run)),
+                Err(LoadError::Outdated) => {}
+                // The entry may be elsewhere, so the search goes on without the bounds of this segment.
+                Err(LoadError::Failed(_)) => loaded.push((stamp.generation, None)),
+            }
+        }
+    }
+
+    /// Like [`LogState::candidates`]. Returns `None` if the search needs a page that is not cached.
+    pub(crate) fn cached_candidates(
+        &self,
+        ledger: LedgerId,
+        entry: EntryId,
+    ) -> Option<Result<Vec<Candidate>, BookieError>> {
+        self.search(ledger, entry, &[]).ok()
+    }
+
+    /// Searches without I/O. The error is the first page that was needed and is neither in `loaded` nor cached.
+    fn search(
+        &self,
+        ledger: LedgerId,
+        entry: EntryId,
+        loaded: &[(SegmentId, Option<SealedRun>)],
+    ) -> Result<Result<Vec<Candidate>, BookieError>, (SegmentStamp, RunPage)> {
+        let wanted = Cell::new(None);
+        let on_page = |stamp: &SegmentStamp, page: &RunPage| {
+            let known = loaded.iter().find(|(segment, _)| *segment == stamp.generation).map(|(_, run)| *run);
+            let known = known.or_else(|| self.cached_run(ledger, stamp, page));
+            if known.is_none() && wanted.get().is_none() {
+                wanted.set(Some((*stamp, *page)));
+            }
+            known.flatten()
+        };
+        let state = self.shared.state.read();
+        let possible = state.possible_segments(ledger, entry, on_page);
+        match wanted.get() {
+            Some(wanted) => Err(wanted),
+            None => Ok(state.candidates(ledger, entry, possible)),
+        }
+    }
+
+    /// The outer `None` means that the page is not cached.
+    fn cached_run(&self, ledger: LedgerId, stamp: &SegmentStamp, page: &RunPage) -> Option<Option<SealedRun>> {
+        self.shared.run_pages.lock().get((stamp.generation, page.first), ()).map(|runs| runs.get(ledger))
+    }
+
+    /// Returns the ledger's run in the segment, or `None` if it has none. The state must not be locked.
+    pub(crate) fn load_run(
+        &self,
+        ledger: LedgerId,
+        stamp: &SegmentStamp,
+        run: RunRef,
+    ) -> Result<Option<SealedRun>, LoadError> {
+        let page = match run {
+            RunRef::Known(run) => return Ok(Some(run)),
+            RunRef::OnPage(page) => page,
+        };
+        if let Some(run) = self.cached_run(ledger, stamp, &page) {
+            return Ok(run);
+        }
+        let runs = self.read_or_rebuild(stamp, || {
+            let mut bytes = vec![0; page.len];
+            let read = self.file(stamp.generation, OpenMode::Read)?.read_at(&mut bytes, page.at)?;
+            if let Some(runs) = page.decode(&bytes[..read], stamp) {
+                return Ok(Some(runs));
+            }
+            // The page cache may be older than a direct write.
+            let file = self.file(stamp.generation, OpenMode::Direct)?;
+            Ok(page.decode(&read_aligned(&file, page.at, page.at + page.len as u64)?, stamp))
+        })?;
+        let (run, bytes) = (runs.get(ledger), runs.memory_bytes() + 128);
+        self.shared.run_pages.lock().insert((stamp.generation, page.first), (), runs, bytes);
+        Ok(run)
+    }
+
+    /// Returns each ledger with entries in the segment, with the length of their records. A freed segment has none.
+    pub(crate) fn run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
+        loop {
+            let (stamp, pages) = match self.shared.state.read().segments.get(&id) {
+                None => return Ok(Vec::new()),
+                Some(segment) => match segment.evicted_pages() {
+                    None => return Ok(segment.run_sizes().collect()),
+                    Some(pages) => (segment.stamp, pages.clone()),
+                },
+            };
+            let read = || pages.read_all(&self.shared.open_segment_file(id, OpenMode::Direct)?, &stamp);
+            match self.read_or_rebuild(&stamp, read) {
+                Ok(runs) => return Ok(runs.iter().map(|(ledger, run)| (ledger, run.bytes)).collect()),
+                Err(LoadError::Outdated) => {}
+                Err(LoadError::Failed(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Corrects the live bytes of a segment in which runs have died while they were evicted.
+    pub(crate) fn recount(&self, id: SegmentId) -> io::Result<()> {
+        let Some(runs_before) = self.shared.state.read().segments.get(&id).map(|segment| segment.live.runs()) else {
+            return Ok(());
+        };
+        let live_bytes_of = |runs: &[(LedgerId, u64)]| {
+            let state = self.shared.state.read();
+            let is_live = |ledger| state.ledgers.get(ledger).is_some_and(|ledger| !ledger.deleted);
+            runs.iter().filter(|(ledger, _)| is_live(ledger)).map(|(_, bytes)| bytes).sum::<u64>()
+        };
+        let bytes = self.run_sizes(id)?.chunks(LEDGERS_PER_LOCK).map(live_bytes_of).sum();
+        if let Some(segment) = self.shared.state.write().segments.get_mut(&id) {
+            segment.live.recounted(runs_before, bytes);
+        }
+        Ok(())
+    }
+
+    /// Runs `read`, which returns `None` if evicted runs are corrupt in the file. The index is then rebuilt.
+    fn read_or_rebuild<T>(
+        &self,
+        stamp: &SegmentStamp,
+        read: impl FnOnce() -> io::Result<Option<T>>,
+    ) -> Result<T, LoadError> {
+        let is_evicted = || {
+            let state = self.shared.state.read();
+            state.segments.get(&stamp.generation).is_some_and(|segment| segment.evicted_pages().is_some())
+        };
+        let rebuilt = match read() {
+            Ok(Some(found)) => return Ok(found),
+            Ok(None) if is_evicted() => self.rebuild_index(stamp),
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        match rebuilt {
+            Err(error) if is_evicted() => Err(LoadError::Failed(error)),
+            // The file of a freed segment may be gone, or hold anything.
+            Ok(()) | Err(_) => Err(LoadError::Outdated),
+        }
+    }
+
+    /// Replaces a segment's index with one from its commits, as a restart would. That index stays in memory.
+    fn rebuild_index(&self, stamp: &SegmentStamp) -> io::Result<()> {
+        let id = stamp.generation;
+        let scanned = self.scan_instead_of_index(stamp)?;
+        let mut state = self.shared.state.write();
+        // A file is reused only after its segment has left the state, so the scan has seen this segment's commits.
+        let Some(segment) = state.segments.get_mut(&id) else { return Ok(()) };
+        if !matches!(segment.index, Index::Sealed(SealedIndex { runs: None, .. })) {
+            return Ok(());
+        }
+        segment.index = Index::Open(scanned.runs);
+        if !scanned.corrupt.is_empty() {
+            segment.corrupt = scanned.corrupt;
+            state.corrupt.insert(id);
+        }
+        Ok(())
+    }
+}
+
+/// How much of a segment is live, that is, belongs to ledgers that are not deleted and are still read from it.
+///
+/// Invariant: the bytes are never too few, and they are 0 exactly if there is no live run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Live {
+    /// How often the segment occurs in the segment lists of all ledgers.
+    runs: u64,
+    bytes: u64,
+    /// Whether `bytes` includes runs of unknown size that have died.
+    needs_recount: bool,
+}
+
+impl Live {
+    pub(crate) fn runs(self) -> u64 {
+        self.runs
+    }
+
+    /// An upper bound on the length of the live records.
+    pub(crate) fn bytes(self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn is_dead(self) -> bool {
+        self.runs == 0
+    }
+
+    pub(crate) fn needs_recount(self) -> bool {
+        self.needs_recount
+    }
+
+    pub(crate) fn add_run(&mut self, bytes: u64) {
+        self.runs += 1;
+        self.bytes += bytes;
+    }
+
+    /// Adds to a run that has been counted.
+    pub(crate) fn add_bytes(&mut self, bytes: u64) {
+        self.bytes += bytes;
+    }
+
+    /// `bytes` is `None` if the run is evicted.
+    pub(crate) fn remove_run(&mut self, bytes: Option<u64>) {
+        self.runs = self.runs.checked_sub(1).expect("a run is counted while its ledger lists the segment");
+        self.needs_recount |= bytes.is_none();
+        self.lower_to(self.bytes.saturating_sub(bytes.unwrap_or(0)));
+    }
+
+    /// `bytes` were counted since there were `runs_before` runs. Runs that died meanwhile may be included.
+    fn recounted(&mut self, runs_before: u64, bytes: u64) {
+        self.needs_recount = self.runs != runs_before;
+        self.lower_to(bytes);
+    }
+
+    fn lower_to(&mut self, bytes: u64) {
+        if self.runs == 0 {
+            *self = Live::default();
+        } else {
+            // An index that was rebuilt from corrupt commits may lack whole runs.
+            self.bytes = self.bytes.min(bytes.max(1));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn live_bytes_are_never_too_few_and_end_with_the_last_run() {
+        let mut live = Live::default();
+        [100, 20, 3, 4].into_iter().for_each(|bytes| live.add_run(bytes));
+        let shown = |live: Live| (live.runs, live.bytes, live.needs_recount);
+        live.remove_run(Some(20));
+        assert_eq!(shown(live), (3, 107, false));
+        live.remove_run(None);
+        assert_eq!(shown(live), (2, 107, true));
+        // A run dies during the recount.
+        live.remove_run(None);
+        live.recounted(2, 7);
+        assert_eq!(shown(live), (1, 7, true));
+        live.recounted(1, 4);
+        assert_eq!(shown(live), (1, 4, false));
+        live.remove_run(None);
+        live.recounted(1, 4);
+        assert_eq!(shown(live), (0, 0, false));
+    }
+}
