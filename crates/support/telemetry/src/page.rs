@@ -94,14 +94,14 @@ impl Labels {
 #[derive(Debug, Default)]
 pub struct Page {
     text: String,
-    /// The labels that every line starts with.
-    common: Labels,
+    /// An opening brace and the labels that every line starts with, or nothing if there are none.
+    opening: String,
 }
 
 impl Page {
     /// Creates a page on which every line has the labels `common`.
     pub fn new(common: &[(&str, &str)]) -> Self {
-        Self { text: String::with_capacity(16 << 10), common: Labels::new(common) }
+        Self { text: String::with_capacity(16 << 10), opening: Labels::new(common).0.replacen(',', "{", 1) }
     }
 
     /// Writes the `# TYPE` line that starts a *family*: all the values with one metric name.
@@ -172,9 +172,9 @@ impl Page {
         &self.text
     }
 
-    /// Removes the text that has been sent.
-    pub fn clear(&mut self) {
-        self.text.clear();
+    /// Removes and returns the text, and makes room for `capacity` more bytes.
+    pub fn take(&mut self, capacity: usize) -> String {
+        std::mem::replace(&mut self.text, String::with_capacity(capacity))
     }
 
     pub fn into_text(self) -> String {
@@ -183,31 +183,48 @@ impl Page {
 
     /// A page may have millions of lines, so text is copied rather than formatted where possible.
     fn line(&mut self, name: &str, labels: &str, more: &[(&str, &str)], value: Number) {
-        self.text.push_str(name);
-        let first_comma = self.text.len();
-        match self.common.0.strip_prefix(',') {
-            Some(common) => self.text.extend(["{", common, labels]),
-            None => self.text.push_str(labels),
+        let text = &mut self.text;
+        text.push_str(name);
+        let first_label = text.len();
+        text.push_str(&self.opening);
+        text.push_str(labels);
+        if !more.is_empty() {
+            push_labels(text, more);
         }
-        push_labels(&mut self.text, more);
-        if self.text.len() > first_comma {
-            if self.common.0.is_empty() {
-                self.text.replace_range(first_comma..=first_comma, "{");
+        if text.len() > first_label {
+            if self.opening.is_empty() {
+                text.replace_range(first_label..=first_label, "{");
             }
-            self.text.push('}');
+            text.push('}');
         }
         match value {
-            Number::Whole(0) | Number::Real(0.0) => self.text.push_str(" 0\n"),
-            _ => _ = writeln!(self.text, " {value}"),
+            Number::Whole(0) | Number::Real(0.0) => text.push_str(" 0\n"),
+            Number::Whole(whole) => {
+                text.push_str(if whole < 0 { " -" } else { " " });
+                push_digits(text, whole.unsigned_abs());
+                text.push('\n');
+            }
+            Number::Real(_) | Number::Decimal(_) => _ = writeln!(text, " {value}"),
         }
     }
+}
+
+/// Appends a number several times faster than `write!` does for the small ones that most lines have.
+fn push_digits(text: &mut String, number: u64) {
+    if number >= 10 {
+        push_digits(text, number / 10);
+    }
+    text.push(char::from(b'0' + (number % 10) as u8));
 }
 
 /// Appends the labels, each preceded by a comma. Backslashes, quotes and line feeds in values are escaped.
 fn push_labels(text: &mut String, labels: &[(&str, &str)]) {
     for (label, value) in labels {
-        text.extend([",", label, "=\""]);
-        if value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
+        text.push(',');
+        text.push_str(label);
+        text.push_str("=\"");
+        // Without an early exit, the compiler checks many bytes at once.
+        if value.bytes().fold(false, |found, byte| found | matches!(byte, b'\\' | b'"' | b'\n')) {
             text.push_str(&value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
         } else {
             text.push_str(value);
@@ -237,6 +254,15 @@ mod tests {
             lines(Page::new(&[("cluster", "c")])),
             "none{cluster=\"c\"} 0\none{cluster=\"c\",name=\"a\\\"b\\\\c\\nd\"} 1.5\ntwo{cluster=\"c\",topic=\"t\",le=\"1\"} 2.0\n"
         );
+    }
+
+    #[test]
+    fn whole_numbers_are_written_as_usual() {
+        for number in [i64::MIN, -10, -1, 0, 9, 10, 1_000_001, i64::MAX] {
+            let mut page = Page::default();
+            page.value("n", &[], number.into());
+            assert_eq!(page.text(), format!("n {number}\n"));
+        }
     }
 
     #[test]
