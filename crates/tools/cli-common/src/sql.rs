@@ -57,6 +57,10 @@ pub struct Arguments {
     /// Read whole topics for a range of __publish_time__, because their publish times are in no order
     #[arg(long, global = true, conflicts_with = "publish_time_margin")]
     pub no_time_pushdown: bool,
+    /// Compete for the CPU like other programs. By default, queries have the lowest priority, so that they do not delay a
+    /// broker on the same machine
+    #[arg(long, global = true)]
+    pub normal_priority: bool,
     #[command(flatten)]
     pub access: ConnectionArgs,
     #[command(subcommand)]
