@@ -4,6 +4,7 @@ import contextlib
 import shutil
 
 import languages
+import pulsar
 import pytest
 from cluster import Cluster, Etcd
 from hulse import HERE, until
@@ -92,4 +93,29 @@ def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
             while len(got) < 8:
                 got += [message.payload.decode() for message in back.take(1) if message.topic.startswith("new")]
             assert sorted(got) == [f"{word}{n}" for word in ("once", "then") for n in range(4)]
+    store.stop_brokers()
+
+
+def test_a_wildcard_gets_the_whole_of_a_topic_that_another_broker_created_while_its_own_was_down(store):
+    namespace, (port, address) = "public/late", listener()
+    own = {"mqttListeners": address, "mqttSessionLogPartitions": 1, "mqttMetadataTenant": "late"}
+    # This broker serves no MQTT, so the session does not run while the other one is down.
+    other = store.broker(loadBalancerEnabled="false")
+    assert other.call("PUT", "/admin/v2/tenants/late", {"allowedClusters": ["test"]})[0] == 204
+    assert other.call("PUT", f"/admin/v2/namespaces/{namespace}", {"bundles": {"numBundles": 1}})[0] == 204
+    with contextlib.closing(pulsar.Client(other.url)) as client:
+        client.create_producer(f"{namespace}/old").send(b"before the filter")
+        first = store.broker(loadBalancerEnabled="false", **own)
+        with contextlib.closing(Wire(port)) as wire:
+            assert wire.resume("away").subscribe(f"persistent://{namespace}/#") == 1
+        first.stop()
+        for topic in ("new", "old"):
+            client.create_producer(f"{namespace}/{topic}").send(topic.encode())
+        # The other broker may have been handed the sessions.
+        assert other.call("PUT", "/admin/v2/namespaces/late/__mqtt/unload")[0] == 204
+        first.start()
+        with contextlib.closing(Device("away", lasting=True)) as back:
+            assert back.connect(port).was_present
+            assert owners(first, ["old", "new"], namespace) == [other.url] * 2
+            assert sorted(back.payloads(2)) == ["new", "old"]
     store.stop_brokers()

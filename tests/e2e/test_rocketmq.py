@@ -270,6 +270,50 @@ def test_a_delayed_message_waits_for_a_topic_that_refuses_it(configured):
     assert bodies(client.receive("T", 1, end)) == [b"y" * 1000]
 
 
+def test_a_send_that_would_be_held_is_refused_by_a_terminated_topic(configured):
+    server = listening(configured, **NEVER_CHECKED)
+    client = Client(server.rocketmq)
+    succeeded(client.send("T", b"plain"))
+    succeeded(client.send("T", b"delayed", {"DELAY": 18}))
+    assert server.call("POST", path("T-partition-0") + "/terminate")[0] == 200
+    assert client.send("T", b"plain").code == NO_PERMISSION
+    for sender in (client, Client(server.rocketmq)):
+        for properties in ({"DELAY": 1}, {"TRAN_MSG": "true", "PGROUP": "p"}):
+            assert sender.send("T", b"x", properties).code == NO_PERMISSION
+    succeeded(client.send("T", b"to another queue", {"DELAY": 18}, e=1))
+    assert held_backlog(server, "SCHEDULE_TOPIC_XXXX") == 2
+
+
+def test_no_refusal_of_its_topic_loses_a_held_message(configured):
+    server = listening(configured, backlogQuotaCheckIntervalInSeconds=1, **NEVER_CHECKED)
+    server.announce("cannot release a delayed or committed message")
+    client = Client(server.rocketmq)
+    transactions = [client.prepare(topic, topic.encode()) for topic in ("terminated", "deleted", "fenced", "full")]
+    assert server.call("POST", path("terminated-partition-0") + "/terminate")[0] == 200
+    assert server.call("DELETE", path("deleted") + "/partitions?force=true")[0] == 204
+    client.commit("full", 0)
+    succeeded(client.send("full", b"x" * 1000))
+    quota = {"limitSize": 100, "limitTime": -1, "policy": "producer_exception"}
+    assert server.call("POST", path("full") + "/backlogQuota", quota)[0] == 204
+    until(lambda: client.send("full", b"x").code != 0, what="the quota")
+    end = client.end_of("full")
+    with pulsar_client(server) as other:
+        fencing = pulsar.ProducerAccessMode.ExclusiveWithFencing
+        exclusive = other.create_producer(f"{NAMESPACE}/fenced-partition-0", access_mode=fencing)
+        for transaction in transactions:
+            client.end(transaction, COMMIT)
+        until(lambda: server.call("GET", f"{HELD}/UNDELIVERABLE/stats")[0] == 200, what="the undeliverable messages")
+        consumer = other.subscribe("pulsar/__rocketmq/UNDELIVERABLE", "release")
+        kept = [consumer.receive(60_000) for _ in range(2)]
+        assert {one.data(): json.loads(one.properties()["__rocketmq_held"])["partition"] for one in kept} == {
+            topic.encode(): f"persistent://{NAMESPACE}/{topic}-partition-0" for topic in ("terminated", "deleted")
+        }
+        exclusive.close()
+    assert client.send("full", b"x", {"DELAY": 1}).code == client.send("full", b"x").code != 0
+    assert server.call("DELETE", path("full") + "/backlogQuota")[0] == 204
+    assert bodies(client.receive("fenced", 1) + client.receive("full", 1, offset=end)) == [b"fenced", b"full"]
+
+
 def test_a_folder_with_held_messages_and_locks_in_their_first_format_opens_whole(configured, tmp_path):
     """It is never written anew."""
     with tarfile.open(pathlib.Path(__file__).parent / "golden" / "rocketmq-1.tar.gz") as archive:

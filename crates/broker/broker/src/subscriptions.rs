@@ -370,6 +370,12 @@ impl Broker {
         Ok(StoredTopicInfo { partitions: Some(partitions), ..StoredTopicInfo::default() })
     }
 
+    /// Returns when a persistent topic or partition was created, in Unix milliseconds, or `None` if it is not stored.
+    /// Any broker can tell.
+    pub async fn topic_created_ms(&self, topic: &TopicName) -> Result<Option<u64>, BrokerError> {
+        self.inner().tenancy.managed_ledger_created_ms(topic).await
+    }
+
     /// Deletes consumed ledgers that retention does not keep, immediately rather than with the next periodic check
     /// (within a second).
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {

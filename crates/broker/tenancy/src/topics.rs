@@ -137,9 +137,14 @@ impl Tenancy {
 
     /// Returns whether the topic's managed ledger exists. Partitions of a partitioned topic are created on first use.
     pub async fn managed_ledger_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
+        Ok(self.managed_ledger_created_ms(topic).await?.is_some())
+    }
+
+    /// Returns when the topic's managed ledger was created, in Unix milliseconds, or `None` if it does not exist.
+    pub async fn managed_ledger_created_ms(&self, topic: &TopicName) -> Result<Option<u64>, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
-        Ok(node.is_some_and(|node| !node.value.is_empty()))
+        Ok(node.filter(|node| !node.value.is_empty()).map(|node| node.stat.created_ms))
     }
 
     /// Watches the metadata of a persistent topic.

@@ -3,6 +3,8 @@
 //! Consumers read by offset, so a message enters its partition only when it may be consumed. Until then it is in one
 //! of these two topics, with an [`Envelope`] that names the partition. The owner of each topic consumes it, and
 //! acknowledges a message once that is durable in the next place. A crash in between releases the message twice.
+//!
+//! A message whose partition is deleted or terminated meanwhile goes to a third topic, where it waits for an operator.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,10 +39,12 @@ const SUBSCRIPTION: &str = "release";
 /// The interval at which a broker checks whether it owns a topic.
 pub(crate) const OWNERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The two topics, and this broker's producers on them.
+/// The topics, and this broker's producers on them.
 pub(crate) struct Held {
     pub(crate) schedule: HoldingTopic,
     pub(crate) halves: HoldingTopic,
+    /// Nothing consumes this one.
+    pub(crate) undeliverable: HoldingTopic,
     publisher: Mutex<Publisher<Receipt>>,
 }
 
@@ -114,7 +118,12 @@ impl Held {
             on_created: Notify::new(),
         };
         let publisher = Mutex::new(Publisher::internal(gateway));
-        Held { schedule: topic("SCHEDULE_TOPIC_XXXX"), halves: topic("RMQ_SYS_TRANS_HALF_TOPIC"), publisher }
+        Held {
+            schedule: topic("SCHEDULE_TOPIC_XXXX"),
+            halves: topic("RMQ_SYS_TRANS_HALF_TOPIC"),
+            undeliverable: topic("UNDELIVERABLE"),
+            publisher,
+        }
     }
 
     /// Sends a message to the topic for its envelope, and returns a future that resolves when it is durable there. The
@@ -142,7 +151,7 @@ impl Held {
 
 impl HoldingTopic {
     /// The subscription comes before the first message, which nothing else would keep.
-    async fn create(&self, broker: &Broker) -> Result<(), BrokerError> {
+    pub(crate) async fn create(&self, broker: &Broker) -> Result<(), BrokerError> {
         match broker.create_subscription(&self.name, SUBSCRIPTION, Position::EARLIEST).await {
             Err(error) if error.kind != BrokerErrorKind::AlreadyExists => return Err(error),
             Ok(()) | Err(_) => self.on_created.notify_one(),

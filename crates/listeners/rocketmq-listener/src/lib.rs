@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //!
-//! - A send is answered when the message is durable, in its topic or in one of the two that hold messages back.
+//! - A send is answered when the message is durable, in its topic or in one of those that hold messages back.
 //! - A message that is held back is acknowledged there only when it is durable in the next place.
 //! - A lock is granted when it is durable, so it outlives the broker that granted it.
 //! - With authentication enabled, every request is checked against the credentials of its connection.

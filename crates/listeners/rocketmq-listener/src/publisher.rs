@@ -36,14 +36,25 @@ impl<T> Publisher<T> {
         Self::new(gateway, gateway.broker().internal_session().session(), peer, gateway.broker().new_outbox())
     }
 
-    /// Publishes to an existing partition on any broker.
-    pub(crate) fn publish(&mut self, partition: &TopicName, entry: Entry, token: T) {
+    /// Returns the producer for an existing partition on any broker.
+    fn producer(&mut self, partition: &TopicName) -> ProducerId {
         let now = Instant::now();
         let (producer, used_at) = self.producers.entry(partition.clone()).or_insert_with(|| {
             (self.links.producer(partition.clone(), ProducerOptions { name: None, needs_existing_topic: true }), now)
         });
         *used_at = now;
-        self.links.publish_with(*producer, token, |name, sequence_id| {
+        *producer
+    }
+
+    /// Returns a future that fails if the partition refuses producers now. See [`Links::check_producer`].
+    pub(crate) fn check(&mut self, partition: &TopicName) -> impl Future<Output = Result<(), BrokerError>> + use<T> {
+        let producer = self.producer(partition);
+        self.links.check_producer(producer)
+    }
+
+    pub(crate) fn publish(&mut self, partition: &TopicName, entry: Entry, token: T) {
+        let producer = self.producer(partition);
+        self.links.publish_with(producer, token, |name, sequence_id| {
             let messages = entry.metadata.num_messages_in_batch().unsigned_abs();
             let (producer_name, publish_time) = (name.to_owned(), now_ms());
             let metadata = MessageMetadata { producer_name, sequence_id, publish_time, ..entry.metadata };

@@ -12,7 +12,7 @@ use tokio::time::{Instant, interval};
 use tracing::warn;
 
 use self::releaser::{Effect, Event, Outcome, Releaser, Scheduled};
-use crate::held::{self, Envelope, OWNERSHIP_INTERVAL, sleep_until_ms};
+use crate::held::{self, Envelope, Held, OWNERSHIP_INTERVAL, sleep_until_ms};
 use crate::listener::Shared;
 use crate::mapping::Entry;
 use crate::publisher::Publisher;
@@ -36,6 +36,7 @@ type Message = Scheduled<TopicName, Delivered>;
 enum Purpose {
     Release(Message),
     Postpone(Message),
+    SetAside(Message),
 }
 
 pub(crate) async fn serve(shared: &Shared) -> Infallible {
@@ -50,7 +51,7 @@ pub(crate) async fn serve(shared: &Shared) -> Infallible {
 }
 
 async fn release(shared: &Shared, publisher: &mut Publisher<Purpose>) -> Result<Infallible, BrokerError> {
-    let schedule = &shared.held.schedule;
+    let Held { schedule, undeliverable, .. } = &shared.held;
     let consumer = schedule.subscribe(&mut publisher.links, SubscriptionType::Shared);
     let (mut releaser, mut effects) = (Releaser::default(), Vec::new());
     let (mut ownership, mut next_warning) = (interval(OWNERSHIP_INTERVAL), Instant::now());
@@ -87,9 +88,17 @@ async fn release(shared: &Shared, publisher: &mut Publisher<Purpose>) -> Result<
                     result?;
                     Event::Postponed(message)
                 }
+                LinkEvent::Published { token: Purpose::SetAside(message), result, .. } => {
+                    Event::SetAside { message, is_durable: result.is_ok() }
+                }
                 LinkEvent::Published { token: Purpose::Release(message), result, .. } => {
-                    let outcome = outcome_of(result, &message.target, &mut next_warning);
-                    Event::Released(message, outcome)
+                    match outcome_of(result, &message.target, &mut next_warning) {
+                        // An operator may have deleted that topic or its subscription since it was last used.
+                        Outcome::TargetGone if undeliverable.create(&shared.broker).await.is_err() => {
+                            Event::Released(message, Outcome::Failed)
+                        }
+                        outcome => Event::Released(message, outcome),
+                    }
                 }
             },
         };
@@ -104,6 +113,10 @@ async fn release(shared: &Shared, publisher: &mut Publisher<Purpose>) -> Result<
                     let mut entry = Envelope::new(&message.target, message.due_ms).wrap(message.message.entry.clone());
                     entry.metadata.deliver_at_time = Some(until_ms as i64);
                     publisher.publish(&schedule.name, entry, Purpose::Postpone(message));
+                }
+                Effect::SetAside(message) => {
+                    let entry = Envelope::new(&message.target, message.due_ms).wrap(message.message.entry.clone());
+                    publisher.publish(&undeliverable.name, entry, Purpose::SetAside(message));
                 }
                 Effect::Acknowledge(Delivered { position, weight, .. }) => {
                     held::acknowledge(&mut publisher.links, consumer, position);
@@ -120,7 +133,7 @@ fn outcome_of(result: Result<Position, BrokerError>, topic: &TopicName, next_war
     let is_gone = matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::TopicTerminated);
     if Instant::now() >= *next_warning {
         *next_warning = Instant::now() + WARNING_INTERVAL;
-        let consequence = if is_gone { "it is dropped" } else { "will try again" };
+        let consequence = if is_gone { "it is kept in the topic UNDELIVERABLE" } else { "will try again" };
         warn!(%topic, %error, "cannot release a delayed or committed message: {consequence}");
     }
     if is_gone { Outcome::TargetGone } else { Outcome::Failed }

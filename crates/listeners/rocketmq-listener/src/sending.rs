@@ -180,10 +180,14 @@ async fn store(
         tokio::time::sleep(throttle).await;
     }
     drop(order);
-    durable.await.map_err(|error: BrokerError| match error.kind {
+    durable.await.map_err(refusal_of_publish)
+}
+
+fn refusal_of_publish(error: BrokerError) -> Refusal {
+    match error.kind {
         BrokerErrorKind::NotAllowed => Refusal::new(code::MESSAGE_ILLEGAL, error.message),
         _ => error.into(),
-    })
+    }
 }
 
 /// Refuses now what the partition would refuse when the message is released, because nobody can be told then.
@@ -199,7 +203,9 @@ async fn check_later_publish(client: &Client, partition: &TopicName, entry: &Ent
     {
         return Err(Malformed("it exceeds the maximum message size").into());
     }
-    Ok(())
+    // A partition that is terminated, deleted or over its quota closes its producers and refuses new ones.
+    let accepted = client.publisher.borrow_mut().check(partition);
+    accepted.await.map_err(refusal_of_publish)
 }
 
 impl<'a> Header<'a> {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::opening::{FIRST_DELAY, PATIENCE, Task, persist};
 use super::remote::RemoteConsumer;
 use super::{ConsumerId, Context, Incarnation, LinkEvent, Links, Notice, Opened, OpenedConsumer};
+use crate::now_ms;
 
 pub(super) struct ConsumerLink {
     /// What the next opening asks for.
@@ -199,6 +200,8 @@ fn start_opening(context: &Context, id: Incarnation, request: &NewConsumer, dead
 }
 
 async fn open(context: &Context, request: &NewConsumer) -> Result<OpenedConsumer, BrokerError> {
+    let initial_position = initial_position(context, request).await?;
+    let request = &NewConsumer { initial_position, ..request.clone() };
     let opened = match context.session.subscribe(request.clone()).await {
         Err(error) if error.redirect_to.is_some() => {
             Opened::Remote(Box::new(RemoteConsumer::open(context, request).await?))
@@ -215,4 +218,18 @@ async fn open(context: &Context, request: &NewConsumer) -> Result<OpenedConsumer
     };
     let start = mark_delete.map(|at| if at == Position::EARLIEST { at } else { at.next_entry() });
     Ok((opened, start))
+}
+
+/// Decides at which end of its topic a new subscription starts, because Pulsar's protocol cannot leave that to the owner.
+async fn initial_position(context: &Context, request: &NewConsumer) -> Result<InitialPosition, BrokerError> {
+    match request.initial_position {
+        InitialPosition::LatestUnlessCreated { from_ms, until_ms } if request.topic.is_persistent() => {
+            // A topic that is not stored is created by this request, or by one just before it.
+            let created_ms = context.gateway.broker.topic_created_ms(&request.topic).await?.unwrap_or_else(now_ms);
+            // If the time is unknown, some old messages are better than the loss of new ones.
+            let is_new = created_ms == 0 || (from_ms..=until_ms).contains(&created_ms);
+            Ok(if is_new { InitialPosition::Earliest } else { InitialPosition::Latest })
+        }
+        other => Ok(other),
+    }
 }

@@ -9,13 +9,17 @@ use broker::api::{
 };
 use pulsar_proto::PayloadBlock;
 use rate_limit::Limit;
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
 use super::opening::{FIRST_DELAY, PATIENCE, Task, is_transient, persist};
 use super::remote::RemoteProducer;
 use super::send_queue::SendQueue;
 use super::{Context, Incarnation, LinkEvent, Links, Notice, Opened, ProducerId};
 use crate::Message;
+
+/// For how long after the start of an opening [`Links::check_producer`] waits for it.
+const CHECK_PATIENCE: Duration = Duration::from_secs(3);
 
 /// How a producer differs from the default one.
 #[derive(Clone, Debug, Default)]
@@ -54,6 +58,8 @@ enum State {
         _task: Task,
         /// Rate limits that have overtaken the outcome of the opening.
         limits: Option<Arc<[Arc<Limit>]>>,
+        /// Pass a refusal to the callers of [`Links::check_producer`].
+        checks: Vec<oneshot::Sender<BrokerError>>,
     },
     Open(Opened<Producer, RemoteProducer>),
 }
@@ -74,6 +80,29 @@ impl<T> Links<T> {
         };
         self.producers.insert(ProducerId(id), Box::new(link));
         ProducerId(id)
+    }
+
+    /// Opens a producer unless it is open, and returns a future that fails if the topic refuses it. The refusal arrives
+    /// only while events are taken. A topic that has been unavailable for a few seconds does not hold the caller up.
+    pub fn check_producer(&mut self, producer: ProducerId) -> impl Future<Output = Result<(), BrokerError>> + use<T> {
+        let mut pending = None;
+        if let Some(link) = self.producers.get_mut(&producer) {
+            if matches!(link.state, State::Closed) {
+                link.open(&self.context, Duration::ZERO);
+            }
+            if let State::Opening { checks, .. } = &mut link.state
+                && let Some(until) = link.deadline.map(|deadline| deadline + CHECK_PATIENCE - PATIENCE)
+                && Instant::now() < until
+            {
+                let (check, refusal) = oneshot::channel();
+                checks.push(check);
+                pending = Some((until, refusal));
+            }
+        }
+        async move {
+            let Some((until, refusal)) = pending else { return Ok(()) };
+            if let Ok(Ok(error)) = timeout_at(until, refusal).await { Err(error) } else { Ok(()) }
+        }
     }
 
     /// Publishes one message, and returns the size of its entry. Exactly one [`LinkEvent::Published`] follows.
@@ -135,8 +164,13 @@ impl<T> Links<T> {
         let Some(link) = self.producers.get_mut(&ProducerId(id.link())).filter(|link| link.incarnation == id) else {
             return;
         };
+        if let (State::Opening { checks, .. }, Err(error)) = (&mut link.state, &opened) {
+            // A caller may have stopped waiting.
+            checks.drain(..).for_each(|check| drop(check.send(error.clone())));
+        }
         match opened {
             Ok(opened) => {
+                link.deadline.take_if(|_| link.queue.is_empty());
                 if let (State::Opening { limits: Some(limits), .. }, Opened::Local(producer)) = (&link.state, &opened) {
                     producer.set_limits(limits.clone());
                 }
@@ -240,7 +274,7 @@ impl<T> ProducerLink<T> {
             let opened = persist(delay, Some(deadline), &also, || open(&context, id, &topic, &name, must_exist)).await;
             context.inbox.push(Notice::Producer(id, opened));
         });
-        self.state = State::Opening { _task: task, limits: None };
+        self.state = State::Opening { _task: task, limits: None, checks: Vec::new() };
     }
 }
 

@@ -223,6 +223,7 @@ fn on_wire(request: &NewConsumer) -> CommandSubscribe {
     };
     let initial_position = match request.initial_position {
         InitialPosition::Earliest => command_subscribe::InitialPosition::Earliest,
+        // The link has replaced the second with one of the two ends, unless the topic is non-persistent.
         InitialPosition::Latest | InitialPosition::LatestUnlessCreated { .. } => {
             command_subscribe::InitialPosition::Latest
         }

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - No message is released before it is due.
-//! - A message is acknowledged only when it is durable in its partition or again in the schedule, or if its partition
-//!   takes no messages for good.
+//! - A message is acknowledged only when it is durable in its partition, again in the schedule, or among the
+//!   undeliverable messages.
 //! - The messages of a partition are released in the order in which they become due, unless the partition fails.
 //! - The messages of a partition that makes no progress go back to the schedule, so that they do not hold up the others.
 
@@ -42,6 +42,11 @@ pub(super) enum Event<T, M> {
     Released(Scheduled<T, M>, Outcome),
     /// The copy that [`Effect::Postpone`] has asked for is durable.
     Postponed(Scheduled<T, M>),
+    /// The answer to [`Effect::SetAside`].
+    SetAside {
+        message: Scheduled<T, M>,
+        is_durable: bool,
+    },
     Tick,
 }
 
@@ -50,6 +55,8 @@ pub(super) enum Effect<T, M> {
     Release(Scheduled<T, M>),
     /// Publish a copy to the schedule, to be delivered at this time.
     Postpone(Scheduled<T, M>, u64),
+    /// Publish a copy to the topic of undeliverable messages.
+    SetAside(Scheduled<T, M>),
     Acknowledge(M),
 }
 
@@ -89,7 +96,8 @@ impl<T: Clone + Eq + std::hash::Hash, M> Releaser<T, M> {
             Event::Released(message, outcome) => {
                 let name = message.target.clone();
                 out.push(match outcome {
-                    Outcome::Stored | Outcome::TargetGone => Effect::Acknowledge(message.message),
+                    Outcome::Stored => Effect::Acknowledge(message.message),
+                    Outcome::TargetGone => Effect::SetAside(message),
                     Outcome::Failed => postpone(now_ms, message),
                 });
                 let target =
@@ -100,7 +108,10 @@ impl<T: Clone + Eq + std::hash::Hash, M> Releaser<T, M> {
                     self.targets.remove(&name);
                 }
             }
-            Event::Postponed(message) => out.push(Effect::Acknowledge(message.message)),
+            Event::Postponed(message) | Event::SetAside { message, is_durable: true } => {
+                out.push(Effect::Acknowledge(message.message));
+            }
+            Event::SetAside { message, is_durable: false } => out.push(postpone(now_ms, message)),
             Event::Tick => self.targets.values_mut().for_each(|target| target.advance(now_ms, out)),
         }
         while let Some(first) = self.early.first_entry().filter(|first| first.key().0 <= now_ms) {
@@ -165,6 +176,9 @@ mod tests {
         partitions: [Vec<u32>; 2],
         stalled_until_ms: u64,
         postponed: u32,
+        /// Whether partition 1 is terminated.
+        is_terminated: bool,
+        undeliverable: BTreeSet<u32>,
     }
 
     impl World {
@@ -185,7 +199,7 @@ mod tests {
                     Effect::Acknowledge(position) => {
                         assert!(self.unacknowledged.remove(&position) && self.delivered.remove(&position));
                     }
-                    Effect::Release(ref message) | Effect::Postpone(ref message, _) => {
+                    Effect::Release(ref message) | Effect::Postpone(ref message, _) | Effect::SetAside(ref message) => {
                         assert!(message.due_ms <= self.now_ms, "a message is early");
                         self.in_flight.push_back(effect);
                     }
@@ -213,6 +227,14 @@ mod tests {
                     }
                     Effect::Release(message) if random.random_bool(failures) => {
                         Event::Released(message, Outcome::Failed)
+                    }
+                    Effect::Release(message) if message.target == 1 && self.is_terminated => {
+                        Event::Released(message, Outcome::TargetGone)
+                    }
+                    Effect::SetAside(message) => {
+                        let is_durable = !random.random_bool(failures);
+                        self.undeliverable.extend(is_durable.then_some(self.schedule[message.message].id));
+                        Event::SetAside { message, is_durable }
                     }
                     Effect::Release(message) => {
                         self.partitions[usize::from(message.target)].push(self.schedule[message.message].id);
@@ -256,6 +278,17 @@ mod tests {
             let released: BTreeSet<_> = world.partitions.iter().flatten().collect();
             assert_eq!(released.len(), MESSAGES as usize, "seed {seed}");
             assert!(world.postponed > 0, "seed {seed} proves nothing");
+        }
+    }
+
+    #[test]
+    fn the_messages_of_a_terminated_partition_are_set_aside() {
+        for seed in 0..5 {
+            let random = &mut StdRng::seed_from_u64(seed);
+            let mut world = World { is_terminated: true, ..World::new(random) };
+            (0..100).for_each(|_| world.step(random, 0.2));
+            world.finish(random);
+            assert_eq!(world.undeliverable, BTreeSet::from_iter(world.sent_to(1)), "seed {seed}");
         }
     }
 
