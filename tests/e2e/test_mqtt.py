@@ -19,6 +19,7 @@ from mqtt_support import (
     AUTH,
     DISCONNECT,
     HOST,
+    LASTING,
     PUBACK,
     PUBCOMP,
     PUBREC,
@@ -140,8 +141,8 @@ def test_batches_and_chunks_of_pulsar_arrive_as_plain_messages(mqtt):
     large = random.randbytes(250_000)
     client.create_producer("t", chunking_enabled=True).send(large)
     assert device.take(1)[0].payload == large
-    until(lambda: subscriptions(server, "t")["d"]["msgBacklog"] == 0)
-    assert subscriptions(server, "t")["d"]["consumers"][0]["clientVersion"] == "MQTT 5"
+    until(lambda: subscriptions(server, "t")["mqtt.session.d"]["msgBacklog"] == 0)
+    assert subscriptions(server, "t")["mqtt.session.d"]["consumers"][0]["clientVersion"] == "MQTT 5"
 
     consumer = client.subscribe("u", "s")
     user = [("key", "k"), ("at", "7")]
@@ -171,6 +172,33 @@ def test_a_session_gets_the_topics_born_in_its_absence_after_a_crash(mqtt):
     back.close()
     assert not server.device("s1", version=4).was_present
     assert subscriptions(server, "new/3") == {}
+
+
+def test_a_session_that_has_lost_a_subscription_does_not_get_messages_older_than_its_filter(mqtt):
+    server = mqtt()
+    publisher, wire = server.device(), server.wire().resume("s")
+    publisher.publish("t", "old")
+    assert wire.subscribe("+") == 1
+    assert server.call("DELETE", admin_path("t") + "/subscription/mqtt.session.s?force=true")[0] == 204
+    wire = server.wire().resume("s")
+    until(lambda: subscriptions(server, "t"))
+    publisher.publish("t", "new")
+    assert wire.delivery().payload == b"new"
+
+
+def test_a_client_id_does_not_reach_the_pulsar_subscription_of_that_name(mqtt):
+    server = mqtt()
+    assert server.call("PUT", admin_path("t") + "/subscription/billing")[0] == 204
+    publisher = server.device()
+    publisher.publish("t", "before")
+    device = server.device("billing", lasting=True)
+    assert device.subscribe("t") == [1]
+    publisher.publish("t", "after")
+    assert device.payloads(1) == ["after"]
+    assert (device.unsubscribe("t"), device.subscribe("+")) == ([0], [1])
+    device.close()
+    assert not server.device("billing").was_present
+    assert {name: found["msgBacklog"] for name, found in subscriptions(server, "t").items()} == {"billing": 2}
 
 
 def test_a_takeover_repeats_only_what_is_unacknowledged(mqtt):
@@ -229,7 +257,7 @@ def test_qos_2_to_a_client_continues_each_exchange_after_a_crash(mqtt):
     again = wire.delivery()
     assert (again.payload, again.mid, again.dup) == (b"sent", sent.mid, True)
     wire.acknowledge(PUBREC, sent.mid)
-    until(lambda: subscriptions(server, "t")["c"]["msgBacklog"] == 0)
+    until(lambda: subscriptions(server, "t")["mqtt.session.c"]["msgBacklog"] == 0)
 
 
 def test_a_will_is_published_unless_the_client_says_goodbye(mqtt):
@@ -346,7 +374,7 @@ def test_messages_and_sessions_expire(mqtt):
     brief = server.wire().connect("brief", extra=b"\x11\0\0\0\1")
     brief.subscribe("t")
     brief.close()
-    until(lambda: "brief" not in subscriptions(server, "t"))
+    until(lambda: "mqtt.session.brief" not in subscriptions(server, "t"))
     [message] = server.device("away", lasting=True).take(1)
     assert message.payload == b"60" and 0 < message.properties.MessageExpiryInterval <= 59
     assert not server.wire().resume("brief").was_present
@@ -527,3 +555,10 @@ def test_a_folder_with_sessions_in_their_first_format_opens_whole(mqtt, tmp_path
     wire.send(publish_packet("in", b"once", 2, 7, dup=True))
     wire.expect(PUBREC)
     assert stored(server, "in") == [b"once"]
+    # It keeps the name of its subscriptions for as long as it lasts.
+    crash(server)
+    wire = server.wire().resume("golden")
+    assert wire.expect(PUBREL) == b"\0\1" and wire.delivery().payload == b"sent"
+    assert list(subscriptions(server, "out/1")) == ["golden"]
+    assert not server.wire().connect("golden", extra=LASTING).was_present
+    assert subscriptions(server, "out/1") == {}

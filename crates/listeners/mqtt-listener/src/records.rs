@@ -42,6 +42,9 @@ pub(crate) struct SessionKey {
 pub(crate) struct Header {
     /// Whether the session was created to outlive a connection. Otherwise it is stored only for its will.
     pub(crate) is_persistent: bool,
+    /// Whether the Pulsar subscriptions of a session without a role have a prefix before the client id. Only those that
+    /// an earlier version has created have none.
+    pub(crate) has_prefix: bool,
     /// `u32::MAX` means never.
     pub(crate) expiry_s: u32,
     /// `None` while the client is connected.
@@ -102,6 +105,8 @@ struct HeaderValue {
     will: Option<Bytes>,
     #[prost(uint32, tag = 5)]
     will_delay_s: u32,
+    #[prost(bool, tag = 6)]
+    has_prefix: bool,
 }
 
 #[derive(Message)]
@@ -175,6 +180,7 @@ impl SessionKey {
                 packet.freeze()
             }),
             will_delay_s: header.will.as_ref().map_or(0, |will| will.delay_s),
+            has_prefix: header.has_prefix,
         });
         self.record(HEADER, "", 0, value)
     }
@@ -264,7 +270,8 @@ impl Contents {
         let topic = |name: &str| TopicName::parse(name).ok();
         match key.kind {
             HEADER => {
-                let HeaderValue { expiry_s, is_persistent, disconnected_ms, will, will_delay_s } = parsed(value)?;
+                let HeaderValue { expiry_s, is_persistent, disconnected_ms, will, will_delay_s, has_prefix } =
+                    parsed(value)?;
                 let will = match will.map(|packet| mqtt_proto::decode(packet, Version::V5)) {
                     Some(Ok(Packet::Publish(publish))) => {
                         Some(Box::new(Will { delay_s: will_delay_s, publish: Publish { id: 0, ..publish } }))
@@ -272,7 +279,7 @@ impl Contents {
                     Some(_) => return None,
                     None => None,
                 };
-                session.header = Header { is_persistent, expiry_s, disconnected_ms, will };
+                session.header = Header { is_persistent, has_prefix, expiry_s, disconnected_ms, will };
             }
             SUBSCRIPTION => {
                 let SubscriptionValue { options, identifier, since_ms, scope } = parsed(value)?;
@@ -337,7 +344,7 @@ mod tests {
         let publish = Publish { qos: QoS::AtLeastOnce, topic: "w".into(), payload: "x".into(), ..Publish::default() };
         let will = Some(Box::new(Will { delay_s: 4, publish }));
         let session = StoredSession {
-            header: Header { is_persistent: true, expiry_s: 9, disconnected_ms: Some(7), will },
+            header: Header { is_persistent: true, has_prefix: false, expiry_s: 9, disconnected_ms: Some(7), will },
             subscriptions: vec![Subscription {
                 filter: Filter::parse("#".into(), &Scope::parse("persistent://a/b/").unwrap()).unwrap(),
                 options: SubscribeOptions::from_byte(5).unwrap(),
@@ -383,5 +390,16 @@ mod tests {
         assert_eq!(contents, Contents { sessions: [(key, session)].into(), retained });
         assert!(contents.add(b"\x08\x02\x10\x01", Bytes::new()).unwrap_err().contains("version 2"));
         assert_eq!(digest(&["a", "bc"]), 0xba78_16bf_8f01_cfea);
+    }
+
+    #[test]
+    fn golden_header_with_a_prefix() {
+        let key = SessionKey { role: None, client_id: "c".into() };
+        let header = Header { is_persistent: true, has_prefix: true, expiry_s: 9, ..Header::default() };
+        let (record, value) = (key.header(Some(&header)), Bytes::from_static(b"\x08\x09\x10\x01\x30\x01"));
+        assert_eq!(record.value.as_ref(), Some(&value));
+        let mut contents = Contents::default();
+        contents.add(&record.key, value).unwrap();
+        assert_eq!(contents.sessions[&key].header, header);
     }
 }

@@ -31,6 +31,10 @@ use crate::topic_index::{Interest, NewTopic, Watched};
 /// The number of topics on which a session opens or deletes its subscription at once.
 pub(crate) const CONCURRENT_TOPICS: usize = 32;
 
+/// What the Pulsar subscriptions of a session without a role have before the client id. It has no colon, unlike the
+/// names of sessions with a role.
+const SUBSCRIPTION_PREFIX: &str = "mqtt.session.";
+
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     partition: Arc<Partition>,
@@ -144,13 +148,21 @@ impl Session {
     }
 
     /// The name of the session's own Pulsar subscriptions. The role keeps clients with the same id apart, and satisfies
-    /// a namespace that requires it as a prefix.
+    /// a namespace that requires it as a prefix. The client id alone could be the name of another's subscription, which
+    /// the session would consume and delete.
     pub(crate) fn subscription_name(&self) -> String {
+        let id = || self.key.client_id.replace('%', "%25").replace(':', "%3A");
         match &self.key.role {
             // The last colon ends the role, so no two sessions have the same name.
-            Some(role) => format!("{role}:{}", self.key.client_id.replace('%', "%25").replace(':', "%3A")),
+            Some(role) => format!("{role}:{}", id()),
+            None if self.has_prefix() => format!("{SUBSCRIPTION_PREFIX}{}", id()),
             None => self.key.client_id.to_string(),
         }
+    }
+
+    /// A stored session keeps the name under which it has its backlog.
+    fn has_prefix(&self) -> bool {
+        self.header.as_ref().is_none_or(|header| header.has_prefix || !header.is_persistent)
     }
 
     pub(crate) fn subscription(&self, filter: &str) -> Option<&Arc<Subscription>> {
@@ -284,7 +296,8 @@ impl Session {
             })
         });
         let expiry_s = expiry_s.min(self.shared.settings.max_session_expiry_s);
-        self.header = Some(Header { is_persistent, expiry_s, disconnected_ms: None, will });
+        self.header =
+            Some(Header { is_persistent, has_prefix: self.has_prefix(), expiry_s, disconnected_ms: None, will });
         self.record_header();
         self.flush().await?;
         Ok((is_present, topics))
