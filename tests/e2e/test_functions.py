@@ -376,3 +376,31 @@ def test_a_pattern_has_its_subscriptions_when_create_returns(configured, tmp_pat
     assert functions.run("trigger", "--name", "up", "--topic", "in-2", "--trigger-value", "hi") == "HI"
     functions.run("delete", "--name", "up")
     assert counts() == [0, 0, 0]
+
+
+def test_a_topic_that_appears_while_a_function_is_stopped_is_read_from_its_first_message(configured, tmp_path):
+    server, topics = configured(**PYTHON), "/admin/v2/persistent/public/default"
+    functions, client = Functions(server, tmp_path), pulsar.Client(server.url)
+    results = client.subscribe("out", "s")
+
+    def send(topic, text):
+        producer = client.create_producer(topic)
+        producer.send(text.encode())
+        producer.close()
+
+    send("in-old", "before the function")
+    (tmp_path / "up.py").write_text(UP)
+    inputs = ["--topics-pattern", "persistent://public/default/in-.*", "--output", "out"]
+    functions.run("create", "--py", tmp_path / "up.py", "--classname", "up.Up", "--name", "up", *inputs)
+    functions.run("stop", "--name", "up")
+    until(lambda: not server.get(f"{topics}/in-old/stats")["subscriptions"]["public/default/up"]["consumers"])
+    send("in-kept", "kept")
+    until(lambda: server.get(f"{topics}/in-kept/subscriptions"), what="the leader's subscription")
+    # Without a subscription, this would delete the message.
+    assert server.call("PUT", f"{topics}/in-kept/unload")[0] == 204
+    assert server.call("POST", f"{topics}/in-kept/trim")[0] == 200
+    send("in-new", "new")
+    send("in-old", "after")
+    functions.run("start", "--name", "up")
+    assert sorted(results.receive(90_000).data() for _ in range(3)) == [b"AFTER", b"KEPT", b"NEW"]
+    client.close()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use authorization::FunctionScope;
-use function_model::proto::{FunctionDetails, SubscriptionPosition};
+use function_model::proto::SubscriptionPosition;
 use function_model::{Counts, ExceptionInformation, InstanceMetrics, InstanceStatus, Kind, safe_file_name};
 use function_runtime::{Authentication, BrokerAccess, Counters, Exception, Instance, InstanceSpec, Needs};
 use http_client::StatusCode;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::credentials::TOKEN_LIFETIME;
 use crate::logs::Function;
 use crate::packages::LocalPackage;
+use crate::patterns::has_pattern;
 use crate::refusal::Refusal;
 use crate::{RETRY_DELAY, Worker, rights};
 
@@ -23,12 +24,6 @@ pub(crate) struct Code {
     pub(crate) function: Arc<Function>,
     package: OnceCell<LocalPackage>,
     transform: OnceCell<LocalPackage>,
-}
-
-/// Returns whether this is a native sink with a pattern. Its subscriptions are created before an instance can start, so a
-/// topic without one has appeared since, perhaps while no instance ran, and is read from its first message.
-pub(crate) fn reads_new_topics_whole(details: &FunctionDetails) -> bool {
-    details.native_connector().is_some() && details.inputs().any(|(_, is_pattern)| is_pattern)
 }
 
 #[derive(Clone)]
@@ -155,7 +150,7 @@ impl Slot {
         let authentication = worker.instance_token(&scope).await?.map_or(Authentication::None, Authentication::Token);
         let named = [&location.original_file_name, &location.package_path].into_iter().find(|name| !name.is_empty());
         let mut details = details.clone();
-        if reads_new_topics_whole(&details) {
+        if has_pattern(&details) {
             details.source.get_or_insert_default().set_subscription_position(SubscriptionPosition::Earliest);
         }
         let spec = InstanceSpec {

@@ -12,6 +12,7 @@
 //! | what is stored in the metadata and assignments topics | `logs` |
 //! | who leads, and what the leader writes | `leader` |
 //! | when an instance starts and stops | `leases`, `instances` |
+//! | where a pattern starts on a new topic | `patterns` |
 //! | where code may come from | `packages` |
 //! | what callers and instances may do | `rights`, `credentials`, `creator` |
 //! | how a source or sink is checked, and which runtime it gets | `api::connectors` |
@@ -32,6 +33,7 @@ mod leases;
 mod logs;
 mod member;
 mod packages;
+mod patterns;
 mod refusal;
 mod rights;
 mod routes;

@@ -87,6 +87,7 @@ impl Member {
         }
         tasks.spawn(member.clone().follow_election());
         tasks.spawn(member.clone().lead());
+        tasks.spawn(member.clone().follow_patterns());
         *member.tasks.lock() = tasks;
         *member.leases.lock() = Some(tokio::spawn(member.clone().hold_leases()));
         Ok(member)

@@ -12,9 +12,9 @@ use http_client::StatusCode;
 use serde_json::Value;
 
 use super::{connectors, topics};
-use crate::instances::reads_new_topics_whole;
 use crate::logs::{Change, Function};
 use crate::packages::upload_url;
+use crate::patterns::has_pattern;
 use crate::refusal::{Answer, Refusal, json, no_content};
 use crate::routes::Call;
 use crate::{creator, now, rights};
@@ -250,6 +250,11 @@ async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
     let (worker, name) = (&call.worker, details.function_name()?);
     topics::deduplicate_output(call, &details).await?;
     let member = worker.join().await?;
+    // With a pattern, a topic that lacked the subscription would be taken for new and read from its first message.
+    let subscribes_first = old.is_none() && has_pattern(&details);
+    if subscribes_first {
+        topics::subscribe(member, &details).await?;
+    }
     if let Some(content) = &package.upload {
         worker.store(&package.url, content.clone()).await?;
     }
@@ -268,10 +273,6 @@ async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
         ..old.map(|old| old.stored.clone()).unwrap_or_default()
     };
     let change = Change { function: Function { name: name.clone(), details, stored }, is_deletion: false };
-    let subscribes_first = old.is_none() && reads_new_topics_whole(&change.function.details);
-    if subscribes_first {
-        topics::subscribe(member, &change.function.details).await;
-    }
     if let Err(refusal) = member.commit(&change).await {
         // After any other failure the change may be stored, and need its package.
         if refusal.status == StatusCode::BAD_REQUEST && package.upload.is_some() {
@@ -281,7 +282,8 @@ async fn save(call: &Call, draft: Draft, old: Option<&Function>) -> Answer {
     }
     match old.map(|old| old.package().package_path) {
         None if subscribes_first => {}
-        None => topics::subscribe(member, &change.function.details).await,
+        // An instance subscribes too, and its status tells why if it cannot.
+        None => _ = topics::subscribe(member, &change.function.details).await,
         Some(replaced) if replaced != package_path => worker.delete_upload(&name, &replaced).await,
         Some(_) => {}
     }

@@ -4,7 +4,7 @@ pub(crate) mod connectors;
 pub(crate) mod control;
 pub(crate) mod data;
 pub(crate) mod definitions;
-mod topics;
+pub(crate) mod topics;
 pub(crate) mod workers;
 
 use std::sync::Arc;

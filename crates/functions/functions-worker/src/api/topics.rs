@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use authorization::{Access, Permission, PolicyName};
 use broker::api::{Resource, is_system};
-use function_model::proto::{FunctionDetails, ProcessingGuarantees, SubscriptionPosition};
+use function_model::proto::{FunctionDetails, ProcessingGuarantees, SourceSpec, SubscriptionPosition};
 use http_client::{Method, StatusCode};
 use pulsar_proto::TopicName;
 use pulsar_proto::topic_name::encode_form;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::http::{Body, topic_path};
 use crate::member::Member;
@@ -20,30 +20,60 @@ fn subscription_path(topic: &TopicName, details: &FunctionDetails) -> String {
     topic_path(topic, &format!("/subscription/{}", http_client::escaped(&encode_form(&details.subscription()))))
 }
 
-/// Returns the persistent topics that the function names as inputs, and those that match its patterns now.
-async fn stored_inputs(member: &Member, details: &FunctionDetails) -> Result<Vec<TopicName>, Refusal> {
+/// Returns the persistent topics that match the function's patterns now.
+pub(crate) async fn matching_inputs(member: &Member, details: &FunctionDetails) -> Result<Vec<TopicName>, Refusal> {
     let scope = rights::scope(details, &Default::default())?;
-    let mut names = scope.consume.clone();
+    let mut names = Vec::new();
     for pattern in &scope.patterns {
-        names.extend(member.client.topics_of(rights::topic(pattern)?.namespace_str()).await.map_err(Refusal::failed)?);
+        let namespace = rights::topic(pattern)?.namespace();
+        if member.worker.find::<Value>(&format!("/admin/v2/namespaces/{namespace}")).await?.is_some() {
+            names.extend(member.client.topics_of(namespace.as_str()).await.map_err(Refusal::failed)?);
+        }
     }
     let topics = names.iter().filter_map(|name| rights::topic(name).ok());
-    Ok(topics.filter(|topic| topic.is_persistent() && !is_system(topic) && scope.consumes(topic)).collect())
+    Ok(topics.filter(|topic| !is_system(topic) && scope.consumes(topic)).collect())
 }
 
-/// Creates the subscriptions, so that the function gets every message that is sent after `create` has returned.
-pub(super) async fn subscribe(member: &Member, details: &FunctionDetails) {
-    let is_earliest =
-        details.source.as_ref().is_some_and(|source| source.subscription_position() == SubscriptionPosition::Earliest);
-    for topic in stored_inputs(member, details).await.unwrap_or_default() {
-        let start = if is_earliest { Body::json(json!({"ledgerId": -1, "entryId": -1})) } else { Body::default() };
-        // An instance subscribes too, and its status tells why if it cannot.
-        let _ = member.worker.create(&subscription_path(&topic, details), start).await;
+/// Returns the persistent topics that the function names as inputs, and those that match its patterns now.
+async fn stored_inputs(member: &Member, details: &FunctionDetails) -> Result<Vec<TopicName>, Refusal> {
+    let mut topics = matching_inputs(member, details).await?;
+    let scope = rights::scope(details, &Default::default())?;
+    let named = scope.consume.iter().filter_map(|name| rights::topic(name).ok());
+    topics.extend(named.filter(|topic| topic.is_persistent() && !is_system(topic)));
+    Ok(topics)
+}
+
+/// Creates the subscriptions, so that the function gets every message that is sent after `create` has returned. A topic
+/// that does not exist and cannot be created is no failure.
+pub(super) async fn subscribe(member: &Member, details: &FunctionDetails) -> Result<(), Refusal> {
+    let position = details.source.as_ref().map_or(SubscriptionPosition::Latest, SourceSpec::subscription_position);
+    let mut outcome = Ok(());
+    for topic in stored_inputs(member, details).await? {
+        if let Err(refusal) = create_subscription(member, &topic, details, position).await
+            && !refusal.is_missing()
+        {
+            outcome = Err(Refusal::new(refusal.status, format!("Cannot subscribe to {topic}: {}", refusal.reason)));
+        }
     }
+    outcome
+}
+
+/// Creates the function's subscription on a topic, unless it exists.
+pub(crate) async fn create_subscription(
+    member: &Member,
+    topic: &TopicName,
+    details: &FunctionDetails,
+    position: SubscriptionPosition,
+) -> Result<(), Refusal> {
+    let start = match position {
+        SubscriptionPosition::Earliest => Body::json(json!({"ledgerId": -1, "entryId": -1})),
+        SubscriptionPosition::Latest => Body::default(),
+    };
+    member.worker.create(&subscription_path(topic, details), start).await
 }
 
 /// Deletes the subscriptions, unless the function asked to keep them.
-pub(super) async fn unsubscribe(member: &Member, details: &FunctionDetails) -> Result<(), Refusal> {
+pub(crate) async fn unsubscribe(member: &Member, details: &FunctionDetails) -> Result<(), Refusal> {
     if !details.source.as_ref().is_some_and(|source| source.cleanup_subscription) {
         return Ok(());
     }

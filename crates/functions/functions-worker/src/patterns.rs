@@ -1,0 +1,84 @@
+//! Keeps the messages of topics that match the pattern of a function only after that was created.
+//!
+//! Such a function has its subscriptions before it is stored. So a matching topic without one is new, and whoever finds
+//! it subscribes at its first message: an instance, or the leader. The leader also looks while no instance runs, because
+//! a topic without a subscription does not keep its messages for long.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use function_model::FunctionName;
+use function_model::proto::{FunctionDetails, SubscriptionPosition};
+use pulsar_proto::TopicName;
+use tracing::debug;
+
+use crate::api::topics::{create_subscription, matching_inputs, unsubscribe};
+use crate::logs::Function;
+use crate::member::Member;
+use crate::refusal::Refusal;
+
+/// How often the leader lists the topics. By default a topic is deleted when it has been inactive for a minute.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) fn has_pattern(details: &FunctionDetails) -> bool {
+    details.inputs().any(|(_, is_pattern)| is_pattern)
+}
+
+impl Member {
+    /// Subscribes to new topics while this worker leads. It has no timer unless there is a pattern.
+    pub(crate) async fn follow_patterns(self: Arc<Self>) {
+        let mut tables = self.logs.tables.subscribe();
+        let mut subscribed: BTreeMap<FunctionName, HashSet<TopicName>> = BTreeMap::new();
+        loop {
+            let functions: Vec<Arc<Function>> = tables
+                .borrow_and_update()
+                .functions
+                .values()
+                .filter(|one| has_pattern(&one.details))
+                .cloned()
+                .collect();
+            let mut before = std::mem::take(&mut subscribed);
+            if self.is_leader() {
+                for function in &functions {
+                    let known = before.remove(&function.name).unwrap_or_default();
+                    let found =
+                        self.subscribe_to_new(function, &known).await.inspect_err(|Refusal { reason, .. }| {
+                            debug!(function = %function.name, reason, "cannot list the inputs; retrying");
+                        });
+                    subscribed.insert(function.name.clone(), found.unwrap_or(known));
+                }
+            }
+            if !functions.is_empty() {
+                tokio::time::sleep(INTERVAL).await;
+            } else if tables.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the matching topics that have the subscription now. Those in `known` have had it before.
+    async fn subscribe_to_new(
+        &self,
+        function: &Function,
+        known: &HashSet<TopicName>,
+    ) -> Result<HashSet<TopicName>, Refusal> {
+        let (details, mut subscribed) = (&function.details, HashSet::new());
+        let exists = || self.logs.tables.borrow().functions.contains_key(&function.name);
+        for topic in matching_inputs(self, details).await? {
+            if !known.contains(&topic) && exists() {
+                let created = create_subscription(self, &topic, details, SubscriptionPosition::Earliest).await;
+                // The deletion of the function may have passed this topic before it had the subscription.
+                if !exists() {
+                    return unsubscribe(self, details).await.map(|()| HashSet::new());
+                }
+                if let Err(Refusal { reason, .. }) = created {
+                    debug!(function = %function.name, %topic, reason, "cannot subscribe to an input; retrying");
+                    continue;
+                }
+            }
+            subscribed.insert(topic);
+        }
+        Ok(subscribed)
+    }
+}
