@@ -9,6 +9,7 @@ import tarfile
 
 import cluster
 import pika
+import pulsar
 import pytest
 from amqp_support import (
     SECONDS,
@@ -188,6 +189,50 @@ def test_a_role_reaches_only_the_queues_that_it_has_rights_on(guarded):
     assert server.call("DELETE", f"{TOPICS}/a/permissions/app")[0] == 204
     until(lambda: serve(channel) or channel.is_closed)
     assert drain(admin, "a") == [b"allowed"]
+
+
+def test_a_producer_cannot_steer_dead_letters_to_a_queue_that_it_may_not_use(guarded):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin", **listening())
+    server.announce("cannot enforce the limits of an AMQP queue")
+    connection = connect(server, token("admin"))
+    admin, by_key = confirming(connection), {"x-dead-letter-exchange": ""}
+    admin.exchange_declare("relay", "fanout")
+    admin.exchange_declare("nowhere", "direct", arguments={"alternate-exchange": ""})
+    queues = {
+        "secret": {},
+        "open": {},
+        "rejected": by_key,
+        "expired": by_key | {"x-message-ttl": 0},
+        "alternate": {"x-dead-letter-exchange": "nowhere", "x-message-ttl": 0},
+        "first": {"x-dead-letter-exchange": "relay", "x-message-ttl": 0},
+        "second": by_key | {"x-message-ttl": 0},
+    }
+    for name, arguments in queues.items():
+        admin.queue_declare(name, durable=True, arguments=arguments)
+    admin.queue_bind("second", "relay")
+    sources = ["rejected", "expired", "alternate", "first"]
+    for name in ["open", *sources]:
+        assert server.call("POST", f"{TOPICS}/{name}/permissions/app", ["produce"])[0] == 204
+    client = pulsar.Client(server.url, pulsar.AuthenticationToken(token("app")))
+    for name in sources:
+        producer = client.create_producer(name)
+        for key in ("open", "secret"):
+            producer.send(name.encode(), {"routing-key": key})
+    client.close()
+
+    with closed_with(403):
+        channel = connection.channel()
+        for _ in range(2):
+            channel.basic_reject(channel.basic_get("rejected")[0].delivery_tag, requeue=False)
+        until(lambda: ready(channel, "rejected") < 0)
+    until(lambda: server.log_text().count("a message names queue 'secret'") >= 3, what="the refused dead letters")
+    until(lambda: ready(admin, "open") >= len(sources), what="the permitted dead letters")
+    assert (ready(admin, "secret"), sorted(drain(admin, "open"))) == (0, sorted(name.encode() for name in sources))
+
+    # The refused messages are kept, and move on when their producer gets the permission.
+    assert server.call("POST", f"{TOPICS}/secret/permissions/app", ["produce"])[0] == 204
+    until(lambda: ready(admin, "secret") == 3, what="the kept messages")
+    assert (drain(admin, "rejected"), ready(admin, "open")) == ([b"rejected"], 0)
 
 
 def test_a_connection_ends_with_its_token_unless_it_is_renewed(guarded):

@@ -101,6 +101,16 @@ impl Broker {
         Ok(authorization.decide(caller, permission, context)?)
     }
 
+    /// Returns the roles that may produce to a topic because of a grant on it, whatever they may do in its namespace.
+    pub async fn roles_granted_produce(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
+        let namespace = self.inner().tenancy.namespace(&topic.namespace()).await?;
+        let Some(grants) = namespace.as_deref().and_then(|namespace| namespace.grants()) else { return Ok(Vec::new()) };
+        let names = [topic.clone(), topic.partitioned_topic()];
+        let granted = names.iter().filter_map(|name| grants.destination_auth.get(name.as_str())).flatten();
+        let producers = granted.filter(|(_, actions)| actions.iter().any(|action| action == "produce"));
+        Ok(producers.map(|(role, _)| role.clone()).collect())
+    }
+
     /// Logs why a request was denied. The log is rate-limited, so that a client that floods a listener cannot flood the
     /// log too.
     pub fn log_denial(&self, caller: &Caller, permission: Permission, object: Resource<'_>, denied: &Denied) {

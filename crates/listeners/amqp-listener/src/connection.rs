@@ -27,7 +27,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use self::channels::{Channel, Commit};
 use self::delivering::Consumer;
 use self::handshake::Terms;
-use self::publishing::{Dying, Fanout, OpenProducer, Token};
+use self::publishing::{Dying, Fanout, OpenProducer, Token, Unchecked};
 use crate::codec::{self, FRAME_END, FRAME_OVERHEAD, Frame, Frames, short};
 use crate::exception::{Code, Exception};
 use crate::listener::Shared;
@@ -91,6 +91,7 @@ struct Connection {
     confirming: Vec<u16>,
     fanouts: VecDeque<Fanout>,
     dying: FxHashMap<u64, Dying>,
+    unchecked: VecDeque<Unchecked>,
     commit: Option<Commit>,
 
     consumers: FxHashMap<ConsumerId, Box<Consumer>>,
@@ -192,6 +193,7 @@ impl Connection {
             confirming: Vec::new(),
             fanouts: VecDeque::new(),
             dying: FxHashMap::default(),
+            unchecked: VecDeque::new(),
             commit: None,
             consumers: FxHashMap::default(),
             due: VecDeque::new(),
@@ -241,7 +243,7 @@ impl Connection {
                 };
                 self.on_frame(frame).await?;
             }
-            self.advance();
+            self.advance_and_check().await;
             if !self.failed.is_empty() || !self.abandoned.is_empty() {
                 Box::pin(self.close_failed_channels()).await?;
                 continue;
@@ -287,7 +289,7 @@ impl Connection {
     async fn serve_until(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> Result<bool, Stop> {
         let deadline = Instant::now() + limit;
         loop {
-            self.advance();
+            self.advance_and_check().await;
             if is_done(self) || Instant::now() >= deadline {
                 return Ok(is_done(self));
             }
@@ -306,6 +308,14 @@ impl Connection {
     /// Returns when everything that the client has sent so far has taken effect.
     async fn flush(&mut self) -> Result<(), Stop> {
         self.await_topics(|connection| connection.links.unconfirmed() == 0).await
+    }
+
+    /// Like [`Self::advance`], and then passes on the dead letters that need a check.
+    async fn advance_and_check(&mut self) {
+        self.advance();
+        if !self.unchecked.is_empty() {
+            Box::pin(self.check_dead_letters()).await;
+        }
     }
 
     /// Does everything that needs no waiting.
@@ -417,11 +427,11 @@ impl Connection {
         let numbers: Vec<u16> = self.channels.keys().copied().collect();
         numbers.iter().for_each(|number| self.cancel_consumers_of(*number));
         let drained = async {
-            self.advance();
+            self.advance_and_check().await;
             while self.links.unconfirmed() > 0 {
                 self.transport.update_budget();
                 self.links.outbox().ready().await;
-                self.advance();
+                self.advance_and_check().await;
             }
         };
         // The client is told nothing about what is still unconfirmed.

@@ -74,6 +74,8 @@ impl DeadLetter {
             }
             headers.insert(short(&format!("x-last-death-{name}")), text_value(value));
         }
+        // A publish loses this header, so only a producer of another protocol can have stored it.
+        headers = without(headers, "BCC");
         if let Some(key) = &arguments.dead_letter_routing_key {
             content.routing_key.clone_from(key);
             headers = without(headers, "CC");
@@ -82,6 +84,11 @@ impl DeadLetter {
         content.set(Field::Expiration, None);
         content.set(Field::Headers, Some(&codec::encode_table(&headers)));
         Some(DeadLetter { content, headers })
+    }
+
+    /// Returns the queues in which the message has died, the last one first. A producer may have added to their end.
+    pub(crate) fn queues(&self) -> impl Iterator<Item = &str> {
+        deaths(&self.headers).map(|death| text(death, "queue"))
     }
 
     /// Whether the message has died in this queue before, and no client has rejected it since. It would go round for
@@ -141,6 +148,22 @@ mod tests {
         assert_eq!(counts.collect::<Vec<_>>(), [("work", Some(2)), ("wait", Some(1))]);
         assert_eq!(text(&letter.headers, "x-first-death-exchange"), "");
         assert_eq!(text(&letter.headers, "x-last-death-exchange"), "dlx");
+    }
+
+    #[test]
+    fn the_routing_key_of_the_queue_replaces_all_that_a_producer_has_stored() {
+        let other = || AMQPValue::FieldArray(vec![text_value("other")].into());
+        let headers = table([("CC", other()), ("BCC", other())]);
+        let mut content = Content::of(&Message::default(), "q");
+        content.set(Field::Headers, Some(&codec::encode_table(&headers)));
+        let arguments = QueueArguments {
+            dead_letter_exchange: Some(String::new()),
+            dead_letter_routing_key: Some("dead".into()),
+            ..QueueArguments::default()
+        };
+        let message = content.to_message(&headers, 0).unwrap();
+        let letter = DeadLetter::of(&message, "q", &arguments, Reason::Expired, 0).unwrap();
+        assert_eq!(routing_keys(&letter.content.routing_key, &letter.headers), ["dead"]);
     }
 
     #[test]

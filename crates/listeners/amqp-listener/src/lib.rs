@@ -25,6 +25,7 @@
 //! | when a publish is confirmed | `confirms`, `connection::publishing` |
 //! | when a message is acknowledged or delivered again | `feed`, `connection::delivering` |
 //! | TTL and length limits; `x-death` | `sweeping`; `dead_letters` |
+//! | which queues the keys of a dead letter may name | `steering` |
 
 mod codec;
 mod confirms;
@@ -40,6 +41,7 @@ mod properties;
 mod queue;
 mod records;
 mod routing;
+mod steering;
 mod sweeping;
 mod vhost;
 

@@ -61,18 +61,42 @@ impl Routes {
     /// Returns the names of the queues that a message reaches, each once. Those that the default exchange names may
     /// not exist.
     pub(crate) fn route<'a>(&'a self, exchange: &'a str, keys: &[&'a str], headers: &FieldTable) -> Vec<&'a str> {
-        let (mut queues, mut next) = (Vec::new(), Vec::new());
-        // Exchanges may be bound to each other in a cycle.
-        let mut visited = BTreeSet::new();
-        self.route_once(exchange, keys, headers, &mut queues, &mut next);
-        while let Some(other) = next.pop() {
-            if other != exchange && visited.insert(other) {
-                self.route_once(other, keys, headers, &mut queues, &mut next);
-            }
+        let (mut queues, reaches_default) = self.follow_bindings(exchange, keys, headers);
+        if reaches_default {
+            queues.extend(keys);
         }
         queues.sort_unstable();
         queues.dedup();
         queues
+    }
+
+    /// Returns the names of the queues that a message reaches only through the default exchange, without a binding.
+    pub(crate) fn route_unbound<'a>(&self, exchange: &str, keys: &[&'a str], headers: &FieldTable) -> Vec<&'a str> {
+        let (bound, reaches_default) = self.follow_bindings(exchange, keys, headers);
+        keys.iter().copied().filter(|key| reaches_default && !bound.contains(key)).collect()
+    }
+
+    /// Returns the queues that bindings lead to, and whether the message reaches the default exchange. That may be the
+    /// alternate exchange of another one.
+    fn follow_bindings<'a>(
+        &'a self,
+        exchange: &'a str,
+        keys: &[&'a str],
+        headers: &FieldTable,
+    ) -> (Vec<&'a str>, bool) {
+        let (mut queues, mut next) = (Vec::new(), Vec::new());
+        if exchange.is_empty() {
+            return (queues, true);
+        }
+        // Exchanges may be bound to each other in a cycle.
+        let mut visited = BTreeSet::new();
+        self.route_once(exchange, keys, headers, &mut queues, &mut next);
+        while let Some(other) = next.pop() {
+            if other != exchange && visited.insert(other) && !other.is_empty() {
+                self.route_once(other, keys, headers, &mut queues, &mut next);
+            }
+        }
+        (queues, visited.contains(""))
     }
 
     fn route_once<'a>(
@@ -83,9 +107,6 @@ impl Routes {
         queues: &mut Vec<&'a str>,
         exchanges: &mut Vec<&'a str>,
     ) {
-        if exchange.is_empty() {
-            return queues.extend(keys);
-        }
         let Some(spec) = self.exchange(exchange) else { return };
         let before = queues.len() + exchanges.len();
         let mut add = |name: &'a Name| match name {

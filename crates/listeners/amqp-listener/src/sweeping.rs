@@ -11,7 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use authorization::Caller;
-use broker::api::{Ack, AckIds, BrokerErrorKind, NewConsumer, Peer, Position, StoredMessage};
+use broker::api::{
+    Access, Ack, AckIds, BrokerError, BrokerErrorKind, NewConsumer, Peer, Position, Session, StoredMessage,
+};
 use gateway::{ConsumerId, LinkEvent, Links, ProducerOptions, names, new_consumer, now_ms};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
@@ -22,6 +24,7 @@ use crate::exception::{Code, Exception};
 use crate::feed::{Feed, Item, WINDOW};
 use crate::queue::{Depth, PURPOSE, Queue, SUBSCRIPTION, SWEEP};
 use crate::records::Overflow;
+use crate::steering::Steering;
 use crate::vhost::VirtualHost;
 
 /// The longest time between two sweeps. Messages from Pulsar clients and other brokers are noticed this late.
@@ -231,7 +234,7 @@ async fn remove(
         return Ok(false);
     }
     let (mut overflow, now) = (ready.saturating_sub(allowed), now_ms());
-    let (mut producers, mut removed, mut bytes) = (HashMap::new(), 0, 0);
+    let (mut producers, mut removed, mut bytes, mut refusal) = (HashMap::new(), 0, 0, None);
     while bytes < MAX_TAKEN_BYTES
         && let Some(Item { id, message, .. }) = feed.next()
     {
@@ -240,30 +243,52 @@ async fn remove(
             1.. => Reason::MaxLength,
             0 => break,
         };
-        (overflow, removed) = (overflow.saturating_sub(1), removed + 1);
-        feed.settle(id);
-        let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) else { continue };
-        let stored = letter.content.to_message(&letter.headers, now)?;
-        let keys = routing_keys(&letter.content.routing_key, &letter.headers);
-        let route = || vhost.route(&letter.content.exchange, &keys, &letter.headers);
-        if removed == 1 && route().is_empty() {
-            vhost.catch_up().await?;
-        }
-        for target in route().into_iter().filter(|target| !letter.would_cycle(&target.name)) {
-            let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
-            let producer =
-                producers.entry(target.spec.id).or_insert_with(|| links.producer(target.topic.clone(), options));
-            bytes += links.publish(*producer, &stored, target);
-            if bytes > MAX_TAKEN_BYTES {
-                await_dead_letters(&mut links).await?;
+        if let Some(letter) = DeadLetter::of(&message, &queue.name, &queue.spec.arguments, reason, now) {
+            let stored = letter.content.to_message(&letter.headers, now)?;
+            let keys = routing_keys(&letter.content.routing_key, &letter.headers);
+            let route = || vhost.route(&letter.content.exchange, &keys, &letter.headers);
+            if removed == 0 && route().is_empty() {
+                vhost.catch_up().await?;
+            }
+            let mut targets = route();
+            targets.retain(|target| !letter.would_cycle(&target.name));
+            // The messages before this one must still be acknowledged, or each sweep would repeat their dead letters.
+            refusal = authorize(vhost, links.session(), Steering::of(vhost, queue, &letter), &targets).await.err();
+            if refusal.is_some() {
+                break;
+            }
+            for target in targets {
+                let options = ProducerOptions { needs_existing_topic: true, ..ProducerOptions::default() };
+                let producer =
+                    producers.entry(target.spec.id).or_insert_with(|| links.producer(target.topic.clone(), options));
+                bytes += links.publish(*producer, &stored, target);
+                if bytes > MAX_TAKEN_BYTES {
+                    await_dead_letters(&mut links).await?;
+                }
             }
         }
+        (overflow, removed) = (overflow.saturating_sub(1), removed + 1);
+        feed.settle(id);
     }
     await_dead_letters(&mut links).await?;
     if removed > 0 {
         links.ack(consumer, Ack::ByIndex(AckIds::Many(feed.take_effects().acks)), None);
     }
-    Ok(removed > 0)
+    refusal.map_or(Ok(removed > 0), |error| Err(error.into()))
+}
+
+/// Checks that a dead letter may go to all its queues.
+async fn authorize(
+    vhost: &VirtualHost,
+    declarer: &Session,
+    steering: Option<Steering>,
+    targets: &[Arc<Queue>],
+) -> Result<(), BrokerError> {
+    for target in targets {
+        declarer.authorize(&Access::produce(target.topic.clone())).await?;
+    }
+    let Some(steering) = steering else { return Ok(()) };
+    steering.check(vhost).await
 }
 
 async fn await_dead_letters(links: &mut Links<Arc<Queue>>) -> Result<(), Exception> {

@@ -118,6 +118,13 @@ impl VirtualHost {
         names.into_iter().filter_map(|name| topology.queues.get(name).cloned()).collect()
     }
 
+    /// Returns those queues of [`Self::route`] that a routing key names, and no binding leads to.
+    pub(crate) fn route_unbound(&self, exchange: &str, keys: &[&str], headers: &FieldTable) -> Vec<Arc<Queue>> {
+        let topology = self.topology.read();
+        let names = topology.routes.route_unbound(exchange, keys, headers);
+        names.into_iter().filter_map(|name| topology.queues.get(name).cloned()).collect()
+    }
+
     pub(crate) fn destinations(&self, exchange: &str) -> BTreeSet<Name> {
         self.topology.read().routes.destinations(exchange)
     }

@@ -23,6 +23,7 @@ use crate::properties::{Field, Properties};
 use crate::queue::Queue;
 use crate::records::Overflow;
 use crate::routing::Name;
+use crate::steering::Steering;
 use crate::sweeping;
 
 /// The most bytes that a connection holds in incomplete messages and uncommitted transactions, beyond one message.
@@ -88,6 +89,14 @@ pub(super) struct Dying {
     failure: Option<BrokerError>,
     /// `None` if the message has been refused by its queue.
     source: Option<(ConsumerId, MessageId, Message)>,
+}
+
+/// A dead letter that waits for the check of the queues that its producer has chosen.
+pub(super) struct Unchecked {
+    number: u64,
+    steering: Steering,
+    message: Message,
+    targets: Vec<Arc<Queue>>,
 }
 
 impl Incoming {
@@ -359,8 +368,26 @@ impl Connection {
         let number = self.new_number();
         let source = source.map(|(consumer, id)| (consumer, id, message));
         self.dying.insert(number, Dying { channel, unanswered: targets.len(), failure: None, source });
-        self.fan_out(stored, targets, Purpose::DeadLetter { number });
+        match Steering::of(self.vhost(), queue, &letter) {
+            Some(steering) => self.unchecked.push_back(Unchecked { number, steering, message: stored, targets }),
+            None => self.fan_out(stored, targets, Purpose::DeadLetter { number }),
+        }
         true
+    }
+
+    /// Passes on or refuses the dead letters that wait for their check. This is cancel-safe.
+    pub(super) async fn check_dead_letters(&mut self) {
+        let vhost = self.vhost().clone();
+        while let Some(first) = self.unchecked.front() {
+            let outcome = first.steering.check(&vhost).await;
+            let Some(Unchecked { number, message, targets, .. }) = self.unchecked.pop_front() else { break };
+            match outcome {
+                Ok(()) => self.fan_out(message, targets, Purpose::DeadLetter { number }),
+                Err(error) => targets.iter().for_each(|_| self.on_dead_letter_answered(number, Some(error.clone()))),
+            }
+        }
+        // A message that has gone back to its consumer is due again.
+        self.links.outbox().wake();
     }
 
     fn store(&mut self, topic: &TopicName, queue: Option<&Arc<Queue>>, message: &Message, purpose: Purpose) {
