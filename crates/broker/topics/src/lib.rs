@@ -29,6 +29,7 @@
 //! | To change | Start in |
 //! |---|---|
 //! | what a shard needs from its thread | [`ShardRuntime`] |
+//! | what a command does; how a topic is opened | `shard::commands`; `shard::opening` |
 //! | how often topics are ticked | `shard::rounds` |
 //! | what clients are told when a broker stops or a topic moves | `shard::ServiceState`, `moves` |
 //! | how much memory slow consumers may hold | `outbound` |

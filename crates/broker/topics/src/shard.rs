@@ -6,103 +6,50 @@
 //! The clock and task spawning come from a [`ShardRuntime`]: tokio in production ([`start_shard`]), or the cluster
 //! simulator ([`run_shard`]).
 
+mod adds;
+mod commands;
 mod fatal;
+mod opening;
 mod rounds;
+mod runtime;
+mod topic_config;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::hash::Hash;
 use std::ops::Bound;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use bookkeeper_proto::{AddDone, AddOp, AddSink, LedgerId};
-use broker_types::{
-    BrokerConfig, BrokerError, BrokerErrorKind, Bundle, EffectivePolicies, Namespace, is_coordinator_log, since_start,
-    topic_not_found,
-};
-use ledger::placement::Groups;
-use ledger::{BookieAccess, ErrorChain};
+use bookkeeper_proto::{AddDone, AddSink, LedgerId};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle};
+use ledger::ErrorChain;
 use managed_ledger::{
-    Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, OpenOptions, Retention,
-    StoreSettings, TaskResult, quorums_of_policy,
+    Context, Effect, Effects, Event, ManagedLedger, ManagedLedgerConfig, Now, OpenError, StoreSettings, TaskResult,
 };
-use policies::Effective;
 use pulsar_proto::{Domain, NamespaceName, TopicName, TxnId};
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use traces::{Recorder, Tracer};
 
-use self::fatal::exit_on_panic;
+use self::adds::Adds;
+use self::opening::{FailedOpening, OpenedStorage};
 use self::rounds::{RoundOperation, Rounds};
+pub use self::runtime::{ShardRuntime, ShardThread, run_shard, start_shard};
 use crate::ack_log::{self, AckLogEvent};
 use crate::background_tasks::compacting::CompactingError;
 use crate::background_tasks::{BackgroundTask, BackgroundTaskResult};
-use crate::backoff::Backoff;
 use crate::mailbox::{Command, OwnershipGrant, Reply, TopicRequest};
-use crate::moves::{MoveEnd, MovingTopics};
 use crate::outbound::Outboxes;
 use crate::producing::MAX_BATCH_MESSAGES;
-use crate::stats::ShardInspector;
-use crate::topic::{Env, NamespaceLatencies, ShardContext, Topic, TopicLog, Window, offload_config};
+use crate::topic::{Env, NamespaceLatencies, ShardContext, Topic, Window};
 
 /// How often topics are ticked. A shard without topics does not tick.
 const TICK: Duration = Duration::from_secs(1);
-
-/// The clock and the single-threaded executor that a shard runs on.
-pub trait ShardRuntime: 'static {
-    type Sleep: Future<Output = ()> + 'static;
-
-    fn now(&self) -> Now;
-
-    /// Returns a future that completes after `time`.
-    fn sleep(&self, time: Duration) -> Self::Sleep;
-
-    /// Restarts a sleep, whether or not it has completed.
-    fn reset_sleep(&self, sleep: Pin<&mut Self::Sleep>, time: Duration);
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static);
-
-    /// Spawns a task that topics would wait for forever if it panicked. In production its panic ends the process.
-    fn spawn_critical(&self, task: impl Future<Output = ()> + 'static) {
-        self.spawn(task);
-    }
-}
-
-/// The tokio runtime of the shard's thread.
-struct TokioRuntime;
-
-impl ShardRuntime for TokioRuntime {
-    type Sleep = tokio::time::Sleep;
-
-    #[expect(clippy::disallowed_methods, reason = "the driver reads the clock for its state machines")]
-    fn now(&self) -> Now {
-        let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-        let since_start = since_start();
-        Now { unix_ms, monotonic_ms: since_start.as_millis() as u64, monotonic_us: since_start.as_micros() as u64 }
-    }
-
-    fn sleep(&self, time: Duration) -> Self::Sleep {
-        tokio::time::sleep(time)
-    }
-
-    fn reset_sleep(&self, sleep: Pin<&mut Self::Sleep>, time: Duration) {
-        sleep.reset(tokio::time::Instant::now() + time);
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        // A caller that needs the task's result has its own channel for it.
-        drop(tokio::task::spawn_local(task));
-    }
-
-    fn spawn_critical(&self, task: impl Future<Output = ()> + 'static) {
-        self.spawn(exit_on_panic(task));
-    }
-}
 
 /// The result of a task that the shard spawned.
 enum Completion {
@@ -137,13 +84,6 @@ enum Completion {
     Timer {
         topic: u64,
     },
-}
-
-/// The stored state of a topic that has just been opened.
-struct OpenedStorage {
-    ledger: Box<ManagedLedger>,
-    /// Subscriptions that have a log of pending acknowledgements.
-    ack_logs: Vec<String>,
 }
 
 /// The queue of task results. It is used on one thread, so it needs no lock.
@@ -211,48 +151,6 @@ fn shrink<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>) {
         map.shrink_to(2 * map.len());
     }
 }
-
-/// A batch of consecutive adds for the same bookie.
-struct Adds {
-    sink: Arc<dyn AddSink>,
-    bookie: Option<Arc<dyn BookieAccess>>,
-    ops: Vec<AddOp>,
-}
-
-impl Adds {
-    /// In a long loop iteration, a batch of this size is sent early so that the disk can start.
-    const MAX: usize = 256;
-
-    fn push(&mut self, bookie: Arc<dyn BookieAccess>, op: AddOp) {
-        if self.ops.len() == Self::MAX || !self.bookie.as_ref().is_some_and(|last| Arc::ptr_eq(last, &bookie)) {
-            self.send();
-            self.bookie = Some(bookie);
-        }
-        self.ops.push(op);
-    }
-
-    fn send(&mut self) {
-        if let Some(bookie) = self.bookie.take() {
-            bookie.add_all(self.ops.drain(..), &self.sink);
-        }
-    }
-
-    /// Sends the batch while the shard is otherwise idle, which lets the bookie commit it on this thread.
-    fn send_while_idle(&mut self) {
-        if let Some(bookie) = self.bookie.take() {
-            bookie.add_all_when_idle(self.ops.drain(..), &self.sink);
-        }
-    }
-}
-
-/// The last error from opening a topic, and when opening may be retried.
-struct FailedOpening {
-    error: BrokerError,
-    backoff: Backoff,
-}
-
-/// Maximum number of topics whose failure to open is remembered.
-const MAX_FAILED: usize = 10_000;
 
 /// Topics that waited for a connection are resumed only while fewer than this many of them have a read in flight.
 const RESUMED_READS: usize = 8;
@@ -456,282 +354,6 @@ impl<G: ShardRuntime> Shard<G> {
             && self.out.is_empty()
             && !self.rounds.is_in_progress()
             && self.completions.queue.borrow().is_empty()
-    }
-
-    fn command(&mut self, command: Command, now: Now) {
-        match command {
-            Command::Publish { topic, producer, publish } => {
-                self.with_topic(topic, now, |topic, ctx| topic.on_publish(producer, publish, ctx));
-            }
-            Command::Log { topic, reader, command } => {
-                self.with_topic(topic, now, |topic, ctx| topic.log_command(reader, command, ctx));
-            }
-            Command::Dropped { topic, producer, publish } => {
-                self.with_topic(topic, now, |topic, ctx| topic.dropped(producer, publish, ctx));
-            }
-            Command::Consumer { topic, consumer, command } => {
-                self.with_topic(topic, now, |topic, ctx| topic.consumer_command(consumer, command, ctx));
-            }
-            Command::CloseProducer { topic, producer, reply } => {
-                self.with_topic(topic, now, |topic, ctx| topic.close_producer(producer, reply, ctx));
-            }
-            Command::Added(done) => self.added(done, now),
-            Command::Open { topic, grant, request } => self.open(topic, grant, request, now),
-            Command::Unload { topic, reply } => match self.names.get_mut(&topic) {
-                Some(TopicSlot::Open(key)) => {
-                    let key = *key;
-                    self.with_topic(key, now, |topic, ctx| topic.close(reply, ctx));
-                }
-                // Queue the close after the waiting requests; there is always at least one.
-                Some(TopicSlot::Loading(waiting)) if !waiting.is_empty() => {
-                    let grant = waiting[0].0.clone();
-                    waiting.push((grant, TopicRequest::Close { reply }));
-                }
-                Some(TopicSlot::Loading(_) | TopicSlot::Deleting) => {
-                    let message = format!("topic {topic} is being deleted");
-                    drop(reply.send(Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message))));
-                }
-                None => {
-                    // The cause of the failure may have been repaired, so the next request retries immediately.
-                    self.failed.remove(&topic);
-                    drop(reply.send(Ok(())));
-                }
-            },
-            Command::NonPersistentTopics { namespace, reply } => {
-                let found = topics_of_namespace(&mut self.names, Domain::NonPersistent, &namespace);
-                drop(reply.send(found.map(|(name, _)| name.clone()).collect()));
-            }
-            // The caller may have stopped waiting.
-            Command::IsOpen { topic, reply } => _ = reply.send(self.names.contains_key(&topic)),
-            Command::OpenTopics { reply } => {
-                // Iterating over the names has far better memory locality than iterating over the topics.
-                let key = |slot: &TopicSlot| if let TopicSlot::Open(key) = slot { Some(*key) } else { None };
-                drop(reply.send(self.names.values().filter_map(key).collect()));
-            }
-            Command::Inspect(inspect) => inspect(&ShardInspector { topics: &self.topics, env: &self.env, now }),
-            Command::CheckQuotas { reply } => self.visit_all(RoundOperation::CheckQuotas(reply)),
-            Command::OldestTransactions(oldest) => {
-                self.visit_all(RoundOperation::OldestTransactions(oldest.clone()));
-                self.oldest_transactions = Some(oldest);
-            }
-            Command::Moving { topics, end } => self.announce_move(&topics, &end),
-            Command::Policies { name, namespace, policies } => self.new_policies(&name, &namespace, &policies, now),
-            Command::TopicPolicies { topic, policies } => {
-                let is_one = |(name, slot): (&TopicName, &mut TopicSlot)| match slot {
-                    TopicSlot::Open(key) if name.partitioned_topic() == topic => Some(*key),
-                    // A topic that is being opened gets its policies once it is open.
-                    TopicSlot::Open(_) | TopicSlot::Loading(_) | TopicSlot::Deleting => None,
-                };
-                let open: Vec<u64> =
-                    topics_with_prefix(&mut self.names, topic.to_string()).filter_map(is_one).collect();
-                open.into_iter().for_each(|key| self.apply_policies(key, &policies, now));
-            }
-            Command::MigrationTarget(to) => {
-                self.env.migration_target = to;
-                // Consumers of migrated topics may be waiting for the address.
-                let open: Vec<u64> = self.topics.keys().copied().collect();
-                open.into_iter().for_each(|key| self.mark_dirty(key));
-            }
-            Command::Settings(config, limits) => {
-                self.env.limits = limits;
-                self.env.config = per_shard_config((*config).clone(), self.shard_count);
-                let open: Vec<u64> = self.topics.keys().copied().collect();
-                for key in open {
-                    self.with_topic(key, now, Topic::apply_settings);
-                }
-            }
-            Command::CloseBundle { bundle, tenure, reply } => self.close_bundle(bundle, tenure, reply, now),
-            Command::NewTerm { term } => {
-                self.term = self.term.max(term);
-                self.failed.clear();
-                self.close_all(now, |topic| topic.term < term);
-            }
-            Command::Resume { outbox } => {
-                for topic in self.out.resumed(outbox) {
-                    self.mark_dirty(topic);
-                }
-            }
-            Command::Dispatch { topic } => self.mark_dirty(topic),
-            Command::BudgetAvailable => self.retry_starved(),
-            // Not awaited here: a listener owns the task and ends it before the shard stops.
-            Command::Spawn(make) => self.runtime.spawn(make()),
-            Command::DisconnectClients { reply } => {
-                match &mut self.service {
-                    ServiceState::Running => self.service = ServiceState::Draining(vec![reply]),
-                    ServiceState::Draining(waiting) => waiting.push(reply),
-                    // Dropping the sender notifies the caller.
-                    ServiceState::Stopping => {}
-                }
-                self.close_all(now, |_| true);
-            }
-            Command::Stop => {
-                self.service = ServiceState::Stopping;
-                self.close_all(now, |_| true);
-            }
-        }
-    }
-
-    fn new_policies(
-        &mut self,
-        name: &NamespaceName,
-        namespace: &Arc<Namespace>,
-        policies: &EffectivePolicies,
-        now: Now,
-    ) {
-        let mut open = Vec::new();
-        for domain in [Domain::Persistent, Domain::NonPersistent] {
-            for (_, slot) in topics_of_namespace(&mut self.names, domain, name) {
-                match slot {
-                    TopicSlot::Open(key) => open.push(*key),
-                    TopicSlot::Loading(waiting) => {
-                        waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
-                    }
-                    TopicSlot::Deleting => {}
-                }
-            }
-        }
-        open.into_iter().for_each(|key| self.apply_policies(key, policies, now));
-    }
-
-    fn apply_policies(&mut self, topic: u64, policies: &EffectivePolicies, now: Now) {
-        let Some(name) = self.topics.get(&topic).map(|topic| topic.name.clone()) else { return };
-        let (policies, group) = (policies.for_topic(&name), policies.group());
-        let config = self.ledger_config(&name, &policies);
-        self.with_topic(topic, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
-    }
-
-    /// The settings of the managed ledger of a topic with these policies.
-    fn ledger_config(&mut self, name: &TopicName, policies: &Effective) -> Arc<ManagedLedgerConfig> {
-        let config = self.config_by_policies(policies);
-        if is_coordinator_log(name) {
-            // Records of finished transactions need no retention.
-            let retention = Retention::default();
-            return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
-        }
-        if broker_types::is_system_log(name) {
-            // Only what has been compacted is trimmed.
-            let (retention, required_cursor) = (Retention::default(), Some("__compaction"));
-            return Arc::new(ManagedLedgerConfig { retention, required_cursor, ..(*config).clone() });
-        }
-        config
-    }
-
-    fn config_by_policies(&mut self, policies: &Effective) -> Arc<ManagedLedgerConfig> {
-        let general = &self.context.config;
-        let retention = match &policies.retention {
-            Some(policy) => Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb),
-            None => general.retention,
-        };
-        let lazy_cursor_interval = match &policies.persistence {
-            Some(policy) => ManagedLedgerConfig::interval_of_rate(policy.managed_ledger_max_mark_delete_rate),
-            None => general.lazy_cursor_interval,
-        };
-        let quorums = match &policies.persistence {
-            Some(policy) => quorums_of_policy(
-                policy.bookkeeper_ensemble,
-                policy.bookkeeper_write_quorum,
-                policy.bookkeeper_ack_quorum,
-            ),
-            None => general.quorums,
-        };
-        let groups = policies
-            .bookie_affinity
-            .as_ref()
-            .and_then(|names| Groups::parse(names.primary.as_deref()?, names.secondary.as_deref().unwrap_or_default()));
-        let offload = offload_config(&policies.offload);
-        // Topics with equal settings share one allocation, because there may be many.
-        let is_same = |config: &ManagedLedgerConfig| {
-            (config.retention, config.lazy_cursor_interval, config.quorums, &config.groups)
-                == (retention, lazy_cursor_interval, quorums, &groups)
-                && config.offload == offload
-        };
-        if is_same(general) {
-            return general.clone();
-        }
-        if !self.last_config.as_deref().is_some_and(is_same) {
-            let config = ManagedLedgerConfig {
-                retention,
-                lazy_cursor_interval,
-                quorums,
-                groups,
-                offload,
-                ..(**general).clone()
-            };
-            self.last_config = Some(Arc::new(config));
-        }
-        self.last_config.clone().unwrap_or_else(|| self.context.config.clone())
-    }
-
-    fn announce_move(&mut self, topics: &MovingTopics, end: &MoveEnd) {
-        match topics {
-            MovingTopics::Topic(name) => {
-                if let Some(TopicSlot::Open(key)) = self.names.get(name)
-                    && let Some(topic) = self.topics.get_mut(key)
-                {
-                    topic.will_move(end);
-                }
-            }
-            MovingTopics::Bundle(bundle) | MovingTopics::HandedOver(bundle) => {
-                for topic in self.topics.values_mut().filter(|topic| bundle.covers(&topic.name)) {
-                    topic.will_move(end);
-                    topic.is_handed_over = matches!(topics, MovingTopics::HandedOver(_));
-                }
-            }
-        }
-    }
-
-    fn close_bundle(&mut self, bundle: Bundle, tenure: u64, reply: oneshot::Sender<()>, now: Now) {
-        let keys: Vec<u64> =
-            self.topics.values().filter(|topic| bundle.covers(&topic.name)).map(|topic| topic.key).collect();
-        let mut closing = Vec::new();
-        // A load that is in progress is waited for: it would fence the next owner. It ends by refusing its requests.
-        for (_, slot) in topics_with_prefix(&mut self.names, format!("persistent://{}/", bundle.namespace()))
-            .filter(|(name, _)| bundle.covers(name))
-        {
-            if let TopicSlot::Loading(waiting) = slot
-                && let Some((grant, _)) = waiting.first().filter(|(grant, _)| grant.tenure <= tenure)
-            {
-                let (reply, is_closed) = oneshot::channel();
-                waiting.push((grant.clone(), TopicRequest::Close { reply }));
-                closing.push(is_closed);
-            }
-        }
-        self.unloaded.insert(bundle, tenure);
-        for key in keys {
-            let (closed, is_closed) = oneshot::channel();
-            self.with_topic(key, now, |topic, ctx| topic.close(closed, ctx));
-            closing.push(is_closed);
-        }
-        self.runtime.spawn(async move {
-            for is_closed in closing {
-                // The topic is closed, whatever the result.
-                let _ = is_closed.await;
-            }
-            // The caller may have stopped waiting.
-            let _ = reply.send(());
-        });
-    }
-
-    fn is_shutting_down(&self) -> bool {
-        !matches!(self.service, ServiceState::Running)
-    }
-
-    /// Whether the grant has been invalidated by a new term or by unloading its bundle.
-    fn is_revoked(&self, name: &TopicName, grant: &OwnershipGrant) -> bool {
-        let is_unloaded = || {
-            let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
-            self.unloaded.get(&bundle).is_some_and(|tenure| grant.tenure <= *tenure)
-        };
-        grant.term < self.term || !self.unloaded.is_empty() && is_unloaded()
-    }
-
-    fn close_all(&mut self, now: Now, which: impl Fn(&Topic) -> bool) {
-        let keys: Vec<u64> = self.topics.values().filter(|topic| which(topic)).map(|topic| topic.key).collect();
-        for key in keys {
-            // No caller waits for an individual topic.
-            let (reply, _) = oneshot::channel();
-            self.with_topic(key, now, |topic, ctx| topic.close(reply, ctx));
-        }
     }
 
     /// Passes the results of one commit to their topics, in write order.
@@ -999,171 +621,6 @@ impl<G: ShardRuntime> Shard<G> {
             }
         }
     }
-
-    /// Passes a request to its topic, after opening the topic if necessary.
-    fn open(&mut self, name: TopicName, grant: OwnershipGrant, request: TopicRequest, now: Now) {
-        if self.is_shutting_down() {
-            return request.refuse(BrokerError::stopping());
-        }
-        if self.is_revoked(&name, &grant) {
-            let message = format!("topic {name} is not owned by this broker any more");
-            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
-        }
-        match self.names.get_mut(&name) {
-            Some(TopicSlot::Open(key)) => {
-                let key = *key;
-                self.with_topic(key, now, |topic, ctx| topic.request(request, ctx));
-            }
-            Some(TopicSlot::Loading(waiting)) => waiting.push((grant, request)),
-            Some(TopicSlot::Deleting) => {
-                let message = format!("topic {name} is being deleted");
-                request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
-            }
-            // A non-persistent topic has nothing to load, so it opens immediately.
-            None if !name.is_persistent() && grant.create => {
-                self.next_key += 1;
-                self.register_topic(self.next_key, &name, &grant, TopicLog::NonPersistent(Box::default()), now);
-                self.open(name, grant, request, now);
-            }
-            None if !name.is_persistent() => request.refuse(topic_not_found(&name)),
-            None => {
-                if let Some(failed) = self.failed.get(&name)
-                    && !failed.backoff.is_due(now.monotonic_ms)
-                {
-                    return request.refuse(failed.error.clone());
-                }
-                self.names.insert(name.clone(), TopicSlot::Loading(vec![(grant.clone(), request)]));
-                self.queued.push_back((name, grant));
-                self.load_queued(now);
-            }
-        }
-    }
-
-    fn load_queued(&mut self, now: Now) {
-        while self.loading < self.env.config.max_concurrent_topic_loads
-            && let Some((name, grant)) = self.queued.pop_front()
-        {
-            self.loading += 1;
-            self.next_key += 1;
-            let key = self.next_key;
-            let (context, completions) = (self.context.clone(), self.completions.clone());
-            let options = OpenOptions {
-                owner: key,
-                create_if_missing: grant.create,
-                config: Some(self.ledger_config(&name, &grant.policies.for_topic(&name))),
-                properties: Vec::new(),
-                now,
-            };
-            let has_transactions = self.env.config.transactions.is_some();
-            self.runtime.spawn(async move {
-                let opened = async {
-                    let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
-                    let ack_logs =
-                        if has_transactions { ack_log::find(&context, &name, &ledger).await? } else { Vec::new() };
-                    Ok(OpenedStorage { ledger, ack_logs })
-                };
-                let result = opened.await;
-                completions.push(Completion::Opened { key, name, grant, result });
-            });
-        }
-    }
-
-    /// Creates the topic's state machine and registers the topic as open.
-    fn register_topic(&mut self, key: u64, name: &TopicName, grant: &OwnershipGrant, log: TopicLog, now: Now) {
-        tracing::info!(topic = %name, "topic opened");
-        let policies = grant.policies.for_topic(name);
-        let config = self.ledger_config(name, &policies);
-        let mut ctx = ShardContext {
-            now,
-            effects: &mut self.effects,
-            out: &mut self.out,
-            env: &self.env,
-            background_tasks: &mut self.background_tasks,
-            next_key: &mut self.next_key,
-            traces: &mut self.traces,
-        };
-        let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut ctx);
-        self.topics.insert(key, Box::new(topic));
-        self.names.insert(name.clone(), TopicSlot::Open(key));
-        let group = grant.policies.group();
-        self.with_topic(key, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
-    }
-
-    fn opened(
-        &mut self,
-        key: u64,
-        name: TopicName,
-        grant: OwnershipGrant,
-        result: Result<OpenedStorage, OpenError>,
-        now: Now,
-    ) {
-        let waiting = match self.names.remove(&name) {
-            Some(TopicSlot::Loading(waiting)) => waiting,
-            Some(TopicSlot::Open(_) | TopicSlot::Deleting) | None => {
-                unreachable!("a topic stays in its loading slot until its opening ends")
-            }
-        };
-        match result {
-            // The bundle was lost meanwhile. Its new owner has fenced the ledger, or will.
-            Ok(_) if self.is_shutting_down() || self.is_revoked(&name, &grant) => {
-                let error =
-                    BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("topic {name} is not owned any more"));
-                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
-            }
-            Ok(OpenedStorage { ledger, ack_logs }) => {
-                self.failed.remove(&name);
-                // Policies may have changed during the load; the grants of the waiting requests have been updated.
-                let newest = waiting.first().map_or(&grant, |(grant, _)| grant);
-                self.register_topic(key, &name, newest, TopicLog::Managed(ledger), now);
-                if let Some(oldest) = self.oldest_transactions.clone() {
-                    self.with_topic(key, now, |topic, ctx| topic.end_transactions_before(&oldest, ctx));
-                }
-                for subscription in ack_logs {
-                    self.with_topic(key, now, |topic, ctx| topic.read_ack_log(&subscription, ctx));
-                }
-                for (grant, request) in waiting {
-                    self.open(name.clone(), grant, request, now);
-                }
-            }
-            Err(OpenError::NotFound { .. }) => {
-                // A request that may create the topic can have arrived during a load for one that may not.
-                let (may_create, may_not_create): (Vec<_>, Vec<_>) =
-                    waiting.into_iter().partition(|(grant, _)| grant.create);
-                for (_, request) in may_not_create {
-                    let message = format!("Topic {name} not found");
-                    request.refuse(BrokerError::new(BrokerErrorKind::TopicNotFound, message));
-                }
-                for (grant, request) in may_create {
-                    self.open(name.clone(), grant, request, now);
-                }
-            }
-            Err(error) => {
-                tracing::warn!(topic = %name, error = %ErrorChain(&error), "cannot open topic");
-                let kind = match &error {
-                    OpenError::Contended { .. } => BrokerErrorKind::ServiceNotReady,
-                    OpenError::Ledger { .. } => BrokerErrorKind::Persistence,
-                    _ => BrokerErrorKind::Metadata,
-                };
-                let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", ErrorChain(&error)));
-                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
-                self.opening_failed(name, error, now);
-            }
-        }
-    }
-
-    fn opening_failed(&mut self, name: TopicName, error: BrokerError, now: Now) {
-        if self.failed.len() >= MAX_FAILED {
-            self.failed.retain(|_, failed| !failed.backoff.is_stale(now.monotonic_ms));
-        }
-        let mut backoff = self.failed.get(&name).map_or(Backoff::default(), |failed| failed.backoff);
-        if backoff.is_stale(now.monotonic_ms) {
-            backoff = Backoff::default();
-        }
-        backoff.failed(now.monotonic_ms);
-        if self.failed.len() < MAX_FAILED || self.failed.contains_key(&name) {
-            self.failed.insert(name, FailedOpening { error, backoff });
-        }
-    }
 }
 
 async fn run(task: BackgroundTask, context: Context, compacting: &Semaphore) -> BackgroundTaskResult {
@@ -1174,53 +631,4 @@ async fn run(task: BackgroundTask, context: Context, compacting: &Semaphore) -> 
     let runtime = tokio::runtime::Handle::current();
     let done = tokio::task::spawn_blocking(move || runtime.block_on(task.run(&context)));
     done.await.unwrap_or_else(|error| BackgroundTaskResult::Compacted(Err(CompactingError::Broken(error.to_string()))))
-}
-
-/// Runs shard number `index` of `count` on any runtime. Completes after [`Command::Stop`], when every topic is closed.
-pub fn run_shard(
-    index: usize,
-    count: usize,
-    env: Env,
-    storage: Context,
-    runtime: impl ShardRuntime,
-) -> impl Future<Output = ()> {
-    Shard::new(index, count, env, storage, runtime).run()
-}
-
-/// Starts the thread of a shard.
-pub fn start_shard(index: usize, count: usize, env: Env, storage: Context) -> Result<ShardThread, BrokerError> {
-    let cannot = |error: std::io::Error| {
-        BrokerError::new(BrokerErrorKind::Unknown, format!("cannot start shard {index}: {error}"))
-    };
-    let (end, ended) = oneshot::channel();
-    let (start, started) = std::sync::mpsc::sync_channel(1);
-    std::thread::Builder::new()
-        .name(format!("shard-{index}"))
-        .spawn(move || {
-            // Tasks of this kind of runtime wake each other without a system call; those of a `LocalSet` do not.
-            let runtime =
-                match tokio::runtime::Builder::new_current_thread().enable_all().build_local(Default::default()) {
-                    Ok(runtime) => runtime,
-                    Err(error) => return drop(start.send(Err(error))),
-                };
-            drop(start.send(Ok(runtime.metrics())));
-            let shard = runtime.spawn_local(exit_on_panic(async move {
-                Shard::new(index, count, env, storage, TokioRuntime).run().await;
-            }));
-            // The task is never cancelled, and its panic ends the process.
-            let _ = runtime.block_on(shard);
-            runtime.shutdown_background();
-            // The receiver may have been dropped.
-            let _ = end.send(());
-        })
-        .map_err(cannot)?;
-    let metrics = started.recv().map_err(std::io::Error::other).flatten().map_err(cannot)?;
-    Ok(ShardThread { ended, metrics })
-}
-
-/// A handle to a running shard thread.
-pub struct ShardThread {
-    /// Resolves when the thread has ended.
-    pub ended: oneshot::Receiver<()>,
-    pub metrics: tokio::runtime::RuntimeMetrics,
 }

@@ -1,0 +1,208 @@
+//! Opens topics: requests wait for the load, few loads run at once, and a failure is remembered for a while.
+
+use broker_types::{BrokerError, BrokerErrorKind, topic_not_found};
+use ledger::ErrorChain;
+use managed_ledger::{ManagedLedger, Now, OpenError, OpenOptions};
+use pulsar_proto::TopicName;
+
+use super::{Completion, ServiceState, Shard, ShardRuntime, TopicSlot};
+use crate::ack_log;
+use crate::backoff::Backoff;
+use crate::mailbox::{OwnershipGrant, TopicRequest};
+use crate::topic::{ShardContext, Topic, TopicLog};
+
+/// The stored state of a topic that has just been opened.
+pub(super) struct OpenedStorage {
+    ledger: Box<ManagedLedger>,
+    /// Subscriptions that have a log of pending acknowledgements.
+    ack_logs: Vec<String>,
+}
+
+/// The last error from opening a topic, and when opening may be retried.
+pub(super) struct FailedOpening {
+    error: BrokerError,
+    backoff: Backoff,
+}
+
+/// Maximum number of topics whose failure to open is remembered.
+const MAX_FAILED: usize = 10_000;
+
+impl<G: ShardRuntime> Shard<G> {
+    /// Passes a request to its topic, after opening the topic if necessary.
+    pub(super) fn open(&mut self, name: TopicName, grant: OwnershipGrant, request: TopicRequest, now: Now) {
+        if self.is_shutting_down() {
+            return request.refuse(BrokerError::stopping());
+        }
+        if self.is_revoked(&name, &grant) {
+            let message = format!("topic {name} is not owned by this broker any more");
+            return request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+        }
+        match self.names.get_mut(&name) {
+            Some(TopicSlot::Open(key)) => {
+                let key = *key;
+                self.with_topic(key, now, |topic, ctx| topic.request(request, ctx));
+            }
+            Some(TopicSlot::Loading(waiting)) => waiting.push((grant, request)),
+            Some(TopicSlot::Deleting) => {
+                let message = format!("topic {name} is being deleted");
+                request.refuse(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
+            }
+            // A non-persistent topic has nothing to load, so it opens immediately.
+            None if !name.is_persistent() && grant.create => {
+                self.next_key += 1;
+                self.register_topic(self.next_key, &name, &grant, TopicLog::NonPersistent(Box::default()), now);
+                self.open(name, grant, request, now);
+            }
+            None if !name.is_persistent() => request.refuse(topic_not_found(&name)),
+            None => {
+                if let Some(failed) = self.failed.get(&name)
+                    && !failed.backoff.is_due(now.monotonic_ms)
+                {
+                    return request.refuse(failed.error.clone());
+                }
+                self.names.insert(name.clone(), TopicSlot::Loading(vec![(grant.clone(), request)]));
+                self.queued.push_back((name, grant));
+                self.load_queued(now);
+            }
+        }
+    }
+
+    pub(super) fn load_queued(&mut self, now: Now) {
+        while self.loading < self.env.config.max_concurrent_topic_loads
+            && let Some((name, grant)) = self.queued.pop_front()
+        {
+            self.loading += 1;
+            self.next_key += 1;
+            let key = self.next_key;
+            let (context, completions) = (self.context.clone(), self.completions.clone());
+            let options = OpenOptions {
+                owner: key,
+                create_if_missing: grant.create,
+                config: Some(self.ledger_config(&name, &grant.policies.for_topic(&name))),
+                properties: Vec::new(),
+                now,
+            };
+            let has_transactions = self.env.config.transactions.is_some();
+            self.runtime.spawn(async move {
+                let opened = async {
+                    let ledger = Box::new(ManagedLedger::open(&context, &name.managed_ledger_name(), options).await?);
+                    let ack_logs =
+                        if has_transactions { ack_log::find(&context, &name, &ledger).await? } else { Vec::new() };
+                    Ok(OpenedStorage { ledger, ack_logs })
+                };
+                let result = opened.await;
+                completions.push(Completion::Opened { key, name, grant, result });
+            });
+        }
+    }
+
+    /// Creates the topic's state machine and registers the topic as open.
+    fn register_topic(&mut self, key: u64, name: &TopicName, grant: &OwnershipGrant, log: TopicLog, now: Now) {
+        tracing::info!(topic = %name, "topic opened");
+        let policies = grant.policies.for_topic(name);
+        let config = self.ledger_config(name, &policies);
+        let mut ctx = ShardContext {
+            now,
+            effects: &mut self.effects,
+            out: &mut self.out,
+            env: &self.env,
+            background_tasks: &mut self.background_tasks,
+            next_key: &mut self.next_key,
+            traces: &mut self.traces,
+        };
+        let topic = Topic::new(key, name.clone(), grant.term, policies.clone(), log, &mut ctx);
+        self.topics.insert(key, Box::new(topic));
+        self.names.insert(name.clone(), TopicSlot::Open(key));
+        let group = grant.policies.group();
+        self.with_topic(key, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
+    }
+
+    pub(super) fn opened(
+        &mut self,
+        key: u64,
+        name: TopicName,
+        grant: OwnershipGrant,
+        result: Result<OpenedStorage, OpenError>,
+        now: Now,
+    ) {
+        let waiting = match self.names.remove(&name) {
+            Some(TopicSlot::Loading(waiting)) => waiting,
+            Some(TopicSlot::Open(_) | TopicSlot::Deleting) | None => {
+                unreachable!("a topic stays in its loading slot until its opening ends")
+            }
+        };
+        match result {
+            // The bundle was lost meanwhile. Its new owner has fenced the ledger, or will.
+            Ok(_) if self.is_shutting_down() || self.is_revoked(&name, &grant) => {
+                let error =
+                    BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("topic {name} is not owned any more"));
+                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
+            }
+            Ok(OpenedStorage { ledger, ack_logs }) => {
+                self.failed.remove(&name);
+                // Policies may have changed during the load; the grants of the waiting requests have been updated.
+                let newest = waiting.first().map_or(&grant, |(grant, _)| grant);
+                self.register_topic(key, &name, newest, TopicLog::Managed(ledger), now);
+                if let Some(oldest) = self.oldest_transactions.clone() {
+                    self.with_topic(key, now, |topic, ctx| topic.end_transactions_before(&oldest, ctx));
+                }
+                for subscription in ack_logs {
+                    self.with_topic(key, now, |topic, ctx| topic.read_ack_log(&subscription, ctx));
+                }
+                for (grant, request) in waiting {
+                    self.open(name.clone(), grant, request, now);
+                }
+            }
+            Err(OpenError::NotFound { .. }) => {
+                // A request that may create the topic can have arrived during a load for one that may not.
+                let (may_create, may_not_create): (Vec<_>, Vec<_>) =
+                    waiting.into_iter().partition(|(grant, _)| grant.create);
+                for (_, request) in may_not_create {
+                    let message = format!("Topic {name} not found");
+                    request.refuse(BrokerError::new(BrokerErrorKind::TopicNotFound, message));
+                }
+                for (grant, request) in may_create {
+                    self.open(name.clone(), grant, request, now);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(topic = %name, error = %ErrorChain(&error), "cannot open topic");
+                let kind = match &error {
+                    OpenError::Contended { .. } => BrokerErrorKind::ServiceNotReady,
+                    OpenError::Ledger { .. } => BrokerErrorKind::Persistence,
+                    _ => BrokerErrorKind::Metadata,
+                };
+                let error = BrokerError::new(kind, format!("cannot open topic {name}: {}", ErrorChain(&error)));
+                waiting.into_iter().for_each(|(_, request)| request.refuse(error.clone()));
+                self.opening_failed(name, error, now);
+            }
+        }
+    }
+
+    fn opening_failed(&mut self, name: TopicName, error: BrokerError, now: Now) {
+        if self.failed.len() >= MAX_FAILED {
+            self.failed.retain(|_, failed| !failed.backoff.is_stale(now.monotonic_ms));
+        }
+        let mut backoff = self.failed.get(&name).map_or(Backoff::default(), |failed| failed.backoff);
+        if backoff.is_stale(now.monotonic_ms) {
+            backoff = Backoff::default();
+        }
+        backoff.failed(now.monotonic_ms);
+        if self.failed.len() < MAX_FAILED || self.failed.contains_key(&name) {
+            self.failed.insert(name, FailedOpening { error, backoff });
+        }
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        !matches!(self.service, ServiceState::Running)
+    }
+
+    /// Whether the grant has been invalidated by a new term or by unloading its bundle.
+    fn is_revoked(&self, name: &TopicName, grant: &OwnershipGrant) -> bool {
+        let is_unloaded = || {
+            let bundle = grant.namespace.bundles.of(name.namespace_str(), name.bundle_hash());
+            self.unloaded.get(&bundle).is_some_and(|tenure| grant.tenure <= *tenure)
+        };
+        grant.term < self.term || !self.unloaded.is_empty() && is_unloaded()
+    }
+}

@@ -1,0 +1,105 @@
+//! Passes policies to open topics, and derives the settings of their managed ledgers from them.
+
+use std::sync::Arc;
+
+use broker_types::{EffectivePolicies, Namespace, is_coordinator_log};
+use ledger::placement::Groups;
+use managed_ledger::{ManagedLedgerConfig, Now, Retention, quorums_of_policy};
+use policies::Effective;
+use pulsar_proto::{Domain, NamespaceName, TopicName};
+
+use super::{Shard, ShardRuntime, TopicSlot, topics_of_namespace};
+use crate::topic::offload_config;
+
+impl<G: ShardRuntime> Shard<G> {
+    pub(super) fn new_policies(
+        &mut self,
+        name: &NamespaceName,
+        namespace: &Arc<Namespace>,
+        policies: &EffectivePolicies,
+        now: Now,
+    ) {
+        let mut open = Vec::new();
+        for domain in [Domain::Persistent, Domain::NonPersistent] {
+            for (_, slot) in topics_of_namespace(&mut self.names, domain, name) {
+                match slot {
+                    TopicSlot::Open(key) => open.push(*key),
+                    TopicSlot::Loading(waiting) => {
+                        waiting.iter_mut().for_each(|(grant, _)| grant.namespace = namespace.clone());
+                    }
+                    TopicSlot::Deleting => {}
+                }
+            }
+        }
+        open.into_iter().for_each(|key| self.apply_policies(key, policies, now));
+    }
+
+    pub(super) fn apply_policies(&mut self, topic: u64, policies: &EffectivePolicies, now: Now) {
+        let Some(name) = self.topics.get(&topic).map(|topic| topic.name.clone()) else { return };
+        let (policies, group) = (policies.for_topic(&name), policies.group());
+        let config = self.ledger_config(&name, &policies);
+        self.with_topic(topic, now, |topic, ctx| topic.set_policies(policies, group, config, ctx));
+    }
+
+    /// The settings of the managed ledger of a topic with these policies.
+    pub(super) fn ledger_config(&mut self, name: &TopicName, policies: &Effective) -> Arc<ManagedLedgerConfig> {
+        let config = self.config_by_policies(policies);
+        if is_coordinator_log(name) {
+            // Records of finished transactions need no retention.
+            let retention = Retention::default();
+            return Arc::new(ManagedLedgerConfig { adds_entry_metadata: false, retention, ..(*config).clone() });
+        }
+        if broker_types::is_system_log(name) {
+            // Only what has been compacted is trimmed.
+            let (retention, required_cursor) = (Retention::default(), Some("__compaction"));
+            return Arc::new(ManagedLedgerConfig { retention, required_cursor, ..(*config).clone() });
+        }
+        config
+    }
+
+    fn config_by_policies(&mut self, policies: &Effective) -> Arc<ManagedLedgerConfig> {
+        let general = &self.context.config;
+        let retention = match &policies.retention {
+            Some(policy) => Retention::from_policy(policy.retention_time_in_minutes, policy.retention_size_in_mb),
+            None => general.retention,
+        };
+        let lazy_cursor_interval = match &policies.persistence {
+            Some(policy) => ManagedLedgerConfig::interval_of_rate(policy.managed_ledger_max_mark_delete_rate),
+            None => general.lazy_cursor_interval,
+        };
+        let quorums = match &policies.persistence {
+            Some(policy) => quorums_of_policy(
+                policy.bookkeeper_ensemble,
+                policy.bookkeeper_write_quorum,
+                policy.bookkeeper_ack_quorum,
+            ),
+            None => general.quorums,
+        };
+        let groups = policies
+            .bookie_affinity
+            .as_ref()
+            .and_then(|names| Groups::parse(names.primary.as_deref()?, names.secondary.as_deref().unwrap_or_default()));
+        let offload = offload_config(&policies.offload);
+        // Topics with equal settings share one allocation, because there may be many.
+        let is_same = |config: &ManagedLedgerConfig| {
+            (config.retention, config.lazy_cursor_interval, config.quorums, &config.groups)
+                == (retention, lazy_cursor_interval, quorums, &groups)
+                && config.offload == offload
+        };
+        if is_same(general) {
+            return general.clone();
+        }
+        if !self.last_config.as_deref().is_some_and(is_same) {
+            let config = ManagedLedgerConfig {
+                retention,
+                lazy_cursor_interval,
+                quorums,
+                groups,
+                offload,
+                ..(**general).clone()
+            };
+            self.last_config = Some(Arc::new(config));
+        }
+        self.last_config.clone().unwrap_or_else(|| self.context.config.clone())
+    }
+}
