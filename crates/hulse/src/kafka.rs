@@ -1,9 +1,9 @@
 //! Binds the ports for Kafka's protocol, and starts their listener.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
-use admin::Sample;
 use hulse_config::memory::Budget;
 use hulse_config::{
     KafkaAddress, KafkaKeys, KafkaPort, KafkaSurroundings, ListenerConfig, SecurityProtocol, ServingKeys,
@@ -15,7 +15,7 @@ use thiserror::Error;
 use tls::ServerTls;
 use tracing::info;
 
-use crate::frontend;
+use crate::protocol_ports::{ListenError, Served, listen};
 
 /// The port that a standalone opens without being asked to, if it runs on [`DEFAULT_PULSAR_PORTS`].
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9092);
@@ -26,10 +26,8 @@ const DEFAULT_PULSAR_PORTS: (u16, u16) = (6650, 8080);
 /// The reason why the Kafka ports cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum KafkaPortError {
-    #[error(
-        "cannot listen on {host}:{port} (kafkaListeners): it must be an address of this machine with a port that is not in use"
-    )]
-    Listen { host: String, port: u16, source: io::Error },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error(
         "the Kafka listener {name} uses SASL, which needs authenticationEnabled=true; without it, use PLAINTEXT or SSL"
     )]
@@ -40,13 +38,6 @@ pub(crate) enum KafkaPortError {
 pub(crate) struct KafkaPorts {
     keys: KafkaKeys,
     bound: Vec<(KafkaPort, SocketAddr, Port)>,
-}
-
-/// The Kafka listener, if there is any port for it.
-pub(crate) struct Kafka {
-    listener: Option<KafkaListener>,
-    /// The advertised addresses.
-    addresses: Vec<String>,
 }
 
 /// Returns whether any Kafka port needs the server's certificate.
@@ -70,10 +61,8 @@ impl KafkaPorts {
     ) -> Result<KafkaPorts, KafkaPortError> {
         let open = |port: KafkaPort| {
             let KafkaAddress { host, port: number, .. } = &port.bound;
-            let failed = |source| KafkaPortError::Listen { host: host.clone(), port: *number, source };
-            let (listener, address) = listen(host, *number).map_err(failed)?;
-            let tls = tls.filter(|_| port.protocol.has_tls).cloned();
-            Ok::<_, KafkaPortError>((port, address, Port { listener, tls }))
+            let (address, bound) = listen("kafkaListeners", host, *number, tls.filter(|_| port.protocol.has_tls))?;
+            Ok::<_, ListenError>((port, address, bound))
         };
         let mut bound = config.kafka.ports.iter().cloned().map(open).collect::<Result<Vec<_>, _>>()?;
         if config.kafka.may_open_default_port
@@ -100,7 +89,7 @@ impl KafkaPorts {
         self.bound.iter().map(|(_, address, _)| address.ip())
     }
 
-    /// Starts the listener. `host` is the advertised host of the broker.
+    /// Starts the listener if it has a port. `host` is the advertised host of the broker.
     pub(crate) async fn serve(
         self,
         network: &Network,
@@ -109,9 +98,9 @@ impl KafkaPorts {
         keys: &ServingKeys,
         budget: &Budget,
         authenticator: Option<authentication::Authenticator>,
-    ) -> io::Result<Kafka> {
+    ) -> io::Result<Option<Served>> {
         if self.bound.is_empty() {
-            return Ok(Kafka { listener: None, addresses: Vec::new() });
+            return Ok(None);
         }
         let endpoint = |(KafkaPort { bound, advertised, protocol }, address, port): (KafkaPort, SocketAddr, Port)| {
             let KafkaAddress { name, host: given, port: number } = advertised.unwrap_or(bound);
@@ -137,35 +126,11 @@ impl KafkaPorts {
         };
         let settings = self.keys.settings(keys, budget, surroundings);
         let listener = KafkaListener::serve(network, storage.metadata.clone(), settings, endpoints).await?;
-        Ok(Kafka { listener: Some(listener), addresses })
+        Ok(Some(Served {
+            protocol: "Kafka",
+            addresses,
+            samples: Arc::new(listener.samples_source()),
+            stop: Box::pin(listener.stop()),
+        }))
     }
-}
-
-impl Kafka {
-    /// Prints the line of the ready message that names the Kafka ports.
-    pub(crate) fn announce(&self) {
-        if !self.addresses.is_empty() {
-            cli_tools::print_line(&format!("  Kafka     {}", self.addresses.join(", ")));
-        }
-    }
-
-    /// Returns a function that reads the listener's metrics.
-    pub(crate) fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + use<> {
-        let source = self.listener.as_ref().map(KafkaListener::samples_source);
-        move || source.iter().flat_map(|source| source()).collect()
-    }
-
-    pub(crate) async fn stop(self) {
-        if let Some(listener) = self.listener {
-            listener.stop().await;
-        }
-    }
-}
-
-/// Binds a port. An empty host stands for all addresses, and of those of a name an IPv4 address is preferred.
-pub(crate) fn listen(host: &str, port: u16) -> io::Result<(TcpListener, SocketAddr)> {
-    let found = (if host.is_empty() { "0.0.0.0" } else { host }, port).to_socket_addrs()?;
-    let listener = frontend::bind(found.min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::AddrNotAvailable)?)?;
-    let address = listener.local_addr()?;
-    Ok((listener, address))
 }

@@ -60,6 +60,7 @@ mod offloading;
 mod outbound_tls;
 mod process;
 mod process_list;
+mod protocol_ports;
 mod proxy;
 mod recovery_daemon;
 mod recovery_report;

@@ -2,8 +2,8 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
-use admin::Sample;
 use authentication::Authenticator;
 use hulse_config::{ListenerConfig, MqttKeys, MqttPort};
 use managed_ledger::Context;
@@ -12,15 +12,14 @@ use network::{Network, Port};
 use thiserror::Error;
 use tls::{ClientTls, ServerTls};
 
+use crate::protocol_ports::{ListenError, Served, listen};
 use crate::tls_ports::{self, TlsPortError};
 
 /// The reason why the MQTT ports cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum MqttPortError {
-    #[error(
-        "cannot listen on {host}:{port} (mqttListeners): it must be an address of this machine with a port that is not in use"
-    )]
-    Listen { host: String, port: u16, source: io::Error },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error(transparent)]
     Tls(#[from] TlsPortError),
 }
@@ -37,12 +36,6 @@ struct Bound {
     port: Port,
 }
 
-/// The MQTT listener, if there is any port for it.
-pub(crate) struct Mqtt {
-    listener: Option<MqttListener>,
-    urls: Vec<String>,
-}
-
 /// Loads the certificates if any MQTT port needs them.
 pub(crate) fn server_tls(config: &ListenerConfig) -> Result<Option<ServerTls>, MqttPortError> {
     let is_needed = config.mqtt.ports(Ipv4Addr::UNSPECIFIED.into()).iter().any(|port| port.has_tls);
@@ -53,9 +46,8 @@ impl MqttPorts {
     pub(crate) fn bind(bind_address: IpAddr, config: &ListenerConfig) -> Result<MqttPorts, MqttPortError> {
         let tls = server_tls(config)?;
         let open = |MqttPort { host, port, has_tls, is_websocket }| {
-            let (listener, address) =
-                crate::kafka::listen(&host, port).map_err(|source| MqttPortError::Listen { host, port, source })?;
-            Ok(Bound { address, is_websocket, port: Port { listener, tls: tls.clone().filter(|_| has_tls) } })
+            let (address, port) = listen("mqttListeners", &host, port, tls.as_ref().filter(|_| has_tls))?;
+            Ok(Bound { address, is_websocket, port })
         };
         let bound = config.mqtt.ports(bind_address).into_iter().map(open).collect::<Result<_, MqttPortError>>()?;
         Ok(MqttPorts { keys: config.mqtt.clone(), bound })
@@ -65,7 +57,8 @@ impl MqttPorts {
         self.bound.iter().map(|bound| bound.address.ip()).collect()
     }
 
-    /// Starts the listener. `host` is the advertised host of the broker, and `tls` is for connections to other brokers.
+    /// Starts the listener if it has a port. `host` is the advertised host of the broker, and `tls` is for connections to
+    /// other brokers.
     pub(crate) async fn serve(
         self,
         network: &Network,
@@ -73,19 +66,24 @@ impl MqttPorts {
         host: &str,
         tls: Option<ClientTls>,
         authenticator: Option<Authenticator>,
-    ) -> io::Result<Mqtt> {
+    ) -> io::Result<Option<Served>> {
         if self.bound.is_empty() {
-            return Ok(Mqtt { listener: None, urls: Vec::new() });
+            return Ok(None);
         }
         let config = network.broker().config();
         let cluster = (!config.initializes_cluster).then(|| self.cluster(storage, host, tls)).transpose()?;
-        let urls = self.bound.iter().map(Bound::url).collect();
+        let addresses = self.bound.iter().map(Bound::url).collect();
         let mut endpoints = Endpoints { mqtt: Vec::new(), websocket: Vec::new(), cluster };
         for Bound { is_websocket, port, .. } in self.bound {
             if is_websocket { endpoints.websocket.push(port) } else { endpoints.mqtt.push(port) }
         }
         let listener = MqttListener::serve(network, self.keys.settings(config, authenticator), endpoints).await?;
-        Ok(Mqtt { listener: Some(listener), urls })
+        Ok(Some(Served {
+            protocol: "MQTT",
+            addresses,
+            samples: Arc::new(listener.samples_source()),
+            stop: Box::pin(listener.stop()),
+        }))
     }
 
     /// Chooses the port at which the other brokers reach this one.
@@ -112,26 +110,5 @@ impl Bound {
         let (scheme, secure) =
             (if self.is_websocket { "ws" } else { "mqtt" }, self.port.tls.as_ref().map_or("", |_| "s"));
         format!("{scheme}{secure}://{}", self.address)
-    }
-}
-
-impl Mqtt {
-    /// Prints the line of the ready message that names the MQTT ports.
-    pub(crate) fn announce(&self) {
-        if !self.urls.is_empty() {
-            cli_tools::print_line(&format!("  MQTT      {}", self.urls.join(", ")));
-        }
-    }
-
-    /// Returns a function that reads the listener's metrics.
-    pub(crate) fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + use<> {
-        let source = self.listener.as_ref().map(MqttListener::samples_source);
-        move || source.as_ref().map(|source| source()).unwrap_or_default()
-    }
-
-    pub(crate) async fn stop(self) {
-        if let Some(listener) = self.listener {
-            listener.stop().await;
-        }
     }
 }

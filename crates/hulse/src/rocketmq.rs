@@ -1,9 +1,8 @@
 //! Binds the ports for RocketMQ's protocol, and starts their listener.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
-use admin::Sample;
 use authentication::Authenticator;
 use broker::api::ClientOptions;
 use hulse_config::{ListenerConfig, RocketMqKeys, RocketMqPort, ServingKeys};
@@ -13,13 +12,13 @@ use rocketmq_listener::{AccessKeys, AccessKeysError, Endpoint, RocketMqListener,
 use thiserror::Error;
 use tls::ServerTls;
 
+use crate::protocol_ports::{ListenError, Served, listen};
+
 /// The reason why the RocketMQ ports cannot be opened.
 #[derive(Debug, Error)]
 pub(crate) enum RocketMqPortError {
-    #[error(
-        "cannot listen on {host}:{port} (rocketmqListeners): it must be an address of this machine with a port that is not in use"
-    )]
-    Listen { host: String, port: u16, source: io::Error },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error("{0} has an effect only with authenticationEnabled=true; without it, anyone can use the RocketMQ ports")]
     WithoutAuthentication(&'static str),
     #[error("rocketmqListenerPortMap names `{0}`: add the address for its clients to advertisedListeners")]
@@ -41,13 +40,6 @@ struct Bound {
     /// The `host:port` that `rocketmqListenerPortMap` gives it.
     mapped: Option<String>,
     port: Port,
-}
-
-/// The RocketMQ listener, if there is any port for it.
-pub(crate) struct RocketMq {
-    listener: Option<RocketMqListener>,
-    /// The advertised addresses.
-    addresses: Vec<String>,
 }
 
 /// Returns whether any RocketMQ port needs the server's certificate.
@@ -76,9 +68,7 @@ impl RocketMqPorts {
         let keys = config.rocketmq.clone();
         let open = |configured: &RocketMqPort| {
             let RocketMqPort { host, port, has_tls } = configured;
-            let failed = |source| RocketMqPortError::Listen { host: host.clone(), port: *port, source };
-            let (listener, address) = crate::kafka::listen(host, *port).map_err(failed)?;
-            let port = Port { listener, tls: tls.filter(|_| *has_tls).cloned() };
+            let (address, port) = listen("rocketmqListeners", host, *port, tls.filter(|_| *has_tls))?;
             Ok(Bound {
                 configured: configured.clone(),
                 address,
@@ -94,7 +84,7 @@ impl RocketMqPorts {
         self.bound.iter().map(|bound| bound.address.ip()).collect()
     }
 
-    /// Starts the listener. `host` is the advertised host of the broker.
+    /// Starts the listener if it has a port. `host` is the advertised host of the broker.
     pub(crate) async fn serve(
         self,
         network: &Network,
@@ -103,9 +93,9 @@ impl RocketMqPorts {
         serving: &ServingKeys,
         authenticator: Option<Authenticator>,
         to_brokers: &ClientOptions,
-    ) -> Result<RocketMq, StartError> {
+    ) -> Result<Option<Served>, StartError> {
         if self.bound.is_empty() {
-            return Ok(RocketMq { listener: None, addresses: Vec::new() });
+            return Ok(None);
         }
         let endpoint = |Bound { configured, address, mapped, port }| {
             let internal = match &*configured.host {
@@ -120,31 +110,12 @@ impl RocketMqPorts {
         let (access_keys, tls_to_brokers) = (self.access_keys, to_brokers.tls.clone());
         let settings = Settings { authenticator, access_keys, tls_to_brokers, ..self.keys.settings(serving) };
         let listener = RocketMqListener::serve(network, storage.metadata.clone(), settings, endpoints).await?;
-        Ok(RocketMq { listener: Some(listener), addresses })
-    }
-}
-
-impl RocketMq {
-    /// Prints the line of the ready message that names the RocketMQ ports.
-    pub(crate) fn announce(&self) {
-        if !self.addresses.is_empty() {
-            cli_tools::print_line(&format!("  RocketMQ  {}", self.addresses.join(", ")));
-        }
-    }
-
-    /// Returns a function that reads the listener's metrics.
-    pub(crate) fn samples_source(&self) -> impl Fn() -> Vec<Sample> + Send + Sync + use<> {
-        let source = self.listener.as_ref().map(RocketMqListener::samples_source);
-        move || {
-            let samples = source.iter().flat_map(|source| source());
-            samples.map(|one| Sample { name: one.name, kind: one.kind, labels: one.labels, value: one.value }).collect()
-        }
-    }
-
-    pub(crate) async fn stop(self) {
-        if let Some(listener) = self.listener {
-            listener.stop().await;
-        }
+        Ok(Some(Served {
+            protocol: "RocketMQ",
+            addresses,
+            samples: Arc::new(listener.samples_source()),
+            stop: Box::pin(listener.stop()),
+        }))
     }
 }
 
