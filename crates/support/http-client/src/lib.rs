@@ -1,27 +1,33 @@
-//! A minimal HTTP and HTTPS client: one request, with a timeout and a limit on the size of the response.
+//! HTTP and HTTPS requests through the client of `hyper-util`, with a timeout and a limit on the size of the response.
 //!
 //! [`send`] opens a connection, sends one request and closes the connection. It does not follow redirects and ignores
 //! proxy environment variables, so a request only ever goes to the address that the caller names. The crate must not
 //! depend on what is requested or on authorization.
 //!
+//! The path and the headers go out as given. That rules out `reqwest`, which removes the segments `.` and `..` from a
+//! path even if they are percent-encoded, although they may be the names of topics or keys.
+//!
 //! The tests are in `tests.rs` and use servers on loopback.
 
-use std::fmt;
-use std::future::Future;
+use std::error::Error as _;
+use std::iter::successors;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
+use hyper::Uri;
 use hyper::header::HOST;
-use hyper::{Response, Uri};
-use hyper_util::rt::TokioIo;
+use hyper::rt::Executor;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::client::legacy::{self, Client};
 use thiserror::Error;
 use tls::ClientTls;
 use tls::rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use hyper::{HeaderMap, Method, StatusCode, header};
@@ -95,74 +101,79 @@ impl fmt::Debug for Request<'_> {
 /// See [`RequestError`]. A response with an error status is returned as a response, not as an error.
 pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<HttpResponse, RequestError> {
     let target = Target::parse(request.url).ok_or(RequestError::Address)?;
-    let server = target.server.clone();
-    let late = |_| RequestError::Timeout { server, after: limits.time };
-    timeout(limits.time, connect_and_send(request, &target, limits, tls)).await.map_err(late)?
-}
-
-async fn connect_and_send(
-    request: Request<'_>,
-    target: &Target,
-    limits: Limits,
-    tls: Option<&ClientTls>,
-) -> Result<HttpResponse, RequestError> {
     let server = || target.server.clone();
-    let connector = match (&target.tls_name, tls) {
-        (None, _) => None,
-        (Some(name), Some(tls)) => Some((name.clone(), tls.connector())),
-        (Some(_), None) => return Err(RequestError::NoTls { server: server() }),
-    };
-    let socket = TcpStream::connect((&*target.host, target.port)).await;
-    let socket = socket.map_err(|source| RequestError::Connect { server: server(), source })?;
-    let Some((name, connector)) = connector else { return send_on_stream(socket, request, target, limits).await };
-    let tls_stream = connector.connect(name, socket).await;
-    let tls_stream = tls_stream.map_err(|source| RequestError::Handshake { server: server(), source })?;
-    send_on_stream(tls_stream, request, target, limits).await
+    // The types of the client are nested too deeply for the compiler to check them within the futures of callers.
+    let response: Pin<Box<dyn Future<Output = Result<HttpResponse, RequestError>> + Send + '_>> = Box::pin(async {
+        let mut tcp = HttpConnector::new();
+        if !target.has_tls {
+            return exchange(tcp, request, &target, limits).await;
+        }
+        let config = Arc::clone(tls.ok_or_else(|| RequestError::NoTls { server: server() })?.connector().config());
+        tcp.enforce_http(false);
+        exchange(HttpsConnector::from((tcp, config)), request, &target, limits).await
+    });
+    timeout(limits.time, response).await.map_err(|_| RequestError::Timeout { server: server(), after: limits.time })?
 }
 
 /// The maximum size of a response's status line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-async fn send_on_stream(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+async fn exchange(
+    connector: impl Connect + Clone + Send + Sync + 'static,
     request: Request<'_>,
     target: &Target,
     limits: Limits,
 ) -> Result<HttpResponse, RequestError> {
     let server = || target.server.clone();
-    let failed = |source: hyper::Error| RequestError::Http { server: server(), source: source.into() };
-    let mut settings = http1::Builder::new();
-    settings.max_buf_size(MAX_HEAD_BYTES);
-    let (mut sender, connection) = settings.handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    let (_running, ended) = watch::channel(());
+    let client =
+        Client::builder(UntilEnd(ended)).pool_max_idle_per_host(0).http1_max_buf_size(MAX_HEAD_BYTES).build(connector);
     let mut sent = hyper::Request::new(Full::new(request.body));
     *sent.method_mut() = request.method;
-    *sent.uri_mut() = target.path.clone();
+    *sent.uri_mut() = target.uri.clone();
     *sent.headers_mut() = request.headers;
     sent.headers_mut().insert(HOST, target.authority.clone());
-    let exchange = async {
-        let answer: Response<Incoming> = sender.send_request(sent).await.map_err(failed)?;
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, limits.response_bytes).collect().await.map_err(|source| {
-            if source.is::<LengthLimitError>() {
-                return RequestError::TooLarge { server: server(), limit_bytes: limits.response_bytes };
-            }
-            RequestError::Http { server: server(), source }
-        })?;
-        Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
-    };
-    drive_connection(connection, exchange).await
+    let (head, body) = client.request(sent).await.map_err(|error| request_error(server(), error))?.into_parts();
+    let body = Limited::new(body, limits.response_bytes).collect().await.map_err(|source| {
+        if source.is::<LengthLimitError>() {
+            return RequestError::TooLarge { server: server(), limit_bytes: limits.response_bytes };
+        }
+        RequestError::Http { server: server(), source }
+    })?;
+    Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
-/// Awaits `work` while polling `connection`, which it depends on. A connection failure surfaces as an error of `work`.
-async fn drive_connection<T>(connection: impl Future, work: impl Future<Output = T>) -> T {
-    tokio::pin!(connection, work);
-    // The connection may finish first, when the response has arrived but has not been read yet. Nothing is lost in that
-    // case.
-    tokio::select! {
-        done = &mut work => return done,
-        _ = &mut connection => {}
+/// Runs the task of a connection no longer than its request, even if the server does not read what is left to send.
+#[derive(Clone)]
+struct UntilEnd(watch::Receiver<()>);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for UntilEnd {
+    fn execute(&self, task: F) {
+        let mut ended = self.0.clone();
+        tokio::spawn(async move {
+            // Nobody waits for the connection once the request has ended.
+            tokio::select! {
+                () = task => {}
+                _ = ended.changed() => {}
+            }
+        });
     }
-    work.await
+}
+
+fn request_error(server: String, error: legacy::Error) -> RequestError {
+    let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
+    let cause = error.source().filter(|_| error.is_connect());
+    // The TLS connector fails with an I/O error, and the TCP connector with an error that has one as its source.
+    if let Some(handshake) = cause.and_then(|cause| cause.downcast_ref::<io::Error>()) {
+        RequestError::Handshake { server, source: copy(handshake) }
+    } else if let Some(connect) = cause.and_then(|cause| cause.source()?.downcast_ref::<io::Error>()) {
+        RequestError::Connect { server, source: copy(connect) }
+    } else {
+        // The error's own text only names the step that has failed.
+        let first = error.source().unwrap_or(&error);
+        let causes: Vec<_> = successors(Some(first), |&cause| cause.source()).map(ToString::to_string).collect();
+        RequestError::Http { server, source: causes.join(": ").into() }
+    }
 }
 
 /// Percent-encodes a path segment or form value, leaving only unreserved characters as they are.
@@ -188,48 +199,29 @@ pub fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// The parsed destination of a request.
+/// The checked destination of a request.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
     /// The server for error messages: `http://HOST:PORT`.
     server: String,
-    /// The host for DNS resolution, without the brackets of an IPv6 address.
-    host: String,
-    port: u16,
-    /// The name that the server's certificate must match. `None` for plain HTTP.
-    tls_name: Option<ServerName<'static>>,
+    has_tls: bool,
     authority: header::HeaderValue,
-    path: Uri,
+    uri: Uri,
 }
 
 impl Target {
     fn parse(url: &str) -> Option<Target> {
         let uri: Uri = url.parse().ok()?;
         let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
-        let scheme = uri.scheme_str()?;
-        let default_port = match scheme {
-            "http" => 80,
-            "https" => 443,
-            _ => return None,
-        };
+        let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
+        let (host, has_tls) = (authority.host().trim_start_matches('[').trim_end_matches(']'), scheme == "https");
         // A colon that is not followed by a valid port is an error; it does not select the default port.
-        let port = match authority.as_str().strip_prefix(authority.host())? {
-            "" => default_port,
-            _ => authority.port_u16()?,
-        };
-        let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-        let tls_name = match scheme {
-            "https" => Some(ServerName::try_from(host.to_owned()).ok()?),
-            _ => None,
-        };
-        Some(Target {
-            server: format!("{scheme}://{authority}"),
-            host: (!host.is_empty()).then(|| host.to_owned())?,
-            port,
-            tls_name,
-            authority: authority.as_str().parse().ok()?,
-            path: uri.path_and_query().map_or("/", |path| path.as_str()).parse().ok()?,
-        })
+        let has_valid_port = authority.as_str() == authority.host() || authority.port_u16().is_some();
+        if !has_valid_port || host.is_empty() || has_tls && ServerName::try_from(host).is_err() {
+            return None;
+        }
+        let (server, authority) = (format!("{scheme}://{authority}"), authority.as_str().parse().ok()?);
+        Some(Target { server, has_tls, authority, uri })
     }
 }
 

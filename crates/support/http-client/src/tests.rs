@@ -53,6 +53,32 @@ async fn a_request_and_its_answer() {
     assert_eq!((&lines[..], body), (&expected[..], "a=1"));
 }
 
+#[tokio::test]
+async fn a_path_goes_out_as_given() {
+    for path in ["/a/../b", "/a/./b", "/a/%2E%2E/%2e", "//a//", "/100%/%zz?q='%", "/a%2Fb%252F"] {
+        let (url, serving) = server("\r\n\r\n", "HTTP/1.1 204 No Content\r\n\r\n".to_owned()).await;
+        send(Request::get(&format!("{url}{path}")), LIMITS, None).await.unwrap();
+        let host = url.strip_prefix("http://").unwrap();
+        assert_eq!(serving.await.unwrap(), format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n"));
+    }
+}
+
+#[tokio::test]
+async fn an_error_has_its_cause_as_its_source() {
+    let cause = |error: &RequestError| std::error::Error::source(error).unwrap().to_string();
+    // The port is bound, but nothing listens on it.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let url = format!("http://{}", socket.local_addr().unwrap());
+    let error = send(Request::get(&url), LIMITS, None).await.unwrap_err();
+    assert_eq!(error.to_string(), format!("cannot connect to {url}"));
+    assert!(cause(&error).starts_with("Connection refused"), "{error:?}");
+    let (url, _) = server("\r\n\r\n", "garbage\r\n\r\n".to_owned()).await;
+    let error = send(Request::get(&url), LIMITS, None).await.unwrap_err();
+    assert_eq!(error.to_string(), format!("{url} did not send a valid HTTP response"));
+    assert_eq!(cause(&error), "invalid HTTP version parsed");
+}
+
 /// Following a redirect could leak the credentials in a header to another host.
 #[tokio::test]
 async fn redirects_are_not_followed() {
@@ -139,7 +165,10 @@ async fn over_tls_the_host_name_is_verified() {
 fn addresses() {
     let check = |url: &str, expected: Option<(&str, u16, &str)>| {
         let target = Target::parse(url);
-        let got = target.as_ref().map(|target| (&*target.host, target.port, target.path.path()));
+        let got = target.as_ref().map(|Target { uri, has_tls, .. }| {
+            let port = uri.port_u16().unwrap_or(if *has_tls { 443 } else { 80 });
+            (uri.host().unwrap().trim_matches(['[', ']']), port, uri.path())
+        });
         assert_eq!(got, expected, "{url}");
     };
     check("http://a", Some(("a", 80, "/")));
