@@ -26,14 +26,15 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 use websocket::WebSockets;
 
-use crate::amqp::{self, Amqp, AmqpPortError, AmqpPorts};
+use crate::amqp::{self, AmqpPorts};
 use crate::functions::{self, FunctionsConfig};
-use crate::kafka::{self, Kafka, KafkaPortError, KafkaPorts};
-use crate::mqtt::{self, Mqtt, MqttPortError, MqttPorts};
+use crate::kafka::{self, KafkaPortError, KafkaPorts};
+use crate::mqtt::{self, MqttPortError, MqttPorts};
 use crate::offloading::Offloading;
 use crate::outbound_tls::{self, OutboundTlsError};
 use crate::process::{self, AnyError};
-use crate::rocketmq::{self, RocketMq, RocketMqPortError, RocketMqPorts};
+use crate::protocol_ports::{ListenError, Served};
+use crate::rocketmq::{self, RocketMqPortError, RocketMqPorts};
 use crate::samples;
 use crate::tls_ports::{self, TlsPortError};
 use crate::tracer::{self, SpanExport};
@@ -86,7 +87,7 @@ pub(crate) enum PortError {
     #[error(transparent)]
     Tls(#[from] TlsPortError),
     #[error(transparent)]
-    Amqp(#[from] AmqpPortError),
+    Protocol(#[from] ListenError),
     #[error(transparent)]
     Kafka(#[from] KafkaPortError),
     #[error(transparent)]
@@ -131,10 +132,8 @@ pub(crate) struct Frontend {
     unauthenticated_address: Option<IpAddr>,
     pub(crate) broker: Broker,
     listeners: Vec<PulsarListener>,
-    amqp: Amqp,
-    kafka: Kafka,
-    mqtt: Mqtt,
-    rocketmq: RocketMq,
+    /// The listeners of the other protocols.
+    protocols: Vec<Served>,
     /// The task that serves the HTTP ports.
     web: JoinHandle<()>,
     stop_web: oneshot::Sender<()>,
@@ -370,13 +369,11 @@ impl Frontend {
         let authenticator = pulsar_authentication.as_ref().map(|pulsar| pulsar.authenticator.clone());
         let to_brokers = &ports.between_brokers;
         let rocketmq = ports.rocketmq.serve(&network, &storage, &host, keys, authenticator.clone(), to_brokers).await?;
-        let rocketmq_samples = rocketmq.samples_source();
         let mqtt = ports.mqtt.serve(&network, &storage, &host, to_brokers.tls.clone(), authenticator.clone()).await?;
-        let mqtt_samples = mqtt.samples_source();
         let amqp = ports.amqp.serve(&network, &storage, authenticator.clone())?;
-        let amqp_samples = amqp.samples_source();
         let kafka = ports.kafka.serve(&network, &storage, &host, keys, &budget, authenticator).await?;
-        let kafka_samples = kafka.samples_source();
+        let protocols: Vec<Served> = [amqp, kafka, mqtt, rocketmq].into_iter().flatten().collect();
+        let protocol_samples: Vec<_> = protocols.iter().map(|served| served.samples.clone()).collect();
         let pulsar_config = PulsarListenerConfig {
             text_limits: ports.text_limits,
             authentication: pulsar_authentication,
@@ -423,10 +420,7 @@ impl Frontend {
             let connections = samples::sums(listener_stats.iter().map(|stats| samples::connections(&stats(), &host)));
             connections
                 .into_iter()
-                .chain(amqp_samples())
-                .chain(kafka_samples())
-                .chain(mqtt_samples())
-                .chain(rocketmq_samples())
+                .chain(protocol_samples.iter().flat_map(|samples| samples()))
                 .chain(more_samples())
                 .chain(tracer::samples())
                 .chain(offloading.samples(has_topic_metrics))
@@ -452,20 +446,7 @@ impl Frontend {
             })
             .await
         });
-        Ok(Frontend {
-            unauthenticated_address,
-            broker,
-            listeners,
-            amqp,
-            kafka,
-            mqtt,
-            rocketmq,
-            web,
-            stop_web,
-            export,
-            sockets,
-            worker,
-        })
+        Ok(Frontend { unauthenticated_address, broker, listeners, protocols, web, stop_web, export, sockets, worker })
     }
 
     /// Prints the ready message with the service URLs. `more` is one additional line about the process's storage or
@@ -477,10 +458,7 @@ impl Frontend {
         let secured = secured.map_or_else(String::new, |secured| format!("\n            {secured}"));
         cli_tools::print_line(concat!("hulse ", env!("CARGO_PKG_VERSION"), " is ready"));
         cli_tools::print_line(&format!("  clients   {url}{secured}\n  REST      {web}\n  {more}"));
-        self.amqp.announce();
-        self.kafka.announce();
-        self.mqtt.announce();
-        self.rocketmq.announce();
+        self.protocols.iter().for_each(Served::announce);
         if let Some(address) = self.unauthenticated_address {
             cli_tools::print_line(&format!("  WARNING   {address} is OPEN: {UNAUTHENTICATED_WARNING}"));
             if self.worker.is_some() {
@@ -499,7 +477,7 @@ impl Frontend {
     /// Shuts down gracefully: clients get the outcome of their pending messages before their connections close, and
     /// then the topics are closed. The caller closes the metadata store and the bookies.
     pub(crate) async fn stop(self) {
-        let Frontend { broker, listeners, amqp, kafka, mqtt, rocketmq, web, stop_web, sockets, worker, .. } = self;
+        let Frontend { broker, listeners, protocols, web, stop_web, sockets, worker, .. } = self;
         if let Some(worker) = worker {
             worker.stop().await;
         }
@@ -512,10 +490,9 @@ impl Frontend {
             for listener in listeners {
                 listener.stop().await;
             }
-            amqp.stop().await;
-            kafka.stop().await;
-            mqtt.stop().await;
-            rocketmq.stop().await;
+            for served in protocols {
+                served.stop.await;
+            }
             let _ = stop_web.send(());
             broker.shutdown().await;
         })
