@@ -33,6 +33,7 @@ mod cursors;
 mod info;
 mod offloading;
 mod opening;
+mod read_ahead;
 mod reading;
 mod searching;
 pub(crate) mod shadow;
@@ -48,7 +49,8 @@ use closing::Closing;
 use cursors::CursorSlot;
 use info::InfoPut;
 use offloading::Offloader;
-use reading::{LastRead, PendingRead};
+use read_ahead::ReadAhead;
+use reading::PendingRead;
 use searching::Search;
 use shadow::Shadow;
 
@@ -102,7 +104,7 @@ pub struct ManagedLedger {
     counts: ReadCounts,
     /// The reads from bookies that are in flight.
     reads: OnDemand<Vec<PendingRead>>,
-    last_read: Option<Box<LastRead>>,
+    read_ahead: Option<Box<ReadAhead>>,
     /// The position at which each reader last read, by reader id.
     readers: SmallMap<u64, Position>,
     /// The searches in progress, by token.

@@ -94,7 +94,7 @@ fn ledger_ids(fixture: &Fixture) -> Vec<i64> {
 fn a_sequential_reader_finds_its_next_entries_read_ahead() {
     let mut fixture = Fixture::new(1, ManagedLedgerConfig { read_bytes: 50, ..ManagedLedgerConfig::default() });
     let (mut ml, mut driver) = (fixture.open(), Driver::default());
-    (0..10).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
+    (0..20).for_each(|token| driver.add(&fixture, &mut ml, token, 1));
     driver.settle(&mut fixture, &mut ml);
     let limit = ReadLimit { max_entries: 1, max_bytes: usize::MAX };
     // `w`: the reader has to wait; `.`: the entry is there. Each read from the bookie returns one entry.
@@ -105,7 +105,38 @@ fn a_sequential_reader_finds_its_next_entries_read_ahead() {
         driver.settle(&mut fixture, &mut ml);
         if matches!(read, Read::Pending) { 'w' } else { '.' }
     };
-    assert_eq!([0, 1, 2, 3, 4, 9, 7, 8].map(outcome).iter().collect::<String>(), "ww...www");
+    assert_eq!([0, 1, 2, 3, 4, 19, 17, 18].map(outcome).iter().collect::<String>(), "ww...www");
+}
+
+#[test]
+fn a_backlog_is_read_once_with_several_reads_in_flight() {
+    const ENTRIES: i64 = 2000;
+    let mut fixture = Fixture::new(1, ManagedLedgerConfig { read_bytes: 2000, ..ManagedLedgerConfig::default() });
+    let (mut ml, mut driver) = (fixture.open(), Driver::default());
+    for token in 0..ENTRIES as u64 {
+        driver.add(&fixture, &mut ml, token, 1);
+        driver.settle(&mut fixture, &mut ml);
+    }
+    let limit = ReadLimit { max_entries: 7, max_bytes: usize::MAX };
+    let (mut next, mut most_in_flight, mut waits) = (0, 0, 0);
+    while next < ENTRIES {
+        let mut out = Effects::new();
+        let read = ml.read(1, Position::new(0, next), limit, &mut out);
+        driver.take(&mut out);
+        most_in_flight = most_in_flight.max(driver.tasks.len());
+        // The bookie answers only when the reader waits.
+        let Read::Ready(entries) = read else {
+            waits += 1;
+            driver.settle(&mut fixture, &mut ml);
+            continue;
+        };
+        for entry in entries {
+            assert_eq!(entry.position, Position::new(0, next));
+            next += 1;
+        }
+    }
+    assert_eq!(ml.take_read_counts().fetched, ENTRIES as u64);
+    assert!((4..=5).contains(&most_in_flight), "{most_in_flight} reads in flight, {waits} waits");
 }
 
 #[test]

@@ -286,7 +286,7 @@ impl ManagedLedger {
             cache: EntryCache::default(),
             counts: ReadCounts::default(),
             reads: OnDemand::default(),
-            last_read: None,
+            read_ahead: None,
             readers: SmallMap::default(),
             searches: OnDemand::default(),
             terminating: OnDemand::default(),

@@ -3,6 +3,7 @@
 
 use bookkeeper_proto::EntryId;
 
+use super::read_ahead::{MAX_DEPTH, MAX_READ_ENTRIES, Returned};
 use super::*;
 use crate::effect::{Lost, ReadError};
 use crate::entry::Entry;
@@ -43,18 +44,25 @@ pub(super) struct PendingRead {
     ledger: LedgerId,
     first: EntryId,
     last: EntryId,
+    cause: Cause,
     waiting: Vec<WaitingReader>,
 }
 
-/// The last read from bookies, from which the next one is predicted.
-pub(super) struct LastRead {
-    first: Position,
-    /// The position after its last entry.
-    next: Position,
-    /// How many entries it asked for.
-    wanted: i64,
-    /// Whether it continued the read before it, and nothing has been read ahead from `next` yet.
-    is_sequential: bool,
+impl PendingRead {
+    fn covers(&self, position: Position) -> bool {
+        self.ledger == position.ledger && (self.first..=self.last).contains(&position.entry)
+    }
+}
+
+/// Why a read from bookies was started.
+#[derive(Clone, Copy)]
+enum Cause {
+    /// A reader asked for entries that were not cached.
+    Miss,
+    /// A sequential reader is expected to ask for them.
+    Ahead,
+    /// A read ahead returned fewer entries than requested, and the following read is already under way.
+    Gap,
 }
 
 /// A reader's request for entries from `from` up to at most `last`.
@@ -65,8 +73,9 @@ struct WaitingReader {
     limit: ReadLimit,
 }
 
-/// Entries read from bookies are cached up to this many times `read_bytes`, for other readers of the same backlog.
-const KEPT_READS: usize = 4;
+/// Entries read from bookies are cached up to this many times `read_bytes`: those read ahead, and some for other
+/// readers of the same backlog.
+const KEPT_READS: usize = MAX_DEPTH as usize + 1;
 
 impl ManagedLedger {
     /// Reads confirmed entries from the first one at or after `from`.
@@ -118,7 +127,7 @@ impl ManagedLedger {
         self.readers.remove(&reader);
         if self.readers.is_empty() {
             self.cache.drop_read();
-            self.last_read = None;
+            self.read_ahead = None;
         }
         for read in self.reads.if_used().into_iter().flatten() {
             read.waiting.retain(|waiting| waiting.reader != reader);
@@ -158,43 +167,58 @@ impl ManagedLedger {
     }
 
     fn read_from_bookies(&mut self, waiting: WaitingReader, out: &mut Effects) {
-        let Position { ledger, entry } = waiting.from;
-        let joined =
-            self.reads.iter_mut().find(|read| read.ledger == ledger && read.first <= entry && entry <= read.last);
-        if let Some(read) = joined {
+        if let Some(read) = self.reads.iter_mut().find(|read| read.covers(waiting.from)) {
+            let from = waiting.from;
             read.waiting.push(waiting);
-            return;
+            return self.read_ahead_of(from, out);
         }
         // Read a little more, because this reader or another one will continue from there.
-        let wanted = (waiting.limit.max_entries as i64).clamp(64, 4096);
-        self.start_read(waiting.from, wanted, vec![waiting], out);
+        let wanted = (waiting.limit.max_entries as i64).clamp(64, MAX_READ_ENTRIES);
+        self.start_read(waiting.from, wanted, Cause::Miss, vec![waiting], out);
     }
 
-    /// Starts the next read when a sequential reader enters the last one, so that the disk works while it is sent.
+    /// Starts the reads that a sequential reader at `reader_at` will need next.
     #[inline]
     fn read_ahead_of(&mut self, reader_at: Position, out: &mut Effects) {
-        let is_entered = |last: &&mut Box<LastRead>| last.is_sequential && (last.first..last.next).contains(&reader_at);
-        let Some(last) = self.last_read.as_mut().filter(is_entered) else { return };
-        last.is_sequential = false;
-        let (next, wanted) = (last.next, last.wanted);
-        let is_being_read =
-            |read: &PendingRead| read.ledger == next.ledger && (read.first..=read.last).contains(&next.entry);
-        // Tiered storage reads ahead by itself.
-        if self.contains(next)
-            && !self.is_offloaded(next.ledger)
-            && !self.reads.iter().any(is_being_read)
-            && self.cache.get(next).is_none()
+        let mut has_started = false;
+        while let Some((next, wanted)) = self.read_ahead.as_ref().and_then(|ahead| ahead.due(reader_at))
+            && self.start_read_ahead(next, wanted, Cause::Ahead, out)
+            && let Some(ahead) = &mut self.read_ahead
         {
-            self.start_read(next, wanted, Vec::new(), out);
+            ahead.requested();
+            has_started = true;
+        }
+        if has_started && let Some(ahead) = &mut self.read_ahead {
+            ahead.deepen();
         }
     }
 
-    fn start_read(&mut self, first: Position, wanted: i64, waiting: Vec<WaitingReader>, out: &mut Effects) {
+    /// Returns `false` and starts no read if `first` does not exist, is cached or is being read.
+    fn start_read_ahead(&mut self, first: Position, wanted: i64, cause: Cause, out: &mut Effects) -> bool {
+        // Tiered storage reads ahead by itself.
+        let is_needed = self.contains(first)
+            && !self.is_offloaded(first.ledger)
+            && !self.reads.iter().any(|read| read.covers(first))
+            && self.cache.get(first).is_none();
+        if is_needed {
+            self.start_read(first, wanted, cause, Vec::new(), out);
+        }
+        is_needed
+    }
+
+    fn start_read(
+        &mut self,
+        first: Position,
+        wanted: i64,
+        cause: Cause,
+        waiting: Vec<WaitingReader>,
+        out: &mut Effects,
+    ) {
         let Position { ledger, entry } = first;
         let entries = self.ledger_list.get(ledger).map_or(0, |part| part.entries as i64);
         let last = EntryId((entry.0 + wanted - 1).min(entries - 1));
         let max_bytes = self.config.read_bytes;
-        self.reads.push(PendingRead { ledger, first: entry, last, waiting });
+        self.reads.push(PendingRead { ledger, first: entry, last, cause, waiting });
         let locations = self.locations([ledger]);
         run(out, Purpose::Read { first }, Work::Read { locations, ledger, first: entry, last, max_bytes });
     }
@@ -210,17 +234,28 @@ impl ManagedLedger {
                 self.counts.fetched += entries.len() as u64;
                 let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
                 self.counts.fetched_bytes += bytes as u64;
-                // The cache would drop very large entries before their reader arrives.
-                let is_sequential = self.last_read.as_ref().is_some_and(|last| last.next == first)
-                    && bytes <= self.config.read_bytes * KEPT_READS / 2;
-                let (next, wanted) = (entries[entries.len() - 1].position.next_entry(), read.last.0 - read.first.0 + 1);
-                self.last_read = Some(Box::new(LastRead { first, next, wanted, is_sequential }));
-                let is_awaited = !read.waiting.is_empty();
+                let next = entries[entries.len() - 1].position.next_entry();
+                let missing = read.last.0 + 1 - next.entry.0;
+                let returned = Returned { first, entries: entries.len() as i64, bytes, is_short: missing > 0 };
+                let read_bytes = self.config.read_bytes;
+                match (read.cause, &mut self.read_ahead) {
+                    (Cause::Miss, before) => {
+                        *before = Some(Box::new(ReadAhead::after_miss(before.as_deref(), returned, read_bytes)));
+                    }
+                    (Cause::Ahead, Some(ahead)) => {
+                        ahead.adapt(returned, read_bytes);
+                        if missing > 0 {
+                            self.start_read_ahead(next, missing, Cause::Gap, out);
+                        }
+                    }
+                    (Cause::Ahead | Cause::Gap, _) => {}
+                }
+                let furthest = read.waiting.iter().map(|waiting| waiting.from).max();
                 for waiting in read.waiting {
                     self.serve(waiting, &entries, out);
                 }
-                if is_awaited {
-                    self.read_ahead_of(first, out);
+                if let Some(reader_at) = furthest {
+                    self.read_ahead_of(reader_at, out);
                 }
                 for entry in entries {
                     self.cache.push_read(entry, self.config.read_bytes * KEPT_READS, &self.budget);

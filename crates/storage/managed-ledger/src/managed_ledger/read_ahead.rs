@@ -1,0 +1,130 @@
+//! Decides which entries to request before a sequential reader asks for them.
+//!
+//! Several reads are in flight at once, so that the disk, the network and the dispatcher all work at the same time. A
+//! read can begin before the previous one has ended only if that one's end is known, so each asks for a number of
+//! entries that is expected to fit into the byte limit.
+
+use bookkeeper_proto::EntryId;
+
+use crate::position::Position;
+
+/// The most reads that are in flight or cached ahead of the one that the reader is in.
+pub(super) const MAX_DEPTH: i64 = 4;
+
+/// The most entries of one read.
+pub(super) const MAX_READ_ENTRIES: i64 = 4096;
+
+/// The entries that were read or requested for the most recent reader of a backlog.
+pub(super) struct ReadAhead {
+    first: Position,
+    /// The position after the last requested entry.
+    next: Position,
+    /// How many entries the next read asks for.
+    entries_per_read: i64,
+    /// How many reads to keep ahead of the reader. It grows with each one, and is 0 until the reader is sequential.
+    depth: i64,
+}
+
+/// What a read from bookies returned.
+#[derive(Clone, Copy)]
+pub(super) struct Returned {
+    pub(super) first: Position,
+    /// The number of entries, at least 1.
+    pub(super) entries: i64,
+    pub(super) bytes: usize,
+    /// Whether these are fewer entries than were requested.
+    pub(super) is_short: bool,
+}
+
+impl ReadAhead {
+    /// Starts again after a read that a reader had to ask for. That reader is sequential if the read continues
+    /// `before`. So the depth also starts again if entries were evicted before their reader arrived.
+    pub(super) fn after_miss(before: Option<&ReadAhead>, read: Returned, read_bytes: usize) -> ReadAhead {
+        // The cache would drop very large entries before their reader arrives.
+        let is_sequential = before.is_some_and(|before| before.next == read.first) && read.bytes <= 2 * read_bytes;
+        let (first, next) = (read.first, advanced(read.first, read.entries));
+        let mut ahead = ReadAhead { first, next, entries_per_read: read.entries, depth: is_sequential.into() };
+        ahead.adapt(read, read_bytes);
+        ahead
+    }
+
+    /// Adapts the size of the following reads to a finished one.
+    pub(super) fn adapt(&mut self, read: Returned, read_bytes: usize) {
+        // A quarter of the limit is left for entries that are larger than the average.
+        let fitting = ((read_bytes / 4 * 3) as u64).saturating_mul(read.entries as u64) / read.bytes.max(1) as u64;
+        let most = if read.is_short { read.entries } else { read.entries + read.entries / 4 + 1 };
+        self.entries_per_read = most.min(fitting.min(MAX_READ_ENTRIES as u64) as i64).max(1);
+        if read.bytes > read_bytes {
+            self.depth = self.depth.min((read.bytes <= 2 * read_bytes).into());
+        }
+    }
+
+    /// Returns the first entry and the length of the next read, if a reader at `reader_at` is near enough to it.
+    #[inline]
+    pub(super) fn due(&self, reader_at: Position) -> Option<(Position, i64)> {
+        let is_inside = (self.first..self.next).contains(&reader_at);
+        (is_inside && self.next.entry.0 - reader_at.entry.0 <= self.depth * self.entries_per_read)
+            .then_some((self.next, self.entries_per_read))
+    }
+
+    /// Records that the read which [`Self::due`] returned has been started.
+    pub(super) fn requested(&mut self) {
+        self.next = advanced(self.next, self.entries_per_read);
+    }
+
+    /// Lets one more read run ahead.
+    pub(super) fn deepen(&mut self) {
+        self.depth = (self.depth + 1).min(MAX_DEPTH);
+    }
+}
+
+fn advanced(position: Position, entries: i64) -> Position {
+    Position { entry: EntryId(position.entry.0 + entries), ..position }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const READ_BYTES: usize = 1000;
+
+    fn returned(first: i64, entries: i64, bytes: usize, is_short: bool) -> Returned {
+        Returned { first: Position::new(1, first), entries, bytes, is_short }
+    }
+
+    fn after(one: Returned, other: Returned) -> ReadAhead {
+        ReadAhead::after_miss(Some(&ReadAhead::after_miss(None, one, READ_BYTES)), other, READ_BYTES)
+    }
+
+    #[test]
+    fn only_a_reader_that_continues_is_read_ahead_for() {
+        let due = |first, bytes| {
+            let ahead = after(returned(0, 1, 700, true), returned(first, 1, bytes, true));
+            ahead.due(Position::new(1, first)).map(|(next, entries)| (next.entry.0, entries))
+        };
+        assert_eq!([due(1, 700), due(2, 700), due(0, 700)], [Some((2, 1)), None, None]);
+        assert_eq!([due(1, 2000), due(1, 2001)], [Some((2, 1)), None], "very large entries");
+    }
+
+    #[test]
+    fn the_size_of_reads_follows_the_entries() {
+        let size = |read| ReadAhead::after_miss(None, read, READ_BYTES).entries_per_read;
+        assert_eq!(size(returned(0, 100, 1000, true)), 75, "the byte limit ended the read");
+        assert_eq!(size(returned(0, 20, 100, true)), 20, "the bookie returns no more at once");
+        assert_eq!(size(returned(0, 20, 100, false)), 26);
+        assert_eq!(size(returned(0, 4096, 0, false)), MAX_READ_ENTRIES);
+    }
+
+    #[test]
+    fn a_reader_that_stops_stops_the_reads() {
+        let mut ahead = after(returned(0, 1, 700, true), returned(1, 1, 700, true));
+        let mut requests = 0;
+        while ahead.due(Position::new(1, 1)).is_some() {
+            ahead.requested();
+            ahead.deepen();
+            requests += 1;
+        }
+        assert_eq!(requests, MAX_DEPTH);
+        assert!(ahead.due(Position::new(2, 1)).is_none() && ahead.due(Position::new(1, 2)).is_some());
+    }
+}
