@@ -45,7 +45,8 @@ impl Input {
         let missing = self.next_step(frame);
         let spare = self.bytes.capacity() - self.bytes.len();
         if spare < missing.max(self.block / 4) {
-            self.bytes.reserve(missing.max(self.block));
+            // The buffered bytes count towards the block. The allocator would map a larger one anew each time.
+            self.bytes.reserve(missing.max(self.block.saturating_sub(self.bytes.len())).max(self.block / 4));
         }
     }
 
