@@ -7,7 +7,7 @@ use super::figures::Figures;
 use super::load::Plan;
 use super::process::Meter;
 use super::pulsar::TOPICS_PATH;
-use super::{java_servers, kafka, now, with_timeout};
+use super::{disk_rate, java_servers, kafka, now, with_timeout};
 use crate::run::{self, Failed, block_on};
 
 /// Writes a backlog of `megabytes`, then measures how fast and at what CPU cost it is consumed from the disk.
@@ -24,7 +24,12 @@ pub(crate) fn drain(plan: &Plan, megabytes: u64) -> Result<Figures, Failed> {
     let (took, usage) = meter.read()?;
     let delivered = (messages * plan.topology.subscriptions) as f64;
     let mut figures = Figures::default();
-    figures.compare("MB/s out", delivered * plan.size as f64 / 1e6 / took.as_secs_f64());
+    let rate = delivered * plan.size as f64 / 1e6 / took.as_secs_f64();
+    figures.compare("MB/s out", rate);
+    if let Some(disk) = disk_rate::sequential_read(megabytes)? {
+        figures.show("fio MB/s", disk);
+        figures.show("this ÷ fio", rate / disk);
+    }
     figures.compare("CPU µs/msg", usage.cpu.as_secs_f64() * 1e6 / delivered);
     Ok(figures)
 }

@@ -11,6 +11,8 @@ pub(crate) struct Case {
     pub(crate) workload: Workload,
     /// The message size in bytes, or `None` to use the `--size` option.
     pub(crate) size: Option<u64>,
+    /// The length of the measured window, or `None` to use the `--seconds` option.
+    pub(crate) seconds: Option<u64>,
     pub(crate) topology: Topology,
     pub(crate) disturbance: Option<Disturbance>,
 }
@@ -90,6 +92,7 @@ impl Case {
         matches!(self.workload, Workload::Create { .. } | Workload::Tools { .. })
             || matches!(self.disturbance, Some(Disturbance::CatchUp { .. }))
             || self.topology.topics > 10_000
+            || self.seconds.is_some()
     }
 
     /// Applies one modifier. Returns `None` if it is unknown or incompatible with the rest of the case.
@@ -99,6 +102,7 @@ impl Case {
             (_, ("size", Some(bytes @ 1..=1_048_576))) => self.size = Some(bytes),
             (_, ("partitions" | "topics", Some(count @ 1..))) => self.topology.topics = count,
             (Workload::Tools { .. }, _) => return None,
+            (Workload::Flow(_), ("seconds", Some(seconds @ 1..))) => self.seconds = Some(seconds),
             (Workload::Flow(_), ("subscriptions", Some(0))) => self.topology.subscriptions = 0,
             (_, ("subscriptions", Some(count @ 1..))) => self.topology.subscriptions = count,
             (_, ("shared", Some(count @ 1..))) => self.topology.shared = Some(count),
@@ -124,8 +128,14 @@ impl FromStr for Case {
         let mut parts = text.split('+');
         let first = parts.next().unwrap_or_default();
         let workload = work(first).ok_or_else(|| wrong(first))?;
-        let mut case =
-            Case { name: text.to_owned(), workload, size: None, topology: Topology::PLAIN, disturbance: None };
+        let mut case = Case {
+            name: text.to_owned(),
+            workload,
+            size: None,
+            seconds: None,
+            topology: Topology::PLAIN,
+            disturbance: None,
+        };
         case.topology.is_batched = workload != Workload::Flow(PublishMode::Single);
         parts.try_for_each(|part| case.add(part).ok_or_else(|| wrong(part)))?;
         Ok(case)
@@ -192,9 +202,14 @@ mod tests {
 
     #[test]
     fn details_that_would_have_no_effect_are_refused() {
-        for bad in
-            ["idle+size-1", "tools-1+shared-2", "drain-1+unload", "drain-1+subscriptions-0", "full+unload+scrapes-1"]
-        {
+        for bad in [
+            "idle+size-1",
+            "drain-1+seconds-5",
+            "tools-1+shared-2",
+            "drain-1+unload",
+            "drain-1+subscriptions-0",
+            "full+unload+scrapes-1",
+        ] {
             bad.parse::<Case>().unwrap_err();
         }
     }

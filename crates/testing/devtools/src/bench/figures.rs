@@ -58,6 +58,11 @@ impl Figures {
 }
 
 impl Row {
+    /// Returns the median of the column `title` over the rounds.
+    pub(crate) fn median(&self, title: &str) -> f64 {
+        median(self.runs.iter().filter_map(|run| run.value(title)).collect())
+    }
+
     fn values(&self, column: Column) -> Vec<f64> {
         let all = self.runs.iter().flat_map(|run| &run.values);
         all.filter(|(of, _)| of.title == column.title).map(|(_, value)| *value).collect()

@@ -23,6 +23,10 @@ use crate::run::{Failed, block_on, failed};
 /// is a one-time cost and must not be measured.
 const CURSOR_LEDGER_WAIT: Duration = Duration::from_micros(300);
 
+/// The columns of the publish latency, each with its quantile.
+pub(crate) const PERCENTILES: [(&str, f64); 5] =
+    [("publish p50 ms", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
+
 pub(crate) fn run(plan: &Plan, mode: PublishMode, disturbance: Option<Disturbance>) -> Result<Figures, Failed> {
     if plan.target.kind.is_kafka() {
         block_on(with_timeout("creating the topic", kafka::create(plan)))?;
@@ -156,9 +160,7 @@ async fn wait_until_delivered(load: &Load, messages: u64) -> Result<(), Failed> 
 fn show_last_window(load: &Load, figures: &mut Figures) {
     let publish = locked(&load.publish);
     if let Some((_, took)) = publish.all.last() {
-        for (title, share) in
-            [("publish p50 ms", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)]
-        {
+        for (title, share) in PERCENTILES {
             figures.show(title, ms(took.quantile(share)));
         }
     }

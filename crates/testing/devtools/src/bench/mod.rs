@@ -15,6 +15,7 @@ pub(crate) mod baseline;
 pub(crate) mod bookie;
 mod case;
 pub(crate) mod cluster;
+mod disk_rate;
 mod disturbance;
 mod figures;
 mod flow;
@@ -77,7 +78,11 @@ pub(crate) struct Args {
     /// Predefined sets of cases to run; prints one table per subject
     #[arg(long = "suite", value_delimiter = ',', conflicts_with = "cases")]
     suites: Vec<Suite>,
-    /// Directory in which to write a plot of latency over time for each case
+    /// Messages per second in the latency test of the suite `headline` [default: half the maximum throughput of the
+    /// slowest system, for which the Java servers are started and warmed up a second time]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    latency_rate: Option<u32>,
+    /// Directory in which to write plots of latency, over time and by percentile, for each case
     #[arg(long, value_name = "FOLDER")]
     plots: Option<PathBuf>,
     /// Seconds of one round of warm-up load on a Java server. Rounds are repeated until its CPU cost is steady
@@ -116,7 +121,13 @@ const LARGEST_BATCH_BYTES: u64 = 4 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(args: &Args) -> Result<(), Failed> {
-    let subjects = args.subjects();
+    let mut subjects = args.subjects();
+    let is_headline = args.suites.contains(&Suite::Headline);
+    match args.latency_rate {
+        Some(rate) if is_headline => subjects.push(suites::headline_latency(rate.into())),
+        Some(_) => return Err(Failed("--latency-rate needs --suite headline".to_owned())),
+        None => {}
+    }
     for (size, messages) in subjects.iter().flat_map(|subject| &subject.cases).map(|case| args.batch(case)) {
         if size * messages > LARGEST_BATCH_BYTES {
             return Err(Failed(format!("a batch of {messages} x {size} bytes is larger than 4 MiB")));
@@ -134,7 +145,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     let servers_under_test = args.servers_under_test()?;
     println!("Machine: {}.", process::machine());
     println!("Command: `cargo xtask {}`", std::env::args().skip(1).collect::<Vec<_>>().join(" "));
-    runner::run(args, &subjects, &servers_under_test)
+    let rows = runner::run(args, &subjects, &servers_under_test)?;
+    if is_headline && args.latency_rate.is_none() {
+        let at_maximum = rows.iter().filter(|row| row.case == suites::MAXIMUM_LOAD);
+        let slowest = at_maximum.map(|row| row.median("msg/s in")).fold(f64::INFINITY, f64::min);
+        runner::run(args, &[suites::headline_latency((slowest / 2.0).ceil() as u64)], &servers_under_test)?;
+    }
+    Ok(())
 }
 
 impl Args {
@@ -198,7 +215,7 @@ impl Args {
             name: format!("bench-{}", wall_clock_ms()),
             topology: case.topology,
             warmup: Duration::from_secs(self.warmup),
-            measured: Duration::from_secs(self.seconds.max(1)),
+            measured: Duration::from_secs(case.seconds.unwrap_or(self.seconds).max(1)),
             size,
             batch_messages,
             max_in_flight: self.window.into(),

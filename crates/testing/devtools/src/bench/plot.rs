@@ -1,4 +1,4 @@
-//! Plots publish latency over time as an SVG image.
+//! Plots publish latency as an SVG image, over time or by percentile.
 
 use std::ops::Range;
 
@@ -33,17 +33,7 @@ impl Timeline {
 pub(crate) fn svg(title: &str, lines: &[(&str, &Timeline)]) -> String {
     let length_us = lines.iter().map(|(_, line)| line.worst_us.len() as u64).fold(1, u64::max) * SLOT_US;
     let x = |at_us: u64| (LEFT + WIDTH * at_us.min(length_us) as f64 / length_us as f64).round();
-    let mut parts = vec![
-        "<svg xmlns='http://www.w3.org/2000/svg' width='640' height='220' font-family='sans-serif' font-size='11'>"
-            .to_owned(),
-        "<rect width='640' height='220' fill='white'/>".to_owned(),
-        format!("<text x='{LEFT}' y='18'>{}: slowest publish of every 50 ms</text>", escaped(title)),
-    ];
-    for (power, label) in (2..).zip(["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"]) {
-        let y = y(10_u64.pow(power));
-        parts.push(format!("<path d='M{LEFT} {y}h{WIDTH}' stroke='#ddd'/>"));
-        parts.push(format!("<text x='54' y='{}' text-anchor='end'>{label}</text>", y + 4.0));
-    }
+    let mut parts = frame(&format!("{title}: slowest publish of every 50 ms"));
     for second in (0..=length_us / 1_000_000).step_by(length_us.div_ceil(10_000_000) as usize) {
         parts.push(format!("<text x='{}' y='195' text-anchor='middle'>{second} s</text>", x(second * 1_000_000)));
     }
@@ -54,14 +44,49 @@ pub(crate) fn svg(title: &str, lines: &[(&str, &Timeline)]) -> String {
         }
         let slots = (0..).zip(&line.worst_us).filter(|(_, worst)| **worst > 0);
         let points: Vec<String> = slots.map(|(slot, worst)| format!("{},{}", x(slot * SLOT_US), y(*worst))).collect();
-        parts.push(format!("<polyline points='{}' fill='none' stroke='{colour}'/>", points.join(" ")));
-        parts.push(format!(
-            "<text x='{}' y='212' fill='{colour}'>{}</text>",
-            LEFT + 95.0 * index as f64,
-            escaped(label)
-        ));
+        parts.push(curve(index, label, &points));
     }
     parts.join("\n") + "\n</svg>\n"
+}
+
+/// Draws one line per server through its latencies in milliseconds, from the median to the maximum.
+pub(crate) fn percentiles(title: &str, lines: &[(&str, [f64; 5])]) -> String {
+    let x = |index: usize| LEFT + WIDTH * (index as f64 + 0.5) / 5.0;
+    let mut parts = frame(&format!("{title}: publish latency by percentile"));
+    for (index, label) in ["p50", "p99", "p99.9", "p99.99", "max"].iter().enumerate() {
+        parts.push(format!("<text x='{}' y='195' text-anchor='middle'>{label}</text>", x(index)));
+    }
+    for (index, (label, latencies)) in lines.iter().enumerate() {
+        let point = |(column, ms): (usize, &f64)| format!("{},{}", x(column), y((ms * 1e3) as u64));
+        parts.push(curve(index, label, &latencies.iter().enumerate().map(point).collect::<Vec<_>>()));
+    }
+    parts.join("\n") + "\n</svg>\n"
+}
+
+/// Returns the start of an image: its background, title and latency axis.
+fn frame(title: &str) -> Vec<String> {
+    let mut parts = vec![
+        "<svg xmlns='http://www.w3.org/2000/svg' width='640' height='220' font-family='sans-serif' font-size='11'>"
+            .to_owned(),
+        "<rect width='640' height='220' fill='white'/>".to_owned(),
+        format!("<text x='{LEFT}' y='18'>{}</text>", escaped(title)),
+    ];
+    for (power, label) in (2..).zip(["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"]) {
+        let y = y(10_u64.pow(power));
+        parts.push(format!("<path d='M{LEFT} {y}h{WIDTH}' stroke='#ddd'/>"));
+        parts.push(format!("<text x='54' y='{}' text-anchor='end'>{label}</text>", y + 4.0));
+    }
+    parts
+}
+
+/// Draws the line with the number `index`, and its entry in the legend.
+fn curve(index: usize, label: &str, points: &[String]) -> String {
+    let (colour, left) = (COLOURS[index % COLOURS.len()], LEFT + 95.0 * index as f64);
+    format!(
+        "<polyline points='{}' fill='none' stroke='{colour}'/>\n<text x='{left}' y='212' fill='{colour}'>{}</text>",
+        points.join(" "),
+        escaped(label)
+    )
 }
 
 fn y(took_us: u64) -> f64 {
@@ -76,6 +101,12 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_percentile_has_its_column() {
+        let drawn = percentiles("case", &[("a", [0.1, 1.0, 10.0, 100.0, 1000.0])]);
+        assert!(drawn.contains("points='116,180 228,150 340,120 452,90 564,60'"), "{drawn}");
+    }
 
     #[test]
     fn the_worst_of_each_slot_is_drawn_where_it_was_due() {

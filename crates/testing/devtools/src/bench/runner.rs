@@ -54,8 +54,12 @@ const JAVA_WARMUP: [&str; 4] = ["single", "full+size-100+partitions-16", "single
 const STEADY_COST: f64 = 0.9;
 const MAX_WARMUP_ROUNDS: u32 = 8;
 
-/// Runs all cases and prints the tables. A failed run affects only its own row.
-pub(crate) fn run(args: &Args, subjects: &[Subject], servers_under_test: &[ServerUnderTest]) -> Result<(), Failed> {
+/// Runs all cases and prints the tables, whose rows it returns. A failed run affects only its own row.
+pub(crate) fn run(
+    args: &Args,
+    subjects: &[Subject],
+    servers_under_test: &[ServerUnderTest],
+) -> Result<Vec<Row>, Failed> {
     let mut case_runs = plan_case_runs(subjects, servers_under_test);
     if case_runs.is_empty() {
         return Err(Failed("none of these servers can run any of these cases".to_owned()));
@@ -80,7 +84,8 @@ pub(crate) fn run(args: &Args, subjects: &[Subject], servers_under_test: &[Serve
             }
         }
     }
-    report(args, subjects, &case_runs)
+    report(args, subjects, &case_runs)?;
+    Ok(case_runs.into_iter().map(|case_run| case_run.row).collect())
 }
 
 impl ServerSource {
@@ -230,8 +235,12 @@ fn report(args: &Args, subjects: &[Subject], case_runs: &[CaseRun]) -> Result<()
         let (case, lines) = (&same_case[0].row.case, lines.collect::<Vec<_>>());
         if let Some(folder) = args.plots.as_ref().filter(|_| !lines.is_empty()) {
             std::fs::create_dir_all(folder).map_err(failed)?;
-            std::fs::write(folder.join(format!("{}.svg", case.replace('+', "_"))), plot::svg(case, &lines))
-                .map_err(failed)?;
+            let file = |suffix: &str| folder.join(format!("{}{suffix}.svg", case.replace('+', "_")));
+            std::fs::write(file(""), plot::svg(case, &lines)).map_err(failed)?;
+            let rows = same_case.iter().map(|case_run| &case_run.row).filter(|row| !row.runs.is_empty());
+            let curves = rows.map(|row| (&*row.server, flow::PERCENTILES.map(|(title, _)| row.median(title))));
+            let curves = plot::percentiles(case, &curves.collect::<Vec<_>>());
+            std::fs::write(file("_percentiles"), curves).map_err(failed)?;
         }
     }
     let failure = |case_run: &CaseRun| {

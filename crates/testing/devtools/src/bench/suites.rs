@@ -35,12 +35,16 @@ pub(crate) const SELECTABLE: &[Kind] = &[Hulse, Kind::HulseKafka, Floor, Pulsar,
 /// The servers that fsync before they confirm a message.
 const SYNCING: &[Kind] = &[Hulse, Floor, Pulsar, Kafka];
 
+/// The case whose lowest rate is halved for [`headline_latency`].
+pub(crate) const MAXIMUM_LOAD: &str = "full";
+
 const WORKLOAD_MODIFIERS: &str = "size-1024 size-100 partitions-16 partitions-16+size-100 partitions-100 subscriptions-2 subscriptions-5 \
     shared-50 shared-50+keys-10000";
 const DISTURBANCES: &str = "unload unload-bundles rollover-500 compaction-1000 trimming-2000 catch-up-1000 scrapes-10000 \
     new-topics-10000 reconnects-10000";
 
 impl Suite {
+    /// Returns the tables of the suite, except for the one of [`headline_latency`].
     pub(crate) fn subjects(self) -> Vec<Subject> {
         let catch_up = |servers| subject("Beside a reader that catches up", servers, "rate-10000+catch-up-4000");
         let growth = |title, details| Subject {
@@ -74,13 +78,17 @@ impl Suite {
                 catch_up(SYNCING),
             ],
             Suite::Headline => vec![
-                subject("Maximum throughput", ALL, "full full+partitions-100"),
-                subject("Publish latency", ALL, "rate-20000"),
+                subject("Maximum throughput", ALL, &format!("{MAXIMUM_LOAD} full+partitions-100")),
                 subject("A cold backlog", ALL, "drain-1000 rate-10000+catch-up-1000"),
             ],
             Suite::Calm => vec![subject("Calm", &[Hulse], &each("rate-10000", DISTURBANCES))],
         }
     }
+}
+
+/// Returns the latency test of [`Suite::Headline`].
+pub(crate) fn headline_latency(messages_per_second: u64) -> Subject {
+    subject("Publish latency", ALL, &format!("rate-{messages_per_second}+seconds-120"))
 }
 
 fn subject(title: &'static str, servers: &'static [Kind], cases: &str) -> Subject {
