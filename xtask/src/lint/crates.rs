@@ -32,7 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cli-tools", &["pulsar-proto", "authentication", "client", "cli-common"]),
     ("bookkeeper-proto", &["checksum"]),
     ("metadata", &["tls", "disk", "java-properties"]),
-    ("bookie", &["disk", "bookkeeper-proto"]),
+    ("bookie", &["checksum", "disk", "bookkeeper-proto"]),
     ("bookie-server", &["tls", "disk", "http-server", "bookkeeper-proto", "metadata", "bookie"]),
     ("ledger", &["tls", "bookkeeper-proto", "metadata"]),
     ("leader-election", &["metadata"]),

@@ -5,6 +5,9 @@ use checksum::Shift;
 use hmac::{Hmac, Mac};
 use sha1::{Digest as _, Sha1};
 
+/// From this length on, the faster checksum of payloads saves more than it costs to join it to that of the header.
+const MIN_JOINED_BYTES: usize = 2048;
+
 /// The kind of digest that protects a ledger's entries. The numbers are those of the ledger metadata format.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum DigestType {
@@ -106,8 +109,11 @@ impl Digester {
                 Digest::from(&mac.finalize().into_bytes())
             }
             Digester::Crc32c => {
-                let crc = parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part));
-                Digest::from(&crc.to_be_bytes())
+                let append = |crc, part: &&[u8]| match part.len() {
+                    ..MIN_JOINED_BYTES => crc32c::crc32c_append(crc, part),
+                    len => checksum::join(crc, checksum::of_payload(part), len),
+                };
+                Digest::from(&parts.iter().fold(0, append).to_be_bytes())
             }
             Digester::Dummy => Digest::from(&[]),
         }

@@ -101,7 +101,7 @@ impl EntryBuf {
     /// [`EntryError::TooShort`] if the bytes do not hold a header.
     pub fn verbatim(entry: Bytes) -> Result<EntryBuf, EntryError> {
         EntryHeader::decode(&entry)?;
-        let crc32c = crc32c::crc32c(&entry);
+        let crc32c = checksum::of_payload(&entry);
         Ok(EntryBuf { head: [0; HEAD_LEN], head_len: 0, crc32c, payload: entry })
     }
 

@@ -181,7 +181,7 @@ impl PayloadBlock {
         bytes.extend_from_slice(&size.to_be_bytes());
         write_metadata(&mut bytes);
         bytes.extend_from_slice(payload);
-        let checksum = crc32c::crc32c(&bytes[CHECKSUM_LEN..]);
+        let checksum = checksum::of_payload(&bytes[CHECKSUM_LEN..]);
         bytes[CHECKSUM_MAGIC.len()..CHECKSUM_LEN].copy_from_slice(&checksum.to_be_bytes());
         PayloadBlock { bytes: bytes.freeze(), checksum: Some(checksum) }
     }
@@ -205,9 +205,9 @@ impl PayloadBlock {
     ///
     /// The payload is read only once: the checksum of the whole block is combined from the checksums of its parts.
     pub fn verify(&self) -> Result<u32, ChecksumMismatch> {
-        let Some(expected) = self.checksum else { return Ok(crc32c::crc32c(&self.bytes)) };
+        let Some(expected) = self.checksum else { return Ok(checksum::of_payload(&self.bytes)) };
         let (head, covered) = self.bytes.split_at(CHECKSUM_LEN);
-        let computed = crc32c::crc32c(covered);
+        let computed = checksum::of_payload(covered);
         if computed != expected {
             return Err(ChecksumMismatch { expected, computed });
         }

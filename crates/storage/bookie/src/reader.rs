@@ -784,6 +784,6 @@ pub(crate) fn is_record_of(
     let Some(body) = bytes.get(RECORD_HEAD_LEN..RECORD_HEAD_LEN + location.len as usize) else { return false };
     head.kind == RecordKind::Entry
         && head.len == location.len
-        && crc32c::crc32c(body) == head.body_crc
+        && checksum::of_payload(body) == head.body_crc
         && EntryHeader::decode(body).is_ok_and(|header| (header.ledger, header.entry) == (ledger, entry))
 }

@@ -1,7 +1,7 @@
-//! Combines CRC32C checksums without reading the bytes again.
+//! Computes the CRC32C checksums of payloads, and combines checksums without reading the bytes again.
 //!
-//! The crate provides [`join`] and [`Shift`]. It must not depend on what the bytes mean or on how their checksums are
-//! computed. The tests in this file compare it with a checksum over all bytes and with `crc32c::crc32c_combine`.
+//! The crate provides [`of_payload`], [`join`] and [`Shift`]. It must not depend on what the bytes mean. The tests in
+//! this file compare it with the crate `crc32c`.
 //!
 //! `crc(a ++ b) = crc(a) * x^(8 * len(b)) + crc(b)` in the field of the polynomial. The factor depends only on the
 //! length of `b`, so one [`Shift`] serves all checksums that end in the same payload. It costs one multiplication for
@@ -37,6 +37,13 @@ impl Shift {
     pub fn join(self, crc_of_a: u32, crc_of_b: u32) -> u32 {
         multiply(self.factor, crc_of_a) ^ crc_of_b
     }
+}
+
+/// The CRC32C of bytes that may be as long as a message. With vector instructions, this is two to four times as fast
+/// as `crc32c::crc32c` from 10 KB on.
+#[inline]
+pub fn of_payload(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
 }
 
 /// The CRC32C of `a ++ b` from the checksums of both and the length of `b`.
@@ -108,6 +115,15 @@ mod tests {
     #[test]
     fn multiplying_all_ones_does_not_overflow_the_carries() {
         assert_eq!(super::multiply(u32::MAX, u32::MAX), super::multiply_by_bits(u32::MAX, u32::MAX));
+    }
+
+    #[test]
+    fn payload_checksums_are_crc32c_at_every_length_and_alignment() {
+        let bytes: Vec<u8> = (0..70_000_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        for len in (0..2100).chain([4096, 10_500, 65_537]) {
+            let payload = &bytes[len % 67..][..len];
+            assert_eq!(super::of_payload(payload), crc32c::crc32c(payload), "{len} bytes");
+        }
     }
 
     proptest! {
