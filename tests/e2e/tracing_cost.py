@@ -1,7 +1,10 @@
-"""The server's CPU time for an unbatched message with tracing off, at its default, and at one entry in 16."""
+"""The server's CPU time for an unbatched message with no entry traced, at the default, and at one entry in 16.
+
+One server changes its sampling between short turns. Two processes with the same settings differ by more than tracing costs.
+"""
 
 import argparse
-import contextlib
+import collections
 import pathlib
 import statistics
 import sys
@@ -13,7 +16,8 @@ from hulse import Server
 from waiting import NUMBER, UNLIMITED, Client
 from wire import field
 
-CASES = {"off": {"tracingEnabled": "false"}, "default": {}, "one in 16": {"tracingSampleRatio": 0.0625}}
+CASES = {"none": 0, "default": None, "one in 16": 0.0625}
+SPANS = "hulse_trace_spans_recorded_total"
 MAX_PERCENT = 3
 IN_FLIGHT = 200
 
@@ -38,25 +42,32 @@ def cpu_per_message_us(client, messages, size):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=20_000, help="in one round")
-    parser.add_argument("--rounds", type=int, default=41, help="in each of which the servers take turns")
+    parser.add_argument("--messages", type=int, default=4000, help="in one turn")
+    parser.add_argument("--rounds", type=int, default=300, help="in each of which every case has a turn")
     parser.add_argument("--size", type=int, default=1024, help="bytes of a payload")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="hulse-tracing-") as folder, contextlib.ExitStack() as running:
-        clients = {}
-        for index, (case, settings) in enumerate(CASES.items()):
-            server = Server(pathlib.Path(folder) / f"data{index}", settings=UNLIMITED | settings).start()
-            running.callback(server.stop)
-            clients[case] = Client(server, "t")
-        # The first round only warms up.
-        rounds = [
-            {case: cpu_per_message_us(client, options.messages, options.size) for case, client in clients.items()}
-            for _ in range(options.rounds + 1)
-        ][1:]
-        spans = {case: client.server.metric("hulse_trace_spans_recorded_total") for case, client in clients.items()}
+    rounds, spans = [], collections.Counter()
+    with tempfile.TemporaryDirectory(prefix="hulse-tracing-") as folder:
+        server = Server(pathlib.Path(folder) / "data", settings=UNLIMITED).start()
+        try:
+            client, order = Client(server, "t"), collections.deque(CASES)
+            # This only warms up.
+            cpu_per_message_us(client, 10 * options.messages, options.size)
+            for _ in range(options.rounds):
+                rounds.append({})
+                order.rotate()
+                for case in order:
+                    sampling = {"tracesPerSecond": 10, "sampleRatio": CASES[case], "exportRatio": 1}
+                    status, _ = server.call("PUT", "/admin/v2/traces/sampling", sampling)
+                    assert status < 300, status
+                    before = server.metric(SPANS)
+                    rounds[-1][case] = cpu_per_message_us(client, options.messages, options.size)
+                    spans[case] += server.metric(SPANS) - before
+        finally:
+            server.stop()
     missed = []
     for case in CASES:
-        added = statistics.median(100 * (one[case] / one["off"] - 1) for one in rounds)
+        added = statistics.median(100 * (one[case] / one["none"] - 1) for one in rounds)
         each_us = statistics.median(one[case] for one in rounds)
         print(f"{case:10} {each_us:7.2f} µs a message, {added:+5.1f} %, {spans[case]:.0f} spans")
         if added > MAX_PERCENT:
