@@ -66,6 +66,8 @@ def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     standalone = [options.hulse, "standalone", f"--data-dir={folder}/data", *(f"--set={one}" for one in settings)]
     stack.enter_context(background(standalone, folder / "hulse.log", options.web_port))
     serve = [options.hulse, "sql", "serve", f"--url={url}", f"--admin-url={web}", f"--port={options.sql_port}"]
+    # The console answers at once, even on a busy laptop.
+    serve.append("--normal-priority")
     stack.enter_context(background(serve, folder / "sql.log", options.sql_port))
 
     print("Starting PostgreSQL", flush=True)

@@ -67,7 +67,7 @@ def fill_history(server, gigabytes):
 
 def query(server, sql, profile):
     """Returns the rows, the seconds and the peak memory in MB of one `hulse sql`."""
-    started, line = time.monotonic(), sql_support.command(server, "--format=json", "-e", sql)
+    started, line = time.monotonic(), sql_support.command(server, "--format=json", "-e", sql, priority=())
     with subprocess.Popen(line, env=sql_support.environment(profile), stdout=subprocess.PIPE) as process:
         output, (_, status, usage) = process.stdout.read(), os.wait4(process.pid, 0)
     assert status == 0

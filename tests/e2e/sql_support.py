@@ -22,8 +22,10 @@ def environment(profile="debug"):
     return os.environ | {"PATH": f"{BUILD / profile}{os.pathsep}{os.environ['PATH']}"}
 
 
-def command(server, *arguments):
-    return [os.path.abspath(BINARY), "sql", "--url", server.url, "--admin-url", server.web, *map(str, arguments)]
+def command(server, *arguments, priority=("--normal-priority",)):
+    """With the default priority of queries, the tests that run beside them would leave them no time."""
+    cluster = ["--url", server.url, "--admin-url", server.web]
+    return [os.path.abspath(BINARY), "sql", *cluster, *priority, *map(str, arguments)]
 
 
 def shell(server, *arguments, **options):

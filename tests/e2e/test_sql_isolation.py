@@ -5,12 +5,13 @@ import os
 import pathlib
 import select
 import signal
+import subprocess
 
 import psycopg
 import pytest
 from hulse import until
 from psycopg import errors
-from sql_support import SqlServer, shell
+from sql_support import SqlServer, command, environment, shell
 from test_authentication import guarded, token
 
 assert guarded  # A fixture.
@@ -100,6 +101,22 @@ def test_a_session_process_ends_with_its_client_and_with_the_server(server, tmp_
             until(lambda pid=pid: has_ended(pid) and (running.process.poll() or not session_processes(running)))
     finally:
         running.process.kill()
+
+
+@pytest.mark.parametrize("priority", [(), ("--normal-priority",)])
+def test_queries_have_the_lowest_priority_by_default(server, priority):
+    def niceness():
+        """Returns that of the threads that run queries."""
+        names = pathlib.Path(f"/proc/{process.pid}/task").glob("*/comm")
+        workers = [int(name.parent.name) for name in names if name.read_text().startswith("tokio")]
+        return {os.getpriority(os.PRIO_PROCESS, thread) for thread in workers}
+
+    process = subprocess.Popen(command(server, priority=priority), env=environment(), stdin=subprocess.PIPE)
+    try:
+        assert until(niceness, 120) == {os.nice(0) if priority else 19}
+    finally:
+        process.kill()
+        process.wait()
 
 
 def test_copy_replaces_its_target_only_when_it_succeeds(server, tmp_path):

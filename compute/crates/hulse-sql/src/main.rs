@@ -18,6 +18,7 @@ use cli_common::connection_args::Cluster;
 use cli_common::sql::{AUTH_PARAMS_VARIABLE, Arguments, Command};
 use cli_common::terminal::print_error;
 use client::ClientConf;
+use thread_priority::{ThreadPriority, set_current_thread_priority};
 use topic_tables::{AdminApi, Audience, Limits, Settings};
 
 use crate::server::session_process::{self, SESSION_VARIABLE};
@@ -70,6 +71,11 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments, stack_bytes: usize) -> Result<ExitCode, Failure> {
     let is_session = arguments.command.is_some() && std::env::var_os(SESSION_VARIABLE).is_some();
+    // The server itself keeps its priority, because it enforces the limits.
+    if !arguments.normal_priority && (is_session || arguments.command.is_none()) {
+        // The runtime's threads inherit it. Where a sandbox forbids the call, queries still work.
+        let _ = set_current_thread_priority(ThreadPriority::Min);
+    }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if is_session {
         // The stacks of further threads, which only resolve host names, count towards the limit on its memory.
