@@ -7,7 +7,7 @@
 //! pinned blocks together never exceed the budget plus the blocks at the edge of the window, whichever topics pin them.
 //! Entries read from bookies have a separate window.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -163,15 +163,13 @@ impl EntryCache {
         self.expire(budget);
     }
 
-    /// Adds an entry that a bookie sent, and drops the oldest ones beyond `max_bytes`.
+    /// Adds an entry that a bookie sent unless it is cached, and drops the oldest ones beyond `max_bytes`.
     pub(crate) fn push_read(&mut self, entry: Entry, max_bytes: usize, budget: &CacheBudget) {
         let Entry { position, data, facts } = entry;
+        let btree_map::Entry::Vacant(slot) = self.read.entry(position) else { return };
         let stamp = budget.read.enter((data.len() + ENTRY_OVERHEAD) as u64);
         self.read_bytes += data.len();
-        if let Some(old) = self.read.insert(position, Content { data, facts: Some(facts), key_hash: None }) {
-            self.read_bytes -= old.data.len();
-            self.read_order.retain(|(other, _)| *other != position);
-        }
+        slot.insert(Content { data, facts: Some(facts), key_hash: None });
         self.read_order.push_back((position, stamp));
         while self.read_bytes > max_bytes && self.pop_read() {}
         self.expire(budget);
@@ -296,7 +294,8 @@ mod tests {
         for entry in 0..10 {
             cache.push_read(hundred(1, entry), 500, &CacheBudget::new(0));
         }
-        assert_eq!(cache.bytes(), 500);
+        cache.push_read(hundred(1, 7), 500, &CacheBudget::new(0));
+        assert_eq!((cache.bytes(), cache.read_order.len()), (500, 5));
         assert!(cache.get(Position::new(1, 4)).is_none());
         assert_eq!(cache.get(Position::new(1, 5)).unwrap(), hundred(1, 5));
         let mut other = EntryCache::default();
