@@ -422,10 +422,18 @@ def measure_sink(bench, count):
     rows = [(f"rate{n}", n) for n in range(count)]
     bench.listen("rate", "rate").close()
     bench.send([bench.target.message(*row) for row in rows], "rate", batching_max_messages=1000)
-    seconds = bench.target.bulk_load(rows)
-    instance = bench.start(bench.target.bulk_configs, name="rate", inputs=["rate"])
+    seconds, queue = bench.target.bulk_load(rows), {"receiverQueueSize": {"value": 10_000}}
+    instance = bench.start(bench.target.bulk_configs, name="rate", source={"inputSpecs": {"rate": queue}})
     began = time.monotonic()
-    instance.until(lambda: bench.backlog("rate", "rate") == 0, "an empty backlog")
+
+    def is_done():
+        left = bench.backlog("rate", "rate")
+        # Asking takes CPU time from the sink and its target, so it is rare until the end is near.
+        if 0 < left < count:
+            time.sleep(min(1, (time.monotonic() - began) * left / count / 2))
+        return left == 0
+
+    instance.until(is_done, "an empty backlog")
     rate = count / (time.monotonic() - began)
     # A sink frees its batches after a second.
     time.sleep(2)

@@ -154,7 +154,7 @@ class ClickHouse(SinkTarget):
         url = f"jdbc:clickhouse://127.0.0.1:{self.port}/default"
         return {"jdbcUrl": url, "tableName": "rows", "userName": "hulse", "password": PASSWORD, "timeoutMs": 20}
 
-    bulk_configs = {"batchSize": 50_000, "timeoutMs": 200}
+    bulk_configs = {"batchSize": 20_000, "timeoutMs": 200}
     bulk_factor = 10
 
     def read(self):

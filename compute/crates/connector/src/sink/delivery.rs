@@ -48,7 +48,9 @@ pub(super) struct Delivery<R: Item> {
     /// How often a record that the target rejects on its own is tried again.
     max_retries: u32,
     /// The records that are in no batch yet.
-    waiting: VecDeque<Waiting<R>>,
+    waiting: VecDeque<R>,
+    /// One for each waiting record. The target is idle while a batch is formed, so that does not touch the records.
+    summaries: VecDeque<Summary>,
     waiting_bytes: usize,
     /// What remains to be done for the current batch.
     tasks: VecDeque<Task<R>>,
@@ -72,10 +74,11 @@ pub(super) struct Delivery<R: Item> {
     is_draining: bool,
 }
 
-struct Waiting<R> {
-    record: R,
+struct Summary {
     number: u64,
     due: Instant,
+    bytes: usize,
+    is_defective: bool,
 }
 
 struct Entry<R: Item> {
@@ -92,6 +95,7 @@ impl<R: Item> Delivery<R> {
             batching,
             max_retries,
             waiting: VecDeque::new(),
+            summaries: VecDeque::new(),
             waiting_bytes: 0,
             tasks: VecDeque::new(),
             is_busy: false,
@@ -127,8 +131,10 @@ impl<R: Item> Delivery<R> {
         let (is_first, due) = (self.waiting.is_empty(), now + self.batching.max_delay);
         for record in records {
             self.written.truncate(self.written.len().saturating_sub(1));
-            self.waiting_bytes += record.bytes();
-            self.waiting.push_back(Waiting { record, number: self.received, due });
+            let (bytes, is_defective) = (record.bytes(), record.defect().is_some());
+            self.waiting_bytes += bytes;
+            self.summaries.push_back(Summary { number: self.received, due, bytes, is_defective });
+            self.waiting.push_back(record);
             self.received += 1;
         }
         self.unacknowledged += ids.len();
@@ -140,6 +146,7 @@ impl<R: Item> Delivery<R> {
     pub(super) fn shrink(&mut self) {
         (self.spare, self.written) = (Vec::new(), Vec::new());
         self.waiting.shrink_to_fit();
+        self.summaries.shrink_to_fit();
         self.entries.shrink_to_fit();
     }
 
@@ -163,7 +170,7 @@ impl<R: Item> Delivery<R> {
             self.discard(|record| is_current(&record.origin()));
         }
         if self.tasks.is_empty() {
-            self.finished = self.waiting.front().map_or(self.received, |first| first.number);
+            self.finished = self.summaries.front().map_or(self.received, |first| first.number);
         }
         let mut ids = Vec::new();
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.end <= self.finished) {
@@ -174,7 +181,8 @@ impl<R: Item> Delivery<R> {
     }
 
     fn discard(&mut self, is_kept: impl Fn(&R) -> bool) {
-        self.waiting.retain(|waiting| is_kept(&waiting.record));
+        let all = self.waiting.drain(..).zip(self.summaries.drain(..));
+        (self.waiting, self.summaries) = all.filter(|(record, _)| is_kept(record)).unzip();
         self.tasks.retain_mut(|task| match task {
             Task::Connect => true,
             Task::Write(records) => {
@@ -183,7 +191,7 @@ impl<R: Item> Delivery<R> {
             }
             Task::DeadLetter(record, _) => is_kept(record),
         });
-        self.waiting_bytes = self.waiting.iter().map(|waiting| waiting.record.bytes()).sum();
+        self.waiting_bytes = self.summaries.iter().map(|summary| summary.bytes).sum();
         self.unacknowledged = self.entries.iter().map(|entry| entry.ids.len()).sum();
         self.rejections = 0;
     }
@@ -195,7 +203,7 @@ impl<R: Item> Delivery<R> {
             return Err(Some(until));
         }
         if self.is_connected && self.tasks.is_empty() {
-            let due = self.waiting.front().ok_or(None::<Instant>)?.due;
+            let due = self.summaries.front().ok_or(None::<Instant>)?.due;
             if due > now && self.wants_input() && !self.is_draining {
                 return Err(Some(due));
             }
@@ -207,21 +215,34 @@ impl<R: Item> Delivery<R> {
 
     fn begin_batch(&mut self) {
         let Batching { max_records, max_bytes, .. } = self.batching;
-        let (mut records, mut bytes) = (std::mem::take(&mut self.spare), 0);
-        records.reserve_exact(self.waiting.len().min(max_records));
-        for count in 0..max_records {
-            let fits = |next: &mut Waiting<R>| count == 0 || bytes + next.record.bytes() <= max_bytes;
-            let Some(Waiting { record, .. }) = self.waiting.pop_front_if(fits) else { break };
-            bytes += record.bytes();
-            match record.defect().map(str::to_owned) {
-                Some(reason) => self.tasks.push_back(Task::DeadLetter(record, reason)),
-                None => records.push(record),
-            }
+        let (mut count, mut bytes, mut has_defect) = (0, 0, false);
+        while let Some(summary) =
+            self.summaries.pop_front_if(|next| count == 0 || (count < max_records && bytes + next.bytes <= max_bytes))
+        {
+            (count, bytes, has_defect) = (count + 1, bytes + summary.bytes, has_defect || summary.is_defective);
         }
         self.waiting_bytes -= bytes;
+        let mut records = self.take_waiting(count);
+        if has_defect {
+            for record in records.extract_if(.., |record| record.defect().is_some()) {
+                let reason = record.defect().unwrap_or_default().to_owned();
+                self.tasks.push_back(Task::DeadLetter(record, reason));
+            }
+        }
         if !records.is_empty() {
             self.tasks.push_front(Task::Write(records));
         }
+    }
+
+    /// Takes the first records. It moves either those or the others, whichever are fewer.
+    fn take_waiting(&mut self, count: usize) -> Vec<R> {
+        let mut spare = std::mem::take(&mut self.spare);
+        if count < self.waiting.len() - count {
+            spare.extend(self.waiting.drain(..count));
+            return spare;
+        }
+        spare.extend(self.waiting.drain(count..));
+        std::mem::replace(&mut self.waiting, spare.into()).into()
     }
 
     /// Reports that a task has succeeded. For a write, `rejected` lists the records that the target does not have.
