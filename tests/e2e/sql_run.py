@@ -24,7 +24,7 @@ from hulse import BINARY, Server
 from sql_support import Producer, avro_long, avro_text, batch, record, upload
 from wasm_support import BUILD
 
-BATCH, DEVICES = 1000, 100
+BATCH, DEVICES, ROUNDS = 1000, 100, 10
 AGGREGATE = "SELECT device, count(*) AS n, avg(pm25) AS mean, max(humidity) AS top FROM {} GROUP BY device"
 LAST_MINUTE = "SELECT count(*) AS n FROM history WHERE __publish_time__ > now() - INTERVAL '1 minute'"
 
@@ -75,7 +75,7 @@ def query(server, sql, profile):
 
 
 def latencies(server, seconds):
-    """Returns the p99 in ms of publishing and of receiving, for one message every 2 ms on another topic."""
+    """Returns the seconds of publishing and of receiving for each message, with one every 2 ms on another topic."""
     client = pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
     consumer, producer = client.subscribe("other", "s"), client.create_producer("other")
     samples, end = [], time.monotonic() + seconds
@@ -87,7 +87,7 @@ def latencies(server, seconds):
         consumer.acknowledge(message)
         time.sleep(0.002)
     client.close()
-    return [1000 * statistics.quantiles(column, n=100)[98] for column in zip(*samples, strict=True)]
+    return samples
 
 
 @contextlib.contextmanager
@@ -130,6 +130,9 @@ def measure(server, options):
     rows, seconds, _ = run(LAST_MINUTE)
     yield f"the last minute of {options.gigabytes:g} GB: {seconds:.2f} s", rows == [{"n": 10}] and seconds < 1
 
+    # Writing the history back to the disk would delay the journal.
+    os.sync()
+
     def each_second():
         run(LAST_MINUTE)
         time.sleep(1)
@@ -139,11 +142,12 @@ def measure(server, options):
         ("end-to-end p99 during queries of the last minute", each_second, 1),
     ]:
         quiet, busy = [], []
-        for _ in range(3):
-            quiet.append(latencies(server, options.seconds)[column])
+        # The rounds are short, so that whatever else slows the machine down affects both sides alike.
+        for _ in range(ROUNDS):
+            quiet += latencies(server, options.seconds / ROUNDS)
             with repeating(work):
-                busy.append(latencies(server, options.seconds)[column])
-        quiet, busy = statistics.median(quiet), statistics.median(busy)
+                busy += latencies(server, options.seconds / ROUNDS)
+        quiet, busy = (1000 * statistics.quantiles([one[column] for one in side], n=100)[98] for side in (quiet, busy))
         yield f"{name}: {busy:.2f} ms, and {quiet:.2f} ms without", busy <= 1.3 * quiet
 
 
@@ -161,7 +165,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=10_000_000, help="records of the aggregate, a multiple of 10 000")
     parser.add_argument("--gigabytes", type=float, default=5, help="size of the topic whose last minute is queried")
-    parser.add_argument("--seconds", type=float, default=5, help="duration of each measurement of latency")
+    parser.add_argument("--seconds", type=float, default=20, help="duration of each measurement of latency")
     parser.add_argument("--profile", default="sql", help="directory of hulse-sql in target/compute; `sql` is built")
     about = "compare the example of docs/iot.md for this engine with hulse sql; it needs Java and Maven"
     parser.add_argument("--engine", action="append", choices=sql_engines.ENGINES, help=about)
