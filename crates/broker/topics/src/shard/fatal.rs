@@ -28,7 +28,8 @@ pub(super) async fn exit_on_panic(task: impl Future<Output = ()>) {
 mod tests {
     use std::process::Command;
 
-    use crate::shard::{ShardRuntime, TokioRuntime};
+    use crate::shard::ShardRuntime;
+    use crate::shard::runtime::TokioRuntime;
 
     /// Set in the child process, in which the test runs the task that panics.
     const IS_CHILD: &str = "HULSE_TEST_PANICKING_CHILD";

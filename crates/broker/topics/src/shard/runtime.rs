@@ -32,7 +32,7 @@ pub trait ShardRuntime: 'static {
 }
 
 /// The tokio runtime of the shard's thread.
-struct TokioRuntime;
+pub(super) struct TokioRuntime;
 
 impl ShardRuntime for TokioRuntime {
     type Sleep = tokio::time::Sleep;

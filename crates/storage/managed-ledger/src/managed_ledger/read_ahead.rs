@@ -14,6 +14,10 @@ pub(super) const MAX_DEPTH: i64 = 4;
 /// The most entries of one read.
 pub(super) const MAX_READ_ENTRIES: i64 = 4096;
 
+/// How many reads go without reading ahead after entries were evicted before their reader arrived. That happens when
+/// more topics catch up than the cache has room for, and each such entry is read twice.
+const PAUSED_READS: u8 = 32;
+
 /// The entries that were read or requested for the most recent reader of a backlog.
 pub(super) struct ReadAhead {
     first: Position,
@@ -23,6 +27,8 @@ pub(super) struct ReadAhead {
     entries_per_read: i64,
     /// How many reads to keep ahead of the reader. It grows with each one, and is 0 until the reader is sequential.
     depth: i64,
+    /// How many more reads go without reading ahead.
+    paused_reads: u8,
 }
 
 /// What a read from bookies returned.
@@ -38,12 +44,17 @@ pub(super) struct Returned {
 
 impl ReadAhead {
     /// Starts again after a read that a reader had to ask for. That reader is sequential if the read continues
-    /// `before`. So the depth also starts again if entries were evicted before their reader arrived.
+    /// `before`.
     pub(super) fn after_miss(before: Option<&ReadAhead>, read: Returned, read_bytes: usize) -> ReadAhead {
+        let paused_reads = before.map_or(0, |before| match before.depth > 0 && before.contains(read.first) {
+            true => PAUSED_READS,
+            false => before.paused_reads.saturating_sub(1),
+        });
         // The cache would drop very large entries before their reader arrives.
         let is_sequential = before.is_some_and(|before| before.next == read.first) && read.bytes <= 2 * read_bytes;
+        let depth = (is_sequential && paused_reads == 0).into();
         let (first, next) = (read.first, advanced(read.first, read.entries));
-        let mut ahead = ReadAhead { first, next, entries_per_read: read.entries, depth: is_sequential.into() };
+        let mut ahead = ReadAhead { first, next, entries_per_read: read.entries, depth, paused_reads };
         ahead.adapt(read, read_bytes);
         ahead
     }
@@ -62,9 +73,13 @@ impl ReadAhead {
     /// Returns the first entry and the length of the next read, if a reader at `reader_at` is near enough to it.
     #[inline]
     pub(super) fn due(&self, reader_at: Position) -> Option<(Position, i64)> {
-        let is_inside = (self.first..self.next).contains(&reader_at);
-        (is_inside && self.next.entry.0 - reader_at.entry.0 <= self.depth * self.entries_per_read)
+        (self.contains(reader_at) && self.next.entry.0 - reader_at.entry.0 <= self.depth * self.entries_per_read)
             .then_some((self.next, self.entries_per_read))
+    }
+
+    #[inline]
+    fn contains(&self, position: Position) -> bool {
+        (self.first..self.next).contains(&position)
     }
 
     /// Records that the read which [`Self::due`] returned has been started.
@@ -104,6 +119,17 @@ mod tests {
         };
         assert_eq!([due(1, 700), due(2, 700), due(0, 700)], [Some((2, 1)), None, None]);
         assert_eq!([due(1, 2000), due(1, 2001)], [Some((2, 1)), None], "very large entries");
+    }
+
+    #[test]
+    fn reading_ahead_pauses_after_its_entries_were_evicted() {
+        let mut ahead = after(returned(0, 1, 700, true), returned(1, 1, 700, true));
+        ahead.requested();
+        let resumed_at = (2..100).find(|&entry| {
+            ahead = ReadAhead::after_miss(Some(&ahead), returned(entry, 1, 700, true), READ_BYTES);
+            ahead.due(Position::new(1, entry)).is_some()
+        });
+        assert_eq!(resumed_at, Some(2 + i64::from(PAUSED_READS)));
     }
 
     #[test]

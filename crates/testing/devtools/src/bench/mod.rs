@@ -80,7 +80,7 @@ pub(crate) struct Args {
     suites: Vec<Suite>,
     /// Messages per second in the latency test of the suite `headline` [default: half the maximum throughput of the
     /// slowest system, for which the Java servers are started and warmed up a second time]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     latency_rate: Option<u32>,
     /// Directory in which to write plots of latency, over time and by percentile, for each case
     #[arg(long, value_name = "FOLDER")]
@@ -142,6 +142,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failed> {
     // Raise the file descriptor limit, because thousands of clients each need a socket.
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_err(failed)?;
+    if let Some(folder) = &args.plots {
+        std::fs::create_dir_all(folder)
+            .map_err(|error| Failed(format!("cannot create {}: {error}", folder.display())))?;
+    }
     let servers_under_test = args.servers_under_test()?;
     println!("Machine: {}.", process::machine());
     println!("Command: `cargo xtask {}`", std::env::args().skip(1).collect::<Vec<_>>().join(" "));

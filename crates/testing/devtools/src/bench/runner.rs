@@ -234,7 +234,6 @@ fn report(args: &Args, subjects: &[Subject], case_runs: &[CaseRun]) -> Result<()
             .filter_map(|CaseRun { row, .. }| Some((&*row.server, row.runs.last()?.timeline.as_ref()?)));
         let (case, lines) = (&same_case[0].row.case, lines.collect::<Vec<_>>());
         if let Some(folder) = args.plots.as_ref().filter(|_| !lines.is_empty()) {
-            std::fs::create_dir_all(folder).map_err(failed)?;
             let file = |suffix: &str| folder.join(format!("{}{suffix}.svg", case.replace('+', "_")));
             std::fs::write(file(""), plot::svg(case, &lines)).map_err(failed)?;
             let rows = same_case.iter().map(|case_run| &case_run.row).filter(|row| !row.runs.is_empty());
