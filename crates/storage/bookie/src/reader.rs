@@ -406,7 +406,7 @@ impl BookieReader {
                     };
                     let table = self.table(ledger, entry, &stamp, &run).map_err(|error| {
                         // The segment may have been freed meanwhile, in which case its ledgers were moved first.
-                        let is_there = self.shared.segment_path(stamp.generation).is_some();
+                        let is_there = self.shared.state.read().segment_in_use(stamp.generation).is_some();
                         if is_there {
                             ReadAttemptError::Failed(self.failed(ledger, stamp.generation, &error))
                         } else {

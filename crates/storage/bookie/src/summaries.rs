@@ -21,7 +21,7 @@ use crate::format::{SegmentId, SegmentStamp};
 use crate::index::SealedRun;
 use crate::run_pages::{RunPage, RunRef, SealedIndex};
 use crate::scrub::read_aligned;
-use crate::state::{Candidate, CompactionRole, Index, LogState};
+use crate::state::{Candidate, CompactionRole, Index, LogState, Segment};
 use crate::{BookieConfig, BookieReader};
 
 /// A recount looks up this many ledgers each time it holds the lock that commits wait for.
@@ -30,8 +30,8 @@ const LEDGERS_PER_LOCK: usize = 1024;
 /// Why a run could not be loaded.
 #[derive(Debug)]
 pub(crate) enum LoadError {
-    /// The segment has been freed, or its index has been rebuilt in memory. Looking the run up again will not lead to
-    /// the same page.
+    /// The segment has been superseded or freed, or its index has been rebuilt in memory. Looking the run up again will
+    /// not lead to the same page.
     Outdated,
     Failed(io::Error),
 }
@@ -44,6 +44,12 @@ impl BookieConfig {
 }
 
 impl LogState {
+    /// Returns the segment unless it is superseded or freed. The file of a superseded segment may be renamed before the
+    /// segment leaves the state, so a failure to read it only means that its entries have moved.
+    pub(crate) fn segment_in_use(&self, id: SegmentId) -> Option<&Segment> {
+        self.segments.get(&id).filter(|segment| segment.role != CompactionRole::Superseded)
+    }
+
     /// Evicts the runs of the oldest segments if all runs together exceed `limit_bytes`.
     pub(crate) fn limit_summaries(&mut self, limit_bytes: usize) {
         if self.summary_bytes <= limit_bytes {
@@ -161,10 +167,11 @@ impl BookieReader {
         Ok(run)
     }
 
-    /// Returns each ledger with entries in the segment, with the length of their records. A freed segment has none.
+    /// Returns each ledger with entries in the segment, with the length of their records. A superseded or freed
+    /// segment has none.
     pub(crate) fn run_sizes(&self, id: SegmentId) -> io::Result<Vec<(LedgerId, u64)>> {
         loop {
-            let (stamp, pages) = match self.shared.state.read().segments.get(&id) {
+            let (stamp, pages) = match self.shared.state.read().segment_in_use(id) {
                 None => return Ok(Vec::new()),
                 Some(segment) => match segment.evicted_pages() {
                     None => return Ok(segment.run_sizes().collect()),
@@ -205,7 +212,7 @@ impl BookieReader {
     ) -> Result<T, LoadError> {
         let is_evicted = || {
             let state = self.shared.state.read();
-            state.segments.get(&stamp.generation).is_some_and(|segment| segment.evicted_pages().is_some())
+            state.segment_in_use(stamp.generation).is_some_and(|segment| segment.evicted_pages().is_some())
         };
         let rebuilt = match read() {
             Ok(Some(found)) => return Ok(found),
@@ -305,6 +312,20 @@ impl Live {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_segment_that_is_being_freed_after_a_merge_is_outdated_and_not_unreadable() {
+        let disk = std::sync::Arc::new(disk::simulated::SimDisk::new(0));
+        let reader = crate::BookieStateMachine::open(BookieConfig::default(), disk).unwrap().0.reader();
+        let (id, stamp) = (SegmentId(99), SegmentStamp::new(1, SegmentId(99)));
+        for (role, is_outdated) in [(CompactionRole::Normal, false), (CompactionRole::Superseded, true)] {
+            let index = Index::Sealed(SealedIndex { pages: Default::default(), runs: None });
+            reader.shared.state.write().segments.insert(id, Segment { role, index, ..Segment::new(stamp, 0, 0, 0) });
+            let read = reader.read_or_rebuild::<()>(&stamp, || Err(io::ErrorKind::NotFound.into()));
+            assert_eq!(matches!(read, Err(LoadError::Outdated)), is_outdated, "{role:?}");
+            assert_eq!(reader.run_sizes(id).is_ok(), is_outdated, "{role:?}");
+        }
+    }
 
     #[test]
     fn live_bytes_are_never_too_few_and_end_with_the_last_run() {
