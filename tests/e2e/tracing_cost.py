@@ -1,6 +1,7 @@
 """The server's CPU time for an unbatched message with no entry traced, at the default, and at one entry in 16.
 
-One server changes its sampling between short turns. Two processes with the same settings differ by more than tracing costs.
+One server changes its sampling between short turns, because two processes with the same settings differ by more than
+tracing costs.
 """
 
 import argparse
