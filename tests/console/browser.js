@@ -395,7 +395,7 @@ const readOnly = {
       for (const button of await main.getByRole("button").evaluateAll(namesOf)) found.add(button);
       assert.equal(await main.getByRole("columnheader", { name: "Change" }).count(), 0, name);
     }
-    assert.deepEqual([...found].sort(), ["Find", "Refresh", "Show"]);
+    assert.deepEqual([...found].sort(), ["Download", "Find", "Refresh", "Show"]);
     await see("Read-only", page.locator("header"));
   },
 
@@ -406,13 +406,19 @@ const readOnly = {
       ["POST", `/topics/${path}`, { messages: [{ payload: "x" }] }],
       ["PUT", "/admin/v2/tenants/acme", { allowedClusters: ["standalone"] }],
       ["POST", "/admin/v3/functions/public/default/f/stop"],
+      ["POST", "/admin/v2/tokens/app?seconds=60"],
+      ["PUT", "/admin/v2/log-filter?filter=debug"],
+      ["PUT", "/admin/v2/bookie-states/b:1", { readOnly: true }],
+      ["POST", "/admin/v2/bookie-decommissions/b:1"],
+      ["POST", "/admin/v2/brokers/standalone/b:1/drain"],
       // A statement passes, and fails only because there is no SQL server.
       ["POST", "/admin/v2/sql", { sql: "SELECT 1" }],
     ].map(async ([method, to, body]) => {
       const response = await fetch(to, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
       return response.status;
     })), "persistent/public/default/orders");
-    assert.deepEqual(statuses, [403, 403, 403, 403, 403, 412]);
+    assert.deepEqual(statuses, [...Array(10).fill(403), 412]);
+    assert.equal((await rest("audit?result=denied")).lines.length, 9, "publishing is not audited");
     assert.equal(await backlog("orders", "billing"), Number(values[0]));
   },
 };

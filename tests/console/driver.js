@@ -81,6 +81,7 @@ export const PAGES = [
   ["traces", {}, "Until the answer"],
   ["tenants", {}, "public/default"],
   ["namespace", { namespace: "public/default" }, "Broker default"],
+  ["namespace", { namespace: "public/default", tab: "compare", other: "public/default" }, "the same policies"],
   ["query", {}, "No SQL server"],
   ["functions", {}, "No functions here"],
   ["groups", {}, "No group has"],
@@ -89,6 +90,8 @@ export const PAGES = [
   ["brokers", {}, "0x"],
   ["bookies", {}, /^running$/],
   ["access", {}, "Authorization is off"],
+  ["logs", {}, "/subscription/billing"],
+  ["logs", { tab: "log" }, /^info$/],
 ];
 
 /** Runs the checks of the scenario that the command line names, in their order. */

@@ -27,6 +27,7 @@ use self::settings::ClusterSettings;
 use self::stores::Stores;
 use crate::frontend::{self, Deployment, Frontend, Ports};
 use crate::functions::FunctionsConfig;
+use crate::logging::Console;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, ShutdownSignal};
 use crate::{host_usage, outbound_tls};
@@ -69,7 +70,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
     let bookie_tls = BookieTls::parse(&values)?;
     let feature_keys =
         (OffloadKeys::parse(&values)?, LoadBalancerKeys::parse(&values)?, functions, TracingKeys::parse(&values)?);
-    args.log.start();
+    args.log.start_with(Console::Served);
     values.warn_about_unused_keys();
     process::start_and_serve(async |shutdown| {
         serve(&args, &serving, &keys, &listener_config, &bookie_tls, &feature_keys, shutdown).await

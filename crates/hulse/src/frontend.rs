@@ -366,6 +366,11 @@ impl Frontend {
         };
         let network = Network::new(broker.clone(), limits);
         let (pulsar_authentication, admin_authentication) = ports.authentication.unzip();
+        let token_issuing = admin::TokenIssuing::new(
+            keys.console_jwt_max_seconds,
+            admin_authentication.as_ref(),
+            broker.is_authorization_enabled(),
+        )?;
         let authenticator = pulsar_authentication.as_ref().map(|pulsar| pulsar.authenticator.clone());
         let to_brokers = &ports.between_brokers;
         let rocketmq = ports.rocketmq.serve(&network, &storage, &host, keys, authenticator.clone(), to_brokers).await?;
@@ -399,6 +404,7 @@ impl Frontend {
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
         let settings = Settings {
             authentication: admin_authentication,
+            token_issuing,
             broker_client: ports.between_brokers,
             version: PULSAR_VERSION,
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),

@@ -3,6 +3,7 @@
 mod changes;
 mod escaping;
 mod output;
+mod recent;
 mod repeats;
 
 use clap::ValueEnum;
@@ -14,6 +15,7 @@ use self::changes::ChangeableFilter;
 use self::escaping::{JsonLines, text_fields};
 use self::output::Output;
 pub(crate) use self::output::{dropped_lines, finish};
+use self::recent::KeepRecent;
 use self::repeats::CountRepeats;
 
 /// The format of log lines.
@@ -24,6 +26,13 @@ pub(crate) enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
+}
+
+/// Whether the process serves the web console, for which it keeps its newest log lines in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Console {
+    Served,
+    Absent,
 }
 
 /// The filter that applies if `HULSE_LOG` is not set. The ZooKeeper client library warns about every reconnection
@@ -40,7 +49,7 @@ const RENAMED_TARGETS: [(&str, &str); 4] = [
 ];
 
 /// Starts logging for a server. `HULSE_LOG` filters by level and crate (`info`, `warn,broker=debug`).
-pub(crate) fn start(format: LogFormat) {
+pub(crate) fn start(format: LogFormat, console: Console) {
     let initial = filter_or(DEFAULT_FILTER);
     let (filter, handle) = reload::Layer::new(EnvFilter::new(&initial));
     let filtered = tracing_subscriber::registry().with(filter);
@@ -50,11 +59,13 @@ pub(crate) fn start(format: LogFormat) {
         LogFormat::Text => {
             let ansi = std::io::IsTerminal::is_terminal(&std::io::stderr());
             let lines = lines.with_ansi(ansi).fmt_fields(text_fields()).with_writer(|| Output);
-            filtered.with(lines).with(CountRepeats::default()).init();
+            let recent = KeepRecent::beside(&lines, console);
+            filtered.with(lines).with(recent).with(CountRepeats::default()).init();
         }
         LogFormat::Json => {
             let lines = lines.json().flatten_event(true).with_writer(|| JsonLines(Output));
-            filtered.with(lines).with(CountRepeats::default()).init();
+            let recent = KeepRecent::beside(&lines, console);
+            filtered.with(lines).with(recent).with(CountRepeats::default()).init();
         }
     }
     telemetry::log_filter::install(ChangeableFilter::new(handle, initial));

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tracing::info;
 
-use crate::logging::{self, LogFormat};
+use crate::logging::{self, Console, LogFormat};
 use crate::samples;
 
 /// The error with which a process fails to start or shuts itself down.
@@ -38,8 +38,13 @@ impl Log {
     /// Configures the allocator and starts logging. Call this before the first thread is spawned and the first large
     /// block is allocated.
     pub(crate) fn start(&self) {
+        self.start_with(Console::Absent);
+    }
+
+    /// Like [`Self::start`], and keeps the newest lines if the process serves the web console.
+    pub(crate) fn start_with(&self, console: Console) {
         allocator::release_large_blocks();
-        logging::start(self.log_format);
+        logging::start(self.log_format, console);
     }
 }
 

@@ -26,6 +26,7 @@ use crate::consistency::{self, AcceptedLoss};
 use crate::control::Control;
 use crate::frontend::{self, Deployment, Frontend, Ports};
 use crate::functions::FunctionsConfig;
+use crate::logging::Console;
 use crate::offloading::{self, Offloading};
 use crate::process::{self, AnyError, Log, MemoryLimit, stop_signal};
 use crate::{data_folder, garbage, samples, tracer};
@@ -83,7 +84,7 @@ pub(crate) fn run(args: Args) -> Result<(), AnyError> {
         (ServingKeys::parse(&values)?, Standalone::parse(&values)?, ListenerConfig::parse(&values)?);
     let offload_keys = OffloadKeys::parse(&values)?;
     let tracing = TracingKeys::parse(&values)?;
-    args.log.start();
+    args.log.start_with(Console::Served);
     values.warn_about_unused_keys();
     args.original.warn_about_unused_ports();
     process::block_on(serve(&args, &serving, &keys, &listener_config, &offload_keys, functions, tracing))

@@ -4,6 +4,10 @@ use pulsar_proto::TopicName;
 
 /// Whether this is a system topic. System topics are omitted from topic lists.
 pub fn is_system(topic: &TopicName) -> bool {
+    // Lists call this for each topic, and finding the partitioned topic takes much longer than this test.
+    if !topic.local_name().contains("__") && topic.namespace_str() != "pulsar/system" {
+        return false;
+    }
     let base = topic.partitioned_topic();
     let name = base.local_name();
     name == "__change_events"

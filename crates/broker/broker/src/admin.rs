@@ -171,6 +171,19 @@ impl Broker {
         mode: TopicsMode,
         include_system_topics: bool,
     ) -> Result<Vec<String>, BrokerError> {
+        let topics = self.unsorted_topics(namespace, mode).await?;
+        let listed = topics.iter().filter(|topic| include_system_topics || !is_system(topic));
+        let mut names: Vec<String> = listed.map(ToString::to_string).collect();
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Like [`Self::topics`], with the system topics and in no particular order.
+    pub async fn unsorted_topics(
+        &self,
+        namespace: &NamespaceName,
+        mode: TopicsMode,
+    ) -> Result<Vec<TopicName>, BrokerError> {
         let tenancy = &self.inner().tenancy;
         let not_found = || BrokerError::new(BrokerErrorKind::NotFound, format!("Namespace not found: {namespace}"));
         let known = tenancy.namespace(namespace).await?;
@@ -179,7 +192,7 @@ impl Broker {
         }
         let mut topics = Vec::new();
         if mode != TopicsMode::NonPersistent {
-            topics.extend(tenancy.persistent_topics(namespace).await?);
+            topics = tenancy.persistent_topics(namespace).await?;
         }
         if mode != TopicsMode::Persistent {
             topics.extend(self.non_persistent_topics(namespace).await);
@@ -191,10 +204,7 @@ impl Broker {
         // deleted.
         let is_deleted = known.is_some_and(|known| known.policies.deleted);
         topics.retain(|topic| is_deleted || !is_pending_ack_log(topic) && !is_coordinator_log(topic));
-        let listed = topics.iter().filter(|topic| include_system_topics || !is_system(topic));
-        let mut names: Vec<String> = listed.map(ToString::to_string).collect();
-        names.sort_unstable();
-        Ok(names)
+        Ok(topics)
     }
 
     /// Lists the full base names of a namespace's partitioned topics, sorted.

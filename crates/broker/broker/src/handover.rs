@@ -32,10 +32,10 @@ const MAX_MOVES: usize = 3;
 /// A Pulsar broker may still have the previous owner in its cache, so it is asked again after each of these pauses.
 const TAKE_DELAYS_MS: [u64; 7] = [0, 5, 10, 20, 50, 200, 1000];
 
-/// The number of bundles that a stopping broker hands over at a time. More would only lengthen the pause of each.
+/// The number of bundles that a stopping or draining broker hands over at a time. More would only lengthen the pause of each.
 const CONCURRENT_HANDOVERS: usize = 4;
 
-/// The number of brokers to which a stopping broker offers a bundle.
+/// The number of brokers to which such a broker offers a bundle.
 const MAX_OFFERS: usize = 3;
 
 /// The number of names that are tried to find one in a bundle without topics.
@@ -145,17 +145,7 @@ impl Broker {
         }
         let leave = async {
             inner.registration.unregister().await;
-            let mut bundles = inner.ownership.bundles();
-            bundles.retain(|bundle| !NamespaceName::parse(bundle.namespace()).is_ok_and(|it| self.is_heartbeat(&it)));
-            let mut running = JoinSet::new();
-            for bundle in bundles {
-                if running.len() == CONCURRENT_HANDOVERS {
-                    running.join_next().await;
-                }
-                let broker = self.clone();
-                running.spawn(async move { broker.give_away(&bundle).await });
-            }
-            running.join_all().await;
+            self.give_all_away().await;
         };
         // Without the metadata store, no other broker can take anything.
         let mut session = inner.ownership.session();
@@ -171,6 +161,45 @@ impl Broker {
             },
             () = is_cut_off => {}
         }
+    }
+
+    /// Hands all bundles over to the brokers that the load balancer chooses, and returns those that are here afterwards.
+    /// This broker stays in the cluster, so it can be given bundles again.
+    ///
+    /// # Errors
+    /// `PreconditionFailed` if no other broker is running.
+    pub async fn drain(&self) -> Result<Vec<String>, BrokerError> {
+        if self.other_brokers().await?.is_empty() {
+            let message = "no other broker is running that could take the bundles: start one first";
+            return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
+        }
+        let (broker, (reply, done)) = (self.clone(), oneshot::channel());
+        // This runs in its own task, because the caller may be cancelled half-way.
+        self.spawn_on(0, move || async move {
+            broker.give_all_away().await;
+            let _ = reply.send(());
+        });
+        done.await.map_err(|_| BrokerError::stopping())?;
+        Ok(self.movable_bundles().iter().map(ToString::to_string).collect())
+    }
+
+    /// Returns the bundles of this broker, except that of its health check.
+    fn movable_bundles(&self) -> Vec<Bundle> {
+        let mut bundles = self.inner().ownership.bundles();
+        bundles.retain(|bundle| !NamespaceName::parse(bundle.namespace()).is_ok_and(|it| self.is_heartbeat(&it)));
+        bundles
+    }
+
+    async fn give_all_away(&self) {
+        let mut running = JoinSet::new();
+        for bundle in self.movable_bundles() {
+            if running.len() == CONCURRENT_HANDOVERS {
+                running.join_next().await;
+            }
+            let broker = self.clone();
+            running.spawn(async move { broker.give_away(&bundle).await });
+        }
+        running.join_all().await;
     }
 
     async fn give_away(&self, bundle: &Bundle) {

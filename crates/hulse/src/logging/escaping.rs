@@ -27,6 +27,14 @@ pub(super) fn text_fields() -> impl for<'writer> FormatFields<'writer> + Send + 
     .delimited(" ")
 }
 
+/// Returns one value as the text format writes it.
+pub(super) fn escaped(value: fmt::Arguments<'_>) -> String {
+    let mut text = String::new();
+    // A value whose formatting fails is kept as far as it got.
+    let _ = Escaped { out: &mut text, left_bytes: Some(MAX_VALUE_BYTES) }.write_fmt(value);
+    text
+}
+
 /// Writes lines of the JSON format, each of which must arrive in one call. JSON itself escapes only the ASCII control
 /// characters below the space.
 pub(super) struct JsonLines<W>(pub(super) W);

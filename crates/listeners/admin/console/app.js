@@ -5,9 +5,11 @@
 import { ApiError, get, getIfAvailable, parseTopic, request, server, token } from "./api.js";
 import { clock } from "./format.js";
 import { access } from "./pages/access.js";
+import { bookie } from "./pages/bookie.js";
 import { bookies, brokers } from "./pages/cluster.js";
 import { functions } from "./pages/functions.js";
 import { groups } from "./pages/groups.js";
+import { logs } from "./pages/logs.js";
 import { overview } from "./pages/overview.js";
 import { query } from "./pages/query.js";
 import { replication } from "./pages/replication.js";
@@ -23,7 +25,7 @@ import { announce, badge, button, h, heading, href, input, link, muted, notice, 
 /** @typedef {import("./ui.js").Child} Child */
 
 /** @type {Record<string, (view: View) => Promise<Child>>} */
-const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, functions, groups, transactions, replication, brokers, bookies, access };
+const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, functions, groups, transactions, replication, brokers, bookies, bookie, access, logs };
 
 /** The title, the pages and the icon of each item of the navigation. The item leads to its first page. */
 const NAVIGATION = /** @type {[string, string[], string][]} */ ([
@@ -37,8 +39,9 @@ const NAVIGATION = /** @type {[string, string[], string][]} */ ([
   ["Transactions", ["transactions"], "M12 3a9 9 0 100 18 9 9 0 000-18M8 12l3 3 5-6"],
   ["Replication", ["replication"], "M4 8h16l-4-4M20 16H4l4 4"],
   ["Brokers", ["brokers"], "M3 4h18v6H3zM3 14h18v6H3zM7 7h1M7 17h1"],
-  ["Bookies", ["bookies"], "M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0"],
+  ["Bookies", ["bookies", "bookie"], "M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0"],
   ["Access", ["access"], "M5 11h14v10H5zM8 11V7a4 4 0 018 0v4"],
+  ["Audit and logs", ["logs"], "M6 3h9l4 4v14H6zM10 12h5M10 16h5"],
 ]);
 
 const REFRESH_MS = 5000;

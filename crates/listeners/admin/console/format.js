@@ -1,4 +1,4 @@
-// Numbers, sizes and times as text.
+// Numbers, sizes, times and commands as text.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
@@ -32,6 +32,9 @@ export const ago = (unixMs) => (unixMs > 0 ? `${duration((Date.now() - unixMs) /
 
 /** A time as `YYYY-MM-DD HH:MM:SS` in the browser's zone. @param {number | string} when */
 export const dateTime = (when) => new Date(when).toLocaleString("sv");
+
+/** A word of a shell command, quoted if necessary. @param {string} word */
+export const shellWord = (word) => (/^[\w:/.=-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /** @param {number} unixMs */
 export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("sv");

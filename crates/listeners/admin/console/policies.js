@@ -2,7 +2,7 @@
 
 import { get, getIfAvailable, namespacePath, request } from "./api.js";
 import { ask } from "./dialog.js";
-import { badge, card, changeButton, changeColumn, checkbox, facts, input, muted, row, table, text } from "./ui.js";
+import { badge, card, changeButton, changeColumn, checkbox, facts, h, input, muted, row, table, text } from "./ui.js";
 
 /** @typedef {import("./api.js").Json} Json */
 /**
@@ -83,6 +83,23 @@ export function policies(view, namespace, topic) {
         changeButton("Edit", () => edit(policy, topic || origin === level ? value : null)))),
     ], await Promise.all(POLICIES.map((policy) => lookUp(policy, configuration)))));
   }, Infinity);
+}
+
+/** The policies in which two namespaces differ. @param {string[]} namespaces */
+export async function differences(namespaces) {
+  const both = await Promise.all(namespaces.map(async (name) => flatten(await get(`namespaces/${namespacePath(name)}`))));
+  const names = [...new Set(both.flatMap((one) => [...one.keys()]))].filter((name) => both[0].get(name) !== both[1].get(name)).sort();
+  return card("Differences", table([
+    text("Policy", (name) => name),
+    ...namespaces.map((namespace, index) => text(namespace, (name) => h("div", { class: "wrap" }, both[index].get(name) ?? badge("not set")))),
+  ], names, muted("Both namespaces have the same policies and permissions.")));
+}
+
+/** The values that are set in nested objects, as text by their paths. @param {Json} value @returns {Map<string, string>} */
+function flatten(value, path = "") {
+  if (value === null || value.length === 0) return new Map();
+  if (typeof value !== "object" || Array.isArray(value)) return new Map([[path, [value].flat().sort().join(", ")]]);
+  return new Map(Object.entries(value).flatMap(([name, one]) => [...flatten(one, path ? `${path}.${name}` : name)]));
 }
 
 /** The broker's configuration with its dynamic changes, or `null` if the user may not read it. */

@@ -134,10 +134,11 @@ export function facts(values) {
   return h("dl", { class: "facts" }, given.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
 
-/** @param {View} view @param {Record<string, string>} titles By the value of the parameter `tab`. */
-export function tabs(view, titles) {
+/** @param {View} view @param {Record<string, string>} titles By the value of the parameter `tab`.
+ * @param {Record<string, string>} reset Other parameters that change with it. */
+export function tabs(view, titles, reset = {}) {
   const tab = (/** @type {string} */ name) =>
-    h("a", { href: view.link({ tab: name }), "aria-current": view.param("tab") === name && "page" }, titles[name]);
+    h("a", { href: view.link({ ...reset, tab: name }), "aria-current": view.param("tab") === name && "page" }, titles[name]);
   return h("nav", { class: "tabs", "aria-label": "Sections" }, Object.keys(titles).map(tab));
 }
 
@@ -189,15 +190,34 @@ export const valuesOf = (form) => Object.fromEntries([...new FormData(form)].map
 export const input = (label, name, attributes = {}) =>
   h("label", {}, label, h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes }));
 
+/** @param {string} label @param {string} name @param {string} chosen @param {Record<string, string>} titles By value. */
+export const select = (label, name, chosen, titles) =>
+  h("label", {}, label, h("select", { name }, Object.entries(titles).map(([value, title]) => h("option", { value, selected: value === chosen }, title))));
+
 /** @param {string} label @param {string} name @param {boolean} checked */
 export const checkbox = (label, name, checked = false) =>
   h("label", { class: "check" }, h("input", { type: "checkbox", name, checked }), label);
 
 /** The field in which a page's namespace is chosen. @param {string} value @param {string[]} suggestions */
-export function namespaceInput(value, suggestions) {
+export function namespaceInput(value, suggestions, label = "Namespace", name = "namespace") {
   const attributes = { value, list: "namespaces", placeholder: "tenant/namespace", pattern: "[^\\/]+\\/[^\\/]+" };
-  return [input("Namespace", "namespace", attributes), h("datalist", { id: "namespaces" }, suggestions.map((one) => h("option", { value: one })))];
+  return [input(label, name, attributes), h("datalist", { id: "namespaces" }, suggestions.map((one) => h("option", { value: one })))];
 }
+
+/** @param {string} name @param {Blob} content */
+export function saveFile(name, content) {
+  const url = URL.createObjectURL(content);
+  h("a", { href: url, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}
+
+/** A button that copies the text of an element. A page that came over plain HTTP has no clipboard, and selects it.
+ * @param {string} title @param {HTMLElement} source */
+export const copyButton = (title, source) => button(title, async () => {
+  getSelection()?.selectAllChildren(source);
+  const isCopied = await navigator.clipboard?.writeText(source.textContent ?? "").then(() => true, () => false);
+  announce(isCopied ? "Copied." : "It is selected. Copy it with the keyboard.");
+});
 
 let statusTimer = 0;
 

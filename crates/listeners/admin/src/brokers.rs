@@ -36,6 +36,7 @@ pub(crate) fn routes() -> Routes {
         .route("/configuration/{key}", delete(Permission::Broker(Do::DeleteDynamicConfiguration), delete_dynamic))
         .route("/configuration/{key}/{value}", post(Permission::Broker(Do::UpdateDynamicConfiguration), set_dynamic))
         .route("/{cluster}/{broker}/ownedNamespaces", get(Permission::Broker(Do::ListOwnedNamespaces), owned))
+        .route("/{cluster}/{broker}/drain", post(Permission::SuperUser, drain))
 }
 
 pub(crate) fn status_routes() -> Routes {
@@ -197,6 +198,12 @@ async fn owned(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
         );
     }
     reply::json(owned)
+}
+
+/// Hands all bundles of a broker over to the others, and responds when that is done. Pulsar does not have this.
+async fn drain(State(admin): State<Admin>, Path((_, broker)): Path<(String, String)>) -> Answer {
+    check_broker(&admin, &broker).await?;
+    reply::json(json!({ "bundlesLeft": admin.broker.drain().await? }))
 }
 
 async fn status(State(admin): State<Admin>) -> Answer {

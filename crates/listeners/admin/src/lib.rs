@@ -28,6 +28,7 @@
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
 //!   `broker_stats`.
 //! - To change the web console, start in `console/app.js` of this crate. The module `console` embeds its files.
+//! - To change the log lines that are kept for the console, start in `recent_log`.
 //! - To change the health check, start in `health`.
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
@@ -35,6 +36,7 @@
 mod audit;
 mod authentication;
 mod body_budget;
+mod bookie_changes;
 mod bookie_figures;
 mod bookies;
 mod broker_stats;
@@ -65,6 +67,7 @@ mod permissions;
 mod placement;
 mod policies;
 mod producing;
+mod recent_log;
 mod redirect;
 mod reply;
 mod request;
@@ -78,6 +81,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod tiered_storage;
+mod tokens;
 mod topic_list;
 mod topic_policies;
 mod topics;
@@ -107,8 +111,10 @@ pub use extension::{Extension, serve_extension};
 pub use form::fields as form_fields;
 pub use http_server::{Limits, Listener, UploadProbe};
 pub use message_traces::bookie_trace_routes;
+pub use recent_log::keep_log_line;
 pub use sql::SqlService;
 pub use telemetry::Sample;
+pub use tokens::TokenIssuing;
 
 /// The state of the HTTP listener, shared by all request handlers. It is cheap to clone.
 #[derive(Clone)]
@@ -153,6 +159,8 @@ pub struct Settings {
     pub sql: Option<SqlService>,
     /// Whether changes from browsers are refused (`consoleReadOnly`).
     pub is_console_read_only: bool,
+    /// `None` if super-users cannot create tokens (`consoleJwtMaxSeconds`).
+    pub token_issuing: Option<TokenIssuing>,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
@@ -292,6 +300,9 @@ fn routes() -> Routes {
         .merge(log_filter::routes())
         .merge(console_figures::routes())
         .merge(bookie_figures::routes())
+        .merge(bookie_changes::routes())
+        .merge(recent_log::routes())
+        .merge(tokens::routes())
         .merge(brokers::status_routes())
 }
 

@@ -154,6 +154,11 @@ pub(crate) fn json<T: serde::Serialize>(value: T) -> Answer {
     Ok(Json(value).into_response())
 }
 
+/// JSON that neither a browser nor a proxy may store.
+pub(crate) fn confidential_json<T: serde::Serialize>(value: T) -> Answer {
+    Ok(([(header::CACHE_CONTROL, "no-store")], Json(value)).into_response())
+}
+
 pub(crate) fn text(body: impl Into<String>) -> Answer {
     Ok(([(header::CONTENT_TYPE, "text/plain")], body.into()).into_response())
 }

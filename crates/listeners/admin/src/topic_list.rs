@@ -11,7 +11,7 @@ use std::sync::Arc;
 use authorization::{NamespaceOperation, Permission};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use broker::api::{Domain, NamespaceName, TopicName, TopicsMode, is_system};
+use broker::api::{Domain, NamespaceName, TopicBatch, TopicName, TopicsMode, is_system};
 use broker::stats::TopicSummary;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ const MAX_PAGE: usize = 100;
 /// A list of up to this many topics takes a few milliseconds, so it is made anew for each request.
 const MAX_UNSHARED_TOPICS: usize = 2000;
 
-/// A shard gets this many batches at once, so that it does not wait for the next one.
+/// The shards get this many batches at once, so that none waits for its next one.
 const BATCHES_IN_FLIGHT: usize = 8;
 
 pub(crate) fn routes() -> Routes {
@@ -56,7 +56,7 @@ struct NamespaceTopics {
     /// The number of topics, with each partition as one.
     count: usize,
     /// The topics that are not partitions, each with its index in `loaded`.
-    plain: Vec<(String, Option<usize>)>,
+    plain: Vec<(TopicName, Option<usize>)>,
     partitioned: BTreeMap<String, TopicSummary>,
 }
 
@@ -115,7 +115,7 @@ async fn of_namespace(
     let not_loaded = TopicSummary::default();
     let plain = topics.plain.iter().map(|(name, index)| {
         let figures = index.map_or(&not_loaded, |index| &topics.loaded.topics[index].1);
-        Row { name, partitioned: false, figures }
+        Row { name: name.as_str(), partitioned: false, figures }
     });
     let partitioned = topics.partitioned.iter().map(|(name, figures)| Row { name, partitioned: true, figures });
     page(plain.chain(partitioned), topics.unix_ms(), &query)
@@ -126,8 +126,8 @@ impl LoadedTopics {
         let collect = async {
             let (unix_ms, batches) = (now_ms(), admin.broker.open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
-            let mut answers =
-                stream::iter(batches).map(|batch| admin.broker.summaries_of(batch)).buffered(BATCHES_IN_FLIGHT);
+            let asking = stream::iter(interleaved(batches)).map(|batch| admin.broker.summaries_of(batch));
+            let mut answers = asking.buffer_unordered(BATCHES_IN_FLIGHT);
             while let Some(batch) = answers.next().await {
                 topics.extend(batch.into_iter().filter(|(topic, _)| !is_internal(topic)));
             }
@@ -149,7 +149,8 @@ impl Snapshot for LoadedTopics {
 
 impl NamespaceTopics {
     async fn collect(admin: &Admin, namespace: &NamespaceName, accepted_ms: Option<u64>) -> Result<Self, Refusal> {
-        let names = admin.broker.topics(namespace, TopicsMode::All, false).await?;
+        let mut names = admin.broker.unsorted_topics(namespace, TopicsMode::All).await?;
+        names.retain(|topic| !is_system(topic));
         let mut bases = admin.broker.partitioned_topics(Domain::Persistent, namespace).await?;
         bases.extend(admin.broker.partitioned_topics(Domain::NonPersistent, namespace).await?);
         bases.retain(|name| TopicName::parse(name).is_ok_and(|topic| !is_internal(&topic)));
@@ -165,7 +166,7 @@ impl NamespaceTopics {
         let (count, mut plain) = (names.len(), Vec::with_capacity(names.len()));
         for name in names {
             let index = indexes.get(name.as_str()).copied();
-            let base = name.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
+            let base = name.as_str().rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
             let base = base.and_then(|(rest, _)| rest.strip_suffix("-partition"));
             match (base.and_then(|base| partitioned.get_mut(base)), index) {
                 (Some(sum), Some(index)) => sum.add(&loaded.topics[index].1),
@@ -185,6 +186,15 @@ impl Snapshot for NamespaceTopics {
     fn is_worth_keeping(&self) -> bool {
         self.count > MAX_UNSHARED_TOPICS
     }
+}
+
+/// The batches come shard by shard. This takes them in turn from equal parts of the list, so that the shards work at
+/// the same time.
+fn interleaved(batches: Vec<TopicBatch>) -> Vec<TopicBatch> {
+    let part = batches.len().div_ceil(BATCHES_IN_FLIGHT);
+    let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
+    numbered.sort_by_key(|(index, _)| index % part);
+    numbered.into_iter().map(|(_, batch)| batch).collect()
 }
 
 /// Whether the broker keeps the topic for itself: a system topic, or the topic of its health check.

@@ -240,6 +240,26 @@ impl Authenticator {
         })
     }
 
+    /// Returns whether [`Self::issue_token`] has a key to sign with, which is `tokenSecretKey`.
+    pub fn can_issue_tokens(&self) -> bool {
+        self.token_provider().and_then(TokenProvider::signing_key).is_some()
+    }
+
+    /// Creates a JWT for `role` that is accepted until `expires`.
+    ///
+    /// # Errors
+    /// There is no key to sign with, or the role is reserved.
+    pub fn issue_token(&self, role: &str, expires: SystemTime) -> Result<String, String> {
+        if role.starts_with(INTERNAL_ROLE_PREFIX) {
+            return Err(format!("roles that begin with `{INTERNAL_ROLE_PREFIX}` are reserved"));
+        }
+        self.token_provider().ok_or("tokens are not enabled")?.issue(role, expires)
+    }
+
+    fn token_provider(&self) -> Option<&TokenProvider> {
+        self.inner.providers.iter().find_map(|one| if let Provider::Token(tokens) = one { Some(tokens) } else { None })
+    }
+
     fn supports_method(&self, method: &str) -> bool {
         self.inner.providers.iter().any(|provider| provider.method() == method)
     }

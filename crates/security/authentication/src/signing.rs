@@ -63,7 +63,10 @@ impl SigningKey {
     /// # Errors
     /// The key cannot be read or is too short.
     pub fn secret(value: &str) -> Result<Self, BadKey> {
-        let bytes = source::read(value)?;
+        Self::of_secret(source::read(value)?)
+    }
+
+    pub(crate) fn of_secret(bytes: Vec<u8>) -> Result<Self, BadKey> {
         let (algorithm, kind) = match bytes.len() {
             64.. => ("HS512", hmac::HMAC_SHA512),
             48.. => ("HS384", hmac::HMAC_SHA384),
@@ -172,7 +175,10 @@ impl SigningKey {
         let expires = expires.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         let expires = expires.map_or_else(String::new, |end| format!(",\"exp\":{end}"));
         let header = format!("{{{header}\"alg\":\"{}\"}}", self.algorithm);
-        let claims = format!("{{\"sub\":{}{expires}}}", text(subject));
+        self.sign_json(&header, &format!("{{\"sub\":{}{expires}}}", text(subject)))
+    }
+
+    pub(crate) fn sign_json(&self, header: &str, claims: &str) -> Result<String, BadKey> {
         let signed = format!("{}.{}", encode(header.as_bytes()), encode(claims.as_bytes()));
         let random = SystemRandom::new();
         let signature = match &self.signer {

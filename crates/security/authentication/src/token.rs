@@ -7,10 +7,11 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tracing::warn;
 
 use crate::keys::{self, Key, Mismatch};
+use crate::signing::SigningKey;
 use crate::{AuthenticationError, BadSettings, Identity, source};
 
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
@@ -97,6 +98,24 @@ impl TokenProvider {
         let token = Token::parse(token)?;
         token.verify(&self.key)?;
         self.claims.check(&token.claims()?, now)
+    }
+
+    /// Returns the key, if it can also sign.
+    pub(crate) fn signing_key(&self) -> Option<SigningKey> {
+        let Key::Secret(bytes) = &self.key else { return None };
+        SigningKey::of_secret(bytes.clone()).ok()
+    }
+
+    /// Creates a token with the claims that this provider requires.
+    pub(crate) fn issue(&self, role: &str, expires: SystemTime) -> Result<String, String> {
+        let key = self.signing_key().ok_or("a public key cannot sign tokens")?;
+        let mut claims = json!({ &self.claims.role: role });
+        if let Some((claim, audiences)) = &self.claims.audience {
+            claims[claim] = json!(audiences);
+        }
+        claims["exp"] = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().into();
+        let header = json!({ "alg": key.algorithm() });
+        key.sign_json(&header.to_string(), &claims.to_string()).map_err(|error| error.to_string())
     }
 }
 

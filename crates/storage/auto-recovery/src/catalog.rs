@@ -16,7 +16,7 @@ use metadata::{Expected, MetadataError, MetadataStore};
 use crate::fragments::Presence;
 
 /// Number of concurrent metadata reads during a scan of all ledgers.
-const CONCURRENT_READS: usize = 16;
+pub(crate) const CONCURRENT_READS: usize = 16;
 
 /// The ledgers and bookies of one cluster. Cheap to clone.
 #[derive(Clone)]

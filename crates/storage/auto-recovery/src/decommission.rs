@@ -1,9 +1,12 @@
 //! Decommissions a stopped bookie by waiting until no ledger uses it.
 
+mod survey;
+
 use std::time::Duration;
 
 use bookkeeper_proto::BookieId;
 
+pub use self::survey::Survey;
 use crate::catalog::{Catalog, CatalogError};
 use crate::fragments::Presence;
 use crate::nodes::{NodeError, UnderReplication};
@@ -26,6 +29,15 @@ pub enum DecommissionError {
     Disabled { bookie: BookieId },
     #[error("no auditor is elected: start auto-recovery (`hulse autorecovery`) first")]
     NoAuditor,
+    #[error(
+        "no other running bookie has a copy of {ledgers} of the ledgers on bookie {bookie}: keep it running or start it \
+         again, make it read-only, and move them with `hulse shell recover {bookie}`"
+    )]
+    OnlyCopy { bookie: BookieId, ledgers: usize },
+    #[error(
+        "too few writable bookies are left to take {ledgers} of the ledgers on bookie {bookie}: add a bookie first"
+    )]
+    TooFewBookies { bookie: BookieId, ledgers: usize },
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
@@ -44,8 +56,7 @@ impl Decommission {
                 return Err(DecommissionError::StillRunning { bookie: bookie() });
             }
             let named = self.catalog.index().await?.remove(&self.bookie).unwrap_or_default().len();
-            let markers = self.nodes.list().await?;
-            let marked = markers.iter().filter(|(_, marker)| marker.missing.contains(&self.bookie.0)).count();
+            let marked = self.marked().await?;
             progress(named.max(marked));
             if named == 0 && marked == 0 {
                 return Ok(());
@@ -66,5 +77,11 @@ impl Decommission {
             return Err(DecommissionError::NoAuditor);
         }
         Ok(())
+    }
+
+    /// Counts the ledgers that are marked as under-replicated because of the bookie.
+    async fn marked(&self) -> Result<usize, NodeError> {
+        let markers = self.nodes.list().await?;
+        Ok(markers.iter().filter(|(_, marker)| marker.missing.contains(&self.bookie.0)).count())
     }
 }

@@ -45,7 +45,7 @@ pub use auditor::{Auditor, AuditorConfig, AuditorDriver, Candidate};
 pub use bookies::Bookies;
 pub use catalog::{Catalog, CatalogError};
 pub use daemon::{Daemon, DaemonConfig};
-pub use decommission::{Decommission, DecommissionError};
+pub use decommission::{Decommission, DecommissionError, Survey};
 pub use inspect::inspect;
 pub use locks::Locks;
 pub use nodes::{NodeError, UnderReplication};

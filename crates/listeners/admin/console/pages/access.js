@@ -1,10 +1,14 @@
-// The roles that may use a namespace.
+// The roles that may use a namespace, and their tokens.
 
 import { get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
-import { ask } from "../dialog.js";
-import { badge, card, changeButton, changeColumn, checkbox, empty, facts, heading, input, linkForm, muted, namespaceInput, notice, row, table, text } from "../ui.js";
+import { ask, show } from "../dialog.js";
+import { dateTime, duration } from "../format.js";
+import { badge, button, card, changeButton, changeColumn, checkbox, copyButton, empty, facts, h, heading, input, linkForm, muted, namespaceInput, notice, row, select, table, text } from "../ui.js";
 
 const ACTIONS = ["produce", "consume", "functions", "sources", "sinks", "packages"];
+
+/** In seconds: an hour, a day, a week, 30 days and a year. */
+const LIFETIMES = [3600, 86_400, 604_800, 2_592_000, 31_536_000];
 
 /** @param {import("../ui.js").View} view */
 export async function access(view) {
@@ -46,5 +50,38 @@ export async function access(view) {
       "Tenant admins": tenant.adminRoles?.join(", ") || "none",
       "Super-users": configuration ? configuration.superUserRoles || "none" : undefined,
     })),
+    configuration && tokens(configuration),
   ];
+}
+
+/** @param {import("../api.js").Json} configuration */
+function tokens(configuration) {
+  const maxSeconds = Number(configuration.consoleJwtMaxSeconds);
+  if (maxSeconds > 0) {
+    return card("Tokens", muted(`A client signs in with the token of its role. The broker creates tokens that last up to ${duration(maxSeconds)}.`),
+      changeButton("Create token", () => createToken(maxSeconds)));
+  }
+  const key = configuration.tokenPublicKey && !configuration.tokenSecretKey ? "--private-key file:///path/to/private.key" : "--secret-key file:///path/to/secret.key";
+  return card("Tokens", [
+    muted("This broker creates no tokens (consoleJwtMaxSeconds). Create one where the signing key is:"),
+    h("pre", {}, `hulse tokens create ${key} --subject ROLE --expiry-time 30d`),
+  ]);
+}
+
+/** @param {number} maxSeconds */
+function createToken(maxSeconds) {
+  const choices = [...LIFETIMES.filter((seconds) => seconds < maxSeconds), maxSeconds];
+  ask("Create token", "Create", [
+    input("Role", "role", { required: true }),
+    select("Valid for", "seconds", String(choices[0]), Object.fromEntries(choices.map((seconds) => [seconds, duration(seconds)]))),
+    muted("A token cannot be revoked before it expires, but the permissions of its role can."),
+  ], async ({ role, seconds }) => {
+    const { token, expires } = await (await request("POST", `tokens/${segment(role)}?seconds=${seconds}`)).json();
+    const shown = h("pre", {}, token);
+    // This waits until the form is closed, so that the focus returns to the page afterwards.
+    setTimeout(() => show(`Token of ${role}`, (close) => [
+      muted(`It is shown only now, and is valid until ${dateTime(expires)}.`), shown, row(copyButton("Copy", shown), button("Close", close)),
+    ]));
+    return "The token is created.";
+  });
 }

@@ -3,12 +3,10 @@
 import { get, getIfAvailable, namespacePath, request, segment } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, dateTime, plural, rate } from "../format.js";
-import { badge, card, changeButton, changeColumn, empty, h, heading, link, muted, notice, number, row, table, text, tiles } from "../ui.js";
+import { badge, card, changeButton, changeColumn, empty, h, heading, href, link, muted, notice, number, row, table, text, tiles } from "../ui.js";
+import { BOOKIE_STATES, stateButton } from "./bookie.js";
 
 /** @typedef {import("../api.js").Json} Json */
-
-/** @type {Record<string, [string, import("../ui.js").Tone]>} */
-const BOOKIE_STATES = { running: ["running", "good"], writable: ["writable", "good"], readOnly: ["read-only", "warn"], down: ["down", "bad"] };
 
 /** @param {import("../ui.js").View} view */
 export async function brokers(view) {
@@ -62,7 +60,8 @@ export async function brokers(view) {
         text("Hash range", ({ range }) => h("code", {}, range)),
         ...(report?.lastStats ? [traffic("Topics", "topics", count), traffic("In/s", "msgRateIn", rate), traffic("Out/s", "msgRateOut", rate)] : []),
         ...changeColumn((bundle) => row(changeButton("Split", () => change(bundle, "Split")), changeButton("Unload", () => change(bundle, "Unload")))),
-      ], Object.keys(owned ?? {}).sort().map(parseBundle), empty("No bundles", "A broker takes a bundle when one of its topics is first used."))),
+      ], Object.keys(owned ?? {}).sort().map(parseBundle), empty("No bundles", "A broker takes a bundle when one of its topics is first used.")),
+      own && ids.length > 1 && changeButton("Drain", () => drain(`brokers/${segment(clusterName)}`, own ?? ""))),
     ];
   })];
 }
@@ -82,6 +81,32 @@ function change({ namespace, range }, verb) {
   });
 }
 
+/** @param {string} cluster The path of its brokers. @param {string} id */
+function drain(cluster, id) {
+  const [path, progress] = [`${cluster}/${segment(id)}`, h("div", { class: "row" })];
+  let total = 1;
+  const showProgress = async () => {
+    // The bundle of the broker's health check stays.
+    const left = Object.keys(await get(`${path}/ownedNamespaces`)).filter((bundle) => !bundle.startsWith(`pulsar/${id}/`)).length;
+    total = Math.max(total, left);
+    progress.replaceChildren(h("progress", { value: total - left, max: total, "aria-label": "Bundles moved" }), `${plural(left, "bundle")} left`);
+  };
+  const update = () => showProgress().catch(() => progress.replaceChildren());
+  update();
+  ask(`Drain ${id}`, "Drain", [
+    muted("Each bundle is handed over to another broker, and its clients pause for a moment."),
+    muted("The broker stays in the cluster, so the load balancer will give it bundles again unless you stop it."),
+    progress,
+  ], async () => {
+    const timer = setInterval(update, 500);
+    const response = await request("POST", `${path}/drain`).finally(() => clearInterval(timer));
+    const { bundlesLeft } = await response.json();
+    if (bundlesLeft.length === 0) return `${id} is drained.`;
+    update();
+    throw new Error(`This broker still has ${plural(bundlesLeft.length, "bundle")}, such as ${bundlesLeft[0]}. Try again, and check the isolation policies and the log.`);
+  });
+}
+
 /** @param {import("../ui.js").View} view */
 export async function bookies(view) {
   return [heading("Bookies"), await view.live(async () => {
@@ -94,19 +119,22 @@ export async function bookies(view) {
       const value = measured.get(id)?.[field];
       return typeof value === "number" ? format(value) : "–";
     });
+    const isInCluster = (/** @type {string} */ id) => Object.hasOwn(states, id) && states[id] !== "running";
     const unanswered = [...measured].filter(([, one]) => one.error).slice(0, 5);
     return [
       lacking > 0 && notice("warn", `${plural(lacking, "ledger")} with too few copies`,
         "Auto-recovery copies their entries to other bookies. If the number does not fall, check that it runs and that a spare bookie is writable."),
       tiles({ Writable: having("running", "writable"), "Read-only": having("readOnly"), Down: having("down"), "Under-replicated ledgers": count(lacking) }),
       card("Bookies", [table([
-        text("Bookie", (id) => id),
+        text("Bookie", (id) => (isInCluster(id) ? link(id, "bookie", { id }) : id)),
         text("State", (id) => (Object.hasOwn(states, id) ? badge(...BOOKIE_STATES[states[id]]) : badge("never joined", "warn"))),
         text("Rack", (id) => placed.get(id)?.rack ?? "–"),
         text("Group", (id) => placed.get(id)?.group ?? "–"),
         figure("Disk used", "diskUsagePercent", (percent) =>
           row(h("meter", { value: percent, max: 100, low: 75, high: 90, optimum: 0, "aria-hidden": "true" }), `${count(percent)} %`)),
         figure("Journal fsync p99", "journalSyncP99Ms", (ms) => (ms > 0 ? `${ms.toFixed(ms < 10 ? 2 : 0)} ms` : "idle")),
+        ...(Object.keys(states).some(isInCluster) ? changeColumn((id) => isInCluster(id) &&
+          row(stateButton(id, states[id]), changeButton("Decommission…", () => (location.hash = href("bookie", { id }))))) : []),
       ], [...new Set([...Object.keys(states), ...placed.keys()])].sort(), empty("No bookie is registered", "Bookies store the messages of a cluster.", "hulse bookie")),
       unanswered.map(([id, { error }]) => muted(`${id} gave no figures: ${error}`))]),
     ];

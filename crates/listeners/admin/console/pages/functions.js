@@ -3,7 +3,7 @@
 import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, plural } from "../format.js";
-import { badge, card, changeButton, empty, h, heading, input, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
+import { badge, card, changeButton, empty, h, heading, input, link, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /**
@@ -99,5 +99,6 @@ function flow(config) {
   const inputs = Object.entries(config.inputSpecs ?? {}).map(([name, spec], index) =>
     [index > 0 && ", ", spec.regexPattern || spec.isRegexPattern ? h("code", {}, name) : topicLink(fullTopicName(name))]);
   const output = config.output ?? config.topicName;
-  return muted(type && [badge(type), " "], inputs.length > 0 && ["Reads ", inputs, ". "], Boolean(output) && ["Writes ", topicLink(fullTopicName(output)), "."]);
+  return muted(type && [badge(type), " "], inputs.length > 0 && ["Reads ", inputs, ". "], Boolean(output) && ["Writes ", topicLink(fullTopicName(output)), ". "],
+    Boolean(config.logTopic) && link("Read its log", "topic", { topic: fullTopicName(config.logTopic), tab: "messages" }));
 }

@@ -3,8 +3,8 @@
 import { get, getIfAvailable, ledgersOf, partitionOf, request } from "../api.js";
 import { decode, header, indent, messagesOf } from "../decode.js";
 import { ask, show } from "../dialog.js";
-import { bytes, dateTime, plural } from "../format.js";
-import { badge, button, card, empty, facts, h, href, input, linkForm, muted, number, row, table, text } from "../ui.js";
+import { bytes, dateTime, plural, shellWord } from "../format.js";
+import { badge, button, card, copyButton, empty, facts, h, href, input, linkForm, muted, number, row, saveFile, table, text } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../api.js").Topic} Topic */
@@ -113,13 +113,12 @@ function inspect(topic, { id, key, properties, payload, headers, decoded }) {
     const value = header(headers, name);
     return value && dateTime(value);
   };
-  const download = () => {
-    const url = URL.createObjectURL(new Blob([payload.slice()], { type: "application/octet-stream" }));
-    h("a", { href: url, download: `message-${id.replace(/\D/g, "-")}.bin` }).click();
-    setTimeout(() => URL.revokeObjectURL(url), 60_000);
-  };
+  const download = () => saveFile(`message-${id.replace(/\D/g, "-")}.bin`, new Blob([payload.slice()], { type: "application/octet-stream" }));
+  const [ledger, entry] = id.match(/\d+/g) ?? [];
+  const command = h("code", {}, `hulse admin --admin-url ${shellWord(location.origin)} topics get-message-by-id -l ${ledger} -e ${entry} ${shellWord(topic.name)}`);
   show(`Message ${id}`, (close) => [
-    row(button("Close", close), button("Download", download), h("a", { class: "button", href: href("traces", { topic: topic.name, id }) }, "Trace")),
+    row(button("Close", close), button("Download", download), h("a", { class: "button", href: href("traces", { topic: topic.name, id }) }, "Trace"),
+      copyButton("Copy as command", command)),
     facts({
       Key: key,
       Published: time("publish-time"),
@@ -127,6 +126,7 @@ function inspect(topic, { id, key, properties, payload, headers, decoded }) {
       Producer: header(headers, "producer-name"),
       "Replicated from": header(headers, "replicated-from"),
       Format: `${decoded.format}, ${bytes(payload.length)}`,
+      Command: command,
     }),
     table([text("Property", ([name]) => name), text("Value", ([, value]) => value)], Object.entries(properties)),
     decoded.isCut && muted("Only the beginning is shown. The download has every byte."),

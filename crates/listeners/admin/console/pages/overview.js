@@ -2,9 +2,11 @@
 
 import { get, getIfAvailable, topicList } from "../api.js";
 import { Traffic } from "../chart.js";
-import { bytes, count, plural, rate } from "../format.js";
+import { ago, bytes, count, plural, rate } from "../format.js";
 import { RecentLatency } from "../latency.js";
 import { card, columns, empty, heading, link, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
+
+const WARNING_SHOWN_MS = 15 * 60_000;
 
 /** @param {import("../ui.js").View} view */
 export async function overview(view) {
@@ -12,7 +14,10 @@ export async function overview(view) {
   const name = text("Topic", (topic) => topicLink(topic.name));
   const figures = await view.live(async () => {
     const top = (/** @type {string} */ sort) => topicList("", { sort, limit: "10" });
-    const [busiest, behind, latencies, bookies] = await Promise.all([top("msgRateIn"), top("msgBacklog"), get("latencies"), getIfAvailable("bookie-states")]);
+    const [busiest, behind, latencies, bookies, log] = await Promise.all([
+      top("msgRateIn"), top("msgBacklog"), get("latencies"), getIfAvailable("bookie-states"), getIfAvailable("logs?level=warn&limit=1"),
+    ]);
+    const warning = log?.lines.find((/** @type {import("../api.js").Json} */ line) => line.time > Date.now() - WARNING_SHOWN_MS);
     writes.add(latencies.write);
     reads.add(latencies.read);
     const impaired = Object.keys(bookies ?? {}).filter((id) => bookies[id] === "down" || bookies[id] === "readOnly");
@@ -21,6 +26,8 @@ export async function overview(view) {
     const sorted = (/** @type {string} */ figure, /** @type {string} */ sort) => link(figure, "topics", { sort });
     return [
       impaired.length > 0 && notice("warn", `${plural(impaired.length, "bookie")} cannot take writes`, link(impaired.slice(0, 5).join(", "), "bookies")),
+      warning && notice(warning.level === "ERROR" ? "bad" : "warn", `The broker logged ${warning.level === "ERROR" ? "an error" : "a warning"} ${ago(warning.time)}`,
+        link(warning.message, "logs", { tab: "log", level: "warn" })),
       tiles({
         "Messages in": sorted(traffic.now("msgInCounter"), "msgRateIn"),
         "Messages out": sorted(traffic.now("msgOutCounter"), "msgRateOut"),

@@ -11,6 +11,7 @@ import { delayed } from "./delayed.js";
 /** @typedef {import("../api.js").Json} Json */
 
 const MAX_FORECAST_PARTITIONS = 32;
+const MAX_HOLES = 10;
 
 /** @param {import("../ui.js").View} view */
 export async function subscription(view) {
@@ -75,12 +76,15 @@ export async function subscription(view) {
     };
     const oninput = (/** @type {Event & {target: HTMLInputElement}} */ event) => foretell(event.target.value);
     foretell(start);
-    ask("Reset to a time", "Reset", [
-      muted("Messages from this time on are delivered again, and earlier ones count as acknowledged. The consumers reconnect."),
+    const byId = partitions === 0 && input("Or from a message id", "id", { placeholder: "ledger:entry", pattern: "\\d+:\\d+", oninput: () => foretell("") });
+    ask("Reset the subscription", "Reset", [
+      muted("Messages from this point on are delivered again, and earlier ones count as acknowledged. The consumers reconnect."),
       input("Time", "time", { type: "datetime-local", step: 1, value: start, required: true, oninput }),
       forecast,
-    ], async ({ time }) => {
-      await request("POST", `${path}/resetcursor/${new Date(time).getTime()}`);
+      byId,
+    ], async ({ time, id }) => {
+      const [ledgerId, entryId] = (id ?? "").split(":").map(Number);
+      await (id ? request("POST", `${path}/resetcursor`, { ledgerId, entryId }) : request("POST", `${path}/resetcursor/${new Date(time).getTime()}`));
       return `${name} is reset.`;
     });
   };
@@ -90,6 +94,12 @@ export async function subscription(view) {
   ], async ({ entries }) => {
     await request("POST", `${path}/skip/${Number(entries)}`);
     return "The entries are skipped.";
+  });
+  const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
+    input("Older than, in seconds", "seconds", { type: "number", min: 0, value: 3600, required: true }),
+  ], async ({ seconds }) => {
+    await request("POST", `${path}/expireMessages/${Number(seconds)}`);
+    return "The messages are expired.";
   });
   const clear = async () => askDestructive("Clear backlog", name, `The ${await currentBacklog()} will not be delivered.`, [], async () => {
     await request("POST", `${path}/skip_all`);
@@ -103,7 +113,7 @@ export async function subscription(view) {
     });
   return [
     heading(name, [link(topic.namespace, "topics", { namespace: topic.namespace }), topicLink(topic.name, topic.local)],
-      topic.isPersistent && [changeButton("Reset", reset), partitions === 0 && changeButton("Skip", skip), changeButton("Clear backlog", clear, "danger")],
+      topic.isPersistent && [changeButton("Reset", reset), partitions === 0 && changeButton("Skip", skip), changeButton("Expire", expire), changeButton("Clear backlog", clear, "danger")],
       changeButton("Delete", remove, "danger")),
     topic.isPersistent && tabs(view, { "": "Activity", delayed: "Delayed messages" }),
     view.param("tab") !== "delayed" ? await activity() : [
@@ -137,12 +147,29 @@ async function position(topic, name, backlog) {
   const [ledger, entry] = cursor.markDeletePosition.split(":").map(Number);
   const next = ledgersOf(internal).find((one) => one.ledgerId >= ledger && one.entries > (one.ledgerId === ledger ? entry + 1 : 0));
   const oldest = backlog > 0 && next && `${next.ledgerId}:${next.ledgerId === ledger ? entry + 1 : 0}`;
-  const ranges = cursor.individuallyDeletedMessages;
+  const holes = holesOf(cursor);
+  const more = cursor.totalNonContiguousDeletedMessagesRange - holes.length;
   return card("Position", facts({
     "Oldest unacknowledged": oldest && link(oldest, "topic", { topic: topic.name, tab: "messages", id: oldest }),
     "Acknowledged up to": cursor.markDeletePosition,
     "Next to read": cursor.readPosition,
     "Last in the topic": internal.lastConfirmedEntry,
-    "Acknowledged beyond": ranges === "[]" ? "nothing" : ranges.slice(0, 300) + (ranges.length > 300 ? "…" : ""),
+    "Holes between acknowledgements": holes.length === 0 ? "none" : [
+      holes.map(({ from, to }) => h("div", {}, from && from !== to && `${from} to `, !from && "up to ", link(to, "topic", { topic: topic.name, tab: "messages", id: to }))),
+      more > 0 && `and ${count(more)} more`,
+    ],
   }));
+}
+
+/** The first ranges of entries that are not acknowledged although later ones are. A hole that begins in an earlier ledger
+ * has no `from`. @param {Json} cursor */
+function holesOf(cursor) {
+  let [ledgerBefore, entryBefore] = cursor.markDeletePosition.split(":").map(Number);
+  // Each acknowledged range is written as (ledger:entry..ledger:entry].
+  return [...cursor.individuallyDeletedMessages.matchAll(/\((\d+):(-?\d+)\.\.(\d+):(\d+)]/g)].slice(0, MAX_HOLES).flatMap((range) => {
+    const [ledger, entry, lastLedger, lastEntry] = range.slice(1).map(Number);
+    const hole = { from: ledger === ledgerBefore ? `${ledger}:${entryBefore + 1}` : "", to: `${ledger}:${entry}` };
+    [ledgerBefore, entryBefore] = [lastLedger, lastEntry];
+    return entry >= 0 ? [hole] : [];
+  });
 }

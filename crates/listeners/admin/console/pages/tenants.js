@@ -1,10 +1,10 @@
 // Tenants with their namespaces, and one namespace with its policies.
 
-import { get, namespacePath, request, segment } from "../api.js";
+import { get, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { plural } from "../format.js";
-import { policies } from "../policies.js";
-import { card, changeButton, columns, empty, facts, h, heading, href, input, link, linkForm, muted, number, table, text } from "../ui.js";
+import { differences, policies } from "../policies.js";
+import { card, changeButton, columns, empty, facts, h, heading, href, input, link, linkForm, muted, namespaceInput, notice, number, table, tabs, text } from "../ui.js";
 
 const PAGE = 24;
 
@@ -60,7 +60,7 @@ async function tenantCard(tenant) {
 export async function namespace(view) {
   const name = view.param("namespace");
   const path = `namespaces/${namespacePath(name)}`;
-  const [stored, list] = await Promise.all([get(path), policies(view, name)]);
+  const [stored, list] = await Promise.all([get(path), view.param("tab") === "compare" ? comparison(view, name) : policies(view, name)]);
   const remove = () => askDestructive("Delete namespace", name, "Its policies and permissions will be deleted. It must have no topics.", [], async () => {
     await request("DELETE", path);
     location.hash = href("tenants");
@@ -70,6 +70,18 @@ export async function namespace(view) {
   return [
     heading(name, [link("Tenants", "tenants")], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), changeButton("Delete", remove, "danger")),
     card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
+    tabs(view, { "": "Policies", compare: "Compare" }),
     list,
   ];
+}
+
+/** @param {import("../ui.js").View} view @param {string} name */
+async function comparison(view, name) {
+  const other = view.param("other");
+  const suggestions = (await someNamespaces()).filter((one) => one !== name);
+  const found = other && (await differences([name, other]).catch((error) => {
+    if (error.kind !== "denied" && error.kind !== "missing") throw error;
+    return notice("warn", `${other} cannot be read`, error.message);
+  }));
+  return [linkForm(view, "Show", {}, namespaceInput(other, suggestions, "Compare with", "other")), found];
 }

@@ -3,7 +3,7 @@
 import { ApiError, fullTopicName, get, getIfAvailable, parseTopic, request } from "../api.js";
 import { ask, show } from "../dialog.js";
 import { dateTime, duration, plural } from "../format.js";
-import { badge, button, card, changeButton, empty, facts, h, heading, input, link, linkForm, muted, notice, number, row, svg, table, tabs, text, topicLink } from "../ui.js";
+import { badge, button, card, changeButton, empty, facts, h, heading, input, link, linkForm, muted, notice, number, row, svg, saveFile, table, tabs, text, topicLink } from "../ui.js";
 
 /** @typedef {import("../api.js").Json} Json */
 /** @typedef {import("../ui.js").View} View */
@@ -123,9 +123,7 @@ function inspect(span) {
 
 /** Saves a trace as OTLP/JSON. @param {string} path @param {string} traceId */
 async function download(path, traceId) {
-  const url = URL.createObjectURL(await (await request("GET", `${path}?format=otlp`)).blob());
-  h("a", { href: url, download: `trace-${traceId}.json` }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+  saveFile(`trace-${traceId}.json`, await (await request("GET", `${path}?format=otlp`)).blob());
 }
 
 async function changeSampling() {

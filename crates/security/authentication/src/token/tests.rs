@@ -32,6 +32,22 @@ fn check(settings: &TokenSettings, token: impl AsRef<[u8]>) -> Result<String, St
     found.map(|identity| identity.role.to_string()).map_err(|refused| refused.to_string())
 }
 
+#[test]
+fn an_issued_token_has_the_configured_claims_and_expires() {
+    let settings = TokenSettings {
+        role_claim: "groups".into(),
+        audience_claim: "aud".into(),
+        audience: "us".into(),
+        ..with_secret()
+    };
+    let issue =
+        |settings, end| TokenProvider::new(settings).unwrap().issue("a\"b", UNIX_EPOCH + Duration::from_secs(end));
+    assert_eq!(check(&settings, issue(&settings, NOW + 1).unwrap()).unwrap(), "a\"b");
+    assert_eq!(check(&settings, issue(&settings, NOW).unwrap()).unwrap_err(), "the token has expired");
+    let public = with_public("ES256");
+    assert_eq!(issue(&public, NOW + 1).unwrap_err(), "a public key cannot sign tokens");
+}
+
 fn sign(key: &[u8], header: &str, claims: &str) -> String {
     let encode = |bytes: &[u8]| BASE64URL.encode(bytes).trim_end_matches('=').to_owned();
     let signed = format!("{}.{}", encode(header.as_bytes()), encode(claims.as_bytes()));

@@ -1,0 +1,96 @@
+// The newest audit records and log lines of this broker.
+
+import { get, request } from "../api.js";
+import { ask } from "../dialog.js";
+import { dateTime, duration, plural } from "../format.js";
+import { announce, badge, button, card, changeButton, empty, h, heading, input, linkForm, muted, notice, reasonOf, saveFile, select, table, tabs, text } from "../ui.js";
+
+/** @typedef {import("../api.js").Json} Json */
+/** @typedef {import("../ui.js").Column} Column */
+
+/** All that the server keeps. */
+const ALL = "5000";
+
+/** @type {Record<string, import("../ui.js").Tone>} */
+const TONES = { ERROR: "bad", WARN: "warn", ok: "good", denied: "bad", failed: "warn" };
+
+/** @param {Json} fields */
+const fieldsOf = (fields) => Object.entries(fields).map(([name, value]) => [" ", h("code", { class: "field" }, h("span", { class: "muted" }, `${name}=`), value)]);
+
+const time = text("Time", (line) => h("time", {}, dateTime(line.time)));
+
+/** @type {Column[]} */
+const AUDIT_COLUMNS = [
+  time,
+  text("Result", ({ result, fields }) => badge(`${result} ${fields.status ?? ""}`.trim(), TONES[result])),
+  text("Role", ({ fields }) => (fields.original ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
+  text("Action", ({ message, fields }) =>
+    h("div", { class: "wrap" }, fields.method ? h("code", {}, `${fields.method} ${fields.path}`) : [message, fieldsOf(fields)])),
+  text("From", ({ fields }) => fields.from ?? "–"),
+];
+
+/** @type {Column[]} */
+const LOG_COLUMNS = [
+  time,
+  text("Level", ({ level }) => badge(level.toLowerCase(), TONES[level])),
+  text("Target", ({ target }) => h("span", { class: "muted" }, target)),
+  text("Message", ({ message, fields }) => h("div", { class: "wrap" }, message, fieldsOf(fields))),
+];
+
+/** @param {import("../ui.js").View} view */
+export async function logs(view) {
+  const isLog = view.param("tab") === "log";
+  const [path, noun, filters] = isLog ? ["logs", "line", ["filter", "level"]] : ["audit", "record", ["filter", "result", "role"]];
+  const chosen = Object.fromEntries(filters.map((name) => [name, view.param(name)]).filter(([, value]) => value));
+  const before = view.param("before");
+  const download = () => get(`${path}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
+    const rows = lines.reverse().map((/** @type {Json} */ line) => `${JSON.stringify({ ...line, time: new Date(line.time) })}\n`);
+    saveFile(`hulse-${path}.jsonl`, new Blob(rows, { type: "application/octet-stream" }));
+  }, (error) => announce(reasonOf(error)));
+
+  const list = await view.live(async () => {
+    const [page, levels] = await Promise.all([get(`${path}?${new URLSearchParams({ ...chosen, ...(before && { before }) })}`), isLog && get("log-filter")]);
+    const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
+    const nothing = page.kept > 0
+      ? empty(`No ${noun} matches`, `The broker keeps ${plural(page.kept, noun)}.`)
+      : empty(`No ${noun}s yet`, isLog ? "Nothing was logged at the levels in force." : "Every change through the console or the REST API appears here, also one that is refused.");
+    const isChanged = levels && levels.secondsLeft !== null;
+    return [
+      isChanged && notice("warn", `The levels are changed for ${duration(levels.secondsLeft)} more`, h("code", {}, levels.filter)),
+      card(before ? `Older ${noun}s` : `Newest ${noun}s`, [
+        table(isLog ? LOG_COLUMNS : AUDIT_COLUMNS, page.lines, nothing),
+        muted(`The broker keeps the newest ${noun}s since its start in memory. All of them go to its standard error.`),
+      ], before && go("Newest", ""), page.next !== null && go("Older", String(page.next)),
+      isChanged && changeButton("Reset levels", resetLevels), isLog && changeButton("Change levels", () => changeLevels(levels.filter)),
+      page.lines.length > 0 && button("Download", download)),
+    ];
+  }, before ? Infinity : undefined);
+
+  return [
+    heading("Audit and logs", [], muted(`Of ${location.host}`)),
+    tabs(view, { "": "Audit", log: "Log" }, { before: "" }),
+    linkForm(view, "Show", { before: "" }, input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
+      ? select("Level", "level", view.param("level"), { "": "All", info: "Info and above", warn: "Warnings and errors", error: "Errors" })
+      : [select("Result", "result", view.param("result"), { "": "All", ok: "OK", denied: "Denied", failed: "Failed" }), input("Role", "role", { value: view.param("role") })]),
+    list,
+  ];
+}
+
+/** @param {string} current */
+function changeLevels(current) {
+  ask("Change the log levels", "Apply", [
+    muted("Give a level, and other levels for single targets, such as info,broker=debug. This applies to this broker only."),
+    input("Levels", "filter", { value: current.split(",").filter((one) => !/^(zookeeper_client|object_store)=/.test(one)).join(","), required: true }),
+    input("For minutes", "minutes", { type: "number", min: 1, value: 15, required: true }),
+  ], async ({ filter, minutes }) => {
+    await request("PUT", `log-filter?${new URLSearchParams({ filter, seconds: String(Number(minutes) * 60) })}`);
+    return "The log levels are changed.";
+  });
+}
+
+function resetLevels() {
+  ask("Reset the log levels", "Reset", [muted("The broker returns to the levels that it started with.")], async () => {
+    await request("DELETE", "log-filter");
+    return "The log levels are reset.";
+  });
+}

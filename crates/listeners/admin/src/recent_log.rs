@@ -1,0 +1,209 @@
+//! The newest log lines and audit records of this process, kept in memory for the web console. Pulsar does not have
+//! these endpoints.
+//!
+//! The two are kept apart, so that a verbose log displaces no audit record. Their lock is held only to copy bytes.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use authorization::Permission;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tracing::Level;
+
+use crate::permission_checks::{Routes, get};
+use crate::producing::now_ms;
+use crate::reply::{self, Answer, Refusal};
+
+const MAX_LINES: usize = 5000;
+
+/// A power of two, so that the buffer, which doubles, never grows beyond it.
+const MAX_BYTES: usize = 1 << 20;
+
+const DEFAULT_LIMIT: usize = 100;
+
+static LOG: Mutex<Ring> = Mutex::new(Ring::new());
+static AUDIT: Mutex<Ring> = Mutex::new(Ring::new());
+
+/// Keeps a line of the log, whose message is the field `message`. The caller has escaped and shortened the values.
+pub fn keep_log_line(level: Level, target: &str, fields: &[(&str, String)]) {
+    let encoded = serde_json::to_vec(&(now_ms(), target, fields)).expect("numbers and strings always encode");
+    lock(if target == "audit" { &AUDIT } else { &LOG }).push(level, &encoded);
+}
+
+pub(crate) fn routes() -> Routes {
+    Routes::new()
+        .route("/admin/v2/logs", get(Permission::SuperUser, logs))
+        .route("/admin/v2/audit", get(Permission::SuperUser, audit))
+}
+
+/// Encoded lines, oldest first. They share one buffer, so that they hold on to no other pages of the heap.
+struct Ring {
+    bytes: VecDeque<u8>,
+    /// The level and the length of each line.
+    lines: VecDeque<(Level, usize)>,
+    /// The number of lines that newer ones have displaced, which is also the number of the oldest line.
+    displaced: u64,
+}
+
+#[derive(Serialize)]
+struct Line {
+    /// Counts from 0 at the start of the process.
+    number: u64,
+    /// In milliseconds since 1970.
+    time: u64,
+    level: &'static str,
+    target: String,
+    message: String,
+    fields: Map<String, Value>,
+    /// Only audit records have one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<Outcome>,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Outcome {
+    Ok,
+    Denied,
+    Failed,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LineQuery {
+    /// Text that the line must contain, in any letter case.
+    filter: String,
+    /// The least severe level that is wanted.
+    level: Option<String>,
+    result: Option<Outcome>,
+    /// The role or the original principal.
+    role: Option<String>,
+    /// The `next` of the previous page.
+    before: Option<u64>,
+    limit: Option<usize>,
+}
+
+async fn logs(Query(query): Query<LineQuery>) -> Answer {
+    reply::confidential_json(page(&LOG, &query)?)
+}
+
+async fn audit(Query(query): Query<LineQuery>) -> Answer {
+    reply::confidential_json(page(&AUDIT, &query)?)
+}
+
+/// Returns the newest lines that match, newest first.
+fn page(ring: &Mutex<Ring>, query: &LineQuery) -> Result<Value, Refusal> {
+    let invalid = |reason: String| Refusal::new(StatusCode::BAD_REQUEST, reason);
+    let limit = query.limit.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_LINES).contains(&limit) {
+        return Err(invalid(format!("`limit` must be between 1 and {MAX_LINES}")));
+    }
+    let level = query.level.as_deref().map_or(Ok(Level::TRACE), str::parse);
+    let level = level.map_err(|_| invalid("`level` must be error, warn, info, debug or trace".to_owned()))?;
+    let is_filtered = !query.filter.is_empty() || query.result.is_some() || query.role.is_some();
+    let (copies, kept, displaced) = {
+        let ring = lock(ring);
+        let copies = ring.newest(level, query.before.unwrap_or(u64::MAX));
+        let copies: Vec<_> = copies.take(if is_filtered { MAX_LINES } else { limit + 1 }).collect();
+        (copies, ring.lines.len(), ring.displaced)
+    };
+    let filter = query.filter.to_lowercase();
+    let decoded = copies.into_iter().map(|(number, level, encoded)| Line::decode(number, level, &encoded));
+    let mut matching = decoded.filter(|line| line.has_origin_and_result(query) && line.contains(&filter));
+    let lines: Vec<Line> = matching.by_ref().take(limit).collect();
+    let next = matching.next().and(lines.last()).map(|last| last.number);
+    Ok(json!({ "lines": lines, "next": next, "kept": kept, "displaced": displaced }))
+}
+
+/// Logging must go on after a panic.
+fn lock(ring: &Mutex<Ring>) -> MutexGuard<'_, Ring> {
+    ring.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Ring {
+    const fn new() -> Self {
+        Self { bytes: VecDeque::new(), lines: VecDeque::new(), displaced: 0 }
+    }
+
+    fn push(&mut self, level: Level, encoded: &[u8]) {
+        if encoded.len() > MAX_BYTES {
+            return;
+        }
+        while (self.lines.len() == MAX_LINES || self.bytes.len() + encoded.len() > MAX_BYTES)
+            && let Some((_, length)) = self.lines.pop_front()
+        {
+            self.bytes.drain(..length);
+            self.displaced += 1;
+        }
+        self.bytes.reserve_exact((self.bytes.len() + encoded.len()).next_power_of_two() - self.bytes.len());
+        self.bytes.extend(encoded);
+        self.lines.push_back((level, encoded.len()));
+    }
+
+    /// Copies the lines that are at least as severe as `least` and have a number below `before`, newest first.
+    fn newest(&self, least: Level, before: u64) -> impl Iterator<Item = (u64, Level, Vec<u8>)> {
+        let ((front, back), mut start) = (self.bytes.as_slices(), self.bytes.len());
+        self.lines.iter().enumerate().rev().filter_map(move |(index, &(level, length))| {
+            let (number, end, split) = (self.displaced + index as u64, start, front.len());
+            start -= length;
+            // In `tracing`, a more verbose level is greater.
+            (level <= least && number < before).then(|| {
+                let first = &front[start.min(split)..end.min(split)];
+                let second = &back[start.saturating_sub(split)..end.saturating_sub(split)];
+                (number, level, [first, second].concat())
+            })
+        })
+    }
+}
+
+impl Line {
+    fn decode(number: u64, level: Level, encoded: &[u8]) -> Self {
+        let (time, target, fields): (u64, String, Vec<(String, Value)>) =
+            serde_json::from_slice(encoded).expect("`keep_log_line` has encoded it");
+        let mut fields: Map<String, Value> = fields.into_iter().collect();
+        let message = fields.remove("message").as_ref().and_then(Value::as_str).unwrap_or_default().to_owned();
+        let result = (target == "audit").then(|| match fields.get("status").and_then(Value::as_str) {
+            Some("401" | "403") => Outcome::Denied,
+            Some(status) if status.starts_with(['4', '5']) => Outcome::Failed,
+            _ => Outcome::Ok,
+        });
+        Self { number, time, level: level.as_str(), target, message, fields, result }
+    }
+
+    fn has_origin_and_result(&self, query: &LineQuery) -> bool {
+        let is_by =
+            |role: &str| ["role", "original"].iter().any(|name| self.fields.get(*name).is_some_and(|it| it == role));
+        query.role.as_deref().is_none_or(is_by) && query.result.is_none_or(|wanted| self.result == Some(wanted))
+    }
+
+    /// Searches the target, the message, and each field as `name=value`.
+    fn contains(&self, lowercase: &str) -> bool {
+        let fields = self.fields.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()));
+        let is_in = |text: &str| text.to_lowercase().contains(lowercase);
+        is_in(&self.target) || is_in(&self.message) || fields.into_iter().any(|field| is_in(&field))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ring_is_bounded_in_lines_and_in_bytes() {
+        let mut ring = Ring::new();
+        let line = |number: u64, length: usize| format!("{number:length$}").into_bytes();
+        for (length, count, kept) in [(7, 6000, MAX_LINES), (10_000, 300, MAX_BYTES / 10_000)] {
+            let first = ring.displaced + ring.lines.len() as u64;
+            (first..first + count).for_each(|number| ring.push(Level::INFO, &line(number, length)));
+            let found: Vec<_> = ring.newest(Level::INFO, u64::MAX).collect();
+            assert_eq!((found.len(), found[0].0), (kept, first + count - 1));
+            assert!(found.iter().all(|(number, _, bytes)| *bytes == line(*number, length)));
+            assert!(ring.bytes.capacity() <= MAX_BYTES);
+        }
+        ring.push(Level::INFO, &vec![0; MAX_BYTES + 1]);
+        assert_eq!(ring.lines.len(), MAX_BYTES / 10_000, "a line that cannot be kept displaces nothing");
+    }
+}
