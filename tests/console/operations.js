@@ -40,7 +40,7 @@ const secured = {
     await main.getByLabel("Result").selectOption("denied");
     await main.getByLabel("Role").fill("<b>eve");
     await press("Show");
-    await main.getByText("/tokens/app").waitFor({ state: "detached" });
+    await main.getByText("/tokens/app").first().waitFor({ state: "detached" });
     assert.deepEqual((await main.locator("td").allTextContents()).slice(1, -1), ["denied 401", "<b>eve", "DELETE /admin/v2/tenants/public"]);
     const [saved] = await Promise.all([page.waitForEvent("download"), press("Download")]);
     assert.equal(JSON.parse(await readFile(await saved.path(), "utf8")).fields.role, "<b>eve");
@@ -71,7 +71,7 @@ const subscriptions = {
     await complete({ id: `${ledger}:2` });
     assert.equal(await backlog("holes", "s"), 4);
     await press("Expire");
-    await complete({ confirmation: "s", seconds: "0" });
+    await complete({ confirmation: "s", seconds: "1" });
     assert.equal(await backlog("holes", "s"), 0);
   },
 

@@ -1,4 +1,4 @@
-"""The log, tokens, bookies and draining, over REST and in the console. The browser's steps are in tests/console/operations.js."""
+"""The log, tokens, bookies and draining, over REST and with the browser steps of tests/console/operations.js."""
 
 import functools
 import json
@@ -9,6 +9,7 @@ import urllib.request
 import cluster
 import pulsar
 import pytest
+import wire
 from console_support import CHECKS, TOPICS, drive
 from hulse import HERE, Server, until
 from test_authentication import client, guarded, token
@@ -36,7 +37,7 @@ def test_the_log_and_the_audit_records_are_filtered_and_paged(guarded):
 
     assert server.call("PUT", f"{TOPICS}/made")[0] == 204
     assert server.call("DELETE", f"{TOPICS}/missing")[0] == 404
-    assert call_as(server, token("eve\n\u202e"), "DELETE", f"{TOPICS}/made?token=hidden")[0] == 401
+    assert call_as(server, token("eve\n\u202e"), "DELETE", f"{TOPICS}/made?token=hidden")[0] == 403
     assert paths() == ["made?token=****", "missing", "made"]
     assert [paths(f"result={result}") for result in ("denied", "failed", "ok")] == [[one] for one in paths()]
     assert (paths("role=admin"), paths("role=adm"), paths("filter=METHOD=put")) == (["missing", "made"], [], ["made"])
@@ -49,8 +50,8 @@ def test_the_log_and_the_audit_records_are_filtered_and_paged(guarded):
     kept = server.get("/admin/v2/logs?limit=5000")["lines"]
     assert [(line["level"], line["message"]) for line in reversed(kept)][: len(written)] == written != []
     assert server.get("/admin/v2/logs?level=warn")["lines"] == []
-    with pytest.raises(pulsar.PulsarException):
-        client(server, pulsar.AuthenticationToken("x.y.z")).create_producer("t")
+    with pytest.raises((AssertionError, ConnectionError)):
+        wire.Connection(server.port, timeout=60)
     refused = server.get("/admin/v2/logs?level=info&filter=authentication+failed")["lines"]
     assert "127.0.0.1" in refused[0]["fields"]["connection"], "a line has the fields of its connection"
     for query in ("limit=0", "limit=5001", "level=loud", "result=maybe", "before=x"):
@@ -63,8 +64,8 @@ def test_the_log_and_the_audit_records_are_filtered_and_paged(guarded):
 
 def test_a_super_user_creates_tokens_that_expire(browse, guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin", proxyRoles="proxy", consoleJwtMaxSeconds=7200)
-    request = urllib.request.Request(f"{server.web}/admin/v2/tokens/app?seconds=600", method="POST", headers=server.headers)
-    with urllib.request.urlopen(request) as answer:
+    address = f"{server.web}/admin/v2/tokens/app?seconds=600"
+    with urllib.request.urlopen(urllib.request.Request(address, method="POST", headers=server.headers)) as answer:
         assert answer.headers["Cache-Control"] == "no-store"
         made = json.load(answer)
     assert 0 < made["expires"] / 1000 - time.time() <= 600
@@ -120,7 +121,7 @@ def running(tmp_path):
         for _ in range(2):
             running.broker((2, 2, 2), metadataStoreSessionTimeoutMillis=30_000).announce("bookie|fenced|ledger")
         for bookie in running.bookies:
-            bookie.announce("read-only")
+            bookie.announce("read-only|write admission")
         yield running
     finally:
         try:

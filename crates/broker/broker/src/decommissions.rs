@@ -24,7 +24,7 @@ impl Broker {
 
     /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
     pub fn default_ensemble_size(&self) -> usize {
-        self.inner().ledgers.quorums().ensemble() as usize
+        self.inner().ledgers.quorums().ensemble()
     }
 
     async fn decommission_of(&self, bookie: &str) -> Result<Decommission, BrokerError> {

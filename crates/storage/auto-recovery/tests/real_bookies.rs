@@ -242,6 +242,18 @@ fn the_writer_of_an_open_ledger_is_fenced_only_after_its_grace_period() {
 }
 
 #[test]
+fn an_open_ledger_is_recovered_although_its_ack_quorum_includes_the_lost_bookie() {
+    let mut cluster = Cluster::start(3);
+    let ledger = cluster.write_open_ledger(2, 2, 2, 10);
+    cluster.kill(0);
+    cluster.lock(ledger);
+    let mut repairer = Repairer::new(cluster.catalog(), cluster.bookies(), &worker_config(), Stats::default().into());
+    assert_eq!(cluster.block_on(repairer.repair(ledger, true)).unwrap().outcome, Outcome::Complete);
+    cluster.check_every_replica(ledger, 10);
+    cluster.end();
+}
+
+#[test]
 fn an_unrepairable_ledger_does_not_stop_the_others() {
     let mut cluster = Cluster::start(4);
     // Both bookies of this ledger are killed, so no replica of its entries remains.

@@ -96,7 +96,7 @@ export async function subscription(view) {
     return "The entries are skipped.";
   });
   const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
-    input("Older than, in seconds", "seconds", { type: "number", min: 0, value: 3600, required: true }),
+    input("Older than, in seconds", "seconds", { type: "number", min: 1, value: 3600, required: true }),
   ], async ({ seconds }) => {
     await request("POST", `${path}/expireMessages/${Number(seconds)}`);
     return "The messages are expired.";

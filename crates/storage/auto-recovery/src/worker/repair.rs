@@ -20,7 +20,7 @@ use super::throttle::ReplicationThrottle;
 use super::{Outcome, WorkerConfig};
 use crate::bookies::Bookies;
 use crate::catalog::{Catalog, CatalogError, Registered, VersionedMetadata};
-use crate::fragments::{Fragment, Repair, Takeover, bookie_at, with_takeovers};
+use crate::fragments::{Fragment, Presence, Repair, Takeover, bookie_at, with_takeovers};
 use crate::inspect::inspect;
 use crate::nodes::{NodeError, UnderReplication};
 use crate::replica_placement::ReplicaPlacement;
@@ -158,7 +158,7 @@ impl Repairer {
                     done.outcome = Outcome::OpenWithLostBookies;
                     return Ok(done);
                 }
-                self.recover(ledger, &found).await?;
+                self.recover(ledger, &found, &registered).await?;
                 continue;
             }
             repaired?;
@@ -312,13 +312,21 @@ impl Repairer {
     }
 
     /// Closes an open ledger by recovery after its writer's grace period.
-    async fn recover(&self, ledger: LedgerId, found: &VersionedMetadata) -> Result<(), RepairError> {
+    async fn recover(
+        &self,
+        ledger: LedgerId,
+        found: &VersionedMetadata,
+        registered: &Registered,
+    ) -> Result<(), RepairError> {
         let root = LedgersRoot::default();
         if self.catalog.root != root || found.path != root.ledger(ledger) {
             return Err(RepairError::CannotRecover { path: found.path.clone() });
         }
         let mut reached: Vec<(BookieId, Arc<dyn BookieAccess>)> = Vec::new();
-        for id in found.metadata.segments.iter().flat_map(|segment| &segment.bookies) {
+        // Recovery writes the last entries again, to an ack quorum. If the lost bookies are needed for that, it takes
+        // the first free ones of this list instead.
+        let spares = self.spares(found, registered).await?;
+        for id in spares.iter().chain(found.metadata.segments.iter().flat_map(|segment| &segment.bookies)) {
             if reached.iter().all(|(known, _)| known != id)
                 && let Some(access) = self.bookies.reach(id).await
             {
@@ -335,5 +343,18 @@ impl Repairer {
         let handle = ledgers.open_recover(ledger).await.map_err(RepairError::Recover)?;
         info!(%ledger, last_entry = %handle.last_confirmed, "recovered an open ledger whose writer did not replace lost bookies");
         Ok(())
+    }
+
+    /// Chooses replacements for the lost bookies of the last segment, within the ledger's isolation groups if possible.
+    async fn spares(&self, found: &VersionedMetadata, registered: &Registered) -> Result<Vec<BookieId>, RepairError> {
+        let quorums = Quorums::of(&found.metadata).ok_or(RepairError::BadQuorums)?;
+        let (ensemble, racks) = (&found.metadata.last_segment().bookies, self.catalog.racks().await?);
+        let is_lost = |position: &usize| registered.presence(&ensemble[*position]) == Presence::Gone;
+        let lost: Vec<usize> = (0..ensemble.len()).filter(is_lost).collect();
+        let sites = ReplicaPlacement { policy: &self.policy, racks: &racks };
+        let among = |bookies| sites.replacements(quorums, ensemble, &lost, bookies, &mut self.rng.clone());
+        let admitted = sites.admitted(&found.metadata, &registered.writable);
+        let chosen = among(&admitted);
+        Ok(if chosen.len() < lost.len() { among(&registered.writable) } else { chosen })
     }
 }
