@@ -72,6 +72,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
+            "auto-recovery",
             "bookkeeper-proto",
             "checksum",
             "tls",

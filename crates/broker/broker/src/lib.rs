@@ -23,6 +23,7 @@
 //! | settings that change at run time | `dynamic_settings` |
 //! | migration to another cluster | `migration` |
 //! | connections to other clusters | `replication` |
+//! | decommissioning a bookie | `decommissions`; the decisions are in the `auto-recovery` crate |
 //! | namespace deletion | `namespace_deletion` |
 //! | offloading on request, and the checks of `hulse verify` | `tiered_storage` |
 //! | reading by offset | `fetching` |
@@ -40,6 +41,7 @@ mod admin;
 mod backlog_quotas;
 mod cluster_nodes;
 mod compaction;
+mod decommissions;
 mod delayed_messages;
 mod dynamic_settings;
 mod fetching;
