@@ -110,6 +110,11 @@ fn a_sequential_reader_finds_its_next_entries_read_ahead() {
 
 #[test]
 fn a_backlog_is_read_once_with_several_reads_in_flight() {
+    // The second reader takes all that a read returns at once.
+    [7, 1000].into_iter().for_each(read_backlog);
+}
+
+fn read_backlog(max_entries: usize) {
     const ENTRIES: i64 = 2000;
     let mut fixture = Fixture::new(1, ManagedLedgerConfig { read_bytes: 2000, ..ManagedLedgerConfig::default() });
     let (mut ml, mut driver) = (fixture.open(), Driver::default());
@@ -117,8 +122,8 @@ fn a_backlog_is_read_once_with_several_reads_in_flight() {
         driver.add(&fixture, &mut ml, token, 1);
         driver.settle(&mut fixture, &mut ml);
     }
-    let limit = ReadLimit { max_entries: 7, max_bytes: usize::MAX };
-    let (mut next, mut most_in_flight, mut waits) = (0, 0, 0);
+    let limit = ReadLimit { max_entries, max_bytes: usize::MAX };
+    let (mut next, mut most_in_flight, mut waits, mut single_reads) = (0, 0, 0, 0);
     while next < ENTRIES {
         let mut out = Effects::new();
         let read = ml.read(1, Position::new(0, next), limit, &mut out);
@@ -127,6 +132,7 @@ fn a_backlog_is_read_once_with_several_reads_in_flight() {
         // The bookie answers only when the reader waits.
         let Read::Ready(entries) = read else {
             waits += 1;
+            single_reads += usize::from(driver.tasks.len() == 1);
             driver.settle(&mut fixture, &mut ml);
             continue;
         };
@@ -136,7 +142,9 @@ fn a_backlog_is_read_once_with_several_reads_in_flight() {
         }
     }
     assert_eq!(ml.take_read_counts().fetched, ENTRIES as u64);
-    assert!((4..=5).contains(&most_in_flight), "{most_in_flight} reads in flight, {waits} waits");
+    assert!((4..=5).contains(&most_in_flight), "{max_entries}: {most_in_flight} reads in flight, {waits} waits");
+    // These are the two reads that show a sequential reader, one while the depth grows, and the last.
+    assert!(single_reads <= 4, "{max_entries}: {single_reads} of {waits} waits were for a single read");
 }
 
 #[test]

@@ -46,12 +46,12 @@ impl ReadAhead {
     /// Starts again after a read that a reader had to ask for. That reader is sequential if the read continues
     /// `before`.
     pub(super) fn after_miss(before: Option<&ReadAhead>, read: Returned, read_bytes: usize) -> ReadAhead {
-        let paused_reads = before.map_or(0, |before| match before.depth > 0 && before.contains(read.first) {
+        let was_evicted = |before: &ReadAhead| before.depth > 0 && (before.first..before.next).contains(&read.first);
+        let paused_reads = before.map_or(0, |before| match was_evicted(before) {
             true => PAUSED_READS,
             false => before.paused_reads.saturating_sub(1),
         });
-        // The cache would drop very large entries before their reader arrives.
-        let is_sequential = before.is_some_and(|before| before.next == read.first) && read.bytes <= 2 * read_bytes;
+        let is_sequential = before.is_some_and(|before| before.continues_at(read.first));
         let depth = (is_sequential && paused_reads == 0).into();
         let (first, next) = (read.first, advanced(read.first, read.entries));
         let mut ahead = ReadAhead { first, next, entries_per_read: read.entries, depth, paused_reads };
@@ -65,6 +65,7 @@ impl ReadAhead {
         let fitting = ((read_bytes / 4 * 3) as u64).saturating_mul(read.entries as u64) / read.bytes.max(1) as u64;
         let most = if read.is_short { read.entries } else { read.entries + read.entries / 4 + 1 };
         self.entries_per_read = most.min(fitting.min(MAX_READ_ENTRIES as u64) as i64).max(1);
+        // The cache would drop very large entries before their reader arrives.
         if read.bytes > read_bytes {
             self.depth = self.depth.min((read.bytes <= 2 * read_bytes).into());
         }
@@ -73,13 +74,15 @@ impl ReadAhead {
     /// Returns the first entry and the length of the next read, if a reader at `reader_at` is near enough to it.
     #[inline]
     pub(super) fn due(&self, reader_at: Position) -> Option<(Position, i64)> {
-        (self.contains(reader_at) && self.next.entry.0 - reader_at.entry.0 <= self.depth * self.entries_per_read)
+        // A reader that takes everything at once arrives at `next`.
+        let is_followed = self.depth > 0 && (self.first..=self.next).contains(&reader_at);
+        (is_followed && self.next.entry.0 - reader_at.entry.0 <= self.depth * self.entries_per_read)
             .then_some((self.next, self.entries_per_read))
     }
 
-    #[inline]
-    fn contains(&self, position: Position) -> bool {
-        (self.first..self.next).contains(&position)
+    /// Whether the next read begins at this position.
+    pub(super) fn continues_at(&self, position: Position) -> bool {
+        self.next == position
     }
 
     /// Records that the read which [`Self::due`] returned has been started.

@@ -167,10 +167,12 @@ impl ManagedLedger {
     }
 
     fn read_from_bookies(&mut self, waiting: WaitingReader, out: &mut Effects) {
+        let is_covered = |log: &Self| log.reads.iter().any(|read| read.covers(waiting.from));
+        if is_covered(self) || self.read_ahead.as_ref().is_some_and(|ahead| ahead.continues_at(waiting.from)) {
+            self.read_ahead_of(waiting.from, out);
+        }
         if let Some(read) = self.reads.iter_mut().find(|read| read.covers(waiting.from)) {
-            let from = waiting.from;
-            read.waiting.push(waiting);
-            return self.read_ahead_of(from, out);
+            return read.waiting.push(waiting);
         }
         // Read a little more, because this reader or another one will continue from there.
         let wanted = (waiting.limit.max_entries as i64).clamp(64, MAX_READ_ENTRIES);
