@@ -38,10 +38,35 @@ pub struct Commit {
 #[derive(Default)]
 pub(crate) struct CommitSampling {
     /// The entries that the broker in this process traces and that are not committed yet, and their number.
-    watched: Mutex<FxHashMap<EntryKey, Subject>>,
+    watched: Mutex<Watched>,
     watching: AtomicUsize,
     /// Empty until the first commit of a bookie without a broker.
     classes: Mutex<Vec<Class>>,
+}
+
+#[derive(Default)]
+struct Watched {
+    subjects: FxHashMap<EntryKey, Subject>,
+    /// No watched entry has a lower randomness. Sampling keeps the highest values, so most entries of a commit need no
+    /// lookup.
+    least_randomness: u64,
+}
+
+impl Watched {
+    fn insert(&mut self, subject: &Subject) {
+        let least = if self.subjects.is_empty() { u64::MAX } else { self.least_randomness };
+        self.least_randomness = least.min(subject.key.randomness());
+        self.subjects.insert(subject.key, subject.clone());
+    }
+
+    #[inline]
+    fn remove(&mut self, key: EntryKey) -> Option<Subject> {
+        if key.randomness() < self.least_randomness { None } else { self.subjects.remove(&key) }
+    }
+
+    fn len(&self) -> usize {
+        self.subjects.len()
+    }
 }
 
 impl Tracer {
@@ -66,7 +91,12 @@ impl Tracer {
         let mut traced: Vec<(Subject, Instant)> = Vec::new();
         if self.node.broker.is_some() {
             let mut watched = self.commits.watched.lock();
-            traced.extend(entries.clone().filter_map(|(key, arrived)| Some((watched.remove(&key)?, arrived))));
+            traced.reserve(watched.len().min(commit.entries as usize));
+            for (key, arrived) in entries.clone() {
+                if let Some(subject) = watched.remove(key) {
+                    traced.push((subject, arrived));
+                }
+            }
             self.commits.watching.store(watched.len(), Relaxed);
         } else if let Some((_, first_arrived)) = entries.clone().next() {
             let now_us = first_arrived.duration_since(*START).as_micros() as u64;
@@ -113,7 +143,7 @@ impl Tracer {
         if self.node.bookie.is_some() {
             let mut watched = self.commits.watched.lock();
             if watched.len() < MAX_WATCHED {
-                watched.insert(subject.key, subject.clone());
+                watched.insert(subject);
             }
             self.commits.watching.store(watched.len(), Relaxed);
         }
@@ -121,7 +151,7 @@ impl Tracer {
 
     pub(crate) fn unwatch(&self, key: EntryKey) {
         let mut watched = self.commits.watched.lock();
-        watched.remove(&key);
+        watched.remove(key);
         self.commits.watching.store(watched.len(), Relaxed);
     }
 }
@@ -153,6 +183,15 @@ mod tests {
         assert_eq!(traced(&tracer, 1), [2]);
         assert_eq!(tracer.commits.watching.load(Relaxed), 0);
         assert_eq!(traced(&tracer, 300), [0, 2]);
+    }
+
+    #[test]
+    fn watched_entries_are_traced_whatever_their_randomness() {
+        for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
+            let tracer = Tracer::example(Some("broker"));
+            order.into_iter().for_each(|entry| tracer.watch(&Record::example(entry).subject));
+            assert_eq!(traced(&tracer, 1), [0, 1, 2]);
+        }
     }
 
     #[test]

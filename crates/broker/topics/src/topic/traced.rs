@@ -251,6 +251,9 @@ impl TopicTraces {
             Ok(position) if subject.key == key_of(position) && !subject.is_notable => {}
             Ok(position) => {
                 // The entry was not sampled, had no id then, or was repeated in another ledger.
+                if was_sampled && !was_queued {
+                    ctx.traces.unwatch(subject.key);
+                }
                 subject.key = key_of(position);
                 self.remember(subject.clone(), None, now_us);
             }
