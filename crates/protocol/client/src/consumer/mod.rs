@@ -334,6 +334,9 @@ impl Consumer {
     }
 
     async fn wait<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
+        // Let the connection's task run now and then. Otherwise it could not ask for more messages until the receiver
+        // queue is empty, and the server and the caller would take turns.
+        tokio::task::coop::consume_budget().await;
         loop {
             if let Some(received) = attempt() {
                 return received;

@@ -163,6 +163,8 @@ async fn run_consumer(load: Arc<Load>, consumer: Consumer) -> Result<(), Failed>
     // Buffered messages with the same due time share one clock reading.
     let mut batch = Batch { topic: 0, messages: 0, due_us: 0 };
     loop {
+        // As in `receive`, the connection must get to send its permits while messages are buffered.
+        tokio::task::coop::consume_budget().await;
         let buffered = consumer.try_receive().transpose().map_err(failed)?;
         if batch.messages > 0 && buffered.as_ref().is_none_or(|message| message.event_time_ms != batch.due_us) {
             load.on_consumed(batch).await;
