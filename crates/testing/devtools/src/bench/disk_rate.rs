@@ -5,10 +5,15 @@ use std::process::Command;
 use super::server::ScratchDir;
 use crate::run::{self, Failed};
 
+/// Whether fio is installed. If not, this says that the comparison is skipped.
+pub(super) fn has_fio() -> bool {
+    let found = Command::new("fio").arg("--version").output();
+    found.inspect_err(|_| eprintln!("fio is not installed: skipping the disk comparison")).is_ok()
+}
+
 /// Writes a file of `megabytes` and returns the rate of reading it in MB/s, or `None` if fio is not installed.
 pub(super) fn sequential_read(megabytes: u64) -> Result<Option<f64>, Failed> {
-    if Command::new("fio").arg("--version").output().is_err() {
-        eprintln!("fio is not installed: skipping the disk comparison");
+    if !has_fio() {
         return Ok(None);
     }
     let folder = ScratchDir::new()?;

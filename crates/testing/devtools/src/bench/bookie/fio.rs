@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use super::Case;
+use crate::bench::disk_rate::has_fio;
 use crate::run::{self, Failed};
 
 const FILE_BYTES: usize = 256 << 20;
@@ -24,8 +24,7 @@ pub(super) struct SyncLatency {
 
 /// Runs fio with as many bytes per fsync as all writers have in flight. Returns `None` if fio is not installed.
 pub(super) fn run(folder: &str, case: Case, seconds: u64) -> Result<Option<SyncLatency>, Failed> {
-    if Command::new("fio").arg("--version").output().is_err() {
-        eprintln!("fio is not installed: skipping the disk comparison");
+    if !has_fio() {
         return Ok(None);
     }
     let path = Path::new(folder).join("bench-bookie.fio");
