@@ -9,12 +9,15 @@ import pulsar
 import pytest
 
 import cluster
+import wire
 from bookies import Bookie
 from cluster import Broker, Cluster, Proxy
 from exchange import produce
 from handover import Flow, owner_and_successor
 from hulse import BINARY, HERE, free_port, until
 from websocket import WebSocket
+
+GET_TOPICS_OF_NAMESPACE = 32
 
 
 @pytest.fixture(scope="module")
@@ -245,3 +248,35 @@ def test_websockets_reach_the_topics_of_every_broker(on_etcd):
         sending.close()
         receiving.close()
     until(lambda: all(broker.get("/admin/v2/proxy-stats/stats") == {} for broker in (first, second)), what="the end of the sessions")
+
+
+def test_a_pattern_consumer_tells_new_topics_from_old_ones_on_etcd(on_etcd):
+    """etcd does not store when a key was created."""
+    broker, topics = on_etcd.broker(), "/admin/v2/persistent/public/default"
+    client = pulsar.Client(broker.url)
+
+    def fill(topic):
+        assert broker.call("PUT", f"{topics}/{topic}")[0] == 204
+        assert broker.call("PUT", f"{topics}/{topic}/subscription/keep")[0] == 204
+        produce(client, topic, "p", 3, batched=False)
+        assert broker.call("PUT", f"{topics}/{topic}/unload")[0] == 204
+
+    fill("old")
+    # The official client looks for new topics only once a minute, so these are the commands that it sends.
+    connection = wire.Connection(broker.port, timeout=60)
+
+    def list_topics():
+        connection.command(GET_TOPICS_OF_NAMESPACE, wire.field(1, 1) + wire.field(2, "public/default"))
+        assert connection.read()[0] == GET_TOPICS_OF_NAMESPACE + 1
+
+    list_topics()
+    fill("new")
+    list_topics()
+    for consumer, (topic, backlog) in enumerate({"new": 3, "old": 0}.items()):
+        name = wire.field(1, f"persistent://public/default/{topic}") + wire.field(2, "s")
+        ids, no_creation = wire.field(4, consumer) + wire.field(5, 2 + consumer), wire.field(15, 0)
+        connection.command(wire.SUBSCRIBE, name + wire.field(3, 0) + ids + no_creation)
+        assert connection.read()[0] == wire.SUCCESS
+        assert broker.get(f"{topics}/{topic}/stats")["subscriptions"]["s"]["msgBacklog"] == backlog, topic
+    connection.close()
+    client.close()

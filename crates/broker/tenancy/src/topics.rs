@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use broker_types::{BrokerError, BrokerErrorKind};
 use bytes::Bytes;
 use managed_ledger::ManagedLedger;
-use metadata::{Expected, Watch};
+use metadata::{Expected, Node, Watch};
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::topic_name::decode_form;
 use pulsar_proto::{Domain, NamespaceName, TopicName};
@@ -137,14 +137,19 @@ impl Tenancy {
 
     /// Returns whether the topic's managed ledger exists. Partitions of a partitioned topic are created on first use.
     pub async fn managed_ledger_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        Ok(self.managed_ledger_created_ms(topic).await?.is_some())
+        Ok(self.managed_ledger_node(topic).await?.is_some())
     }
 
-    /// Returns when the topic's managed ledger was created, in Unix milliseconds, or `None` if it does not exist.
+    /// Returns when the topic's managed ledger was created, in Unix milliseconds, or `None` if it does not exist. The
+    /// time is 0 if it is unknown.
     pub async fn managed_ledger_created_ms(&self, topic: &TopicName) -> Result<Option<u64>, BrokerError> {
+        Ok(self.managed_ledger_node(topic).await?.as_ref().map(managed_ledger::node_created_ms))
+    }
+
+    async fn managed_ledger_node(&self, topic: &TopicName) -> Result<Option<Node>, BrokerError> {
         let path = format!("/managed-ledgers/{}", topic.managed_ledger_name());
         let node = self.store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
-        Ok(node.filter(|node| !node.value.is_empty()).map(|node| node.stat.created_ms))
+        Ok(node.filter(|node| !node.value.is_empty()))
     }
 
     /// Watches the metadata of a persistent topic.

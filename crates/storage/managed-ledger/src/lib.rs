@@ -79,7 +79,7 @@ pub use find::Scanned;
 pub use managed_ledger::shadow::{SHADOW_SOURCE, new_node, new_shadow_node, stored_shadow_source};
 pub use managed_ledger::{
     LedgerStats, ManagedLedger, OpenError, OpenOptions, RELEASED_BEFORE, Read, ReadCounts, ReadLimit, Stats,
-    StoredCursor, StoredManagedLedger, TrimKeeps, WriteState,
+    StoredCursor, StoredManagedLedger, TrimKeeps, WriteState, node_created_ms,
 };
 pub use managed_ledger::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub use offload::deletions::{finish_deletions, has_deletions};

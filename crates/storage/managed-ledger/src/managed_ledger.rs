@@ -29,6 +29,7 @@ use crate::position::Position;
 use crate::task::{Outcome, Purpose, Recovered, Task, TaskResult, Work};
 
 mod closing;
+mod creation;
 mod cursors;
 mod info;
 mod offloading;
@@ -39,6 +40,7 @@ mod searching;
 pub(crate) mod shadow;
 mod stuck;
 
+pub use creation::node_created_ms;
 pub use info::{RELEASED_BEFORE, TrimKeeps};
 pub use offloading::{OffloadProgress, OffloadRefusal, OffloadStats, OffloadStatus};
 pub(crate) use opening::stored_ledgers;
@@ -208,7 +210,7 @@ impl ManagedLedger {
         self.info_version
     }
 
-    /// Returns the creation time in Unix milliseconds, or 0 if the metadata store keeps no times.
+    /// Returns the creation time in Unix milliseconds, or 0 if it is unknown.
     #[must_use]
     pub fn created_ms(&self) -> u64 {
         self.created_ms

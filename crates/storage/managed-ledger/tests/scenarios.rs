@@ -478,6 +478,17 @@ fn cursors_are_created_and_deleted() {
 }
 
 #[test]
+fn the_creation_time_is_kept_by_every_owner() {
+    let mut fixture = Fixture::new(1, small());
+    let created_ms = fixture.now.unix_ms;
+    for _ in 0..3 {
+        let ml = fixture.open();
+        assert_eq!((ml.created_ms(), ml.properties().count()), (created_ms, 0));
+        fixture.advance_clock(1000);
+    }
+}
+
+#[test]
 fn a_stale_owner_deletes_nothing() {
     let mut fixture = Fixture::new(1, small());
     let (mut first, mut driver) = (fixture.open(), Driver::default());

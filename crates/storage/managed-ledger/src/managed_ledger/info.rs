@@ -6,6 +6,7 @@ use bytes::Bytes;
 use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
 
+use super::creation::CREATED_MS;
 use super::offloading::run_offload;
 use super::*;
 use crate::config::Retention;
@@ -334,6 +335,9 @@ impl ManagedLedger {
     pub(super) fn info_of(&self, ledger_list: &LedgerList, terminated: Option<Position>) -> ManagedLedgerInfo {
         let mut properties = self.properties.to_vec();
         set(&mut properties, NEXT_INDEX, self.confirmed_index.to_string());
+        if self.created_ms > 0 {
+            set(&mut properties, CREATED_MS, self.created_ms.to_string());
+        }
         let mut ledger_info = ledger_list.to_infos();
         ledger_info.retain(|listed| !self.borrows(LedgerId(listed.ledger_id)));
         ManagedLedgerInfo {

@@ -10,6 +10,7 @@ use metadata::{Expected, MetadataError, MetadataStore, Stat};
 use prost::Message;
 use pulsar_proto::topic_name::decode_form;
 
+use super::creation::{self, CREATED_MS};
 use super::info::NEXT_INDEX;
 use super::*;
 use crate::cursor::{Cursor, Persistence};
@@ -164,7 +165,8 @@ impl ManagedLedger {
                 let info = decode_node::<ManagedLedgerInfo>(&node.value)
                     .map_err(|source| OpenError::Format { path: path.clone(), source })?;
                 let unknown = MANAGED_LEDGER_INFO.unknown(&node.value);
-                (info, unknown, Expected::Version(node.stat.version), node.stat.created_ms)
+                let created_ms = creation::created_ms(&info, &node.stat, options.now.unix_ms);
+                (info, unknown, Expected::Version(node.stat.version), created_ms)
             }
             None if !options.create_if_missing => return Err(OpenError::NotFound { name: name.to_owned() }),
             None => (ManagedLedgerInfo::default(), Vec::new(), Expected::Absent, options.now.unix_ms),
@@ -181,8 +183,8 @@ impl ManagedLedger {
         let stored_index = number(NEXT_INDEX);
         // Users can set this property too, and must not be able to make the index overflow.
         let last_in_pulsar = number(PULSAR_LAST_INDEX).filter(|index| *index < 1 << 60);
-        // The property is regenerated whenever the node is written.
-        info.properties.retain(|property| property.key != NEXT_INDEX);
+        // These properties are regenerated whenever the node is written.
+        info.properties.retain(|property| property.key != NEXT_INDEX && property.key != CREATED_MS);
         let terminated = info.terminated_position.map(|at| Position::new(at.ledger_id, at.entry_id));
         let mut ledger_list = LedgerList::default();
         let mut empty = Vec::new();
