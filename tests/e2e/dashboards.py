@@ -42,10 +42,9 @@ EXCUSES = {
     r"pulsar_sunit_|_breakdown_total|pulsar_lb_resource_usage": "needs the extensible load manager",
     r"pulsar_storage_(compact_|lakehouse_|wal_|backend_|read_entr)|__OFFLOAD": "asks about a commercial product",
     r"bookie_SERVER_STATUS\{[^}]*\} == 0": "counts read-only bookies, and there are none",
-    r"_cache_(size|hits|misses)|readahead|_(FORCE_WRITE|CB|EVENT)_QUEUE|KOP_EVENT|thread_executor": (
+    r"write_cache_size|_cache_(hits|misses)|readahead|_(FORCE_WRITE|CB|EVENT)_QUEUE|KOP_EVENT|thread_executor": (
         "asks about a cache, queue or thread pool that Hulse does not have"
     ),
-    r"bookie_(storage_)?entries_count": "asks for the number of stored entries, which a bookie does not count",
     r'instance=~"(instance|\$\$instance)"|quantile="1"': "has a mistake, so that Pulsar does not match it either",
 }
 

@@ -1,6 +1,7 @@
 """WebAssembly functions on the real worker. `test_function_instance.py` tests the guarantees."""
 
 import json
+import re
 
 import pulsar
 import pytest
@@ -31,6 +32,8 @@ def test_the_example_counts_words_effectively_once(functions):
     functions.wait_running("f")
     assert [trigger(functions, "hello") for _ in range(2)] == ["hello 1", "hello 2"]
     assert json.loads(functions.run("querystate", "--name", "f", "--key", "hello"))["numberValue"] == 2
+    quantile = re.compile(r'pulsar_function_process_latency_ms\{.*quantile="0.99"\} (.*)')
+    assert float(until(lambda: quantile.search(functions.server.get("/metrics/", raw=True)))[1]) > 0
 
 
 def test_configuration_secrets_state_and_a_loop(functions):

@@ -17,6 +17,10 @@ const MAX_EXCEPTIONS: usize = 10;
 const MAX_METRICS: usize = 100;
 const MAX_METRIC_NAME_BYTES: usize = 128;
 
+/// The quantiles that Pulsar exports, in thousandths, and the number of calls that they cover.
+const QUANTILES: [usize; 4] = [500, 900, 990, 999];
+const RECENT_CALLS: usize = 1000;
+
 /// The totals of this process, and the exceptions since the last report.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(tag = "type", rename = "stats", rename_all = "camelCase")]
@@ -26,6 +30,11 @@ pub struct Stats {
     user_exceptions: u64,
     system_exceptions: u64,
     latency_ms: Summary,
+    /// Computed from `recent_ms` for each report.
+    latency_quantiles_ms: Option<[f64; 4]>,
+    /// The durations of the latest calls.
+    #[serde(skip)]
+    recent_ms: VecDeque<f64>,
     last_invocation_ms: u64,
     user_metrics: BTreeMap<String, Summary>,
     new_user_exceptions: VecDeque<Exception>,
@@ -56,7 +65,12 @@ impl Stats {
         self.has_changed = true;
         self.received += 1;
         self.last_invocation_ms = unix_ms();
-        self.latency_ms.add(took.as_secs_f64() * 1e3);
+        let took_ms = took.as_secs_f64() * 1e3;
+        self.latency_ms.add(took_ms);
+        if self.recent_ms.len() == RECENT_CALLS {
+            self.recent_ms.pop_front();
+        }
+        self.recent_ms.push_back(took_ms);
         match failure {
             None => self.processed += 1,
             Some(text) => self.user_exception(text),
@@ -125,10 +139,17 @@ pub(crate) fn report(stats: &SharedStats, control: &Control) {
     // Sending under the lock keeps an older report from overtaking the last one.
     let mut stats = stats.lock();
     if std::mem::take(&mut stats.has_changed) {
+        stats.latency_quantiles_ms = quantiles(&stats.recent_ms);
         control.send(&*stats);
         stats.new_user_exceptions.clear();
         stats.new_system_exceptions.clear();
     }
+}
+
+fn quantiles(values: &VecDeque<f64>) -> Option<[f64; 4]> {
+    let mut sorted = Vec::from_iter(values.iter().copied());
+    sorted.sort_unstable_by(f64::total_cmp);
+    (!sorted.is_empty()).then(|| QUANTILES.map(|share| sorted[(sorted.len() * share).div_ceil(1000) - 1]))
 }
 
 fn remember(latest: &mut VecDeque<Exception>, text: &str) {
@@ -141,4 +162,19 @@ fn remember(latest: &mut VecDeque<Exception>, text: &str) {
 #[expect(clippy::disallowed_methods, reason = "the times are only shown to people")]
 fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quantiles_cover_the_latest_calls() {
+        let mut stats = Stats::default();
+        assert_eq!(quantiles(&stats.recent_ms), None);
+        stats.called(Duration::from_secs(5000), None);
+        assert_eq!(quantiles(&stats.recent_ms), Some([5e6; 4]));
+        (1..=1000).rev().for_each(|seconds| stats.called(Duration::from_secs(seconds), None));
+        assert_eq!(quantiles(&stats.recent_ms), Some([500e3, 900e3, 990e3, 999e3]));
+    }
 }

@@ -34,7 +34,7 @@ pub struct InstanceStatus {
     pub user_exceptions: Vec<Exception>,
     pub system_exceptions: Vec<Exception>,
     pub user_metrics: BTreeMap<String, Summary>,
-    /// The quantiles 0.5, 0.9, 0.99 and 0.999 of the recent calls. Only the runtimes of Python and Java report them.
+    /// The quantiles 0.5, 0.9, 0.99 and 0.999 of the recent calls. Pulsar's Go SDK does not measure them.
     pub latency_quantiles_ms: Option<[f64; 4]>,
 }
 

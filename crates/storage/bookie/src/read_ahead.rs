@@ -53,6 +53,11 @@ impl ReadAhead {
         ReadAhead { limit_bytes, state: Mutex::default() }
     }
 
+    /// The total size of the cached entries.
+    pub(crate) fn bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+
     /// Removes and returns an entry that was read ahead. A sequential reader does not ask for it again.
     pub(crate) fn take(&self, ledger: LedgerId, entry: EntryId, position: RecordPosition) -> Option<Bytes> {
         if self.limit_bytes == 0 {

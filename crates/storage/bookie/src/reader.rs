@@ -328,6 +328,7 @@ impl BookieReader {
     pub fn stats(&self) -> Stats {
         use std::sync::atomic::Ordering::Relaxed;
         let counters = &self.shared.counters;
+        let cached_bytes = self.shared.read_ahead.bytes() + self.shared.span_cache.bytes();
         let state = self.shared.state.read();
         let of = |tier| state.segments.values().filter(move |segment| segment.tier == tier);
         Stats {
@@ -343,6 +344,8 @@ impl BookieReader {
             queue_bytes: counters.queue_bytes.load(Relaxed),
             queue_requests: counters.queue_requests.load(Relaxed),
             ledgers: state.ledgers().count() as u64,
+            stored_entries: state.ledgers.values().filter(|one| !one.deleted).map(|one| one.entries).sum(),
+            read_cache_bytes: (cached_bytes + state.recent.bytes()) as u64,
             segments: of(Tier::Log).count() as u64,
             free_segments: counters.free_segments.load(Relaxed),
             segment_bytes: of(Tier::Log).map(|segment| segment.file_bytes).sum(),

@@ -30,6 +30,10 @@ pub(crate) struct RecentCommits {
 }
 
 impl RecentCommits {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(crate) fn push(&mut self, segment: SegmentId, offset: u64, commit: Bytes, limit_bytes: usize) {
         if std::mem::take(self.was_read.get_mut()) {
             self.full_limit_for_bytes = limit_bytes.saturating_mul(ROUNDS_AFTER_READ);

@@ -41,6 +41,11 @@ impl SpanCache {
         SpanCache { limit_bytes, cached: Mutex::default(), read_locks: Default::default() }
     }
 
+    /// The total size of the cached spans.
+    pub(crate) fn bytes(&self) -> usize {
+        self.cached.lock().bytes
+    }
+
     /// Returns a span that covers `start..end`, and its start offset. On a cache miss the span is obtained from `read`
     /// and cached, and other misses on the segment wait meanwhile.
     pub(crate) fn find_or_read<E>(

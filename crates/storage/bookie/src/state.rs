@@ -44,6 +44,8 @@ pub(crate) struct Ledger {
     pub(crate) last: EntryId,
     /// The position of the record of `last`, or some position before it.
     pub(crate) last_at: (SegmentId, u32),
+    /// The number of entries, for statistics; see [`crate::Stats::stored_entries`].
+    pub(crate) entries: u64,
     /// The segments with entries of this ledger, oldest first. Empty once the ledger is deleted.
     pub(crate) segments: SegmentList,
     /// The index in `segments` at which the last search for an older entry ended, and the next begins.
@@ -66,6 +68,7 @@ impl Ledger {
             header_lac: EntryId::NONE,
             last: EntryId::NONE,
             last_at: (SegmentId(0), 0),
+            entries: 0,
             segments: SegmentList::default(),
             read_near: AtomicU32::new(0),
             overlap: Overlap::default(),
@@ -377,7 +380,10 @@ impl LogState {
         let Some(ledger) = self.ledgers.get_mut(&id) else { return };
         let Some(found) = self.segments.get_mut(&segment) else { return };
         let Index::Open(runs) = &mut found.index else { return };
-        runs.entry(id).or_insert_with(OpenRun::new).insert(entry, lac, location, record_bytes);
+        let run = runs.entry(id).or_insert_with(OpenRun::new);
+        // The recovery of a ledger writes its last entries again.
+        ledger.entries += u64::from(entry > run.last || run.table.get(entry).is_none());
+        run.insert(entry, lac, location, record_bytes);
         // An add may share a commit with the deletion of its ledger, in which case the entry is dead from the start.
         if !ledger.deleted {
             ledger.overlap.note(entry, ledger.last);
@@ -412,6 +418,7 @@ impl LogState {
             };
         }
         ledger.header_lac = ledger.header_lac.max(run.lac);
+        ledger.entries += run.entries;
         ledger.segments.push(segment);
         found.live.add_run(run.bytes);
     }
@@ -678,19 +685,34 @@ pub(crate) struct FoundRun {
     /// The offset of the record of `last`, or any offset before it.
     pub(crate) last_at: u32,
     pub(crate) lac: EntryId,
+    pub(crate) entries: u64,
     pub(crate) bytes: u64,
 }
 
 impl From<&OpenRun> for FoundRun {
     fn from(run: &OpenRun) -> FoundRun {
         let last_at = run.table.get(run.last).map_or(0, |location| location.offset);
-        FoundRun { first: run.first, last: run.last, last_at, lac: run.lac, bytes: run.bytes }
+        FoundRun {
+            first: run.first,
+            last: run.last,
+            last_at,
+            lac: run.lac,
+            entries: run.table.len() as u64,
+            bytes: run.bytes,
+        }
     }
 }
 
 impl From<&SealedRun> for FoundRun {
     fn from(run: &SealedRun) -> FoundRun {
-        FoundRun { first: run.first, last: run.last, last_at: 0, lac: run.lac, bytes: run.bytes }
+        FoundRun {
+            first: run.first,
+            last: run.last,
+            last_at: 0,
+            lac: run.lac,
+            entries: run.count.into(),
+            bytes: run.bytes,
+        }
     }
 }
 

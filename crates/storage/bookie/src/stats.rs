@@ -61,6 +61,10 @@ pub struct Stats {
     pub queue_requests: u64,
     /// The number of ledgers that are not deleted.
     pub ledgers: u64,
+    /// The number of entries of those ledgers. An entry that was written to two segments counts twice.
+    pub stored_entries: u64,
+    /// The size of what is cached for readers: the latest commits, entries that were read ahead, and spans of the log.
+    pub read_cache_bytes: u64,
     /// Segments of the log that hold commits.
     pub segments: u64,
     /// Segments waiting for reuse.
@@ -94,6 +98,8 @@ impl Stats {
             queue_bytes,
             queue_requests,
             ledgers,
+            stored_entries,
+            read_cache_bytes,
             segments,
             free_segments,
             segment_bytes,
@@ -114,6 +120,8 @@ impl Stats {
         self.queue_bytes += queue_bytes;
         self.queue_requests += queue_requests;
         self.ledgers += ledgers;
+        self.stored_entries += stored_entries;
+        self.read_cache_bytes += read_cache_bytes;
         self.segments += segments;
         self.free_segments += free_segments;
         self.segment_bytes += segment_bytes;

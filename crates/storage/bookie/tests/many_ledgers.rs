@@ -120,6 +120,37 @@ fn mostly_dead_segments_are_recounted_and_compacted() {
 }
 
 #[test]
+fn stored_entries_are_counted_through_deletion_compaction_and_restarts() {
+    let (disk, mut bookie, _) = written(0);
+    let check = |bookie: &BookieStateMachine, expected: u64| {
+        assert_eq!(bookie.reader().stats().stored_entries, expected);
+        assert_eq!(open(&disk.after_kill(0), 0).reader().stats().stored_entries, expected, "after a restart");
+    };
+    check(&bookie, 6000);
+    // One entry is written twice, and one fills a gap.
+    let adds = [0, 2, 2, 1].map(|entry| add_op(LEDGERS, entry, 1));
+    assert!(add_all(&mut bookie, adds.into()).iter().all(Result::is_ok));
+    check(&bookie, 6003);
+    let mut compactor = bookie.compactor();
+    compactor.step(at(0));
+    (2..LEDGERS).for_each(|ledger| delete(&mut bookie, ledger).unwrap());
+    check(&bookie, 43);
+    compact(&mut bookie, &mut compactor, 2);
+    assert!(bookie.reader().stats().sorted_segments > 0);
+    check(&bookie, 43);
+}
+
+#[test]
+fn the_read_cache_is_empty_until_something_is_written() {
+    let disk = SimDisk::new(0);
+    let mut bookie = BookieStateMachine::open(BookieConfig::default(), Arc::new(disk)).unwrap().0;
+    assert_eq!(bookie.reader().stats().read_cache_bytes, 0);
+    add(&mut bookie, 1, 0, 10_000).unwrap();
+    let bytes = bookie.reader().stats().read_cache_bytes;
+    assert!((10_000..20_000).contains(&bytes), "{bytes}");
+}
+
+#[test]
 fn a_summary_that_becomes_corrupt_hides_no_entry() {
     let (disk, bookie, segment) = written(0);
     let at = summary_at(&disk, segment);
