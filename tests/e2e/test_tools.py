@@ -123,6 +123,22 @@ def test_perf_counts_exactly(server):
     assert done["messages"] == 10001
 
 
+@pytest.mark.parametrize("command", [["consume", "-sp", "Earliest"], ["read"]], ids=["consume", "read"])
+def test_perf_fetches_nothing_before_its_clock_starts(server, command):
+    topic = "/admin/v2/persistent/public/default/t"
+    assert server.call("PUT", topic)[0] == server.call("PUT", f"{topic}/subscription/sub")[0] == 204
+    perf(server, "produce", "t", "-m", "100", "-r", "0")
+    # The clock starts when all topics are open, which here is never.
+    code, _, err = tool("perf", *command, "-u", server.url, "-t", "2", "t", "public/absent/t")
+    assert code == 1 and "public/absent" in err, err
+    assert server.get(f"{topic}/stats")["msgOutCounter"] == 0
+
+
+def test_perf_does_not_wait_for_a_thread_that_has_failed(server):
+    code, _, err = tool("perf", "consume", "-u", server.url, "-t", "2", "-ioThreads", "2", "t", "public/absent/t")
+    assert code == 1 and "public/absent" in err, err
+
+
 def test_no_latency_is_not_taken_for_none(server):
     code, out, err = tool("perf", "produce", "-u", server.url, "t", "-m", "10", "-r", "0")
     assert code == 0 and "10 records sent" in out and "--warmup-time 0" in err

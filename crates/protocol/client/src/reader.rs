@@ -25,6 +25,8 @@ pub enum StartPosition {
 pub struct ReaderOptions {
     /// The maximum number of messages per partition that are in flight or buffered in the client. At least 1.
     pub receiver_queue: u32,
+    /// Whether no messages are requested before the first attempt to receive one.
+    pub defers_prefetch: bool,
     /// Whether to read only the latest message of each key from the compacted part of the topic.
     pub read_compacted: bool,
     /// The reader name, or `None` for five random letters.
@@ -38,6 +40,7 @@ impl Default for ReaderOptions {
     fn default() -> Self {
         ReaderOptions {
             receiver_queue: 1000,
+            defers_prefetch: false,
             read_compacted: false,
             name: None,
             subscription_prefix: None,
@@ -69,6 +72,7 @@ impl Reader {
         let options = ConsumerOptions {
             durability: Durability::NonDurable,
             receiver_queue: options.receiver_queue,
+            defers_prefetch: options.defers_prefetch,
             read_compacted: options.read_compacted,
             name: options.name,
             on_encrypted: options.on_encrypted,

@@ -117,6 +117,8 @@ pub struct ConsumerOptions {
     /// If set, messages are requested only when the application waits for one, and only as many as fit into about this
     /// many bytes at the size of the latest ones.
     pub receiver_queue_bytes: Option<usize>,
+    /// Whether no messages are requested before the first attempt to receive one.
+    pub defers_prefetch: bool,
     /// How long acknowledgements are grouped before they are sent. Zero sends each one immediately.
     pub ack_delay: Duration,
     /// Whether to acknowledge individual messages of a batch to the server (batch index acknowledgement).
@@ -143,6 +145,7 @@ impl Default for ConsumerOptions {
             receiver_queue: 1000,
             total_receiver_queue: 50_000,
             receiver_queue_bytes: None,
+            defers_prefetch: false,
             ack_delay: Duration::from_millis(100),
             batch_index_ack: false,
             redelivery_delay: Duration::from_secs(60),

@@ -78,6 +78,7 @@ impl Opener {
             topic: topic.as_str().into(),
             part: self.next_part,
             receiver_queue,
+            defers_prefetch: options.defers_prefetch,
             grouping: Grouping { delay: options.ack_delay, batch_index: options.batch_index_ack },
             redelivery_delay: options.redelivery_delay,
             is_shared: options.subscription_type.is_shared(),

@@ -40,6 +40,8 @@ pub(super) struct PartitionConfig {
     pub(super) part: u32,
     /// The maximum number of messages in flight or buffered. At least 1.
     pub(super) receiver_queue: u32,
+    /// Whether the receiver queue is filled only once the application has asked for a message.
+    pub(super) defers_prefetch: bool,
     pub(super) grouping: Grouping,
     pub(super) redelivery_delay: Duration,
     /// Whether the subscription is shared, so that entries may go to other consumers after a reconnection.
@@ -126,6 +128,8 @@ pub(super) struct ConsumerStateMachine {
     last_entry: Id,
     /// The number of consumed messages whose permits have not yet been returned to the server.
     unreturned_permits: u32,
+    /// Whether the first permits still wait for the application; see [`PartitionConfig::defers_prefetch`].
+    withholds_permits: bool,
     acks: Acks,
     chunks: Chunks,
     /// The memory for the incomplete messages in `chunks`, and for the entry that is being unpacked.
@@ -171,6 +175,7 @@ impl ConsumerStateMachine {
     pub(super) fn new(config: PartitionConfig, start: Option<Start>) -> Self {
         let acks = Acks::new(config.grouping);
         let chunks = Chunks::new(config.max_message_bytes);
+        let withholds_permits = config.defers_prefetch && config.demand.is_none();
         ConsumerStateMachine {
             config,
             connection: ConnectionState::Down,
@@ -180,6 +185,7 @@ impl ConsumerStateMachine {
             current: None,
             last_entry: Id::EARLIEST,
             unreturned_permits: 0,
+            withholds_permits,
             acks,
             chunks,
             unpacking: None,
@@ -211,14 +217,15 @@ impl ConsumerStateMachine {
             // or all its messages would be dropped as stale.
             out.push(Effect::Redeliver(Vec::new()));
         }
-        out.push(match &mut self.config.demand {
+        match &mut self.config.demand {
             Some(demand) => {
                 demand.reset();
                 // A waiting receiver asks again, which grants the first permit.
-                Effect::Arrived
+                out.push(Effect::Arrived);
             }
-            None => Effect::Flow { permits: self.config.receiver_queue },
-        });
+            None if self.withholds_permits => {}
+            None => out.push(Effect::Flow { permits: self.config.receiver_queue }),
+        }
     }
 
     /// Handles the news that another consumer of a failover subscription is the active one. That consumer gets all that is
@@ -359,6 +366,9 @@ impl ConsumerStateMachine {
                 Lease::merge(&mut self.unpacking, memory.try_acquire(bytes)?);
             }
             let Some((message, block)) = self.queue.pop_front() else {
+                if std::mem::take(&mut self.withholds_permits) && self.is_connected() {
+                    out.push(Effect::Flow { permits: self.config.receiver_queue });
+                }
                 if self.is_connected()
                     && let Some(permits) = self.config.demand.as_mut().and_then(Demand::top_up)
                 {

@@ -26,6 +26,7 @@ fn rules() -> PartitionConfig {
         topic: "persistent://public/default/t".into(),
         part: 0,
         receiver_queue: 4,
+        defers_prefetch: false,
         grouping: Grouping { delay: Duration::from_millis(100), batch_index: false },
         redelivery_delay: Duration::from_secs(60),
         is_shared: false,
@@ -424,6 +425,14 @@ fn permits_on_demand_are_granted_only_when_the_application_waits() {
     check_with(on_demand(), None, "^0", "");
     check_with(on_demand(), None, "^0 ? ? m1 1?", "flow1 1");
     check_with(on_demand(), None, "^0 ? m1 ? v0 ? ^1 ?", "flow1 1 flow2 reconnect flow2");
+}
+
+#[test]
+fn a_deferred_prefetch_begins_when_the_application_first_asks() {
+    let deferred = || PartitionConfig { defers_prefetch: true, ..rules() };
+    check_with(deferred(), None, "^0 v0 ^1", "reconnect");
+    check_with(deferred(), None, "^0 ? ? m1 ? v0 ^1", "flow4 1 reconnect flow4");
+    check_with(deferred(), None, "^0 v0 ? ^1 ?", "reconnect flow4");
 }
 
 #[test]

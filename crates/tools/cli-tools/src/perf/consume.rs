@@ -109,6 +109,8 @@ async fn consume(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
         initial_position: arguments.subscription_position.into(),
         receiver_queue: arguments.receiver_queue_size,
         total_receiver_queue: arguments.receiver_queue_size_across_partitions,
+        // The clock starts when all have subscribed, so messages that arrived before would cost no time.
+        defers_prefetch: true,
         ack_delay: Duration::from_millis(arguments.acks_delay_millis),
         batch_index_ack: arguments.batch_index_ack,
         ..Default::default()

@@ -70,7 +70,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
 async fn read(plan: Arc<Plan>, mut thread: Thread) -> Result<(), Failure> {
     let arguments = &plan.arguments;
     let client = thread.cluster.client();
-    let options = ReaderOptions { receiver_queue: arguments.receiver_queue_size, ..Default::default() };
+    // The clock starts when all readers are open, so messages that arrived before would cost no time.
+    let options =
+        ReaderOptions { receiver_queue: arguments.receiver_queue_size, defers_prefetch: true, ..Default::default() };
     let mine = plan.topics.iter().skip(thread.index as usize).step_by(arguments.num_io_threads as usize);
     let mut readers: Vec<Reader> = Vec::new();
     for topic in mine {

@@ -86,15 +86,18 @@ where
         let work = work.clone();
         let body = move || {
             let control = thread.control.clone();
-            // A thread that fails ends the run for all threads.
-            runtime::block_on(work(thread)).inspect_err(|_| control.end())
+            // A thread that fails ends the run for all threads, which must not wait for it to become ready.
+            runtime::block_on(work(thread)).inspect_err(|_| {
+                control.end();
+                let _ = control.ready.send(());
+            })
         };
         let name = format!("perf-{index}");
         running.push(thread::Builder::new().name(name).spawn(body).map_err(Failure::Start)?);
     }
     let Control { over, ready, .. } = control;
     drop(ready);
-    // Wait until all threads are ready, or until all of them have failed and dropped their senders.
+    // Wait until all threads are ready, or have failed.
     for _ in 0..threads {
         if is_ready.recv().is_err() {
             break;
