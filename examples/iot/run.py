@@ -91,6 +91,7 @@ def run(options: argparse.Namespace, stack: contextlib.ExitStack) -> None:
     call(*admin, "sinks", "create", *store, "--sink-config", config)
 
     print(f"\nConsole:   {web}/console/#/query")
+    print(f"Live:      {web}/console/#/iot")
     print(f"Topics:    psql -h localhost -p {options.sql_port}")
     print(f"Database:  psql {login}")
     print(f"Logs:      {folder}")

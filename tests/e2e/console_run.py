@@ -89,8 +89,26 @@ def check_cluster(folder: pathlib.Path, _: argparse.Namespace) -> None:
         running.stop()
 
 
+def check_devices(folder: pathlib.Path, _: argparse.Namespace) -> None:
+    running = cluster.Cluster(folder, cluster.etcd(folder / "etcd"), hosts=[HERE] * 2, zkTimeout=30_000)
+    try:
+        brokers = [running.broker((2, 2, 2), webSocketServiceEnabled="true") for _ in range(2)]
+        owner, other = brokers if brokers[0].owner("readings") == brokers[0].url else reversed(brokers)
+
+        def stall_bookie() -> None:
+            running.bookies[0].process.send_signal(signal.SIGSTOP)
+            time.sleep(3)
+            running.bookies[0].process.send_signal(signal.SIGCONT)
+
+        drive(CHECKS / "devices.js", "cluster", other, stall_bookie=stall_bookie, kill_owner=owner.kill9)
+    finally:
+        for broker in running.brokers:
+            broker.kill9()
+        running.stop()
+
+
 def main() -> int:
-    parts = {"crowded": check_crowded, "cluster": check_cluster, "pages": check_pages}
+    parts = {"crowded": check_crowded, "cluster": check_cluster, "devices": check_devices, "pages": check_pages}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--topics", type=int, default=100_000, help="of the part `crowded`; at least 200")
     parser.add_argument("--minutes", type=float, default=60, help="for which the part `pages` leaves the overview open")

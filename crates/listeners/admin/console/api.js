@@ -43,6 +43,8 @@ export async function request(method, path, body) {
     body: JSON.stringify(body),
     cache: "no-store",
     redirect: "manual",
+    // A page may have to delete something while its tab is being closed.
+    keepalive: method === "DELETE",
     signal: method === "GET" ? AbortSignal.timeout(30_000) : null,
   }).catch(() => {
     const outcome = method === "GET" ? "" : " The change may or may not have been made.";

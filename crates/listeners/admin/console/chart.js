@@ -9,6 +9,9 @@ const MAX_SAMPLES = 600;
 const MIN_SPAN_MS = 30_000;
 const COUNTERS = ["msgInCounter", "msgOutCounter", "bytesInCounter", "bytesOutCounter"];
 
+/** Appends a sample, and drops the oldest if a chart has no room for it. @param {Sample[]} samples @param {Sample} sample */
+export const withSample = (samples, sample) => [...samples.slice(1 - MAX_SAMPLES), sample];
+
 /** Turns the counters of successive statistics into rates per second, which keep the counters' names. */
 export class Traffic {
   /** @type {Sample[]} */
@@ -28,7 +31,7 @@ export class Traffic {
     }
     // Counters start again when a topic is unloaded.
     const rates = COUNTERS.map((name) => [name, (Math.max(0, (stats[name] ?? 0) - (last[name] ?? 0)) * 1000) / (time - last.time)]);
-    this.samples = [...this.samples.slice(1 - MAX_SAMPLES), { ...Object.fromEntries(rates), backlog, time }];
+    this.samples = withSample(this.samples, { ...Object.fromEntries(rates), backlog, time });
   }
 
   /** The current rate of a counter, as text. @param {string} counter */
