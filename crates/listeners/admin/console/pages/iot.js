@@ -116,7 +116,7 @@ function simulatorCard(simulator, start, problem) {
   const { state, counts: { sent, confirmed, shown, repeated, lost } } = simulator;
   const control = { running: button("Stop", () => simulator.stop()), stopping: button("Stop waiting", () => simulator.end()), ended: startButton }[state];
   return card("Simulator", [
-    tiles({ Sent: count(sent), Confirmed: count(confirmed), Shown: count(shown), "Delivered again": count(repeated), Lost: count(lost) }),
+    h("div", { class: "counters" }, tiles({ Sent: count(sent), Confirmed: count(confirmed), Shown: count(shown), "Delivered again": count(repeated), Lost: count(lost) })),
     columns(
       verdict(simulator, problem),
       h("div", { class: "faults" },
