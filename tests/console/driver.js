@@ -24,7 +24,7 @@ page.on("pageerror", (error) => problems.push(error.stack));
 // Chromium also announces the target of a redirect that the page does not follow. If it did follow, there would be a response.
 page.on("request", (request) => request.url().startsWith(url) || request.redirectedFrom() || problems.push(`request to ${request.url()}`));
 page.on("response", (response) => response.url().startsWith(url) || problems.push(`response from ${response.url()}`));
-page.on("console", (line) => line.type() !== "error" || line.text().startsWith("Failed to load resource") || problems.push(line.text()));
+page.on("console", (line) => line.type() !== "error" || /^(Failed to load resource|WebSocket connection to)/.test(line.text()) || problems.push(line.text()));
 
 export const main = page.locator("main");
 export const dialog = page.locator("dialog");
@@ -83,6 +83,7 @@ export const PAGES = [
   ["namespace", { namespace: "public/default" }, "Broker default"],
   ["namespace", { namespace: "public/default", tab: "compare", other: "public/default" }, "the same policies"],
   ["query", {}, "No SQL server"],
+  ["iot", {}, "No readings yet"],
   ["functions", {}, "No functions here"],
   ["groups", {}, "No group has"],
   ["transactions", {}, "No transaction is open"],

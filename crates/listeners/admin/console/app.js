@@ -9,6 +9,7 @@ import { bookie } from "./pages/bookie.js";
 import { bookies, brokers } from "./pages/cluster.js";
 import { functions } from "./pages/functions.js";
 import { groups } from "./pages/groups.js";
+import { iot } from "./pages/iot.js";
 import { logs } from "./pages/logs.js";
 import { overview } from "./pages/overview.js";
 import { query } from "./pages/query.js";
@@ -25,7 +26,7 @@ import { announce, badge, button, h, heading, href, input, link, muted, notice, 
 /** @typedef {import("./ui.js").Child} Child */
 
 /** @type {Record<string, (view: View) => Promise<Child>>} */
-const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, functions, groups, transactions, replication, brokers, bookies, bookie, access, logs };
+const PAGES = { "": overview, topics, topic, subscription, traces, tenants, namespace, query, iot, functions, groups, transactions, replication, brokers, bookies, bookie, access, logs };
 
 /** The title, the pages and the icon of each item of the navigation. The item leads to its first page. */
 const NAVIGATION = /** @type {[string, string[], string][]} */ ([
@@ -34,6 +35,7 @@ const NAVIGATION = /** @type {[string, string[], string][]} */ ([
   ["Traces", ["traces"], "M3 6h11M7 12h10M13 18h8"],
   ["Tenants", ["tenants", "namespace"], "M3 5h7l2 3h9v11H3z"],
   ["Query", ["query"], "M4 7l5 5-5 5M12 18h8"],
+  ["IoT", ["iot"], "M12 11v9M8.5 14a5 5 0 117 0M5.5 17a9 9 0 1113 0"],
   ["Functions", ["functions"], "M8 7l-5 5 5 5M16 7l5 5-5 5"],
   ["Kafka groups", ["groups"], "M3 20v-2a4 4 0 014-4h4a4 4 0 014 4v2M9 4a3 3 0 100 6 3 3 0 000-6M17 5a3 3 0 010 5M21 20v-2a4 4 0 00-3-4"],
   ["Transactions", ["transactions"], "M12 3a9 9 0 100 18 9 9 0 000-18M8 12l3 3 5-6"],
@@ -69,6 +71,7 @@ async function showPage() {
     param: (name, otherwise = "") => currentLink().params.get(name) || otherwise,
     link: (changes) => href(page, { ...Object.fromEntries(currentLink().params), ...changes }),
     live: (render, everyMs = REFRESH_MS) => live(render, everyMs, signal),
+    signal,
   };
   main.setAttribute("aria-busy", "true");
   let content;

@@ -12,6 +12,7 @@ import { server } from "./api.js";
  * @property {(changes: Record<string, string>) => string} link The page's link with other parameters.
  * @property {(render: () => Promise<Child>, everyMs?: number) => Promise<HTMLElement>} live
  *   A region that is rendered again while the page is visible. It must not contain form fields.
+ * @property {AbortSignal} signal Aborted when the user leaves the page or signs out.
  */
 
 /**

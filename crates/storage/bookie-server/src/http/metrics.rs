@@ -146,6 +146,8 @@ fn bookie_families(context: &BookieHttpContext) -> Vec<Family> {
         gauge("bookie_ledger_writable_dirs", writable as u64),
         gauge("bookie_ledger_num_dirs", folders.len() as u64),
         gauge("bookie_ledgers_count", stats.ledgers),
+        gauge("bookie_entries_count", stats.stored_entries),
+        gauge("bookie_read_cache_size", stats.read_cache_bytes),
         gauge("bookie_ACTIVE_LEDGER_TOTAL", stats.ledgers),
         counter("bookie_DELETED_LEDGER_TOTAL", garbage.deleted.load(Ordering::Relaxed)),
         gauge("bookie_ACTIVE_ENTRY_LOG_TOTAL", stats.segments),
@@ -154,6 +156,8 @@ fn bookie_families(context: &BookieHttpContext) -> Vec<Family> {
         counter("bookie_MINOR_COMPACTION_TOTAL", compaction.minor.runs),
         // Dashboards also query these older names.
         gauge("bookie_storage_ledgers_count", stats.ledgers),
+        gauge("bookie_storage_entries_count", stats.stored_entries),
+        gauge("bookie_storage_read_cache_size", stats.read_cache_bytes),
         counter("bookie_DELETED_LEDGER_COUNT", garbage.deleted.load(Ordering::Relaxed)),
         counter("bookie_MINOR_COMPACTION_COUNT", compaction.minor.runs),
         counter("bookie_RECLAIMED_COMPACTION_SPACE_BYTES", compaction.reclaimed_by_compaction_bytes),

@@ -299,6 +299,8 @@ async fn metrics_have_the_names_that_dashboards_use() {
         "bookie_SERVER_STATUS 1.0",
         "bookie_ledger_writable_dirs 1.0",
         "bookie_ledgers_count 0.0",
+        "bookie_entries_count 0.0",
+        "bookie_read_cache_size ",
         "bookie_journal_JOURNAL_QUEUE_SIZE{journalIndex=\"0\"} 0.0",
         "_usage ",
         "more 1.0",
