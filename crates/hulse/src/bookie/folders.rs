@@ -176,7 +176,7 @@ fn device(folder: &str) -> Result<u64, FoldersError> {
 }
 
 /// Returns `journalDirectories`, or the legacy `journalDirectory` if that is empty.
-fn journals(keys: &Keys) -> &[String] {
+pub(super) fn journals(keys: &Keys) -> &[String] {
     if keys.journal_directories.0.is_empty() { &keys.journal_directory.0 } else { &keys.journal_directories.0 }
 }
 

@@ -15,6 +15,10 @@ use ledger::remote::{RemoteConfig, RemoteTlsFiles, TlsError};
 use metadata::{Address, AddressError, ConnectOptions, ServiceUri};
 use thiserror::Error;
 
+/// The adds that one connection may have in progress for each journal directory. Eight commits keep a disk busy. The
+/// rest of a backlog waits in the client, which has one copy of it for all bookies.
+const CONNECTION_BYTES_PER_JOURNAL: usize = 8 << 20;
+
 /// The settings with which a bookie identifies itself and joins its cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterSettings {
@@ -83,6 +87,8 @@ pub(super) fn compaction(keys: &Keys, budget: &Budget, sort_immediately: bool) -
 pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<WireConfig, SettingsError> {
     let limit = |number: u32| hulse_config::limit(number).map(|number| number as usize);
     let defaults = WireConfig::default();
+    let connection_bytes =
+        (CONNECTION_BYTES_PER_JOURNAL * super::folders::journals(keys).len()).min(budget.requests / 4);
     Ok(WireConfig {
         address,
         io_threads: limit(keys.server_num_io_threads).unwrap_or(defaults.io_threads),
@@ -96,7 +102,7 @@ pub(super) fn wire(keys: &Keys, address: SocketAddr, budget: &Budget) -> Result<
         max_batch_read_bytes: keys.max_batch_read_size.0 as usize,
         request_bytes: budget.requests,
         answer_bytes: budget.responses,
-        connection_bytes: (budget.requests / 4).max(keys.netty_max_frame_size_bytes.0 as usize),
+        connection_bytes: connection_bytes.max(keys.netty_max_frame_size_bytes.0 as usize),
         tls: tls(keys)?,
         ..defaults
     })
