@@ -68,11 +68,18 @@ const subscriptions = {
     await see(new RegExp(`^${ledger}:4$`));
     await scan();
     await press("Reset");
+    await submit({ id: `${ledger}:99` });
+    await see(`has no message ${ledger}:99`, dialog);
     await complete({ id: `${ledger}:2` });
     assert.equal(await backlog("holes", "s"), 4);
     await press("Expire");
     await complete({ confirmation: "s", seconds: "1" });
     assert.equal(await backlog("holes", "s"), 0);
+  },
+
+  async "a hole at the end of a ledger is listed, and the border of two ledgers is none"() {
+    await open("subscription", { topic: topic("borders"), name: "s" });
+    assert.deepEqual(await main.locator("dt:text('Holes between') + dd").allInnerTexts(), [values[1]]);
   },
 
   async "a message shows the command that prints it"() {

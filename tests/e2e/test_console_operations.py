@@ -3,6 +3,7 @@
 import functools
 import json
 import signal
+import subprocess
 import time
 import urllib.request
 
@@ -11,7 +12,7 @@ import pulsar
 import pytest
 import wire
 from console_support import CHECKS, TOPICS, drive
-from hulse import HERE, Server, until
+from hulse import BINARY, HERE, Server, until
 from test_authentication import client, guarded, token
 from test_auto_recovery import AutoRecovery
 from test_console import browse
@@ -102,10 +103,26 @@ def test_holes_resets_and_comparisons(browse, server):
         if index in (0, 3, 5):
             consumer.acknowledge(message)
     until(lambda: server.get(f"{TOPICS}/holes/stats")["subscriptions"]["s"]["msgBacklog"] == 3)
+    consumer.close()
+
+    # Three ledgers of two entries each. Only the last entry of the first is not acknowledged.
+    assert server.call("PUT", f"{TOPICS}/borders/subscription/s")[0] == 204
+    for _ in range(3):
+        producer = app.create_producer("borders")
+        producer.send(b"m")
+        producer.send(b"m")
+        producer.close()
+        assert server.call("PUT", f"{TOPICS}/borders/unload")[0] == 204
+    consumer = app.subscribe("borders", "s", pulsar.ConsumerType.Shared)
+    messages = [consumer.receive(timeout_millis=30_000) for _ in range(6)]
+    hole = messages.pop(1).message_id()
+    for message in messages:
+        consumer.acknowledge(message)
+    until(lambda: server.get(f"{TOPICS}/borders/stats")["subscriptions"]["s"]["msgBacklog"] == 1)
     app.close()
     assert server.call("PUT", "/admin/v2/namespaces/public/other")[0] == 204
     assert server.call("POST", "/admin/v2/namespaces/public/other/messageTTL", 600)[0] == 204
-    operate("subscriptions", server, ids[0].ledger_id())
+    operate("subscriptions", server, ids[0].ledger_id(), f"{hole.ledger_id()}:{hole.entry_id()}")
 
     (bookie,), (broker,) = server.get("/admin/v2/bookie-states"), server.get("/admin/v2/brokers")
     assert server.call("PUT", f"/admin/v2/bookie-states/{bookie}", {"readOnly": True})[0] == 412
@@ -204,3 +221,24 @@ def test_a_broker_is_drained_and_a_bookie_decommissioned(browse, running, recove
     app.close()
     surveys = [owner.get(f"/admin/v2/bookie-decommissions/{bookie.id}") for bookie in (spare, staying)]
     assert any("hulse shell recover" in obstacle for survey in surveys for obstacle in survey["obstacles"])
+
+
+def test_bookies_with_a_metadata_store_of_their_own(tmp_path):
+    running = cluster.Cluster(tmp_path, cluster.etcd(tmp_path / "etcd"), [HERE], zkTimeout=30_000)
+    own = cluster.etcd(tmp_path / "own")
+    try:
+        found = [BINARY, "initialize-cluster-metadata", "-c", "test", "-md", own.store, "-uw", "http://127.0.0.1:1"]
+        subprocess.run(found, check=True, capture_output=True, timeout=60)
+        settings = {"bookkeeperMetadataServiceUri": running.uri, "metadataStoreSessionTimeoutMillis": 30_000}
+        broker, (bookie,) = running.broker(store=own.store, **settings), running.bookies
+        assert broker.get("/admin/v2/bookies/all") == {"bookies": [{"bookieId": bookie.id}]}
+        assert broker.get("/admin/v2/bookie-states") == {bookie.id: "writable"}
+        survey = broker.get(f"/admin/v2/bookie-decommissions/{bookie.id}")
+        assert survey["running"] and survey["ledgersLeft"] > 0, "the health check has written a ledger"
+        assert broker.call("PUT", f"/admin/v2/bookie-states/{bookie.id}", {"readOnly": False})[0] == 204
+    finally:
+        try:
+            running.stop_brokers()
+        finally:
+            own.stop()
+            running.stop()

@@ -436,11 +436,6 @@ impl Broker {
         self.inner().tenancy.leader().await
     }
 
-    /// Lists the ids of all bookies that are or were registered in the cluster.
-    pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
-        self.inner().tenancy.bookies().await
-    }
-
     /// Returns the racks that operators have assigned to bookies. They determine the placement of new ledgers.
     pub async fn racks(&self) -> Result<BookieRacks, BrokerError> {
         self.inner().tenancy.racks().await

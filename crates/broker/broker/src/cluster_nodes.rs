@@ -1,10 +1,12 @@
 //! What the metadata says about the other nodes of the cluster: their admin addresses, and the state of the bookies.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bookkeeper_proto::service_info::BOOKIE_RPC;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo, UnderReplicationPaths};
 use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
+use metadata::MetadataStore;
 use tenancy::metadata_error;
 
 use crate::serving::Broker;
@@ -20,9 +22,20 @@ impl Broker {
         Ok(addresses)
     }
 
+    /// Returns BookKeeper's metadata store, which may be another than the broker's (`bookkeeperMetadataServiceUri`).
+    pub(crate) fn bookie_store(&self) -> &Arc<dyn MetadataStore> {
+        self.inner().storage.ledgers.store()
+    }
+
+    /// Lists the ids of all bookies that have a cookie, whether they are running or not.
+    pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
+        let path = LedgersRoot::default().cookies();
+        self.bookie_store().children(&path).await.map_err(|error| metadata_error(&path, error))
+    }
+
     /// Returns the ids of the bookies that are registered as writable, and of those that are registered as read-only.
     pub async fn running_bookies(&self) -> Result<(Vec<String>, Vec<String>), BrokerError> {
-        let (store, root) = (&self.inner().storage.metadata, LedgersRoot::default());
+        let (store, root) = (self.bookie_store(), LedgersRoot::default());
         let (available, read_only) = (root.available(), root.read_only());
         let mut writable = store.children(&available).await.map_err(|error| metadata_error(&available, error))?;
         writable.retain(|name| name != LedgersRoot::READ_ONLY);
@@ -34,7 +47,7 @@ impl Broker {
         let mut paths = vec![UnderReplicationPaths::new(&LedgersRoot::default()).ledgers()];
         for _ in 0..4 {
             for path in std::mem::take(&mut paths) {
-                let names = self.inner().storage.metadata.children(&path).await;
+                let names = self.bookie_store().children(&path).await;
                 let names = names.map_err(|error| metadata_error(&path, error))?;
                 paths.extend(names.iter().map(|name| format!("{path}/{name}")));
             }
@@ -50,7 +63,7 @@ impl Broker {
         let not_found = || BrokerError::new(BrokerErrorKind::NotFound, "it is not registered");
         let (id, root) = (BookieId::parse(bookie).map_err(|_| not_found())?, LedgersRoot::default());
         for path in [root.writable_bookie(&id), root.read_only_bookie(&id)] {
-            let node = self.inner().storage.metadata.get(&path).await.map_err(|error| metadata_error(&path, error))?;
+            let node = self.bookie_store().get(&path).await.map_err(|error| metadata_error(&path, error))?;
             if let Some(node) = node {
                 let info = ServiceInfo::decode(&node.value).ok().flatten().unwrap_or_default();
                 let without_port = "it has no admin port: set httpServerEnabled=true on it";

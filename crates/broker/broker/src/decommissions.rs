@@ -31,7 +31,7 @@ impl Broker {
         let Some(known) = self.bookies().await?.into_iter().find(|known| known == bookie) else {
             return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("this cluster has no bookie {bookie}")));
         };
-        let (store, root) = (self.inner().storage.metadata.clone(), LedgersRoot::default());
+        let (store, root) = (self.bookie_store().clone(), LedgersRoot::default());
         let nodes = UnderReplication::new(store.clone(), &root);
         // Single steps do not poll.
         Ok(Decommission {

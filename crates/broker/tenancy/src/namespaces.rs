@@ -222,11 +222,6 @@ impl Tenancy {
         Ok(self.read("/loadbalance/leader").await?.map(|(leader, _)| leader))
     }
 
-    /// Lists the ids of all bookies that have a cookie, whether they are running or not.
-    pub async fn bookies(&self) -> Result<Vec<String>, BrokerError> {
-        self.children("/ledgers/cookies").await
-    }
-
     /// Lists the names of all clusters.
     pub async fn clusters(&self) -> Result<Vec<String>, BrokerError> {
         self.children("/admin/clusters").await

@@ -30,7 +30,7 @@ pub enum DecommissionError {
     #[error("no auditor is elected: start auto-recovery (`hulse autorecovery`) first")]
     NoAuditor,
     #[error(
-        "no other running bookie has a copy of {ledgers} of the ledgers on bookie {bookie}: keep it running or start it \
+        "bookie {bookie} may have the only copy of an entry in {ledgers} of its ledgers: keep it running or start it \
          again, make it read-only, and move them with `hulse shell recover {bookie}`"
     )]
     OnlyCopy { bookie: BookieId, ledgers: usize },

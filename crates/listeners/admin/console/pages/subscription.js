@@ -83,7 +83,11 @@ export async function subscription(view) {
       forecast,
       byId,
     ], async ({ time, id }) => {
-      const [ledgerId, entryId] = (id ?? "").split(":").map(Number);
+      const [ledgerId, entryId] = parseId(id ?? "");
+      // The server would take a mistyped id for the nearest position, and might acknowledge the whole backlog.
+      if (id && !ledgersOf(await get(`${topic.path}/internalStats`)).some((one) => one.ledgerId === ledgerId && entryId < one.entries)) {
+        throw new Error(`${topic.local} has no message ${id}.`);
+      }
       await (id ? request("POST", `${path}/resetcursor`, { ledgerId, entryId }) : request("POST", `${path}/resetcursor/${new Date(time).getTime()}`));
       return `${name} is reset.`;
     });
@@ -96,7 +100,7 @@ export async function subscription(view) {
     return "The entries are skipped.";
   });
   const expire = () => askDestructive("Expire messages", name, "Older messages of the backlog are acknowledged without being delivered.", [
-    input("Older than, in seconds", "seconds", { type: "number", min: 1, value: 3600, required: true }),
+    input("Older than, in seconds", "seconds", { type: "number", min: 1, max: 2 ** 31 - 1, value: 3600, required: true }),
   ], async ({ seconds }) => {
     await request("POST", `${path}/expireMessages/${Number(seconds)}`);
     return "The messages are expired.";
@@ -144,32 +148,42 @@ async function position(topic, name, backlog) {
   const encoded = String(new URLSearchParams({ name })).slice("name=".length);
   const cursor = internal.cursors[[encoded, segment(name), name].find((key) => Object.hasOwn(internal.cursors, key)) ?? ""];
   if (!cursor) return null;
-  const [ledger, entry] = cursor.markDeletePosition.split(":").map(Number);
-  const next = ledgersOf(internal).find((one) => one.ledgerId >= ledger && one.entries > (one.ledgerId === ledger ? entry + 1 : 0));
-  const oldest = backlog > 0 && next && `${next.ledgerId}:${next.ledgerId === ledger ? entry + 1 : 0}`;
-  const holes = holesOf(cursor);
-  const more = cursor.totalNonContiguousDeletedMessagesRange - holes.length;
+  const ledgers = ledgersOf(internal);
+  const oldest = backlog > 0 && entryAfter(ledgers, parseId(cursor.markDeletePosition))?.join(":");
+  const { holes, more } = holesOf(cursor, ledgers);
   return card("Position", facts({
     "Oldest unacknowledged": oldest && link(oldest, "topic", { topic: topic.name, tab: "messages", id: oldest }),
     "Acknowledged up to": cursor.markDeletePosition,
     "Next to read": cursor.readPosition,
     "Last in the topic": internal.lastConfirmedEntry,
     "Holes between acknowledgements": holes.length === 0 ? "none" : [
-      holes.map(({ from, to }) => h("div", {}, from && from !== to && `${from} to `, !from && "up to ", link(to, "topic", { topic: topic.name, tab: "messages", id: to }))),
+      holes.map(({ from, to }) => h("div", {}, from !== to && `${from} to `, link(to, "topic", { topic: topic.name, tab: "messages", id: to }))),
       more > 0 && `and ${count(more)} more`,
     ],
   }));
 }
 
-/** The first ranges of entries that are not acknowledged although later ones are. A hole that begins in an earlier ledger
- * has no `from`. @param {Json} cursor */
-function holesOf(cursor) {
-  let [ledgerBefore, entryBefore] = cursor.markDeletePosition.split(":").map(Number);
-  // Each acknowledged range is written as (ledger:entry..ledger:entry].
-  return [...cursor.individuallyDeletedMessages.matchAll(/\((\d+):(-?\d+)\.\.(\d+):(\d+)]/g)].slice(0, MAX_HOLES).flatMap((range) => {
-    const [ledger, entry, lastLedger, lastEntry] = range.slice(1).map(Number);
-    const hole = { from: ledger === ledgerBefore ? `${ledger}:${entryBefore + 1}` : "", to: `${ledger}:${entry}` };
-    [ledgerBefore, entryBefore] = [lastLedger, lastEntry];
-    return entry >= 0 ? [hole] : [];
+/** The ledger and the entry of an id. @param {string} id */
+const parseId = (id) => id.split(":").map(Number);
+
+/** The first stored entry after a position. @param {Json[]} ledgers @param {number[]} position */
+function entryAfter(ledgers, [ledger, entry]) {
+  const next = ledgers.find((one) => one.ledgerId >= ledger && one.entries > (one.ledgerId === ledger ? entry + 1 : 0));
+  return next ? [next.ledgerId, next.ledgerId === ledger ? entry + 1 : 0] : undefined;
+}
+
+/** The first ranges of entries that are not acknowledged although later ones are, and the number of the others.
+ * @param {Json} cursor @param {Json[]} ledgers */
+function holesOf(cursor, ledgers) {
+  // Each acknowledged range is written as (ledger:entry..ledger:entry]. One that begins a ledger has the entry -1.
+  const ranges = [...cursor.individuallyDeletedMessages.matchAll(/\((\d+:-?\d+)\.\.(\d+:\d+)]/g)];
+  const holes = ranges.flatMap((range, index) => {
+    const [ledger, entry] = parseId(range[1]);
+    const from = entryAfter(ledgers, parseId(index > 0 ? ranges[index - 1][2] : cursor.markDeletePosition));
+    const earlier = entry < 0 && ledgers.findLast((one) => one.ledgerId < ledger && one.entries > 0);
+    const to = earlier ? `${earlier.ledgerId}:${earlier.entries - 1}` : range[1];
+    return from && (from[0] < ledger || from[1] <= entry) ? [{ from: from.join(":"), to }] : [];
   });
+  const shown = holes.slice(0, MAX_HOLES);
+  return { holes: shown, more: holes.length - shown.length + cursor.totalNonContiguousDeletedMessagesRange - ranges.length };
 }

@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 
-use bookkeeper_proto::{BookieId, EntryId, LedgerMetadata};
+use bookkeeper_proto::{BookieId, EntryId, LedgerMetadata, LedgerState, Segment};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ledger::Quorums;
 
@@ -28,7 +28,7 @@ enum Need {
     Copy,
     /// There is no writable bookie to copy to.
     SpareBookie,
-    /// There is no other running bookie to copy from.
+    /// There may be no other running bookie to copy from.
     ThisBookie,
 }
 
@@ -90,11 +90,14 @@ impl Decommission {
 
 fn need(metadata: &LedgerMetadata, leaving: &BookieId, registered: &Registered) -> Need {
     let stays = |bookie: &BookieId| bookie != leaving && registered.presence(bookie) != Presence::Gone;
-    let of_ensemble = |ensemble: &Vec<BookieId>| {
+    let is_closed = matches!(metadata.state, LedgerState::Closed { .. });
+    let of_segment = |(index, Segment { bookies: ensemble, .. }): (usize, &Segment)| {
         let Some(quorums) = Quorums::of(metadata) else { return Need::ThisBookie };
+        // The last entries of an open ledger may be on an ack quorum only, so its end cannot be found without one.
+        let copies = if is_closed || index + 1 < metadata.segments.len() { quorums.write() } else { quorums.ack() };
         let has_no_other_copy = |entry: usize| {
-            let mut holders = quorums.write_set(EntryId(entry as i64)).filter_map(|position| ensemble.get(position));
-            holders.clone().any(|holder| holder == leaving) && !holders.any(stays)
+            let holders = quorums.write_set(EntryId(entry as i64)).filter_map(|position| ensemble.get(position));
+            holders.clone().any(|holder| holder == leaving) && holders.filter(|holder| !stays(holder)).count() >= copies
         };
         let vacant = ensemble.iter().filter(|bookie| !stays(bookie)).count();
         let spare = registered.writable.iter().filter(|bookie| !ensemble.contains(bookie)).count();
@@ -106,26 +109,29 @@ fn need(metadata: &LedgerMetadata, leaving: &BookieId, registered: &Registered) 
             Need::Copy
         }
     };
-    let ensembles = metadata.segments.iter().map(|segment| &segment.bookies);
-    ensembles.filter(|ensemble| ensemble.contains(leaving)).map(of_ensemble).max().unwrap_or(Need::Nothing)
+    let segments = metadata.segments.iter().enumerate();
+    segments.filter(|(_, segment)| segment.bookies.contains(leaving)).map(of_segment).max().unwrap_or(Need::Nothing)
 }
 
 #[cfg(test)]
 mod tests {
-    use bookkeeper_proto::{LedgerState, Segment};
-
     use super::*;
 
+    fn check(ensembles: &str, write_quorum: u32, running: [&str; 2], expected: Need) {
+        check_in(LedgerState::Open, ensembles, [write_quorum; 2], running, expected);
+    }
+
     /// Each letter is a bookie, and `x` leaves. Spaces separate the ensembles.
-    fn check(ensembles: &str, write_quorum: u32, [writable, read_only]: [&str; 2], expected: Need) {
+    fn check_in(state: LedgerState, ensembles: &str, quorums: [u32; 2], running: [&str; 2], expected: Need) {
+        let [write_quorum, ack_quorum] = quorums;
         let ids = |letters: &str| letters.chars().map(|letter| BookieId(letter.to_string())).collect::<Vec<_>>();
         let segment = |(first, letters)| Segment { first_entry: EntryId(first), bookies: ids(letters) };
         let segments: Vec<Segment> = (0..).zip(ensembles.split(' ')).map(segment).collect();
         let metadata = LedgerMetadata {
             ensemble_size: segments[0].bookies.len() as u32,
             write_quorum,
-            ack_quorum: write_quorum,
-            state: LedgerState::Open,
+            ack_quorum,
+            state,
             segments,
             digest: None,
             password: None,
@@ -133,7 +139,7 @@ mod tests {
             custom: Vec::new(),
             creator_token: None,
         };
-        let [writable, read_only] = [writable, read_only].map(|letters| ids(letters).into_iter().collect());
+        let [writable, read_only] = running.map(|letters| ids(letters).into_iter().collect());
         let registered = Registered { writable, read_only };
         assert_eq!(need(&metadata, &"x".into(), &registered), expected, "{ensembles} {registered:?}");
     }
@@ -152,5 +158,15 @@ mod tests {
         check("abx", 2, ["acd", ""], Need::ThisBookie);
         check("abcx", 2, ["acde", ""], Need::Copy);
         check("ax bx ac", 2, ["ac", ""], Need::ThisBookie);
+    }
+
+    #[test]
+    fn an_open_ledger_cannot_do_without_an_ack_quorum() {
+        let (open, closed) = (|| LedgerState::Open, LedgerState::Closed { last_entry: EntryId(9), length: 9 });
+        check_in(open(), "ax", [2, 1], ["abx", ""], Need::ThisBookie);
+        check_in(open(), "ax ab", [2, 1], ["abx", ""], Need::Copy);
+        check_in(closed, "ax", [2, 1], ["abx", ""], Need::Copy);
+        check_in(open(), "abx", [3, 2], ["abc", ""], Need::Copy);
+        check_in(open(), "abx", [3, 2], ["acd", ""], Need::ThisBookie);
     }
 }
