@@ -400,6 +400,11 @@ impl Ledgers {
         self.config.quorums
     }
 
+    /// The store of the ledgers' metadata, in which the bookies register.
+    pub fn store(&self) -> &Arc<dyn MetadataStore> {
+        &self.store
+    }
+
     pub(crate) fn bookies(&self) -> &dyn Bookies {
         &*self.bookies
     }
