@@ -25,6 +25,20 @@ async function pressWithKeyboard(name) {
   await page.keyboard.press("Enter");
 }
 
+/** Opens a page of another port, which fails to frame the console and posts a form. Returns the response and the tab. */
+async function postFormFromAnotherSite(path) {
+  const html = `<iframe src="${url}/console/"></iframe>
+    <form method="post" action="${url}/admin/v2/persistent/public/default/${path}"><button>Send</button></form>`;
+  const site = createServer((_, response) => response.setHeader("Content-Type", "text/html").end(html)).listen(0, "127.0.0.1").unref();
+  await once(site, "listening");
+  const other = await page.context().newPage();
+  const refusal = other.waitForEvent("console", (line) => line.text().includes("frame-ancestors 'none'"));
+  await Promise.all([refusal, other.goto(`http://127.0.0.1:${site.address().port}/`)]);
+  const [response] = await Promise.all([other.waitForResponse(/skip_all/), press("Send", other)]);
+  // The tab stays open: Playwright can hang when it closes one that is navigating.
+  return [response, other];
+}
+
 const everyday = {
   async "the files are small and have a strict policy"() {
     const files = [];
@@ -169,17 +183,9 @@ const everyday = {
 
   async "a page of another site can neither post a form nor frame the console"() {
     const before = await backlog("orders", "billing");
-    const html = `<iframe src="${url}/console/"></iframe>
-      <form method="post" action="${url}/admin/v2/persistent/public/default/orders/subscription/billing/skip_all"><button>Send</button></form>`;
-    const site = createServer((_, response) => response.setHeader("Content-Type", "text/html").end(html)).listen(0, "127.0.0.1").unref();
-    await once(site, "listening");
-    const other = await page.context().newPage();
-    const refusal = other.waitForEvent("console", (line) => line.text().includes("frame-ancestors 'none'"));
-    await Promise.all([refusal, other.goto(`http://127.0.0.1:${site.address().port}/`)]);
-    const [response] = await Promise.all([other.waitForResponse(/skip_all/), press("Send", other)]);
+    const [response, other] = await postFormFromAnotherSite("orders/subscription/billing/skip_all");
     assert.equal(response.status(), 403);
     assert.ok(before > 0 && (await backlog("orders", "billing")) === before);
-    // The tab stays open: Playwright can hang when it closes one that is navigating.
     await see("may not post a form", other);
   },
 
@@ -317,13 +323,13 @@ const operating = {
 const guarded = {
   async "a bad token is refused with a reason"() {
     await open("");
-    for (const [token, reason] of [["", "Paste a token"], [values[1], "not valid"]]) {
+    for (const [token, reason] of [["", "Paste a token"], ["a.b.c", "not valid"], [values[1], "not valid"]]) {
       await main.getByLabel("Token").fill(token);
       await page.keyboard.press("Enter");
       await see(reason);
       assert.equal(await page.evaluate(() => document.activeElement.name), "token");
     }
-    assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+    assert.deepEqual([await page.evaluate(() => sessionStorage.length + localStorage.length), await page.context().cookies()], [0, []]);
   },
 
   async "a role sees its namespace and no other"() {
@@ -337,11 +343,29 @@ const guarded = {
     await see("GET_TOPICS");
   },
 
-  async "the token is only in the tab's storage, until the user signs out"() {
-    assert.ok(!(await page.evaluate(() => location.href + document.cookie + JSON.stringify(localStorage))).includes(values[0]));
+  async "the token is in no URL, storage or cookie"() {
+    const readable = await page.evaluate(() => location.href + document.cookie + JSON.stringify([localStorage, sessionStorage]));
+    const cookies = await page.context().cookies();
+    assert.ok(!(readable + JSON.stringify(cookies)).includes(values[0].split(".")[2]));
+    assert.deepEqual(cookies.map(({ httpOnly, sameSite }) => [httpOnly, sameSite]), [[true, "Strict"]]);
+    assert.ok(!readable.includes(cookies[0].value));
+    assert.equal(await page.evaluate(async () => (await fetch("/admin/v2/console")).status), 401, "the cookie alone is no credential");
+  },
+
+  async "a form of another site cannot use the session"() {
+    const [response] = await postFormFromAnotherSite("visible/subscription/audit/skip_all");
+    assert.match(await response.request().headerValue("cookie"), /^hulse-session-/);
+    assert.equal(response.status(), 403);
+  },
+
+  async "a session outlasts a restart, and a second tab shares it until the user signs out"() {
+    await askFor("restart");
+    const second = await page.context().newPage();
+    await second.goto(`${url}/console/#/topics?namespace=public/default`);
+    await see("visible", second);
     await press("Sign out", page);
-    await main.getByLabel("Token").waitFor();
-    assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+    await Promise.all([page, second].map((tab) => tab.getByLabel("Token").waitFor()));
+    assert.deepEqual([await page.evaluate(() => localStorage.length), await page.context().cookies()], [0, []]);
   },
 };
 

@@ -130,7 +130,15 @@ def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
     assert server.call("PUT", f"{TOPICS}/visible")[0] == 204
     assert server.call("PUT", "/admin/v2/namespaces/public/other")[0] == 204
     assert server.call("POST", "/admin/v2/namespaces/public/default/permissions/reader", ["consume"])[0] == 204
-    browse("guarded", server, token("reader"), token("reader", seconds=-600))
+
+    def restart():
+        server.stop()
+        server.start()
+
+    browse("guarded", server, token("reader"), token("reader", seconds=-600), restart=restart)
+    records = [line for line in server.log_text().splitlines() if "/console/session" in line and "audit" in line]
+    assert any('"DELETE"' in line and '"reader"' in line for line in records)
+    assert token("reader").split(".")[2] not in server.log_text()
 
     server.headers = {}
     assert server.call("GET", "/console/")[0] == 200

@@ -55,6 +55,7 @@ keys! {
     "advertisedAddress" advertised_address: Host = "", "host", "Host name or IP address that the broker advertises to clients and other brokers. If empty, this machine's host name or the bind address is used.";
     "transactionCoordinatorEnabled" transactions: bool = "false", "", "Allow clients to produce and acknowledge messages in transactions. Must be the same on all brokers.";
     "webSocketServiceEnabled" web_sockets: bool = "false", "", "Serve producers, consumers and readers over WebSockets, under /ws on the HTTP port.";
+    "consoleOpenToEveryone" console_open_to_everyone: bool = "false", "", "Serve the web console to other machines although authentication is off. The REST API is open to them either way. Not in Pulsar.";
     "managedLedgerDefaultEnsembleSize" ensemble_size: AtLeastOne = "2", "bookies", "Default ensemble size: the number of bookies over which the entries of a ledger are spread.";
     "managedLedgerDefaultWriteQuorum" write_quorum: AtLeastOne = "2", "bookies", "Default write quorum: the number of bookies to which each entry is written. At most the ensemble size.";
     "managedLedgerDefaultAckQuorum" ack_quorum: AtLeastOne = "2", "bookies", "Default ack quorum: the number of bookies that must store an entry before its producer gets a receipt. At most the write quorum.";

@@ -126,6 +126,7 @@ async fn serve(
         is_standalone: false,
         load_balancer: Some(load_balancer.clone()),
         web_sockets: keys.web_sockets,
+        is_console_open: keys.console_open_to_everyone,
         transactions: keys.transactions,
         offloading,
         tracing: tracing.clone(),

@@ -113,6 +113,8 @@ pub(crate) struct Deployment {
     /// `None` for a standalone broker.
     pub(crate) load_balancer: Option<LoadBalancerKeys>,
     pub(crate) web_sockets: bool,
+    /// Whether other machines get the console although authentication is off.
+    pub(crate) is_console_open: bool,
     pub(crate) transactions: bool,
     pub(crate) offloading: Offloading,
     pub(crate) tracing: TracingKeys,
@@ -403,6 +405,7 @@ impl Frontend {
             .transpose()?;
         let listener_stats: Vec<_> = listeners.iter().map(PulsarListener::stats_source).collect();
         let settings = Settings {
+            is_console_local_only: admin_authentication.is_none() && !deployment.is_console_open,
             authentication: admin_authentication,
             token_issuing,
             broker_client: ports.between_brokers,

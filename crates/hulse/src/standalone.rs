@@ -116,6 +116,8 @@ async fn serve(
         is_standalone: true,
         load_balancer: None,
         web_sockets: keys.web_sockets,
+        // Other machines reach it only if the user has changed `bindAddress`.
+        is_console_open: true,
         transactions: keys.transactions,
         offloading: offloading.clone(),
         tracing,

@@ -1,13 +1,23 @@
-// Requests to the REST API of the server that served the page, with the user's token.
+// Requests to the REST API of the server that served the page, in the user's session.
 
 /** @typedef {any} Json A value in one of the formats of Pulsar's REST API. */
 
-const TOKEN = "hulse.token";
+const SESSION = "hulse.session";
 
-export const token = {
-  get: () => sessionStorage.getItem(TOKEN),
-  set: (/** @type {string} */ value) => sessionStorage.setItem(TOKEN, value),
-  clear: () => sessionStorage.removeItem(TOKEN),
+/** The page's half of the session. The other is a cookie that scripts cannot read, and neither is of use alone. */
+export const session = {
+  csrf: () => localStorage.getItem(SESSION),
+  /** Sends the token once. The page does not keep it. @param {string} token */
+  async start(token) {
+    // Naming the method keeps an invalid token from getting the anonymous role.
+    const response = await request("POST", "console/session", undefined, { Authorization: `Bearer ${token}`, "X-Pulsar-Auth-Method-Name": "token" });
+    localStorage.setItem(SESSION, (await response.json()).csrf);
+  },
+  /** Also ends the session if the server cannot be asked to delete the cookie. */
+  end: () => request("DELETE", "console/session").catch(() => null).then(session.forget),
+  forget: () => localStorage.removeItem(SESSION),
+  /** @param {() => void} listener Is called when another tab signs in or out. */
+  onChange: (listener) => addEventListener("storage", ({ key }) => key === SESSION && listener()),
 };
 
 /** What the server offers. The frame asks once, before the first page. */
@@ -29,12 +39,12 @@ export class ApiError extends Error {
  * @param {string} method
  * @param {string} path Absolute, or relative to `/admin/v2/`.
  * @param {Json} [body]
+ * @param {Record<string, string>} [moreHeaders]
  */
-export async function request(method, path, body) {
+export async function request(method, path, body, moreHeaders) {
   // A browser resolves these segments, so the request would reach another resource.
   if (/(^|\/)\.\.?(\/|\?|$)/.test(path)) throw new ApiError("refused", "A browser cannot address the names . and ..");
-  const headers = new Headers();
-  if (token.get()) headers.set("Authorization", `Bearer ${token.get()}`);
+  const headers = new Headers({ "X-Hulse-CSRF": session.csrf() ?? "none", ...moreHeaders });
   // The server refuses a POST that looks like the form of another site, which a reverse proxy could make of this one.
   if (method !== "GET") headers.set("Content-Type", "application/json");
   const response = await fetch(path.startsWith("/") ? path : `/admin/v2/${path}`, {
@@ -43,6 +53,8 @@ export async function request(method, path, body) {
     body: JSON.stringify(body),
     cache: "no-store",
     redirect: "manual",
+    // Under the page's own policy, a browser may send `Origin: null`.
+    referrerPolicy: "same-origin",
     // A page may have to delete something while its tab is being closed.
     keepalive: method === "DELETE",
     signal: method === "GET" ? AbortSignal.timeout(30_000) : null,

@@ -2,7 +2,7 @@
 //
 // A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
 
-import { ApiError, get, getIfAvailable, parseTopic, request, server, token } from "./api.js";
+import { ApiError, get, getIfAvailable, parseTopic, server, session } from "./api.js";
 import { clock } from "./format.js";
 import { access } from "./pages/access.js";
 import { bookie } from "./pages/bookie.js";
@@ -92,6 +92,13 @@ async function showPage() {
   main.focus({ preventScroll: true });
 }
 
+/** What the server offers can depend on who asks. */
+function showPageAfresh() {
+  server.isKnown = false;
+  document.querySelector("dialog")?.close();
+  return showPage();
+}
+
 /** @param {() => Promise<Child>} render @param {number} everyMs @param {AbortSignal} signal */
 async function live(render, everyMs, signal) {
   const region = stack(await render());
@@ -137,7 +144,7 @@ async function explain(error, params) {
   if (is(error, "elsewhere")) {
     const url = await ownerUrl(params);
     const there = url ? h("a", { href: `${url}/console/${location.hash}` }, `Open this page at ${url}`) : link("See all brokers", "brokers");
-    return notice("warn", "Another broker serves this", "The console sends your token only to the broker that you opened it on. ", there);
+    return notice("warn", "Another broker serves this", "The console talks only to the broker that you opened it on. ", there);
   }
   return notice("bad", is(error, "missing") ? "Not found" : "The request failed", reasonOf(error));
 }
@@ -157,11 +164,12 @@ function showFrame() {
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: icon })), title));
   patch(element("header nav"), h("nav", { "aria-label": "Pages" }, items));
   const signOut = () => {
-    token.clear();
-    showPage();
+    // Pages clean up when they are left, for which they still need the session.
+    visit.abort();
+    session.end().then(showPageAfresh);
   };
-  const session = token.get() ? button("Sign out", signOut) : [badge("Open without signing in", "warn"), button("Use a token", showSignIn)];
-  patch(element("#session"), h("div", { id: "session" }, server.readOnly && badge("Read-only"), button("Light or dark", switchTheme), !isSignedOut && session));
+  const account = session.csrf() ? button("Sign out", signOut) : [badge("Open without signing in", "warn"), button("Use a token", showSignIn)];
+  patch(element("#session"), h("div", { id: "session" }, server.readOnly && badge("Read-only"), button("Light or dark", switchTheme), !isSignedOut && account));
 }
 
 function showSignIn() {
@@ -169,7 +177,6 @@ function showSignIn() {
   document.querySelector("dialog")?.close();
   const failure = h("div", { role: "alert" });
   const fail = (/** @type {string} */ reason) => {
-    token.clear();
     failure.replaceChildren(h("p", { class: "notice bad" }, reason));
     form.querySelector("input")?.focus();
   };
@@ -177,17 +184,17 @@ function showSignIn() {
     event.preventDefault();
     const given = valuesOf(form).token.trim();
     if (!/^[!-~]+$/.test(given)) return fail("Paste a token. It is one word of letters, digits and punctuation.");
-    token.set(given);
-    await request("GET", "brokers/version").then(showPage, (error) => fail(reasonOf(error)));
+    await session.start(given).then(showPageAfresh, (error) => fail(reasonOf(error)));
   };
   const form = h("form", { class: "card stack sign-in", onsubmit },
     h("h1", {}, "Sign in"),
-    muted("Use the same token as your clients. The console can do only what its role may do, and forgets it when you close this tab."),
+    muted("Use the same token as your clients. The console can do only what its role may do, and keeps you signed in for at most 12 hours."),
     input("Token", "token", { type: "password" }), failure, h("button", { class: "primary" }, "Sign in"));
   main.replaceChildren(form);
   main.removeAttribute("aria-busy");
   document.title = "Sign in · Hulse";
-  if (token.get()) fail("The token is no longer valid. Sign in again.");
+  if (session.csrf()) fail("The session has ended. Sign in again.");
+  session.forget();
   isSignedOut = true;
   showFrame();
   form.querySelector("input")?.focus();
@@ -206,4 +213,5 @@ addEventListener("hashchange", () => {
   scrollTo(0, 0);
   showPage();
 });
+session.onChange(showPageAfresh);
 showPage();

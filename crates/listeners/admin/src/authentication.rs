@@ -1,4 +1,4 @@
-//! Authentication of HTTP requests. It runs before all other middleware and attaches a [`Caller`] to the request.
+//! Authentication of HTTP requests. It runs before any route and attaches a [`Caller`] to the request.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct Authentication {
 }
 
 /// The header in which Pulsar's clients name their authentication method. If it is present, no other method is tried.
-const METHOD: &str = "x-pulsar-auth-method-name";
+pub(crate) const METHOD: &str = "x-pulsar-auth-method-name";
 /// The header in which a proxy names the original principal.
 const ORIGINAL: &str = "x-original-principal";
 

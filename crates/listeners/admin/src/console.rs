@@ -8,18 +8,22 @@ use std::io::Write as _;
 use std::sync::OnceLock;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flate2::write::GzEncoder;
 use flate2::{Compression, Crc};
+use http_server::PeerInfo;
 
 use crate::reply::Refusal;
-use crate::{Admin, sql};
+use crate::{Admin, console_session, sql};
 
 /// Allows only the console's own files and requests to its own origin, and forbids HTML from strings.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+const LOCAL_ONLY: &str = "This broker has no authentication, so its console opens only on the broker's own machine or \
+    through a forwarded port. Enable authentication, or set consoleOpenToEveryone=true.\n";
 
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("../console/", $name)))),*] };
@@ -57,11 +61,25 @@ impl Compressed {
 }
 
 /// Middleware that answers requests for the console's files and passes on all others.
-pub(crate) async fn serve_files(request: Request, next: Next) -> Response {
+pub(crate) async fn serve_files(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
     let Some(index) = file_at(request.uri().path()).filter(|_| is_read) else {
         return next.run(request).await;
     };
+    let peer = request.extensions().get::<PeerInfo>();
+    let remote = peer.filter(|peer| !peer.address.ip().to_canonical().is_loopback());
+    if remote.is_some() && admin.settings().is_console_local_only {
+        return (StatusCode::FORBIDDEN, LOCAL_ONLY).into_response();
+    }
+    let mut response = file(index, request.headers());
+    // A browser applies this to all ports of the host, which on `localhost` would break a developer's other servers.
+    if remote.is_some_and(|remote| remote.is_encrypted) {
+        response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=86400"));
+    }
+    response
+}
+
+fn file(index: usize, request_headers: &HeaderMap) -> Response {
     let (name, content) = FILES[index];
     let Compressed { gzip, etag } = COMPRESSED[index].get_or_init(|| Compressed::of(content));
     let content_type = match name.rsplit('.').next() {
@@ -80,9 +98,9 @@ pub(crate) async fn serve_files(request: Request, next: Next) -> Response {
         (header::ETAG, etag.as_str()),
         (header::VARY, "accept-encoding"),
     ];
-    if items(request.headers(), header::IF_NONE_MATCH).any(|known| known == etag) {
+    if items(request_headers, header::IF_NONE_MATCH).any(|known| known == etag) {
         (StatusCode::NOT_MODIFIED, headers).into_response()
-    } else if items(request.headers(), header::ACCEPT_ENCODING).any(is_gzip) {
+    } else if items(request_headers, header::ACCEPT_ENCODING).any(is_gzip) {
         (headers, [(header::CONTENT_ENCODING, "gzip")], gzip.as_slice()).into_response()
     } else {
         (headers, content).into_response()
@@ -94,8 +112,8 @@ pub(crate) async fn serve_files(request: Request, next: Next) -> Response {
 /// A browser adds the header `Origin` to each request that is not a GET or HEAD, and no script can remove it. The tools
 /// and other brokers do not send it.
 pub(crate) async fn refuse_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
-    // A statement of the query page is posted, but can only read.
-    let is_change = !request.method().is_safe() && request.uri().path() != sql::ROOT;
+    // A statement of the query page is posted, but can only read. Signing in and out changes only the browser.
+    let is_change = !request.method().is_safe() && ![sql::ROOT, console_session::PATH].contains(&request.uri().path());
     if admin.settings().is_console_read_only && is_change && request.headers().contains_key(header::ORIGIN) {
         let reason = "the console is read-only (consoleReadOnly=true): make the change with `hulse admin`";
         return Refusal::new(StatusCode::FORBIDDEN, reason).into_response();

@@ -27,7 +27,8 @@
 //! - To change the V1 paths, whose names contain a cluster, start in `v1_paths`.
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
 //!   `broker_stats`.
-//! - To change the web console, start in `console/app.js` of this crate. The module `console` embeds its files.
+//! - To change the web console, start in `console/app.js` of this crate. The module `console` embeds its files, and
+//!   `console_session` signs its users in.
 //! - To change the log lines that are kept for the console, start in `recent_log`.
 //! - To change the health check, start in `health`.
 //! - To change publishing over REST, start in `producing`.
@@ -45,6 +46,7 @@ mod clusters;
 mod compaction;
 mod console;
 mod console_figures;
+mod console_session;
 mod cross_site;
 mod delayed_messages;
 mod extension;
@@ -159,6 +161,8 @@ pub struct Settings {
     pub sql: Option<SqlService>,
     /// Whether changes from browsers are refused (`consoleReadOnly`).
     pub is_console_read_only: bool,
+    /// Whether the console's files are served only over the loopback interface (`consoleOpenToEveryone`).
+    pub is_console_local_only: bool,
     /// `None` if super-users cannot create tokens (`consoleJwtMaxSeconds`).
     pub token_issuing: Option<TokenIssuing>,
     /// `None` disables authentication.
@@ -299,6 +303,7 @@ fn routes() -> Routes {
         .merge(metrics::routes())
         .merge(log_filter::routes())
         .merge(console_figures::routes())
+        .merge(console_session::routes())
         .merge(bookie_figures::routes())
         .merge(bookie_changes::routes())
         .merge(recent_log::routes())
@@ -320,6 +325,7 @@ fn router(admin: Admin) -> Router {
         .layer(middleware::from_fn_with_state(admin.clone(), audit::log_changes))
         .layer(middleware::from_fn(redirect::set_location))
         // The layer that is added last sees a request first.
-        .layer(middleware::from_fn_with_state(admin, authentication::authenticate))
-        .layer(middleware::from_fn(console::serve_files))
+        .layer(middleware::from_fn_with_state(admin.clone(), authentication::authenticate))
+        .layer(middleware::from_fn(console_session::resume))
+        .layer(middleware::from_fn_with_state(admin, console::serve_files))
 }

@@ -49,6 +49,7 @@ pub fn targets() -> Vec<Target> {
     let native = br#"{"fileDescriptorSet":"","rootMessageTypeName":"a.B"}"#;
     let key_value = b"\0\0\0\x05\"int\"\0\0\0\x06\"long\"";
     vec![
+        target!(admin::console_session, "a=b; hulse-session-1=BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc\nAAAAAAAAAAAAAAAAAAAAAAAA"),
         target!(admin::multipart_form,
             "multipart/form-data; boundary=x\n--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--x--\r\n"),
         target!(authentication::certificate_common_name, certificate()),

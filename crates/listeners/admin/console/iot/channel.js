@@ -1,6 +1,6 @@
 // A session of the WebSocket API that is opened again after it was lost. Unlike the REST API, it reaches the topics of every broker.
 
-import { ApiError, request, token } from "../api.js";
+import { ApiError, request, session } from "../api.js";
 
 const RETRY_MS = 1000;
 /** A refusal is unlikely to pass soon, and the server logs it. */
@@ -70,7 +70,7 @@ export class Channel {
     if (closings !== this.#closings || document.hidden) return;
     const url = new URL(this.#path, location.origin.replace(/^http/, "ws"));
     // A browser cannot set headers on a WebSocket.
-    if (token.get()) url.searchParams.set("token", token.get() ?? "");
+    url.searchParams.set("csrf", session.csrf() ?? "none");
     const socket = new WebSocket(url);
     const isAccepted = await new Promise((resolve) => {
       socket.onopen = () => resolve(true);
