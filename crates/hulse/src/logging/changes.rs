@@ -22,8 +22,8 @@ struct Shared {
     handle: reload::Handle<EnvFilter, Registry>,
     /// The filter that the process started with.
     initial: String,
-    /// Whether the initial filter lets audit lines through. A change cannot turn them off then.
-    has_audit: bool,
+    /// The directives for the audit lines that the initial filter lets through. A change cannot turn those off.
+    audit: String,
     change: Mutex<Option<Change>>,
 }
 
@@ -37,8 +37,11 @@ struct Change {
 impl ChangeableFilter {
     /// Call this once the subscriber with the filter `initial` is installed.
     pub(super) fn new(handle: reload::Handle<EnvFilter, Registry>, initial: String) -> Self {
-        let has_audit = tracing::enabled!(target: "audit", Level::INFO);
-        Self(Arc::new(Shared { handle, initial, has_audit, change: Mutex::new(None) }))
+        let changes = if tracing::enabled!(target: "audit", Level::INFO) { ",audit=info" } else { "" };
+        let views =
+            if tracing::enabled!(target: "audit::messages", Level::INFO) { ",audit::messages=info" } else { "" };
+        let audit = [changes, views].concat();
+        Self(Arc::new(Shared { handle, initial, audit, change: Mutex::new(None) }))
     }
 
     fn apply(&self, filter: EnvFilter, change: Option<Change>) {
@@ -62,7 +65,7 @@ impl Log for ChangeableFilter {
     }
 
     fn change(&self, filter: &str, duration: Duration) -> Result<(), String> {
-        let parsed = EnvFilter::new(effective(filter, self.0.has_audit)?);
+        let parsed = EnvFilter::new(effective(filter, &self.0.audit)?);
         info!(target: "audit", filter, seconds = duration.as_secs(), "the log filter is changed");
         let this = self.clone();
         let timer = tokio::spawn(async move {
@@ -81,7 +84,7 @@ impl Log for ChangeableFilter {
 }
 
 /// Checks a caller's filter, and returns the directives that apply for it.
-fn effective(filter: &str, has_audit: bool) -> Result<String, String> {
+fn effective(filter: &str, audit: &str) -> Result<String, String> {
     let is_level = |text: &str| ["off", "error", "warn", "info", "debug", "trace"].contains(&text);
     let is_target =
         |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c));
@@ -98,5 +101,5 @@ fn effective(filter: &str, has_audit: bool) -> Result<String, String> {
         }
     }
     let quiet = QUIET_LIBRARIES.map(|name| format!(",{name}=error")).concat();
-    Ok(format!("{}{quiet}{}", with_current_targets(filter), if has_audit { ",audit=info" } else { "" }))
+    Ok(format!("{}{quiet}{audit}", with_current_targets(filter)))
 }

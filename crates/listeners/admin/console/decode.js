@@ -1,6 +1,7 @@
 // Turns a stored entry, as the REST API returns it, into its messages, and a payload into text.
 
 import { Reader, hex, readAvro } from "./avro.js";
+import { MASK, hasMasks, isJson, maskText } from "./mask.js";
 
 /** @typedef {import("./api.js").Json} Json */
 /**
@@ -11,7 +12,8 @@ import { Reader, hex, readAvro } from "./avro.js";
  * @property {Uint8Array} payload
  * @property {boolean} isNull
  */
-/** @typedef {{format: string, text: string, isCut: boolean}} Decoded */
+/** @typedef {Record<string, string | undefined>} Metadata Of an entry, by the names of Pulsar's headers without `x-pulsar-`. */
+/** @typedef {{format: string, text: string, isCut: boolean, whole: string}} Decoded `whole` is `text` before it was cut. */
 
 const MAX_CHARACTERS = 16_384;
 const MAX_HEX_BYTES = 1024;
@@ -19,20 +21,21 @@ const MAX_HEX_BYTES = 1024;
 /** @param {Uint8Array} bytes */
 const utf8 = (bytes) => new TextDecoder().decode(bytes);
 
-/** The header `x-pulsar-NAME`. Browsers read headers as Latin-1, but the server writes UTF-8. @param {Headers} headers @param {string} name */
-export function header(headers, name) {
-  const value = headers.get(`x-pulsar-${name}`);
-  return value === null ? undefined : utf8(Uint8Array.from(value, (character) => character.charCodeAt(0)));
+/** @param {string} base64 */
+export function bytesOf(base64) {
+  const characters = atob(base64);
+  const bytes = new Uint8Array(characters.length);
+  for (let index = 0; index < bytes.length; index++) bytes[index] = characters.charCodeAt(index);
+  return bytes;
 }
 
 /** Unpacks a batch. One that is encrypted or malformed stays a single message.
- * @param {Headers} headers @param {Uint8Array} payload @returns {Message[]} */
-export function messagesOf(headers, payload) {
-  const id = header(headers, "message-id") ?? "";
-  const properties = JSON.parse(header(headers, "property") ?? "{}");
-  const whole = { id, key: header(headers, "partition-key"), properties, payload, isNull: header(headers, "null-value") === "true" };
-  const count = Number(header(headers, "num-batch-message") ?? 0);
-  if (count <= 0 || header(headers, "is-encrypted") === "true") return [whole];
+ * @param {Metadata} entry @param {Uint8Array} payload @returns {Message[]} */
+export function messagesOf(entry, payload) {
+  const id = entry["message-id"] ?? "";
+  const whole = { id, key: entry["partition-key"], properties: JSON.parse(entry.property ?? "{}"), payload, isNull: entry["null-value"] === "true" };
+  const count = Number(entry["num-batch-message"] ?? 0);
+  if (count <= 0 || entry["is-encrypted"] === "true") return [whole];
   try {
     const [reader, messages] = [new Reader(payload), /** @type {Message[]} */ ([])];
     while (messages.length < count) {
@@ -80,11 +83,21 @@ const PRIMITIVES = {
   TIMESTAMP: (reader) => new Date(Number(reader.view(8).getBigInt64(0))).toISOString(),
 };
 
-/** Decodes by the schema if it can, or else as text, or else shows the bytes.
+/** What stands for a payload in which masked fields cannot be found. @type {Decoded} */
+export const MASKED_WHOLE = { format: "Masked as a whole, because its fields cannot be told apart", text: MASK, isCut: false, whole: MASK };
+
+/** Whether `decode` knows where the fields of this type of schema are. @param {string} type */
+export const isDecodable = (type) => ["AVRO", "JSON", "STRING", "BYTES", "NONE"].includes(type) || Object.hasOwn(PRIMITIVES, type);
+
+/** Decodes by the schema if it can, or else as text, or else shows the bytes. Masked fields are not in the result.
  * @param {Uint8Array} payload @param {{type: string, data: string} | null} schema @returns {Decoded} */
 export function decode(payload, schema) {
   /** @type {(format: string, text: string) => Decoded} */
-  const cut = (format, text) => ({ format, text: text.slice(0, MAX_CHARACTERS), isCut: text.length > MAX_CHARACTERS });
+  const cut = (format, text) => {
+    const whole = maskText(text);
+    if (whole === MASK && text !== MASK) return MASKED_WHOLE;
+    return { format, text: whole.slice(0, MAX_CHARACTERS), isCut: whole.length > MAX_CHARACTERS, whole };
+  };
   let remark = "";
   try {
     if (schema?.type === "AVRO") return cut("Avro", JSON.stringify(readAvro(JSON.parse(schema.data), payload)));
@@ -93,8 +106,9 @@ export function decode(payload, schema) {
     remark = ` (not decoded as ${schema?.type}: ${error instanceof Error ? error.message : error})`;
   }
   const text = asText(payload);
+  if (hasMasks() && (remark || text === undefined)) return MASKED_WHOLE;
   if (text !== undefined) return cut((isJson(text) ? "JSON" : "Text") + remark, text);
-  return { format: `Bytes${remark}`, text: hex(payload.subarray(0, MAX_HEX_BYTES)), isCut: payload.length > MAX_HEX_BYTES };
+  return { ...cut(`Bytes${remark}`, hex(payload.subarray(0, MAX_HEX_BYTES))), isCut: payload.length > MAX_HEX_BYTES };
 }
 
 /** @param {Uint8Array} payload */
@@ -104,15 +118,6 @@ function asText(payload) {
     return new TextDecoder("utf-8", { fatal: true }).decode(payload);
   } catch {
     return undefined;
-  }
-}
-
-/** @param {string} text */
-function isJson(text) {
-  try {
-    return typeof JSON.parse(text) === "object";
-  } catch {
-    return false;
   }
 }
 

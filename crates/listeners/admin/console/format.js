@@ -30,8 +30,17 @@ export function duration(seconds) {
 /** @param {number} unixMs 0 means never. */
 export const ago = (unixMs) => (unixMs > 0 ? `${duration((Date.now() - unixMs) / 1000)} ago` : "never");
 
-/** A time as `YYYY-MM-DD HH:MM:SS` in the browser's zone. @param {number | string} when */
-export const dateTime = (when) => new Date(when).toLocaleString("sv");
+/** A time as `YYYY-MM-DD HH:MM:SS`. @param {number | string} when @param {string} [timeZone] By default the browser's. */
+export const dateTime = (when, timeZone) => new Date(when).toLocaleString("sv", { timeZone });
+
+/** The Unix milliseconds at which the clocks of a zone show a time. @param {string} local As a date field gives it. @param {string} timeZone */
+export function instantOf(local, timeZone) {
+  const offsetAt = (/** @type {number} */ unixMs) => Date.parse(`${dateTime(unixMs, timeZone).replace(" ", "T")}Z`) - Math.floor(unixMs / 1000) * 1000;
+  const asUtc = Date.parse(`${local}Z`);
+  if (Number.isNaN(asUtc)) throw new Error(`"${local}" is not a time such as 2030-12-31T23:59:00.`);
+  // The second step corrects the first near a change of daylight saving time.
+  return asUtc - offsetAt(asUtc - offsetAt(asUtc));
+}
 
 /** A word of a shell command, quoted if necessary. @param {string} word */
 export const shellWord = (word) => (/^[\w:/.=-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);

@@ -1,4 +1,5 @@
-//! Audit logging: decides which requests are logged, so that operators can see who changed what.
+//! Audit logging: decides which requests are logged, so that operators can see who changed what. For who looked at
+//! messages, see `message_views`.
 
 use std::borrow::Cow;
 
@@ -8,8 +9,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http_server::AuditEvent;
 
-use crate::Admin;
 use crate::redirect::BrokerRedirect;
+use crate::{Admin, sql};
 
 /// Prefix of the paths that contain a configuration key and its new value.
 const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
@@ -19,7 +20,9 @@ const CONFIGURATION: &str = "/admin/v2/brokers/configuration/";
 pub(crate) async fn log_changes(State(admin): State<Admin>, request: Request, next: Next) -> Response {
     // Publishing is not administration, and a WebSocket URL may contain a token.
     let is_messaging = ["/topics/", "/ws/"].iter().any(|root| request.uri().path().starts_with(root));
-    if AuditEvent::is_read_only(request.method()) || is_messaging {
+    // A statement is posted, but only reads. It is logged as a view of messages.
+    let is_query = request.uri().path() == sql::ROOT;
+    if AuditEvent::is_read_only(request.method()) || is_messaging || is_query {
         return next.run(request).await;
     }
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();

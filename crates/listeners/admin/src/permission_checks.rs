@@ -14,9 +14,9 @@ use axum::routing::MethodRouter;
 use broker::api::{AuthorizationError, Domain, Resource};
 use futures_util::future::BoxFuture;
 
-use crate::Admin;
 use crate::path::PathParams;
 use crate::reply::Refusal;
+use crate::{Admin, message_views};
 
 /// One route: a method and path, the permission that it requires, and its handler.
 #[derive(Clone)]
@@ -27,6 +27,7 @@ pub(crate) struct RouteDeclaration {
     pub permission: Permission,
     /// The domain of the topic in the path.
     domain: Option<Domain>,
+    shows_messages: bool,
     handler: ErasedHandler,
 }
 
@@ -37,7 +38,7 @@ pub(crate) struct Routes(Vec<RouteDeclaration>);
 
 /// The methods of one path, each with its permission and handler.
 #[derive(Default)]
-pub(crate) struct Endpoint(Vec<(&'static str, Permission, ErasedHandler)>);
+pub(crate) struct Endpoint(Vec<RouteDeclaration>);
 
 macro_rules! methods {
     ($($method:ident $name:literal)*) => {$(
@@ -48,15 +49,15 @@ macro_rules! methods {
 
         impl Endpoint {$(
             pub(crate) fn $method<T: 'static>(mut self, permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
-                self.0.push(($name, permission, erased(handler)));
+                self.0.push(RouteDeclaration::new($name, permission, erased(handler)));
                 self
             }
         )*}
 
         impl RouteDeclaration {
             fn add_to(self, methods: MethodRouter<Admin>) -> MethodRouter<Admin> {
-                let handler = guarded(self.permission, self.domain, self.handler);
-                match self.method {
+                let (method, handler) = (self.method, guarded(self));
+                match method {
                     $($name => methods.$method(handler),)*
                     _ => methods.merge(axum::routing::any(handler)),
                 }
@@ -69,7 +70,21 @@ methods! { get "GET" post "POST" put "PUT" delete "DELETE" }
 
 /// An endpoint that handles every HTTP method.
 pub(crate) fn any<T: 'static>(permission: Permission, handler: impl Handler<T, Admin>) -> Endpoint {
-    Endpoint(vec![("*", permission, erased(handler))])
+    Endpoint(vec![RouteDeclaration::new("*", permission, erased(handler))])
+}
+
+impl RouteDeclaration {
+    fn new(method: &'static str, permission: Permission, handler: ErasedHandler) -> Self {
+        Self { method, path: String::new(), permission, domain: None, shows_messages: false, handler }
+    }
+}
+
+impl Endpoint {
+    /// Declares that the method that was added last returns the content of messages. See [`message_views`].
+    pub(crate) fn showing_messages(mut self) -> Endpoint {
+        self.0.last_mut().expect("an endpoint is created with a method").shows_messages = true;
+        self
+    }
 }
 
 impl Routes {
@@ -78,14 +93,7 @@ impl Routes {
     }
 
     pub(crate) fn route(mut self, path: &str, endpoint: Endpoint) -> Routes {
-        let declare = |(method, permission, handler)| RouteDeclaration {
-            method,
-            path: path.to_owned(),
-            permission,
-            domain: None,
-            handler,
-        };
-        self.0.extend(endpoint.0.into_iter().map(declare));
+        self.0.extend(endpoint.0.into_iter().map(|one| RouteDeclaration { path: path.to_owned(), ..one }));
         self
     }
 
@@ -130,16 +138,14 @@ fn erased<T: 'static>(handler: impl Handler<T, Admin>) -> ErasedHandler {
 
 /// Wraps a handler in the permission check. Before that check, only the names in the request's path are parsed.
 fn guarded(
-    permission: Permission,
-    domain: Option<Domain>,
-    handler: ErasedHandler,
+    RouteDeclaration { permission, domain, shows_messages, handler, .. }: RouteDeclaration,
 ) -> impl Fn(State<Admin>, Request) -> BoxFuture<'static, Response> + Clone + Send + Sync + 'static {
     move |State(admin), mut request: Request| {
         if let Some(domain) = domain {
             request.extensions_mut().insert(domain);
         }
         let handler = handler.clone();
-        Box::pin(async move {
+        let serve = move |admin: Admin, mut request: Request| async move {
             // No public endpoint parses a body.
             if permission == Permission::Public {
                 return handler(request, admin).await;
@@ -155,7 +161,12 @@ fn guarded(
                 Ok((request, _held_until_answered)) => handler(request, admin).await,
                 Err(refusal) => refusal.into_response(),
             }
-        })
+        };
+        if shows_messages {
+            Box::pin(message_views::audited(admin, request, serve))
+        } else {
+            Box::pin(serve(admin, request))
+        }
     }
 }
 

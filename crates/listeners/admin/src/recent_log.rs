@@ -1,7 +1,8 @@
 //! The newest log lines and audit records of this process, kept in memory for the web console. Pulsar does not have
 //! these endpoints.
 //!
-//! The two are kept apart, so that a verbose log displaces no audit record. Their lock is held only to copy bytes.
+//! Log lines, changes and views of messages are kept apart, so that none displaces another. Their locks are held only
+//! to copy bytes.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tracing::Level;
 
+use crate::message_views;
 use crate::permission_checks::{Routes, get};
 use crate::producing::now_ms;
 use crate::reply::{self, Answer, Refusal};
@@ -26,17 +28,24 @@ const DEFAULT_LIMIT: usize = 100;
 
 static LOG: Mutex<Ring> = Mutex::new(Ring::new());
 static AUDIT: Mutex<Ring> = Mutex::new(Ring::new());
+static VIEWS: Mutex<Ring> = Mutex::new(Ring::new());
 
 /// Keeps a line of the log, whose message is the field `message`. The caller has escaped and shortened the values.
 pub fn keep_log_line(level: Level, target: &str, fields: &[(&str, String)]) {
     let encoded = serde_json::to_vec(&(now_ms(), target, fields)).expect("numbers and strings always encode");
-    lock(if target == "audit" { &AUDIT } else { &LOG }).push(level, &encoded);
+    let ring = match target {
+        "audit" => &AUDIT,
+        message_views::TARGET => &VIEWS,
+        _ => &LOG,
+    };
+    lock(ring).push(level, &encoded);
 }
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/admin/v2/logs", get(Permission::SuperUser, logs))
         .route("/admin/v2/audit", get(Permission::SuperUser, audit))
+        .route("/admin/v2/audit/messages", get(Permission::SuperUser, views))
 }
 
 /// Encoded lines, oldest first. They share one buffer, so that they hold on to no other pages of the heap.
@@ -92,6 +101,10 @@ async fn logs(Query(query): Query<LineQuery>) -> Answer {
 
 async fn audit(Query(query): Query<LineQuery>) -> Answer {
     reply::confidential_json(page(&AUDIT, &query)?)
+}
+
+async fn views(Query(query): Query<LineQuery>) -> Answer {
+    reply::confidential_json(page(&VIEWS, &query)?)
 }
 
 /// Returns the newest lines that match, newest first.
@@ -165,7 +178,8 @@ impl Line {
             serde_json::from_slice(encoded).expect("`keep_log_line` has encoded it");
         let mut fields: Map<String, Value> = fields.into_iter().collect();
         let message = fields.remove("message").as_ref().and_then(Value::as_str).unwrap_or_default().to_owned();
-        let result = (target == "audit").then(|| match fields.get("status").and_then(Value::as_str) {
+        let is_audit = ["audit", message_views::TARGET].contains(&target.as_str());
+        let result = is_audit.then(|| match fields.get("status").and_then(Value::as_str) {
             Some("401" | "403") => Outcome::Denied,
             Some(status) if status.starts_with(['4', '5']) => Outcome::Failed,
             _ => Outcome::Ok,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use authorization::Permission;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::IntoResponse as _;
 use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -17,10 +18,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Bu
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use crate::Admin;
+use crate::message_views::Viewed;
 use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
 use crate::request::Body;
+use crate::{Admin, sql_tables};
 
 pub(crate) const ROOT: &str = "/admin/v2/sql";
 
@@ -69,7 +71,7 @@ struct Column {
 }
 
 pub(crate) fn routes() -> Routes {
-    Routes::new().route("/", get(Permission::Open, is_configured).post(Permission::Open, run))
+    Routes::new().route("/", get(Permission::Open, is_configured).post(Permission::Open, run).showing_messages())
 }
 
 async fn is_configured(State(admin): State<Admin>) -> Answer {
@@ -88,14 +90,17 @@ async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answ
         let _permit = RUNNING.acquire().await;
         service.query(token, &sql).await
     };
-    match tokio::time::timeout(MAX_TIME, query).await.unwrap_or_else(|late| Err(late.into())) {
+    let answer = match tokio::time::timeout(MAX_TIME, query).await.unwrap_or_else(|late| Err(late.into())) {
         Ok(Ok(table)) => reply::json(table),
         Ok(Err(message)) => Err(Refusal::new(StatusCode::BAD_REQUEST, message)),
         Err(error) => {
             let reason = format!("cannot reach the SQL server at {}: {error}", service.address);
             Err(Refusal::new(StatusCode::FAILED_DEPENDENCY, reason))
         }
-    }
+    };
+    let mut response = answer.into_response();
+    response.extensions_mut().insert(Viewed::Tables(sql_tables::named_in(&sql).join(", ")));
+    Ok(response)
 }
 
 impl SqlService {

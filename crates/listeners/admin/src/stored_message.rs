@@ -1,4 +1,5 @@
-//! Builds the response for a stored message, with its payload as the body and its metadata in headers.
+//! Builds the response for a stored message, with its payload as the body and its metadata in headers, and the
+//! JSON of a page of messages.
 
 use std::collections::BTreeMap;
 
@@ -6,25 +7,76 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use broker::api::{StoredMessage, iso_time};
+use broker::api::{Position, StoredMessage, iso_time};
 use prost::Message as _;
+use serde::Serialize;
 
 use crate::header_case;
-use crate::reply::{Answer, Refusal};
+use crate::message_views::Viewed;
+use crate::reply::{self, Answer, Refusal};
+
+/// A page ends with the entry that reaches this size.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Successive entries of a ledger, newest first.
+#[derive(Default, Serialize)]
+pub(crate) struct Page {
+    entries: Vec<PageEntry>,
+    #[serde(skip)]
+    messages: usize,
+    #[serde(skip)]
+    bytes: usize,
+}
+
+#[derive(Serialize)]
+struct PageEntry {
+    #[serde(skip)]
+    position: Position,
+    /// What a single message has in its headers. Of a repeated one, this has the last.
+    metadata: BTreeMap<&'static str, String>,
+    /// In Base64.
+    payload: String,
+}
+
+impl Page {
+    pub(crate) fn push(&mut self, message: &StoredMessage) {
+        let metadata: BTreeMap<_, _> = fields(message).0.into_iter().collect();
+        self.messages += message.metadata.num_messages_in_batch.map_or(1, |count| count.max(1) as usize);
+        self.bytes += message.payload.len() + metadata.values().map(String::len).sum::<usize>();
+        let payload = BASE64_STANDARD.encode(&message.payload);
+        self.entries.push(PageEntry { position: message.position, metadata, payload });
+    }
+
+    pub(crate) fn is_full(&self, max_messages: usize) -> bool {
+        self.messages >= max_messages || self.bytes >= PAGE_BYTES
+    }
+
+    /// Responds with 404 if the page is empty.
+    pub(crate) fn answer(self) -> Answer {
+        let ids = match &self.entries[..] {
+            [] => return Err(Refusal::not_found("Message id not found")),
+            [only] => only.position.to_string(),
+            [newest, .., oldest] => format!("{} to {}", oldest.position, newest.position),
+        };
+        let mut response = reply::confidential_json(self)?;
+        response.extensions_mut().insert(Viewed::Messages(ids));
+        Ok(response)
+    }
+}
 
 /// Responds with the message, or with 404 and the reason `missing` if there is none.
 pub(crate) async fn answer(message: Option<StoredMessage>, missing: &str) -> Answer {
     let Some(message) = message else { return Err(Refusal::new(StatusCode::NOT_FOUND, missing)) };
-    let headers = headers(&message);
+    let headers = fields(&message).into_headers();
     let mut response = (headers, message.payload).into_response();
+    response.extensions_mut().insert(Viewed::Messages(message.position.to_string()));
     header_case::apply_pulsar_case(&mut response).await;
     Ok(response)
 }
 
-fn headers(message: &StoredMessage) -> HeaderMap {
+fn fields(message: &StoredMessage) -> Fields {
     let metadata = &message.metadata;
-    let mut out = Headers(HeaderMap::new());
-    out.0.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let mut out = Fields(Vec::new());
     out.add("message-id", message.position);
     if !metadata.properties.is_empty() {
         let pairs = metadata.properties.iter().map(|pair| (pair.key.as_str(), pair.value.as_str()));
@@ -77,20 +129,28 @@ fn headers(message: &StoredMessage) -> HeaderMap {
     out.add_some("total-chunk-msg-size", metadata.total_chunk_msg_size);
     out.add_some("chunk-id", metadata.chunk_id);
     out.add_some("null-partition-key", metadata.null_partition_key);
-    out.0
+    out
 }
 
-/// Collects the `x-pulsar-*` headers of the response.
-struct Headers(HeaderMap);
+/// The metadata of a message, by the names of Pulsar's headers without `x-pulsar-`.
+struct Fields(Vec<(&'static str, String)>);
 
-impl Headers {
-    /// Adds the header `x-pulsar-{name}`. A value that is not valid in a header, such as a key with a line break, is
-    /// omitted.
-    fn add(&mut self, name: &'static str, value: impl ToString) {
-        let name = HeaderName::from_bytes(format!("x-pulsar-{name}").as_bytes());
-        if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.to_string().as_bytes())) {
-            self.0.append(name, value);
+impl Fields {
+    /// A value that is not valid in a header, such as a key with a line break, is omitted.
+    fn into_headers(self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        for (name, value) in self.0 {
+            let name = HeaderName::from_bytes(format!("x-pulsar-{name}").as_bytes());
+            if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
+                headers.append(name, value);
+            }
         }
+        headers
+    }
+
+    fn add(&mut self, name: &'static str, value: impl ToString) {
+        self.0.push((name, value.to_string()));
     }
 
     fn add_some(&mut self, name: &'static str, value: Option<impl ToString>) {

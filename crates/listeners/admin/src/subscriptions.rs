@@ -20,6 +20,8 @@ use crate::permission_checks::{Routes, delete, get, post, put, require};
 use crate::reply::{self, Answer, ForceQuery, Refusal};
 use crate::{Admin, producing, stored_message};
 
+const MAX_PAGE_MESSAGES: u16 = 100;
+
 pub(crate) fn routes() -> Routes {
     let topic = "/{tenant}/{namespace}/{topic}";
     let of_topic = |rest: &str| format!("{topic}/{rest}");
@@ -38,11 +40,12 @@ pub(crate) fn routes() -> Routes {
         .route(&subscription("/resetcursor/{number}"), post(Permission::Topic(Do::ResetCursor), reset_to_time))
         .route(&subscription("/expireMessages"), post(expiry, expire_through))
         .route(&subscription("/expireMessages/{number}"), post(expiry, expire))
-        .route(&subscription("/position/{number}"), get(peeking, peek))
+        .route(&subscription("/position/{number}"), get(peeking, peek).showing_messages())
         .route(&subscription("/analyzeBacklog"), post(Permission::Topic(Do::Consume), analyze_backlog))
-        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(peeking, message))
+        .route(&of_topic("ledger/{ledger}/entry/{entry}"), get(peeking, message).showing_messages())
+        .route(&of_topic("ledger/{ledger}/entries/{entry}"), get(peeking, message_page).showing_messages())
         .route(&of_topic("messageid/{number}"), get(peeking, message_id_by_time))
-        .route(&of_topic("examinemessage"), get(peeking, examine))
+        .route(&of_topic("examinemessage"), get(peeking, examine).showing_messages())
         .route(&of_topic("lastMessageId"), get(peeking, last_message_id))
         .route(&of_topic("backlogSize"), put(Permission::Topic(Do::GetBacklogSize), backlog_size))
         .route(&of_topic("internal-info"), get(Permission::Topic(Do::GetStats), stored_info))
@@ -343,6 +346,38 @@ async fn message(
     not_partitioned(&admin, &topic, "GetMessageById is not allowed on partitioned-topic").await?;
     stored_message::answer(admin.broker.message(&topic, Position::new(ledger, entry)).await?, "Message id not found")
         .await
+}
+
+#[derive(Deserialize)]
+struct PageQuery {
+    /// The oldest entry that is wanted.
+    first: Option<i64>,
+    /// The number of messages after which no further entry is read.
+    limit: Option<u16>,
+}
+
+/// Returns entries of one ledger, from the given one backwards, so that a page of the console leaves one audit record.
+/// Pulsar does not have this endpoint.
+async fn message_page(
+    State(admin): State<Admin>,
+    ServedTopic(topic): ServedTopic,
+    Path(EntryPath { ledger, entry }): Path<EntryPath>,
+    Query(query): Query<PageQuery>,
+) -> Answer {
+    let limit = query.limit.unwrap_or(MAX_PAGE_MESSAGES);
+    if !(1..=MAX_PAGE_MESSAGES).contains(&limit) {
+        return Err(Refusal::precondition(format!("limit={limit}: expected 1 to {MAX_PAGE_MESSAGES}")));
+    }
+    not_partitioned(&admin, &topic, "entries are read from a partition, not from a partitioned topic").await?;
+    let mut page = stored_message::Page::default();
+    for entry in (query.first.unwrap_or(0).max(0)..=entry).rev() {
+        let Some(message) = admin.broker.message(&topic, Position::new(ledger, entry)).await? else { break };
+        page.push(&message);
+        if page.is_full(limit.into()) {
+            break;
+        }
+    }
+    page.answer()
 }
 
 async fn message_id_by_time(

@@ -29,10 +29,13 @@ const MAX_TOPICS: usize = 1000;
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .route("/v2/producer/{domain}/{tenant}/{namespace}/{topic}", get(PRODUCE, produce))
-        .route("/v2/reader/{domain}/{tenant}/{namespace}/{topic}", get(CONSUME, read))
-        .route("/v2/consumer/{domain}/{tenant}/{namespace}/{topic}/{subscription}", get(CONSUME, consume))
+        .route("/v2/reader/{domain}/{tenant}/{namespace}/{topic}", get(CONSUME, read).showing_messages())
+        .route(
+            "/v2/consumer/{domain}/{tenant}/{namespace}/{topic}/{subscription}",
+            get(CONSUME, consume).showing_messages(),
+        )
         // The topics are in the query string, so the handler authorizes them.
-        .route("/v3/consumer/{subscription}", get(Permission::Open, consume_several))
+        .route("/v3/consumer/{subscription}", get(Permission::Open, consume_several).showing_messages())
 }
 
 /// Routes below `/admin/v2/proxy-stats`. They report the sessions on this broker, regardless of which broker owns their

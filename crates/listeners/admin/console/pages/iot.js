@@ -7,7 +7,9 @@ import { clock, count, plural, rate } from "../format.js";
 import { Channel } from "../iot/channel.js";
 import { Fleet, MAX_DEVICES, RECENT_MS, USUAL_READINGS, parseReading } from "../iot/fleet.js";
 import { MAX_PENDING, Simulator } from "../iot/simulator.js";
+import { MASK, isMasked } from "../mask.js";
 import { announce, badge, button, card, changeButton, columns, empty, facts, h, heading, input, linkForm, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
+import { payloadsHidden } from "./messages.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
@@ -23,6 +25,7 @@ const FAULTS = {
 
 /** @param {import("../ui.js").View} view */
 export async function iot(view) {
+  if (server.hidesPayloads) return [heading("IoT"), payloadsHidden()];
   const topic = parseTopic(fullTopicName(view.param("topic", "readings")));
   const factor = Number(view.param("factor", "3"));
   if (!(factor >= 1)) throw new Error("The factor of the alarm must be a number of at least 1.");
@@ -100,6 +103,9 @@ export async function iot(view) {
     input("Alarm factor", "factor", { type: "number", min: 1, max: 100, step: "any", value: factor, required: true }))), figures];
 }
 
+/** @param {string} field Of a reading. @param {string} value */
+const unlessMasked = (field, value) => (isMasked(field) ? MASK : value);
+
 /** @param {number} ms */
 const milliseconds = (ms) => (ms < 10_000 ? `${count(ms)} ms` : `${rate(ms / 1000)} s`);
 
@@ -143,9 +149,10 @@ function devicesCard({ devices }, now, others, topic) {
   const names = [...devices.keys()].sort(BY_NAME.compare);
   const cell = (/** @type {import("../iot/fleet.js").Device} */ { last: { station, pm25, no2, temperature }, seenAt, alarmAt }) => {
     const [isOffline, hasAlarm] = [now - seenAt >= RECENT_MS, now - alarmAt < RECENT_MS];
-    const details = [no2 !== undefined && `NO₂ ${rate(no2)}`, temperature !== undefined && `${rate(temperature)} °C`].filter(Boolean).join(" · ");
+    const details = [no2 !== undefined && `NO₂ ${unlessMasked("no2", rate(no2))}`, temperature !== undefined && `${unlessMasked("temperature", rate(temperature))} °C`].filter(Boolean).join(" · ");
+    const name = unlessMasked("station", station);
     return h("li", { class: isOffline ? "offline" : hasAlarm && "bad" },
-      h("bdi", { title: station }, station), h("strong", {}, Math.abs(pm25) < 1000 ? pm25.toFixed(1) : rate(pm25)),
+      h("bdi", { title: name }, name), h("strong", {}, unlessMasked("pm25", Math.abs(pm25) < 1000 ? pm25.toFixed(1) : rate(pm25))),
       isOffline ? badge("offline") : hasAlarm ? badge("alarm", "bad") : h("small", {}, details));
   };
   const example = `hulse client produce ${topic.local === "readings" ? "readings" : "TOPIC"} -n 10 -r 1 \\\n  -s ';' -m '{"station": "roof", "pm25": 12.5}'`;
@@ -164,9 +171,9 @@ function alarmsCard({ alarms }, factor) {
     muted(`PM2.5 is more than ${factor} times the median of the device's last ${USUAL_READINGS} readings.`),
     table([
       text("Time", ({ time }) => h("time", {}, clock(time))),
-      text("Device", ({ station }) => h("span", { class: "line" }, station)),
-      number("PM2.5", ({ pm25 }) => rate(pm25)),
-      number("Usual", ({ usual }) => rate(usual)),
+      text("Device", ({ station }) => h("span", { class: "line" }, unlessMasked("station", station))),
+      number("PM2.5", ({ pm25 }) => unlessMasked("pm25", rate(pm25))),
+      number("Usual", ({ usual }) => unlessMasked("pm25", rate(usual))),
     ], alarms, empty("No alarm", "The latest hits of the rule appear here.")),
   ]);
 }

@@ -19,15 +19,21 @@ const fieldsOf = (fields) => Object.entries(fields).map(([name, value]) => [" ",
 
 const time = text("Time", (line) => h("time", {}, dateTime(line.time)));
 
-/** @type {Column[]} */
-const AUDIT_COLUMNS = [
+/** The columns of an audit record, around those that say what was done. @param {Column[]} what */
+const auditColumns = (...what) => [
   time,
   text("Result", ({ result, fields }) => badge(`${result} ${fields.status ?? ""}`.trim(), TONES[result])),
   text("Role", ({ fields }) => (fields.original ? `${fields.original} through ${fields.role}` : (fields.role ?? "–"))),
-  text("Action", ({ message, fields }) =>
-    h("div", { class: "wrap" }, fields.method ? h("code", {}, `${fields.method} ${fields.path}`) : [message, fieldsOf(fields)])),
+  ...what,
   text("From", ({ fields }) => fields.from ?? "–"),
 ];
+
+const CHANGE_COLUMNS = auditColumns(text("Action", ({ message, fields }) =>
+  h("div", { class: "wrap" }, fields.method ? h("code", {}, `${fields.method} ${fields.path}`) : [message, fieldsOf(fields)])));
+
+const VIEW_COLUMNS = auditColumns(
+  text("Topic", ({ fields }) => h("div", { class: "wrap" }, fields.topic || "–")),
+  text("Messages", ({ fields }) => fields.messages ?? (fields.method === "POST" ? "query" : fields.path.startsWith("/ws/") ? "live" : "–")));
 
 /** @type {Column[]} */
 const LOG_COLUMNS = [
@@ -37,15 +43,23 @@ const LOG_COLUMNS = [
   text("Message", ({ message, fields }) => h("div", { class: "wrap" }, message, fieldsOf(fields))),
 ];
 
+/** By the value of the parameter `tab`. @type {Record<string, {path: string, columns: Column[], whenEmpty: string}>} */
+const LISTS = {
+  "": { path: "audit", columns: CHANGE_COLUMNS, whenEmpty: "Every change through the console or the REST API appears here, also one that is refused." },
+  views: { path: "audit/messages", columns: VIEW_COLUMNS, whenEmpty: "Every look at messages through the console or the REST API appears here, also one that is refused." },
+  log: { path: "logs", columns: LOG_COLUMNS, whenEmpty: "Nothing was logged at the levels in force." },
+};
+
 /** @param {import("../ui.js").View} view */
 export async function logs(view) {
   const isLog = view.param("tab") === "log";
-  const [path, noun, filters] = isLog ? ["logs", "line", ["filter", "level"]] : ["audit", "record", ["filter", "result", "role"]];
+  const { path, columns, whenEmpty } = LISTS[Object.hasOwn(LISTS, view.param("tab")) ? view.param("tab") : ""];
+  const [noun, filters] = isLog ? ["line", ["filter", "level"]] : ["record", ["filter", "result", "role"]];
   const chosen = Object.fromEntries(filters.map((name) => [name, view.param(name)]).filter(([, value]) => value));
   const before = view.param("before");
   const download = () => get(`${path}?${new URLSearchParams({ ...chosen, limit: ALL })}`).then(({ lines }) => {
     const rows = lines.reverse().map((/** @type {Json} */ line) => `${JSON.stringify({ ...line, time: new Date(line.time) })}\n`);
-    saveFile(`hulse-${path}.jsonl`, new Blob(rows, { type: "application/octet-stream" }));
+    saveFile(`hulse-${path.replace("/", "-")}.jsonl`, new Blob(rows, { type: "application/octet-stream" }));
   }, (error) => announce(reasonOf(error)));
 
   const list = await view.live(async () => {
@@ -53,12 +67,12 @@ export async function logs(view) {
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ before: to }) }, title);
     const nothing = page.kept > 0
       ? empty(`No ${noun} matches`, `The broker keeps ${plural(page.kept, noun)}.`)
-      : empty(`No ${noun}s yet`, isLog ? "Nothing was logged at the levels in force." : "Every change through the console or the REST API appears here, also one that is refused.");
+      : empty(`No ${noun}s yet`, whenEmpty);
     const isChanged = levels && levels.secondsLeft !== null;
     return [
       isChanged && notice("warn", `The levels are changed for ${duration(levels.secondsLeft)} more`, h("code", {}, levels.filter)),
       card(before ? `Older ${noun}s` : `Newest ${noun}s`, [
-        table(isLog ? LOG_COLUMNS : AUDIT_COLUMNS, page.lines, nothing),
+        table(columns, page.lines, nothing),
         muted(`The broker keeps the newest ${noun}s since its start in memory. All of them go to its standard error.`),
       ], before && go("Newest", ""), page.next !== null && go("Older", String(page.next)),
       isChanged && changeButton("Reset levels", resetLevels), isLog && changeButton("Change levels", () => changeLevels(levels.filter)),
@@ -68,7 +82,7 @@ export async function logs(view) {
 
   return [
     heading("Audit and logs", [], muted(`Of ${location.host}`)),
-    tabs(view, { "": "Audit", log: "Log" }, { before: "" }),
+    tabs(view, { "": "Changes", views: "Message views", log: "Log" }, { before: "" }),
     linkForm(view, "Show", { before: "" }, input("Contains", "filter", { type: "search", value: view.param("filter") }), isLog
       ? select("Level", "level", view.param("level"), { "": "All", info: "Info and above", warn: "Warnings and errors", error: "Errors" })
       : [select("Result", "result", view.param("result"), { "": "All", ok: "OK", denied: "Denied", failed: "Failed" }), input("Role", "role", { value: view.param("role") })]),

@@ -1,9 +1,11 @@
 // SQL over topics. The broker passes the statement to `hulse sql serve`, with the user's token.
 
-import { ApiError, get, request } from "../api.js";
+import { ApiError, get, request, server } from "../api.js";
 import { chart } from "../chart.js";
 import { plural, rate } from "../format.js";
+import { MASK, hasMasks, maskText, mentionsMasked } from "../mask.js";
 import { card, checkbox, empty, h, heading, muted, notice, row, table, valuesOf } from "../ui.js";
+import { payloadsHidden } from "./messages.js";
 
 /** @typedef {{columns: {name: string, kind: string}[], rows: (string | null)[][], truncated: boolean}} Result */
 
@@ -12,6 +14,7 @@ const MAX_CHARACTERS = 1000;
 
 /** @param {import("../ui.js").View} view */
 export async function query(view) {
+  if (server.hidesPayloads) return [heading("Query"), payloadsHidden()];
   if (!(await get("sql")).configured) {
     return [heading("Query"), empty("No SQL server is configured", "Start one, and set this broker's sqlServiceUrl to postgresql://localhost:5432.", "hulse sql serve")];
   }
@@ -39,8 +42,7 @@ export async function query(view) {
 async function run(sql) {
   const started = performance.now();
   try {
-    /** @type {Result} */
-    const result = await (await request("POST", "sql", { sql })).json();
+    const result = masked(await (await request("POST", "sql", { sql })).json());
     const seconds = ((performance.now() - started) / 1000).toFixed(2);
     const fields = result.columns.map(({ name, kind }, index) =>
       ({ title: name, isNumber: kind === "number", cell: (/** @type {Result["rows"][0]} */ values) => cell(values[index]) }));
@@ -49,9 +51,25 @@ async function run(sql) {
       muted(`${plural(result.rows.length, "row")} in ${seconds} s.`, result.truncated && " The result is larger; hulse sql prints all of it."),
     ])];
   } catch (error) {
-    if (error instanceof ApiError && error.kind === "refused") return notice("bad", "The query failed", error.message);
+    if (error instanceof ApiError && error.kind === "refused") {
+      // An error can quote the value that caused it.
+      const isWithheld = mentionsMasked(sql) || mentionsMasked(error.message);
+      return notice("bad", "The query failed", isWithheld ? "The reason concerns a masked field, and is not shown. hulse sql prints it." : error.message);
+    }
     throw error;
   }
+}
+
+/** Masks the columns whose titles mention a masked name, as `upper(t.name)` does, the fields of structs and JSON text,
+ * and bytes, whose fields cannot be told apart. @param {Result} result @returns {Result} */
+function masked(result) {
+  if (!hasMasks()) return result;
+  const isHidden = result.columns.map(({ name }) => mentionsMasked(name));
+  return {
+    ...result,
+    columns: result.columns.map((column, index) => (isHidden[index] ? { ...column, kind: "text" } : column)),
+    rows: result.rows.map((values) => values.map((value, index) => (isHidden[index] || /\\x[0-9a-f]{2}/.test(value ?? "") ? MASK : value && maskText(value)))),
+  };
 }
 
 /** @param {string | null} value */
