@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use tracing::info;
 
 use crate::Admin;
+use crate::console_session::CSRF;
 use crate::path::PathParams;
 use crate::redirect::BrokerRedirect;
 use crate::reply::Refusal;
@@ -88,7 +89,7 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
 /// Whether a REST request comes from the console, or from the address bar of a browser. A GET has no `Origin` there.
 fn is_browser(headers: &HeaderMap) -> bool {
     // PowerShell also calls itself Mozilla, but names no language.
-    headers.contains_key("x-hulse-csrf") || is_mozilla(headers) && headers.contains_key(header::ACCEPT_LANGUAGE)
+    headers.contains_key(CSRF) || is_mozilla(headers) && headers.contains_key(header::ACCEPT_LANGUAGE)
 }
 
 /// Whether a page of this server opens the WebSocket. Web applications have another origin. Some libraries, such as
