@@ -339,7 +339,9 @@ keys! {
     "webSocketMaxTextFrameSize" web_socket_max_frame_bytes: AtLeastOne = "1048576", "bytes", "Maximum size of a WebSocket text message.";
     "webSocketSessionIdleTimeoutMillis" web_socket_idle_timeout_ms: AtLeastOne = "300000", "ms", "Idle timeout after which a WebSocket with no traffic in either direction is closed.";
     "webSocketPingDurationSeconds" web_socket_ping_seconds: i64 = "-1", "s", "Interval between pings on a WebSocket. 0 or less disables them.";
+    "consoleHidePayloads" console_hide_payloads: bool = "false", "", "Whether the web console shows no content of messages. Its pages for messages, queries and IoT are gone, and the web port refuses to give messages to it. Other clients are not affected. Not in Pulsar.";
     "consoleJwtMaxSeconds" console_jwt_max_seconds: u32 = "0", "s", "Longest lifetime of a token that a super-user can create in the web console or over REST. With 0, the broker creates no tokens. Needs tokenSecretKey and authorizationEnabled. Not in Pulsar.";
+    "consoleMaskedFields" console_masked_fields: String = "", "name,…", "Comma-separated names of fields, properties and columns whose values the web console masks. The browser does the masking, so this is no access control. Not in Pulsar.";
     "consoleReadOnly" console_read_only: bool = "false", "", "Whether the web console only shows. Its controls for changes are gone, and the web port refuses every change that a browser sends. Other clients are not affected. Not in Pulsar.";
     "sqlServiceUrl" sql_service_url: String = "", "URL", "Address of `hulse sql serve` for the query page of the web console: postgresql://HOST:PORT, followed by ?sslmode=verify-full for TLS. If empty, the console has no such page. Not in Pulsar.";
     "sqlServiceTrustCertsFilePath" sql_service_trusted: String = "", "path", "PEM file with the CA certificates that verify the server at sqlServiceUrl. If empty, those of the system are used. Not in Pulsar.";

@@ -413,6 +413,8 @@ impl Frontend {
             status_file: (!keys.status_file_path.is_empty()).then(|| PathBuf::from(&keys.status_file_path)),
             sql: admin::SqlService::new(&keys.sql_service_url, &keys.sql_service_trusted)?,
             is_console_read_only: keys.console_read_only,
+            are_console_payloads_hidden: keys.console_hide_payloads,
+            console_masked_fields: keys.console_masked_fields.clone(),
             topic_metrics: keys.expose_topic_level_metrics,
             consumer_metrics: keys.expose_consumer_level_metrics,
             producer_metrics: keys.expose_producer_level_metrics,

@@ -21,7 +21,7 @@ export const session = {
 };
 
 /** What the server offers. The frame asks once, before the first page. */
-export const server = { isKnown: false, readOnly: false, sql: false };
+export const server = { isKnown: false, readOnly: false, sql: false, hidesPayloads: false, maskedFields: "" };
 
 export class ApiError extends Error {
   /**

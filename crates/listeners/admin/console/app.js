@@ -157,9 +157,12 @@ async function ownerUrl(params) {
   return /^https?:\/\//.test(url) ? url : undefined;
 }
 
+/** @param {string} title Of an item of the navigation. */
+const isOffered = (title) => ({ Query: server.sql && !server.hidesPayloads, IoT: !server.hidesPayloads })[title] ?? true;
+
 function showFrame() {
   const { page } = currentLink();
-  const items = isSignedOut ? [] : NAVIGATION.filter(([title]) => title !== "Query" || server.sql).map(([title, pages, icon]) =>
+  const items = isSignedOut ? [] : NAVIGATION.filter(([title]) => isOffered(title)).map(([title, pages, icon]) =>
     h("a", { href: href(pages[0]), "aria-current": pages.includes(page) && "page" },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: icon })), title));
   patch(element("header nav"), h("nav", { "aria-label": "Pages" }, items));

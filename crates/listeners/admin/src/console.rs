@@ -37,7 +37,7 @@ const FILES: &[(&str, &str)] = files! {
     "pages/access.js" "pages/cluster.js" "pages/functions.js" "pages/messages.js" "pages/overview.js"
     "pages/replication.js" "pages/subscription.js" "pages/tenants.js" "pages/topic.js" "pages/topics.js"
     "pages/query.js" "pages/traces.js" "pages/delayed.js" "pages/groups.js" "pages/storage.js" "pages/transactions.js"
-    "latency.js" "pages/bookie.js" "pages/logs.js"
+    "latency.js" "mask.js" "pages/bookie.js" "pages/logs.js"
 };
 
 /// The compressed form of each of [`FILES`]. It is made when the file is first requested.

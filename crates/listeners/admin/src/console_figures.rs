@@ -40,7 +40,12 @@ struct GroupLag {
 /// Tells the pages what they may offer.
 async fn settings(State(admin): State<Admin>) -> Answer {
     let settings = admin.settings();
-    reply::json(json!({ "readOnly": settings.is_console_read_only, "sql": settings.sql.is_some() }))
+    reply::json(json!({
+        "readOnly": settings.is_console_read_only,
+        "sql": settings.sql.is_some(),
+        "hidesPayloads": settings.are_console_payloads_hidden,
+        "maskedFields": settings.console_masked_fields,
+    }))
 }
 
 async fn latencies() -> Answer {

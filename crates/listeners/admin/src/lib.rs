@@ -23,6 +23,7 @@
 //! - To change a namespace policy, start in `policies::table` and `policies::values`. For a topic policy, start in
 //!   `topic_policies::table`.
 //! - To change authentication, start in `authentication`. To change which requests are audited, start in `audit`.
+//!   Requests that return messages are audited in `message_views`.
 //! - To change requests to other brokers, start in `peer_brokers`. For redirects, start in `redirect`.
 //! - To change the V1 paths, whose names contain a cluster, start in `v1_paths`.
 //! - To change a topic metric, start in `metrics::families`. The pages that cover all topics are in `metrics` and
@@ -58,6 +59,7 @@ mod health;
 mod log_filter;
 mod lookup;
 mod message_traces;
+mod message_views;
 mod metrics;
 mod migration;
 mod namespaces;
@@ -77,6 +79,7 @@ mod resource_groups;
 mod resource_quotas;
 mod schemas;
 mod sql;
+mod sql_tables;
 mod stored_message;
 mod subscriptions;
 mod tenants;
@@ -165,6 +168,10 @@ pub struct Settings {
     pub is_console_local_only: bool,
     /// `None` if super-users cannot create tokens (`consoleJwtMaxSeconds`).
     pub token_issuing: Option<TokenIssuing>,
+    /// Whether the content of messages is refused to the console (`consoleHidePayloads`).
+    pub are_console_payloads_hidden: bool,
+    /// The names whose values the console masks, separated by commas (`consoleMaskedFields`).
+    pub console_masked_fields: String,
     /// `None` disables authentication.
     pub authentication: Option<Authentication>,
     /// The credentials and TLS settings that this broker uses for requests to other brokers of its cluster.
