@@ -54,10 +54,16 @@ def test_no_reading_is_lost_when_the_server_is_killed(browse, server):
 
 def test_the_page_has_only_the_rights_of_the_token(browse, guarded):
     server = guarded(authorizationEnabled="true", superUserRoles="admin")
-    assert server.call("POST", "/admin/v2/namespaces/public/default/permissions/reader", ["consume"])[0] == 204
+    permissions = "/admin/v2/namespaces/public/default/permissions/reader"
+    assert server.call("POST", permissions, ["produce", "consume"])[0] == 204
+
+    def publish_and_revoke():
+        """The page is open by then, and still offers the simulator."""
+        publish(server)
+        assert server.call("POST", permissions, ["consume"])[0] == 204
 
     def wait_until_unused():
         until(lambda: not server.get(f"{READINGS}/stats")["subscriptions"], what="the end of the subscriptions")
 
-    watch("guarded", server, token("reader"), publish=lambda: publish(server), wait_until_unused=wait_until_unused)
+    watch("guarded", server, token("reader"), publish=publish_and_revoke, wait_until_unused=wait_until_unused)
     assert token("reader") not in server.log_text()

@@ -298,6 +298,8 @@ def test_instances_follow_the_workers_and_never_run_twice(configured, tmp_path):
             until(is_spread, 90, str(expected))
 
         wait_for(a=2, b=2)
+        logs = [second.get(f"/admin/v3/functions/public/default/up/{instance}/log") for instance in range(4)]
+        assert [log["workerId"] for log in logs] == [status["workerId"] for status in functions.statuses()]
         first.kill9()
         wait_for(b=4)
         assert second.get("/admin/v2/worker/cluster/leader")["workerId"] == "b"

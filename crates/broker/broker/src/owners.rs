@@ -3,6 +3,7 @@
 //! A request for a bundle whose owner is changing is held until the change has ended. An error would send the client
 //! into its backoff, which soon lasts much longer than the change.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,41 @@ pub(crate) enum BrokerChoice {
     ThisBroker,
 }
 
+/// Tells the present owners of many topics, and reads that of each bundle only once. It assigns no bundle.
+pub struct BundleOwners<'a> {
+    broker: &'a Broker,
+    known: HashMap<Bundle, Option<String>>,
+}
+
+impl BundleOwners<'_> {
+    /// Returns the id of the broker that owns the topic's bundle, or `None` if none does.
+    ///
+    /// # Errors
+    /// The namespace does not exist, or the metadata store cannot be read.
+    pub async fn owner_of(&mut self, topic: &TopicName) -> Result<Option<String>, BrokerError> {
+        let (ownership, namespace) = (&self.broker.inner().ownership, self.broker.namespace_of(topic).await?);
+        let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+        if let Some(owner) = self.known.get(&bundle) {
+            return Ok(owner.clone());
+        }
+        let owner = if ownership.local_ownership(&bundle)?.is_some() {
+            Some(self.broker.config().broker_id.clone())
+        } else {
+            // A broker's id is the host and port of its admin REST API.
+            let id = |url: &str| url.split_once("://").map_or(url, |(_, id)| id).to_owned();
+            ownership.other_owner(&bundle).await?.map(|other| id(other.name()))
+        };
+        self.known.insert(bundle, owner.clone());
+        Ok(owner)
+    }
+}
+
 impl Broker {
+    /// Begins to look up owners. The result does not notice later changes, so it is for one request.
+    pub fn bundle_owners(&self) -> BundleOwners<'_> {
+        BundleOwners { broker: self, known: HashMap::new() }
+    }
+
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
     pub(crate) async fn owner(&self, topic: &TopicName) -> Result<(Arc<Namespace>, Owner), BrokerError> {
         self.resolve_owner(topic, BrokerChoice::Undecided).await

@@ -87,9 +87,15 @@ impl Broker {
         self.inspect_batch(batch, |inspector, key| inspector.load(key)).await
     }
 
-    /// Returns the main figures of each topic in a batch.
-    pub async fn summaries_of(&self, batch: TopicBatch) -> Vec<(TopicName, TopicSummary)> {
-        self.inspect_batch(batch, |inspector, key| inspector.summary(key)).await
+    /// Returns the main figures of each topic in a batch, and the metrics of those that have a backlog.
+    pub async fn summaries_of(&self, batch: TopicBatch) -> Vec<(TopicName, TopicSummary, Option<Box<TopicMetrics>>)> {
+        self.inspect_batch(batch, |inspector, key| {
+            let (topic, summary) = inspector.summary(key)?;
+            let detail = MetricsDetail { replication: summary.replicators > 0, ..MetricsDetail::default() };
+            let is_behind = summary.msg_backlog > 0 || summary.replication_backlog > 0;
+            Some((topic, summary, if is_behind { inspector.metrics(key, detail).map(Box::new) } else { None }))
+        })
+        .await
     }
 
     /// Returns the traffic of each topic in a batch.

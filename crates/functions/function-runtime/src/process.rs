@@ -35,8 +35,7 @@ pub(crate) async fn run(supervisor: &Supervisor, shared: &Shared, orders: &mut w
         Err(invalid) => return invalid.0,
     };
     let layout = Layout::new(&supervisor.instances_directory(&function), spec.instance_id, &spec.code.file_name);
-    let log = supervisor.log_directory(&function);
-    let log = log.map(|directory| directory.join(format!("{}-{}.log", function.name(), spec.instance_id)));
+    let log = supervisor.log_path(&function, spec.instance_id);
     let reason = match prepare(supervisor, shared, &layout, orders).await {
         Ok((plan, protocol)) => {
             let plan = Plan { log, lease: *supervisor.lease.borrow(), ..plan };

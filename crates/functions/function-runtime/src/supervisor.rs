@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tracing::info;
 
 use crate::backoff::Backoff;
-use crate::sandbox::LeaseEnd;
+use crate::sandbox::{self, LeaseEnd};
 use crate::status::History;
 use crate::{
     Authentication, CheckError, Code, InstanceSpec, InstanceStatus, Needs, Settings, StateStore, process, runtimes,
@@ -108,11 +108,24 @@ impl Supervisor {
             .await;
     }
 
+    /// Returns the last 64 KiB that an instance has written on this worker, also if it has ended.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub async fn log_end(&self, function: &FunctionName, instance_id: i32) -> std::io::Result<String> {
+        let Some(path) = self.log_path(function, instance_id) else { return Ok(String::new()) };
+        crate::blocking(move || sandbox::read_end(&path)).await
+    }
+
     pub(crate) fn instances_directory(&self, function: &FunctionName) -> PathBuf {
         self.settings.directory.join("instances").join(function.to_string())
     }
 
-    pub(crate) fn log_directory(&self, function: &FunctionName) -> Option<PathBuf> {
+    pub(crate) fn log_path(&self, function: &FunctionName, instance_id: i32) -> Option<PathBuf> {
+        Some(self.log_directory(function)?.join(format!("{}-{instance_id}.log", function.name())))
+    }
+
+    fn log_directory(&self, function: &FunctionName) -> Option<PathBuf> {
         Some(self.settings.log_directory.as_ref()?.join(function.to_string()))
     }
 

@@ -87,6 +87,7 @@ const ROUTES: &[(&str, &str, Right, Handler)] = routes! {
     "POST" "*/{tenant}/{namespace}/{name}/stop" Manage control::stop;
     "POST" "*/{tenant}/{namespace}/{name}/restart" Manage control::restart;
     "GET" "*/{tenant}/{namespace}/{name}/{instance}/status" Manage control::status;
+    "GET" "*/{tenant}/{namespace}/{name}/{instance}/log" Manage control::log;
     "GET" "functions/{tenant}/{namespace}/{name}/{instance}/stats" Manage control::stats;
     "POST" "*/{tenant}/{namespace}/{name}/{instance}/start" Manage control::start;
     "POST" "*/{tenant}/{namespace}/{name}/{instance}/stop" Manage control::stop;

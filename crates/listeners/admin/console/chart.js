@@ -73,6 +73,6 @@ export function chart(title, samples, series, format) {
       svg("path", { class: "grid", d: "M0,0H100M0,50H100M0,100H100" }), paths),
     h("div", { class: "row spread" }, h("span", {}, clock(end - span)), h("span", {}, clock(end))));
   const fields = [text("Time", (sample) => clock(sample.time)), ...lines.map(([label, field]) => number(label, (sample) => format(sample[field])))];
-  const values = h("details", {}, h("summary", {}, "Show as table"), table(fields, samples.slice(-10).reverse(), "No samples yet."));
+  const values = h("details", {}, h("summary", {}, "Show as table"), table(fields, samples.slice(-12).reverse(), "No samples yet."));
   return card(title, [plot, values], lines.map(([label], index) => h("span", { class: `legend series${index}` }, label)));
 }

@@ -25,16 +25,36 @@ pub(crate) fn routes() -> Routes {
 /// Each figure is that of the bookie's worst directory.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Figures {
-    disk_usage_percent: Option<f64>,
-    journal_sync_p99_ms: Option<f64>,
+pub(crate) struct Figures {
+    pub(crate) disk_usage_percent: Option<f64>,
+    pub(crate) journal_sync_p99_ms: Option<f64>,
     /// Why the bookie's metrics cannot be read.
-    error: Option<String>,
+    pub(crate) error: Option<String>,
+    #[serde(skip)]
+    pub(crate) add_p99_ms: Option<f64>,
+    #[serde(skip)]
+    pub(crate) read_p99_ms: Option<f64>,
+    /// The number of adds since the bookie started.
+    #[serde(skip)]
+    pub(crate) adds: Option<f64>,
+    #[serde(skip)]
+    pub(crate) reads: Option<f64>,
+    #[serde(skip)]
+    pub(crate) is_log_read_only: bool,
 }
 
-/// Responds with `writable`, `readOnly` or `down` for each bookie that has joined the cluster, and with `running` for
-/// that of a standalone server.
 async fn states(State(admin): State<Admin>) -> Answer {
+    reply::json(states_of_all(&admin).await?)
+}
+
+async fn figures(State(admin): State<Admin>) -> Answer {
+    let (bookies, lacking) = (figures_of_running(&admin).await?, under_replicated_ledgers(&admin).await?);
+    reply::json(json!({ "bookies": bookies, "underReplicatedLedgers": lacking }))
+}
+
+/// Returns `writable`, `readOnly` or `down` for each bookie that has joined the cluster, and `running` for that of a
+/// standalone server.
+pub(crate) async fn states_of_all(admin: &Admin) -> Result<BTreeMap<String, &'static str>, BrokerError> {
     let mut states: BTreeMap<String, &str> =
         admin.settings().bookies.iter().map(|id| (id.clone(), "running")).collect();
     if states.is_empty() {
@@ -43,25 +63,28 @@ async fn states(State(admin): State<Admin>) -> Answer {
             states.extend(ids.into_iter().map(|id| (id, state)));
         }
     }
-    reply::json(states)
+    Ok(states)
 }
 
 /// Reads the metrics page of each running bookie, because bookies of Hulse and of BookKeeper both have one.
-async fn figures(State(admin): State<Admin>) -> Answer {
+pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String, Figures>, BrokerError> {
     if let [own] = &admin.settings().bookies[..] {
         let mut page = Page::default();
         page.samples(&(admin.inner.samples)());
-        return reply::json(json!({ "bookies": { own: Figures::of(page.text()) }, "underReplicatedLedgers": 0 }));
+        return Ok([(own.clone(), Figures::of(page.text()))].into());
     }
-    let (writable, read_only) = admin.broker.running_bookies().await?;
-    let admin = &admin;
+    let (writable, read_only) = in_time(admin.broker.running_bookies()).await?;
     let asking = writable.into_iter().chain(read_only).map(|id| async move {
         let failed = |error: BrokerError| Figures { error: Some(error.message), ..Figures::default() };
         let figures = in_time(ask(admin, &id)).await.unwrap_or_else(failed);
         (id, figures)
     });
-    let bookies: BTreeMap<String, Figures> = join_all(asking).await.into_iter().collect();
-    reply::json(json!({ "bookies": bookies, "underReplicatedLedgers": admin.broker.under_replicated_ledgers().await? }))
+    Ok(join_all(asking).await.into_iter().collect())
+}
+
+/// A standalone server has no auditor that would mark any.
+pub(crate) async fn under_replicated_ledgers(admin: &Admin) -> Result<usize, BrokerError> {
+    if admin.settings().bookies.is_empty() { admin.broker.under_replicated_ledgers().await } else { Ok(0) }
 }
 
 /// A bookie gets none of the broker's credentials.
@@ -78,7 +101,7 @@ async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
 impl Figures {
     /// Finds the figures on a metrics page. Lines that cannot be read are skipped.
     fn of(page: &str) -> Self {
-        let highest = |is_wanted: fn(&str, &str) -> bool| {
+        let highest = |is_wanted: &dyn Fn(&str, &str) -> bool| {
             let series = page.lines().filter_map(|line| line.rsplit_once(' '));
             let wanted = series.filter(|(series, _)| {
                 let (name, labels) = series.split_once('{').unwrap_or((series, ""));
@@ -86,12 +109,19 @@ impl Figures {
             });
             wanted.filter_map(|(_, value)| value.parse::<f64>().ok()).filter(|value| value.is_finite()).reduce(f64::max)
         };
+        let of_successes = |wanted: &str, label: &str| {
+            highest(&|name, labels| name == wanted && labels.contains("success=\"true\"") && labels.contains(label))
+        };
+        let p99 = |name| of_successes(name, "quantile=\"0.99\"");
         Self {
-            disk_usage_percent: highest(|name, _| name.starts_with("bookie_ledger_dir_") && name.ends_with("_usage")),
-            journal_sync_p99_ms: highest(|name, labels| {
-                name == "bookie_journal_JOURNAL_SYNC" && labels.contains("quantile=\"0.99\"")
-            }),
+            disk_usage_percent: highest(&|name, _| name.starts_with("bookie_ledger_dir_") && name.ends_with("_usage")),
+            journal_sync_p99_ms: p99("bookie_journal_JOURNAL_SYNC"),
             error: None,
+            add_p99_ms: p99("bookkeeper_server_ADD_ENTRY_REQUEST"),
+            read_p99_ms: p99("bookkeeper_server_READ_ENTRY_REQUEST"),
+            adds: of_successes("bookkeeper_server_ADD_ENTRY_REQUEST_count", ""),
+            reads: of_successes("bookkeeper_server_READ_ENTRY_REQUEST_count", ""),
+            is_log_read_only: highest(&|name, _| name == "hulse_log_read_only") == Some(1.0),
         }
     }
 }
@@ -111,8 +141,22 @@ bookie_journal_JOURNAL_SYNC{success="true",quantile="0.99", journalIndex="0"} 2.
 bookie_journal_JOURNAL_SYNC{success="true",journalIndex="1",quantile="0.99"} 1.0
 bookie_journal_JOURNAL_SYNC{success="true",journalIndex="1",quantile="0.999"} 9.0
 bookie_journal_JOURNAL_SYNC_count{success="true"} 700"#;
-        let expected = Figures { disk_usage_percent: Some(80.0), journal_sync_p99_ms: Some(2.5), error: None };
+        let expected = Figures { disk_usage_percent: Some(80.0), journal_sync_p99_ms: Some(2.5), ..Figures::default() };
         assert_eq!(Figures::of(page), expected);
         assert_eq!(Figures::of("<html>"), Figures::default());
+    }
+
+    #[test]
+    fn only_requests_that_succeed_count() {
+        let page = r#"bookkeeper_server_ADD_ENTRY_REQUEST{success="false",quantile="0.99"} 900.0
+bookkeeper_server_ADD_ENTRY_REQUEST{success="true",quantile="0.99"} 3.0
+bookkeeper_server_ADD_ENTRY_REQUEST_count{success="true"} 70
+bookkeeper_server_READ_ENTRY_REQUEST{success="true",quantile="0.99"} 4.0
+bookkeeper_server_READ_ENTRY_REQUEST_count{success="false"} 90
+bookkeeper_server_READ_ENTRY_REQUEST_count{success="true"} 80
+hulse_log_read_only{cluster="a"} 1"#;
+        let found = Figures::of(page);
+        assert_eq!([found.add_p99_ms, found.read_p99_ms, found.adds, found.reads], [3.0, 4.0, 70.0, 80.0].map(Some));
+        assert!(found.is_log_read_only);
     }
 }

@@ -5,19 +5,21 @@
 mod snapshots;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use authorization::{NamespaceOperation, Permission};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use broker::BrokerError;
 use broker::api::{Domain, NamespaceName, TopicBatch, TopicName, TopicsMode, is_system};
 use broker::stats::TopicSummary;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use self::snapshots::{Snapshot, Snapshots};
+use crate::alerts::OpenAlerts;
+use crate::message_traces::in_time;
 use crate::permission_checks::{Routes, get};
 use crate::producing::now_ms;
 use crate::reply::{self, Answer, Refusal};
@@ -27,6 +29,9 @@ const MAX_PAGE: usize = 100;
 
 /// A list of up to this many topics takes a few milliseconds, so it is made anew for each request.
 const MAX_UNSHARED_TOPICS: usize = 2000;
+
+/// The owners of a partitioned topic are those of its first partitions, which are enough to show how it is spread.
+const MAX_PARTITIONS_WITH_OWNER: u32 = 128;
 
 /// The shards get this many batches at once, so that none waits for its next one.
 const BATCHES_IN_FLIGHT: usize = 8;
@@ -48,6 +53,7 @@ pub(crate) struct SharedSnapshots {
 struct LoadedTopics {
     unix_ms: u64,
     topics: Vec<(TopicName, TopicSummary)>,
+    alerts: OpenAlerts,
 }
 
 /// All topics of a namespace, loaded or not.
@@ -66,6 +72,25 @@ struct Row<'a> {
     partitioned: bool,
     #[serde(flatten)]
     figures: &'a TopicSummary,
+}
+
+#[derive(Serialize)]
+struct Page<'a> {
+    topics: Vec<ShownRow<'a>>,
+    /// The number of all rows that match.
+    count: u64,
+    totals: TopicSummary,
+    next: Option<String>,
+    time: u64,
+}
+
+#[derive(Serialize)]
+struct ShownRow<'a> {
+    #[serde(flatten)]
+    row: Row<'a>,
+    /// The brokers that own the topic or its partitions. `None` if they were not asked for or cannot be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owners: Option<BTreeSet<String>>,
 }
 
 /// The order of the list. Figures are sorted in descending order, and equal ones by name.
@@ -94,13 +119,21 @@ struct PageQuery {
     limit: Option<usize>,
     /// The `time` of an earlier response. Figures of that age will do.
     time: Option<u64>,
+    /// Whether each row of the page names its owners.
+    owners: bool,
+}
+
+/// Returns the alerts of the loaded topics, from figures that were read at `accepted_ms` or later if that is cheap.
+pub(crate) async fn alerts(admin: &Admin, accepted_ms: u64) -> Result<OpenAlerts, Refusal> {
+    Ok(LoadedTopics::get(admin, Some(accepted_ms)).await?.alerts.clone())
 }
 
 /// Lists the topics and partitions that this broker has loaded.
 async fn loaded(State(admin): State<Admin>, Query(query): Query<PageQuery>) -> Answer {
     let loaded = LoadedTopics::get(&admin, query.time).await?;
     let rows = loaded.topics.iter().map(|(topic, figures)| Row { name: topic.as_str(), partitioned: false, figures });
-    page(rows, loaded.unix_ms, &query)
+    let page = page(rows, loaded.unix_ms, &query)?;
+    respond(&admin, page, &query).await
 }
 
 /// Lists all topics of a namespace, loaded or not. A partitioned topic is one row.
@@ -118,7 +151,35 @@ async fn of_namespace(
         Row { name: name.as_str(), partitioned: false, figures }
     });
     let partitioned = topics.partitioned.iter().map(|(name, figures)| Row { name, partitioned: true, figures });
-    page(plain.chain(partitioned), topics.unix_ms(), &query)
+    let page = page(plain.chain(partitioned), topics.unix_ms(), &query)?;
+    respond(&admin, page, &query).await
+}
+
+async fn respond(admin: &Admin, mut page: Page<'_>, query: &PageQuery) -> Answer {
+    if query.owners {
+        // The list is useful without them, above all while the metadata store is in trouble.
+        let _ = in_time(add_owners(admin, &mut page.topics)).await;
+    }
+    reply::json(page)
+}
+
+async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), BrokerError> {
+    let mut known = admin.broker.bundle_owners();
+    for ShownRow { row, owners } in rows {
+        let Ok(topic) = TopicName::parse(row.name) else { continue };
+        let metadata = if row.partitioned { admin.broker.partitioned_metadata(&topic).await? } else { None };
+        let mut found = BTreeSet::new();
+        match metadata {
+            None => found.extend(known.owner_of(&topic).await?),
+            Some(metadata) => {
+                for index in 0..metadata.partitions.min(MAX_PARTITIONS_WITH_OWNER) {
+                    found.extend(known.owner_of(&topic.partition(index)).await?);
+                }
+            }
+        }
+        *owners = Some(found);
+    }
+    Ok(())
 }
 
 impl LoadedTopics {
@@ -128,10 +189,14 @@ impl LoadedTopics {
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
             let asking = stream::iter(interleaved(batches)).map(|batch| admin.broker.summaries_of(batch));
             let mut answers = asking.buffer_unordered(BATCHES_IN_FLIGHT);
+            let mut alerts = OpenAlerts::default();
             while let Some(batch) = answers.next().await {
-                topics.extend(batch.into_iter().filter(|(topic, _)| !is_internal(topic)));
+                for (topic, summary, behind) in batch.into_iter().filter(|(topic, ..)| !is_internal(topic)) {
+                    behind.iter().for_each(|metrics| alerts.judge_topic(metrics));
+                    topics.push((topic, summary));
+                }
             }
-            Ok(Self { unix_ms, topics })
+            Ok(Self { unix_ms, topics, alerts })
         };
         admin.inner.topic_snapshots.loaded.get("", accepted_ms, collect).await
     }
@@ -202,8 +267,8 @@ fn is_internal(topic: &TopicName) -> bool {
     is_system(topic) || (topic.tenant() == "pulsar" && topic.local_name() == "healthcheck")
 }
 
-/// Responds with one page of the rows that match, their number and their totals.
-fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery) -> Answer {
+/// Returns one page of the rows that match, their number and their totals.
+fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery) -> Result<Page<'a>, Refusal> {
     let invalid = |reason: &str| Refusal::new(StatusCode::BAD_REQUEST, reason);
     let limit = query.limit.unwrap_or(MAX_PAGE);
     if !(1..=MAX_PAGE).contains(&limit) {
@@ -236,7 +301,8 @@ fn page<'a>(rows: impl Iterator<Item = Row<'a>>, unix_ms: u64, query: &PageQuery
     }
     rest.sort_unstable_by(|a, b| order(key(a), key(b)));
     let next = rest.last().filter(|_| has_more).map(key).map(|(value, name)| format!("{value} {name}"));
-    reply::json(json!({ "topics": rest, "count": count, "totals": totals, "next": next, "time": unix_ms }))
+    let topics = rest.into_iter().map(|row| ShownRow { row, owners: None }).collect();
+    Ok(Page { topics, count, totals, next, time: unix_ms })
 }
 
 /// Like `str::to_lowercase`, without an allocation for each ASCII name.

@@ -1,9 +1,9 @@
 //! The log of an instance: its standard output and error, in two files of bounded size.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const FILE_BYTES: u64 = 10 << 20;
@@ -11,6 +11,8 @@ const FILE_BYTES: u64 = 10 << 20;
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// How much of the end of the output goes into the status.
 const TAIL_BYTES: usize = 2000;
+/// How much of the end of a log can be read through the worker.
+const SHOWN_BYTES: u64 = 64 << 10;
 
 pub(super) struct Log {
     /// Without a path, the log goes to the standard output.
@@ -50,7 +52,7 @@ impl Log {
         let (mut file, mut size) = self.file.take().map_or_else(open, Ok)?;
         if size + bytes.len() as u64 > self.file_bytes {
             // Somebody may have deleted the file to free its space.
-            let _ = fs::rename(path, path.with_extension("log.1"));
+            let _ = fs::rename(path, older_file(path));
             (file, size) = open()?;
         }
         file.write_all(bytes)?;
@@ -59,9 +61,44 @@ impl Log {
     }
 }
 
+/// Returns the end of the log at `path`, which is empty if nothing was written. It begins with a whole line if it has one.
+pub(crate) fn read_end(path: &Path) -> io::Result<String> {
+    let (mut end, mut is_cut) = (Vec::new(), false);
+    for path in [path, &older_file(path)] {
+        let mut file = match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            opened => opened?,
+        };
+        let (wanted, mut part) = (SHOWN_BYTES - end.len() as u64, Vec::new());
+        is_cut |= file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(wanted)))? > 0;
+        file.take(wanted).read_to_end(&mut part)?;
+        end.splice(..0, part);
+    }
+    let end = String::from_utf8_lossy(&end);
+    let whole_lines = end.split_once('\n').map(|(_, rest)| rest).filter(|rest| is_cut && !rest.is_empty());
+    Ok(whole_lines.unwrap_or(&end).to_owned())
+}
+
+fn older_file(path: &Path) -> PathBuf {
+    path.with_extension("log.1")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_log_is_bounded_and_continues_in_the_older_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("f-0.log");
+        assert_eq!(read_end(&path).unwrap(), "");
+        fs::write(&path, b"new \xff\n").unwrap();
+        assert_eq!(read_end(&path).unwrap(), "new \u{fffd}\n");
+        fs::write(older_file(&path), "an old line\n".repeat(10_000)).unwrap();
+        assert_eq!(read_end(&path).unwrap(), "an old line\n".repeat(5460) + "new \u{fffd}\n");
+        fs::write(&path, "x".repeat(100_000) + "\n").unwrap();
+        assert_eq!(read_end(&path).unwrap(), "x".repeat(65_535) + "\n");
+    }
 
     #[test]
     fn a_flood_leaves_two_bounded_files_and_whole_last_lines() {

@@ -36,6 +36,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::cgroup::Cgroups;
 pub(crate) use self::files::system_paths;
 pub(crate) use self::lease::LeaseEnd;
+pub(crate) use self::log::read_end;
 pub(crate) use self::user::own_user;
 use crate::Isolation;
 

@@ -1,10 +1,12 @@
-//! Status, statistics, start, stop and restart, of a function or of one instance.
+//! Status, statistics, log, start, stop and restart, of a function or of one instance.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use function_model::proto::InstanceState;
-use function_model::{FunctionStats, FunctionStatus, InstanceMetrics, InstanceName, InstanceStatus, Kind, WorkerInfo};
+use function_model::{
+    FunctionStats, FunctionStatus, HIDDEN, InstanceMetrics, InstanceName, InstanceStatus, Kind, WorkerInfo,
+};
 use futures_util::StreamExt as _;
 use http_client::Method;
 
@@ -16,6 +18,8 @@ use crate::routes::Call;
 
 /// The number of instances that are asked at once.
 const CONCURRENCY: usize = 16;
+
+const MAX_LOG_LINES: usize = 200;
 
 impl Call {
     fn instance_id(&self, function: &Function) -> Result<Option<u32>, Refusal> {
@@ -110,6 +114,21 @@ pub(crate) async fn stats(call: Call) -> Answer {
         call.instances(&function)?.into_iter().map(|instance| call.instance_metrics(&member, instance)).collect();
     let mut all: Vec<InstanceMetrics> = futures_util::stream::iter(all).buffered(CONCURRENCY).collect().await;
     if call.instance_id(&function)?.is_some() { json(all.pop()) } else { json(FunctionStats::of(all)) }
+}
+
+/// Responds with the newest lines of an instance's log, oldest first. Pulsar does not have this endpoint.
+pub(crate) async fn log(call: Call) -> Answer {
+    let (member, function) = call.function().await?;
+    let instance = call.instances(&function)?.pop().ok_or_else(|| Refusal::not_found("There is no such instance"))?;
+    if let Some(other) = call.other_worker(&member, &instance) {
+        return json(parsed::<serde_json::Value>(&call.forward(&other, Method::GET, &instance, "log").await?)?);
+    }
+    let end = call.worker.supervisor.log_end(&instance.function, instance.id.cast_signed()).await;
+    let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
+    let end = function.details.secret_texts().iter().fold(end.map_err(Refusal::failed)?, hide);
+    let mut lines: Vec<&str> = end.lines().rev().take(MAX_LOG_LINES).collect();
+    lines.reverse();
+    json(serde_json::json!({ "workerId": member.own().worker_id, "lines": lines }))
 }
 
 pub(crate) async fn start(call: Call) -> Answer {

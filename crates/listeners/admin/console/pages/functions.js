@@ -1,4 +1,4 @@
-// The functions, sources and sinks of a namespace, with the state and the last error of their instances.
+// The functions, sources and sinks of a namespace, with the state, the last error and the log of their instances.
 
 import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
@@ -46,13 +46,18 @@ const KINDS = {
 export async function functions(view) {
   const [namespace, kind] = [view.param("namespace", "public/default"), KINDS[Object.hasOwn(KINDS, view.param("tab")) ? view.param("tab") : ""]];
   const root = `/admin/v3/${kind.noun}s/${namespacePath(namespace)}`;
+  if (view.param("log")) {
+    const [name, instance] = [view.param("log"), view.param("instance", "0")];
+    const crumbs = [link("Functions and connectors", "functions", { namespace, tab: view.param("tab") })];
+    return [heading(name, crumbs), await view.live(() => logCard(`${root}/${segment(name)}/${segment(instance)}/log`, instance))];
+  }
   const list = await view.live(async () => {
     /** @type {string[]} */
     const all = await get(root);
     const names = all.filter((name) => name.includes(view.param("filter"))).sort();
     if (all.length === 0) return empty(`No ${kind.noun}s here`, kind.advice, kind.command);
     if (names.length === 0) return empty(`No ${kind.noun} matches`, `No name contains "${view.param("filter")}".`);
-    const cards = await Promise.all(names.slice(0, PAGE).map((name) => cardOf(kind, `${root}/${segment(name)}`, name)));
+    const cards = await Promise.all(names.slice(0, PAGE).map((name) => cardOf(view, kind, `${root}/${segment(name)}`, name)));
     return [cards, names.length > PAGE && muted(`${PAGE} of ${plural(names.length, kind.noun)} are shown. Filter to find the others.`)];
   }).catch((error) => {
     if (error.kind === "unauthenticated" || error.kind === "unreachable") throw error;
@@ -67,8 +72,16 @@ export async function functions(view) {
   ];
 }
 
-/** @param {Kind} kind @param {string} path @param {string} name */
-async function cardOf({ counters, own }, path, name) {
+/** @param {string} path @param {string} instance */
+async function logCard(path, instance) {
+  const { workerId, lines } = await get(path);
+  return card(`Log of instance ${instance}`, lines.length === 0
+    ? empty("No output", `The instance has written nothing to its standard output or error on ${workerId}.`)
+    : [h("div", { class: "log", tabindex: 0, role: "region", "aria-label": "Log" }, h("pre", {}, lines.join("\n"))), muted(`The newest ${plural(lines.length, "line")} on ${workerId}.`)]);
+}
+
+/** @param {import("../ui.js").View} view @param {Kind} kind @param {string} path @param {string} name */
+async function cardOf(view, { counters, own }, path, name) {
   const [config, status] = await Promise.all([getIfAvailable(path), getIfAvailable(`${path}/status`)]);
   if (!config || !status) return card(name, muted("Its status is not available."));
   const action = (/** @type {string} */ verb) => changeButton(verb, () => ask(`${verb} ${name}`, verb, [muted("This applies to all of its instances.")], async () => {
@@ -89,6 +102,7 @@ async function cardOf({ counters, own }, path, name) {
       number("Errors", (one) => count(one.status[`num${own}Exceptions`] + one.status.numSystemExceptions)),
       number("Restarts", (one) => count(one.status.numRestarts)),
       text("Last error", (one) => (lastError(one.status) ? h("pre", {}, lastError(one.status).slice(-600)) : "–")),
+      number("Output", (one) => h("a", { href: view.link({ log: name, instance: String(one.instanceId) }) }, "Log")),
     ], status.instances),
   ], status.numRunning < status.numInstances && action("Start"), action("Restart"), action("Stop"));
 }
@@ -100,5 +114,5 @@ function flow(config) {
     [index > 0 && ", ", spec.regexPattern || spec.isRegexPattern ? h("code", {}, name) : topicLink(fullTopicName(name))]);
   const output = config.output ?? config.topicName;
   return muted(type && [badge(type), " "], inputs.length > 0 && ["Reads ", inputs, ". "], Boolean(output) && ["Writes ", topicLink(fullTopicName(output)), ". "],
-    Boolean(config.logTopic) && link("Read its log", "topic", { topic: fullTopicName(config.logTopic), tab: "messages" }));
+    Boolean(config.logTopic) && link("Read its log topic", "topic", { topic: fullTopicName(config.logTopic), tab: "messages" }));
 }

@@ -1,10 +1,11 @@
-// The overview: the traffic of this broker, and the topics behind it.
+// The overview: the traffic of this broker, the topics behind it, and what needs attention.
 
 import { get, getIfAvailable, topicList } from "../api.js";
 import { Traffic } from "../chart.js";
-import { ago, bytes, count, plural, rate } from "../format.js";
+import { ago, bytes, count, rate } from "../format.js";
+import { health } from "../health.js";
 import { RecentLatency } from "../latency.js";
-import { card, columns, empty, heading, link, muted, notice, number, table, text, tiles, topicLink } from "../ui.js";
+import { card, columns, empty, h, heading, link, muted, notice, number, reasonOf, table, text, tiles, topicLink } from "../ui.js";
 
 const WARNING_SHOWN_MS = 15 * 60_000;
 
@@ -12,20 +13,22 @@ const WARNING_SHOWN_MS = 15 * 60_000;
 export async function overview(view) {
   const [traffic, writes, reads] = [new Traffic(), new RecentLatency(), new RecentLatency()];
   const name = text("Topic", (topic) => topicLink(topic.name));
+  // The report waits for nodes that do not answer, and the figures do not wait for the report.
+  const alerts = h("div", {}, columns(card("Open alerts", muted("…")), card("Node health", muted("…"))));
+  const report = view.live(async () => health(await get("alerts")));
+  report.then((region) => alerts.replaceChildren(region), (error) => alerts.replaceChildren(notice("warn", "The alerts cannot be shown", reasonOf(error))));
   const figures = await view.live(async () => {
     const top = (/** @type {string} */ sort) => topicList("", { sort, limit: "10" });
-    const [busiest, behind, latencies, bookies, log] = await Promise.all([
-      top("msgRateIn"), top("msgBacklog"), get("latencies"), getIfAvailable("bookie-states"), getIfAvailable("logs?level=warn&limit=1"),
+    const [busiest, behind, latencies, log] = await Promise.all([
+      top("msgRateIn"), top("msgBacklog"), get("latencies"), getIfAvailable("logs?level=warn&limit=1"),
     ]);
     const warning = log?.lines.find((/** @type {import("../api.js").Json} */ line) => line.time > Date.now() - WARNING_SHOWN_MS);
     writes.add(latencies.write);
     reads.add(latencies.read);
-    const impaired = Object.keys(bookies ?? {}).filter((id) => bookies[id] === "down" || bookies[id] === "readOnly");
     const { totals } = busiest;
     traffic.add(totals, totals.msgBacklog, busiest.time);
     const sorted = (/** @type {string} */ figure, /** @type {string} */ sort) => link(figure, "topics", { sort });
     return [
-      impaired.length > 0 && notice("warn", `${plural(impaired.length, "bookie")} cannot take writes`, link(impaired.slice(0, 5).join(", "), "bookies")),
       warning && notice(warning.level === "ERROR" ? "bad" : "warn", `The broker logged ${warning.level === "ERROR" ? "an error" : "a warning"} ${ago(warning.time)}`,
         link(warning.message, "logs", { tab: "log", level: "warn" })),
       tiles({
@@ -53,5 +56,5 @@ export async function overview(view) {
       ),
     ];
   }, 2000);
-  return [heading("Overview", [], muted(`Topics loaded on ${location.host}`)), figures];
+  return [heading("Overview", [], muted(`Topics loaded on ${location.host}`)), alerts, figures];
 }

@@ -1,5 +1,6 @@
 // The ledgers of a topic, and the work on them: compaction, offloading and termination.
 
+import { allowed } from "../allowed.js";
 import { get, getIfAvailable, ledgersOf, request } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { bytes, count, plural } from "../format.js";
@@ -11,16 +12,17 @@ import { badge, card, changeButton, columns, muted, number, row, table, text, ti
 /** @type {Record<string, [string, import("../ui.js").Tone]>} */
 const STATES = { NOT_RUN: ["not run since loading", ""], RUNNING: ["running", "warn"], SUCCESS: ["done", "good"], ERROR: ["failed", "bad"] };
 
-/** @param {import("../ui.js").View} view @param {Topic} topic @param {boolean} isAdmin */
-export function storage(view, topic, isAdmin) {
+/** @param {import("../ui.js").View} view @param {Topic} topic */
+export async function storage(view, topic) {
+  const may = await allowed({ compaction: `PUT ${topic.path}/compaction`, offload: `PUT ${topic.path}/offload`, terminate: `POST ${topic.path}/terminate` });
   return view.live(async () => {
-    const status = (/** @type {string} */ work) => isAdmin && getIfAvailable(`${topic.path}/${work}`);
+    const status = (/** @type {"compaction" | "offload"} */ work) => may[work] && getIfAvailable(`${topic.path}/${work}`);
     const [internal, compaction, offloading] = await Promise.all([get(`${topic.path}/internalStats`), status("compaction"), status("offload")]);
     const [ledgers, compacted] = [ledgersOf(internal), internal.compactedLedger];
     const closed = ledgers.slice(0, -1).filter((ledger) => !ledger.offloaded);
     return [
       tiles({ Entries: count(internal.numberOfEntries), Size: bytes(internal.totalSize), "Last entry": internal.lastConfirmedEntry }),
-      isAdmin && columns(
+      (may.compaction || may.offload) && columns(
         compaction && card("Compaction", [
           stateOf(compaction),
           muted(compacted?.ledgerId >= 0 ? `The compacted view has ${plural(compacted.entries, "entry")}.` : "Builds a view with the newest message of each key."),
@@ -38,7 +40,7 @@ export function storage(view, topic, isAdmin) {
         number("Entries", (ledger) => count(ledger.entries)),
         number("Size", (ledger) => bytes(ledger.size)),
       ], ledgers.toReversed(), muted("The topic has no ledger.")),
-      internal.state === "Terminated" ? badge("terminated", "warn") : isAdmin && changeButton("Terminate", () => terminate(topic), "danger")),
+      internal.state === "Terminated" ? badge("terminated", "warn") : may.terminate && changeButton("Terminate", () => terminate(topic), "danger")),
     ];
   }, 2000);
 }

@@ -1,5 +1,6 @@
 // One subscription: why it does or does not move, its consumers, and the ways to move it.
 
+import { allowed, browsing } from "../allowed.js";
 import { get, ledgersOf, parseTopic, partitionCount, partitionOf, request, segment, subscriptionPath } from "../api.js";
 import { Traffic, chart } from "../chart.js";
 import { diagnose } from "../diagnosis.js";
@@ -7,6 +8,7 @@ import { ask, askDestructive } from "../dialog.js";
 import { ago, count, dateTime, duration, plural, rate } from "../format.js";
 import { badge, card, changeButton, checkbox, clientColumns, columns, empty, facts, h, heading, href, input, link, linkForm, muted, notice, number, table, tabs, text, tiles, topicLink } from "../ui.js";
 import { delayed } from "./delayed.js";
+import { unblockButton, unblocking } from "./unblock.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
@@ -16,7 +18,16 @@ const MAX_HOLES = 10;
 /** @param {import("../ui.js").View} view */
 export async function subscription(view) {
   const [topic, name] = [parseTopic(view.param("topic")), view.param("name")];
-  const [path, partitions, traffic] = [subscriptionPath(topic, name), await partitionCount(topic), new Traffic()];
+  const [path, traffic] = [subscriptionPath(topic, name), new Traffic()];
+  const [partitions, may] = await Promise.all([partitionCount(topic), allowed({
+    reset: `POST ${path}/resetcursor`,
+    skip: `POST ${path}/skip_all`,
+    expire: `POST ${path}/expireMessages`,
+    remove: `DELETE ${path}`,
+    seeDelayed: `GET ${path}/delayedMessages`,
+    browse: browsing(topic),
+    unblock: unblocking(topic),
+  })]);
   const statistics = () => get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true&" : "stats?"}getEarliestTimeInBacklog=true`);
   const currentBacklog = async () => {
     const stats = (await statistics().catch(() => null))?.subscriptions[name];
@@ -30,7 +41,7 @@ export async function subscription(view) {
     const backlog = stats.msgBacklog;
     traffic.add(stats, backlog);
     const parts = Object.entries(all.partitions ?? {}).filter(([, one]) => Object.hasOwn(one.subscriptions, name))
-      .map(([partition, one]) => ({ partition, backlog: one.subscriptions[name].msgBacklog, state: diagnose(one.subscriptions[name]) }))
+      .map(([partition, one]) => ({ partition, own: one.subscriptions[name], backlog: one.subscriptions[name].msgBacklog, state: diagnose(one.subscriptions[name]) }))
       .sort((a, b) => b.backlog - a.backlog);
     // The sum over the partitions can look healthy while one of them stands still.
     const worst = parts.find(({ state }) => state.tone === "bad") ?? parts.find(({ state }) => state.tone === "warn");
@@ -52,10 +63,11 @@ export async function subscription(view) {
         number("Unacknowledged", (one) => count(one.unackedMessages)),
         number("Out/s", (one) => rate(one.msgRateOut)),
         number("Last acknowledgement", (one) => ago(one.lastAckedTimestamp)),
-      ], stats.consumers, muted("No consumer is connected.")), stats.type !== "None" && badge(stats.type)),
+      ], stats.consumers, muted("No consumer is connected.")), stats.type !== "None" && badge(stats.type),
+      may.unblock && unblockButton(topic, partitions ? parts.map(({ own }) => own) : [stats])),
       columns(
         chart("Backlog", traffic.samples, { Entries: "backlog" }, count),
-        partitions === 0 && topic.isPersistent && (await position(topic, name, backlog)),
+        partitions === 0 && topic.isPersistent && (await position(topic, name, backlog, may.browse)),
         parts.length > 0 && card("Partitions", table([
           text("Partition", ({ partition }) => link(parseTopic(partition).local, "subscription", { topic: partition, name })),
           text("State", (one) => badge(one.state.title, one.state.tone)),
@@ -117,9 +129,14 @@ export async function subscription(view) {
     });
   return [
     heading(name, [link(topic.namespace, "topics", { namespace: topic.namespace }), topicLink(topic.name, topic.local)],
-      topic.isPersistent && [changeButton("Reset", reset), partitions === 0 && changeButton("Skip", skip), changeButton("Expire", expire), changeButton("Clear backlog", clear, "danger")],
-      changeButton("Delete", remove, "danger")),
-    topic.isPersistent && tabs(view, { "": "Activity", delayed: "Delayed messages" }),
+      topic.isPersistent && [
+        may.reset && changeButton("Reset", reset),
+        may.skip && partitions === 0 && changeButton("Skip", skip),
+        may.expire && changeButton("Expire", expire),
+        may.skip && changeButton("Clear backlog", clear, "danger"),
+      ],
+      may.remove && changeButton("Delete", remove, "danger")),
+    may.seeDelayed && topic.isPersistent && tabs(view, { "": "Activity", delayed: "Delayed messages" }),
     view.param("tab") !== "delayed" ? await activity() : [
       partitions > 0 && linkForm(view, "Show", { from: "" },
         input("Partition", "partition", { type: "number", min: 0, max: partitions - 1, value: view.param("partition", "0") })),
@@ -141,8 +158,8 @@ async function entriesSince(whole, partitions, unixMs) {
   return counts.flat().reduce((sum, entries) => sum + entries, 0);
 }
 
-/** @param {import("../api.js").Topic} topic @param {string} name @param {number} backlog */
-async function position(topic, name, backlog) {
+/** @param {import("../api.js").Topic} topic @param {string} name @param {number} backlog @param {boolean} mayBrowse */
+async function position(topic, name, backlog, mayBrowse) {
   const internal = await get(`${topic.path}/internalStats`);
   // Cursors are stored under form-encoded names.
   const encoded = String(new URLSearchParams({ name })).slice("name=".length);
@@ -151,13 +168,14 @@ async function position(topic, name, backlog) {
   const ledgers = ledgersOf(internal);
   const oldest = backlog > 0 && entryAfter(ledgers, parseId(cursor.markDeletePosition))?.join(":");
   const { holes, more } = holesOf(cursor, ledgers);
+  const message = (/** @type {string} */ id) => (mayBrowse ? link(id, "topic", { topic: topic.name, tab: "messages", id }) : id);
   return card("Position", facts({
-    "Oldest unacknowledged": oldest && link(oldest, "topic", { topic: topic.name, tab: "messages", id: oldest }),
+    "Oldest unacknowledged": oldest && message(oldest),
     "Acknowledged up to": cursor.markDeletePosition,
     "Next to read": cursor.readPosition,
     "Last in the topic": internal.lastConfirmedEntry,
     "Holes between acknowledgements": holes.length === 0 ? "none" : [
-      holes.map(({ from, to }) => h("div", {}, from !== to && `${from} to `, link(to, "topic", { topic: topic.name, tab: "messages", id: to }))),
+      holes.map(({ from, to }) => h("div", {}, from !== to && `${from} to `, message(to))),
       more > 0 && `and ${count(more)} more`,
     ],
   }));

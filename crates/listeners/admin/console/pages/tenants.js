@@ -1,5 +1,6 @@
 // Tenants with their namespaces, and one namespace with its policies.
 
+import { allowed } from "../allowed.js";
 import { get, namespacePath, request, segment, someNamespaces } from "../api.js";
 import { ask, askDestructive } from "../dialog.js";
 import { plural } from "../format.js";
@@ -60,7 +61,9 @@ async function tenantCard(tenant) {
 export async function namespace(view) {
   const name = view.param("namespace");
   const path = `namespaces/${namespacePath(name)}`;
-  const [stored, list] = await Promise.all([get(path), view.param("tab") === "compare" ? comparison(view, name) : policies(view, name)]);
+  const [stored, list, may] = await Promise.all([
+    get(path), view.param("tab") === "compare" ? comparison(view, name) : policies(view, name), allowed({ listTenants: "GET tenants" }),
+  ]);
   const remove = () => askDestructive("Delete namespace", name, "Its policies and permissions will be deleted. It must have no topics.", [], async () => {
     await request("DELETE", path);
     location.hash = href("tenants");
@@ -68,7 +71,7 @@ export async function namespace(view) {
   });
   const go = (/** @type {string} */ title, /** @type {string} */ page) => h("a", { class: "button", href: href(page, { namespace: name }) }, title);
   return [
-    heading(name, [link("Tenants", "tenants")], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), changeButton("Delete", remove, "danger")),
+    heading(name, may.listTenants ? [link("Tenants", "tenants")] : [], go("Topics", "topics"), go("Functions", "functions"), go("Access", "access"), changeButton("Delete", remove, "danger")),
     card("Placement", facts({ Clusters: stored.replication_clusters.join(", "), Bundles: stored.bundles?.numBundles })),
     tabs(view, { "": "Policies", compare: "Compare" }),
     list,

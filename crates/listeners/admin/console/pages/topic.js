@@ -1,6 +1,7 @@
 // One topic: its traffic and clients, its messages, schema, policies and storage.
 
-import { administers, get, getIfAvailable, parseTopic, partitionCount, request, subscriptionPath } from "../api.js";
+import { allowed, browsing } from "../allowed.js";
+import { get, getIfAvailable, parseTopic, partitionCount, request, subscriptionPath, wholeTopic } from "../api.js";
 import { Traffic } from "../chart.js";
 import { indent } from "../decode.js";
 import { diagnose } from "../diagnosis.js";
@@ -8,6 +9,7 @@ import { ask, askDestructive } from "../dialog.js";
 import { bytes, count, dateTime, plural, rate } from "../format.js";
 import { policies } from "../policies.js";
 import { badge, card, changeButton, checkbox, clientColumns, empty, facts, h, heading, href, input, link, muted, number, table, tabs, text, tiles, topicLink } from "../ui.js";
+import { lastHour } from "./hour.js";
 import { messages, produce } from "./messages.js";
 import { replicatorColumns } from "./replication.js";
 import { storage } from "./storage.js";
@@ -19,29 +21,39 @@ import { storage } from "./storage.js";
 /** @param {View} view */
 export async function topic(view) {
   const shown = parseTopic(view.param("topic"));
-  const [partitions, isAdmin] = await Promise.all([partitionCount(shown), administers(shown.namespace)]);
-  const whole = parseTopic(shown.name.replace(/-partition-\d+$/, ""));
+  const [{ path }, whole] = [shown, wholeTopic(shown)];
+  const [partitions, may] = await Promise.all([partitionCount(shown), allowed({
+    addPartitions: `POST ${path}/partitions`,
+    unload: `PUT ${path}/unload`,
+    remove: `DELETE ${path}`,
+    produce: `POST /topics/${path}`,
+    // A blank name stands for any, because the rules for the names of subscriptions do not apply to it.
+    subscribe: `PUT ${subscriptionPath(shown, " ")}`,
+    browse: browsing(shown),
+    seeHour: `GET ${path}/lastHour`,
+    seePolicies: `GET ${whole.path}/retention`,
+  })]);
   const sections = new Map(/** @type {[string, () => Promise<import("../ui.js").Child>][]} */ ([
+    ["hour", () => lastHour(view, shown, partitions)],
     ["messages", () => messages(view, shown, partitions)],
     ["schema", () => schema(shown)],
     ["policies", () => policies(view, shown.namespace, whole)],
-    ["storage", () => storage(view, shown, isAdmin)],
+    ["storage", () => storage(view, shown)],
   ]));
-  const content = await (sections.get(view.param("tab"))?.() ?? activity(view, shown, partitions));
+  const content = await (sections.get(view.param("tab"))?.() ?? activity(view, shown, partitions, may.subscribe));
   const crumbs = [link("Topics", "topics"), link(shown.namespace, "topics", { namespace: shown.namespace })];
   return [
     heading(shown.local, whole.name === shown.name ? crumbs : [...crumbs, topicLink(whole.name, whole.local)],
-      isAdmin && [
-        partitions > 0 && changeButton("Add partitions", () => addPartitions(shown, partitions)),
-        changeButton("Unload", () => unload(shown)),
-        whole.name === shown.name && changeButton("Delete", () => remove(shown, partitions), "danger"),
-      ],
-      shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
+      may.addPartitions && partitions > 0 && changeButton("Add partitions", () => addPartitions(shown, partitions)),
+      may.unload && changeButton("Unload", () => unload(shown)),
+      may.remove && whole.name === shown.name && changeButton("Delete", () => remove(shown, partitions), "danger"),
+      may.produce && shown.isPersistent && changeButton("Produce", () => produce(shown), "primary")),
     tabs(view, {
       "": "Activity",
-      ...(shown.isPersistent && { messages: "Messages" }),
+      ...(may.seeHour && { hour: "Last hour" }),
+      ...(may.browse && shown.isPersistent && { messages: "Messages" }),
       schema: "Schema",
-      ...(isAdmin && { policies: "Policies" }),
+      ...(may.seePolicies && { policies: "Policies" }),
       ...(shown.isPersistent && partitions === 0 && { storage: "Storage" }),
     }),
     content,
@@ -51,8 +63,8 @@ export async function topic(view) {
 /** @param {Json} stats @returns {number} */
 const backlogOf = (stats) => Object.values(stats.subscriptions).reduce((sum, one) => sum + one.msgBacklog, 0);
 
-/** @param {View} view @param {Topic} topic @param {number} partitions */
-function activity(view, topic, partitions) {
+/** @param {View} view @param {Topic} topic @param {number} partitions @param {boolean} maySubscribe */
+function activity(view, topic, partitions, maySubscribe) {
   const traffic = new Traffic();
   return view.live(async () => {
     const stats = await get(`${topic.path}/${partitions ? "partitioned-stats?perPartition=true" : "stats"}`);
@@ -76,7 +88,7 @@ function activity(view, topic, partitions) {
         number("Out/s", (one) => rate(one.msgRateOut)),
         number("Backlog", (one) => count(one.msgBacklog)),
       ], subscriptions.sort((a, b) => b.msgBacklog - a.msgBacklog), empty("No subscriptions", "Without a subscription or a retention policy, messages may be deleted at any time.")),
-      topic.isPersistent && changeButton("Create subscription", () => subscribe(topic))),
+      maySubscribe && topic.isPersistent && changeButton("Create subscription", () => subscribe(topic))),
       traffic.charts(),
       card("Producers", table([
         text("Producer", (one) => one.producerName),

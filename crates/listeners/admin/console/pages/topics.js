@@ -1,6 +1,7 @@
 // The list of topics. The server filters, sorts and pages it.
 
-import { administers, parseTopic, request, someNamespaces, topicList } from "../api.js";
+import { allowed } from "../allowed.js";
+import { namespacePath, parseTopic, request, someNamespaces, topicList } from "../api.js";
 import { ask } from "../dialog.js";
 import { bytes, count, plural, rate } from "../format.js";
 import { badge, card, changeButton, empty, h, heading, href, input, linkForm, muted, namespaceInput, number, row, table, text, topicLink } from "../ui.js";
@@ -29,7 +30,7 @@ export async function topics(view) {
     const [filter, after] = [view.param("filter"), view.param("after")];
     // A key stroke narrows the list that is shown, so the server need not collect its figures again.
     const age = shown && shown.filter !== filter && { time: shown.time };
-    const page = await topicList(namespace, { sort, filter, limit: "50", ...(after && { after }), ...age });
+    const page = await topicList(namespace, { sort, filter, limit: "50", owners: "true", ...(after && { after }), ...age });
     shown = { filter, time: String(page.time) };
     const nothing = filter
       ? empty("No topic matches", `No name contains "${filter}".`)
@@ -45,22 +46,32 @@ export async function topics(view) {
       sortable(figure("Stored", "storageSize", bytes), "storageSize"),
       figure("Producers", "producers", count),
       figure("Consumers", "consumers", count),
+      number("Owner", ({ owners }) => ownersOf(owners)),
     ], page.topics, nothing);
     const go = (/** @type {string} */ title, /** @type {string} */ to) => h("a", { class: "button", href: view.link({ after: to }) }, title);
     return card(`${plural(page.count, "topic")} ${namespace ? `in ${namespace}` : "loaded on this broker"}`,
-      [rows, muted("Figures cover what this broker has loaded. Rates are averages over the last statistics interval.")],
+      [rows, muted("Figures cover what this broker has loaded. Rates are averages over the last statistics interval. A topic gets an owner when it is used.")],
       row(after && go("First page", ""), page.next && go("Next page", page.next)));
   }).catch((error) => {
     if (namespace || error.kind !== "denied") throw error;
     return card("Choose a namespace", empty("Your role cannot list all topics", "Enter a namespace in which it may produce or consume."));
   });
-  const [list, suggestions, mayCreate] = await Promise.all([listing, someNamespaces(), administers(namespace || "public/default")]);
+  const path = namespacePath(namespace || "public/default");
+  const rights = allowed({ create: `PUT persistent/${path}/new`, seePolicies: `GET namespaces/${path}` });
+  const [list, suggestions, may] = await Promise.all([listing, someNamespaces(), rights]);
   return [
-    heading("Topics", [], mayCreate && changeButton("Create topic", () => create(namespace || "public/default"), "primary")),
+    heading("Topics", [], Boolean(namespace) && may.seePolicies && h("a", { class: "button", href: href("namespace", { namespace }) }, "Policies"),
+      may.create && changeButton("Create topic", () => create(namespace || "public/default"), "primary")),
     linkForm(view, "Show", { after: "" }, namespaceInput(namespace, suggestions),
       input("Name contains", "filter", { type: "search", value: view.param("filter"), oninput })),
     list,
   ];
+}
+
+/** The partitions of a topic can have several. @param {string[] | undefined} owners */
+function ownersOf(owners) {
+  if (!owners?.length) return h("span", { class: "muted" }, owners ? "none" : "unknown");
+  return [owners.slice(0, 3).map((id) => h("div", {}, id)), owners.length > 3 && `and ${owners.length - 3} more`];
 }
 
 /** @param {string} namespace */

@@ -1,6 +1,7 @@
 //! Tests of the HTTP listener against an in-memory broker, mostly as tables of requests and expected responses.
 
 mod authentication;
+mod console_pages;
 mod deletion;
 mod endpoints;
 mod fixture;

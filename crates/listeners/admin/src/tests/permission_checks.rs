@@ -173,6 +173,44 @@ fn every_route_is_allowed_only_with_its_permission() {
     });
 }
 
+/// Asks which of the requests in `query` the role may send.
+async fn allowed(api: &TestService, role: &str, query: &str) -> String {
+    let request = Request::builder().uri(format!("/admin/v2/allowed?{query}"));
+    let request = request.extension(Caller::new(Some(role.into()), None, None)).body(Body::empty()).unwrap();
+    let answer = api.router.clone().oneshot(request).await.unwrap();
+    String::from_utf8(to_bytes(answer.into_body(), 1 << 20).await.unwrap().to_vec()).unwrap()
+}
+
+#[test]
+fn a_role_learns_which_requests_it_may_send_without_sending_them() {
+    with_authorization(async |api| {
+        create_tenants(&api).await;
+        for RouteDeclaration { method, path, permission, .. } in routes().declared() {
+            let question = format!("{}={}", method.replace('*', "GET"), fill_path(&path));
+            for role in ROLES {
+                let expected = allowed_roles(permission).split(' ').any(|one| one == role);
+                assert_eq!(allowed(&api, role, &question).await, format!("[{expected}]"), "{role}: {question}");
+            }
+        }
+        let too_many = ["GET=/admin/v2/tenants"; 51].join("&");
+        let table = format!(
+            "
+            root GET /admin/v2/persistent/t/n/x/stats => 200
+            admin POST /admin/v2/namespaces/t/n/permissions/subscription/reserved [\"other\"] => 204
+            root GET /admin/v2/allowed?GET=/nowhere => 400 `GET /nowhere` is not a request
+            root GET /admin/v2/allowed?PUT=/admin/v2/allowed => 400 `PUT /admin/v2/allowed` is not a request
+            root GET /admin/v2/allowed?GET=/a%20b => 400 `GET /a b` is not a request
+            root GET /admin/v2/allowed?GET=/admin/v2/tenants/a%252Fb => 412 Tenant name is not valid
+            root GET /admin/v2/allowed?{too_many} => 400 ask about at most 50
+            "
+        );
+        check(&api, &table).await;
+        let remove = |tenant, name| format!("DELETE=/admin/v2/persistent/{tenant}/n/x/subscription/{name}");
+        let questions = [remove("t", "s"), remove("t", "reserved"), remove("o", "s"), remove("none", "s")].join("&");
+        assert_eq!(allowed(&api, "consumer", &questions).await, "[true,false,false,false]");
+    });
+}
+
 /// Runs a table with one request per line: `role METHOD path [body] => status reason…`.
 async fn check(api: &TestService, table: &str) {
     for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {

@@ -1,0 +1,130 @@
+// The quick checks of alerts, owners, the last hour, unblocking, the logs of instances, and the controls of each role.
+// tests/e2e/test_console_pages.py runs this.
+
+import assert from "node:assert/strict";
+import { askFor, backlog, checkAccessibility, complete, dialog, main, open, page, press, rest, run, see, topic, url, values } from "./driver.js";
+
+/** Runs axe in the dark scheme, or in both if screenshots are wanted. */
+async function scan(name) {
+  for (const colorScheme of process.env.CONSOLE_SCREENSHOTS ? ["light", "dark"] : ["dark"]) {
+    await page.emulateMedia({ colorScheme });
+    await checkAccessibility();
+    if (process.env.CONSOLE_SCREENSHOTS) await page.screenshot({ path: `${process.env.CONSOLE_SCREENSHOTS}/${name}-${colorScheme}.png` });
+  }
+}
+
+const card = (title) => main.locator(".card", { has: page.getByRole("heading", { name: title }) });
+const tile = (title) => main.locator(".tile", { hasText: title }).locator("dd");
+
+const pages = {
+  async "an alert leads to its subscription"() {
+    await open("");
+    const alert = card("Open alerts").getByRole("row", { name: "HulseSubscriptionBlocked" });
+    await see("critical", alert);
+    await see("2 of 2 healthy", card("Node health"));
+    await scan("overview");
+    await alert.getByRole("link", { name: "slow on public/default/jobs" }).click();
+    await see("Too many unacknowledged messages");
+  },
+
+  async "unblocking delivers more and acknowledges nothing"() {
+    await press("Unblock");
+    assert.deepEqual(await dialog.locator("input").evaluateAll((all) => all.map((one) => one.value)), ["4", "4"]);
+    await scan("unblock");
+    await complete({});
+    await see(/^3$/, tile("Unacked messages"));
+    await main.getByRole("button", { name: "Unblock" }).waitFor({ state: "detached" });
+    assert.equal(await backlog("jobs", "slow"), 3);
+    await askFor("receive_each_once");
+  },
+
+  async "the list names the owners, and loads nothing"() {
+    await open("topics", { namespace: "public/default" });
+    await see(new RegExp(`:${new URL(url).port}$`), main.getByRole("row", { name: "jobs" }));
+    await scan("topics");
+    await open("topics", { namespace: "public/unused" });
+    await see(/^none$/, main.getByRole("row", { name: "idle" }));
+    assert.deepEqual((await rest("topic-list/public/unused?owners=true")).topics.map((one) => [one.loaded, one.owners]), [[0, []]]);
+  },
+
+  async "the last hour is counted, and says what it cannot know"() {
+    await open("topic", { topic: topic("jobs"), tab: "hour" });
+    assert.equal(await tile("Entries published").textContent(), "3");
+    await see("Deleted messages are not counted");
+    await scan("hour");
+    await open("topic", { topic: "non-persistent://public/default/passing", tab: "hour" });
+    await see("stores no messages");
+  },
+
+  async "the log of an instance is shown as text"() {
+    await open("functions");
+    await main.getByRole("link", { name: "Log", exact: true }).click();
+    await see("<b>line 299</b>");
+    assert.equal(await main.locator("b").count(), 0);
+    await scan("log");
+  },
+};
+
+/** The pages that a role below a super-user can open. */
+const SHARED_PAGES = {
+  topics: ["topics", { namespace: "public/default" }],
+  topic: ["topic", { topic: topic("jobs") }],
+  partitioned: ["topic", { topic: topic("parts") }],
+  storage: ["topic", { topic: topic("jobs"), tab: "storage" }],
+  subscription: ["subscription", { topic: topic("jobs"), name: "slow" }],
+  reserved: ["subscription", { topic: topic("jobs"), name: "reserved" }],
+  traces: ["traces", {}],
+  iot: ["iot", {}],
+  access: ["access", {}],
+};
+
+/** Signs in, and compares the buttons and tabs of each page. Those that only read and that every role has are left out. */
+async function checkControls(token, expected) {
+  await open("topics");
+  await main.getByLabel("Token").fill(token);
+  await press("Sign in");
+  await see("Choose a namespace");
+  const found = { navigation: (await page.locator("header nav a").allTextContents()).join(", ") };
+  for (const [name, where] of Object.entries(SHARED_PAGES)) {
+    await open(...where);
+    const controls = await main.locator("button, .button, .tabs a").allTextContents();
+    found[name] = controls.filter((one) => !/^(Show|Find|Activity|Schema|Storage|Newest|Slow and failed)$/.test(one)).join(", ");
+  }
+  assert.deepEqual(found, { navigation: "Topics, Traces, IoT, Functions, Access", topics: "", traces: "", iot: "", access: "", ...expected });
+  await open("topics");
+  await press("Sign out", page);
+  await main.getByLabel("Token").waitFor();
+}
+
+const MOVES = "Reset, Skip, Expire, Clear backlog, Delete, Delayed messages";
+
+const roles = {
+  "a role that may only produce": () => checkControls(values[0], {
+    topic: "Produce",
+    partitioned: "Produce",
+    storage: "Produce",
+    subscription: "",
+    reserved: "",
+  }),
+
+  "a role that may only consume": () => checkControls(values[1], {
+    topic: "Last hour, Messages, Create subscription",
+    partitioned: "Last hour, Messages, Create subscription",
+    storage: "Last hour, Messages",
+    subscription: MOVES,
+    reserved: "",
+  }),
+
+  "a tenant admin": () => checkControls(values[2], {
+    topics: "Policies, Create topic",
+    topic: "Unload, Delete, Produce, Last hour, Messages, Policies, Create subscription",
+    partitioned: "Add partitions, Unload, Delete, Produce, Last hour, Messages, Policies, Create subscription",
+    storage: "Unload, Delete, Produce, Last hour, Messages, Policies, Compact, Terminate",
+    subscription: `${MOVES}, Unblock`,
+    reserved: MOVES,
+    iot: "Start the simulator",
+    access: "Grant, Edit, Revoke, Edit, Revoke",
+  }),
+};
+
+await run({ pages, roles });
