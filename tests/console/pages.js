@@ -21,7 +21,7 @@ const pages = {
     await open("");
     const alert = card("Open alerts").getByRole("row", { name: "HulseSubscriptionBlocked" });
     await see("critical", alert);
-    await see("2 of 2 healthy", card("Node health"));
+    await see("2 of 2 in service", card("Node health"));
     await scan("overview");
     await alert.getByRole("link", { name: "slow on public/default/jobs" }).click();
     await see("Too many unacknowledged messages");

@@ -76,5 +76,5 @@ function nodesCard({ brokers, bookies, unanswered }) {
       number("State", ({ state }) => badge(state[0], state[1])),
     ], [...impaired, ...healthy], null, Math.max(MAX_NODES, impaired.length)),
     Object.entries(unanswered).slice(0, 3).map(([what, reason]) => muted(`${what} is left out of the alerts: ${reason}`)),
-  ], unwritable > 0 && badge(`${plural(unwritable, "bookie")} cannot take writes`, "warn"), muted(`${healthy.length} of ${nodes.length} healthy`));
+  ], unwritable > 0 && badge(`${plural(unwritable, "bookie")} cannot take writes`, "warn"), muted(`${healthy.length} of ${nodes.length} in service`));
 }

@@ -20,7 +20,7 @@ export async function lastHour(view, topic, partitions) {
       covered < partitions && notice("warn", `This covers ${covered} of ${plural(partitions, "partition")}`,
         "A broker counts the first 16 partitions, as far as it serves them. Open another under Activity to see its last hour."),
       !complete && notice("", "Deleted messages are not counted",
-        "Nothing from before this hour is stored. If acknowledged messages have been deleted, more were published than the charts show. A retention policy keeps them."),
+        `${partitions ? "A partition" : "The topic"} stores nothing from before this hour. If acknowledged messages have been deleted, more were published than the charts show. A retention policy keeps them.`),
       tiles({ "Entries published": count(sum("entries")), "Bytes published": bytes(sum("bytes")) }),
       columns(
         chart("Entries in 5 minutes", intervals, { In: "entries" }, count),

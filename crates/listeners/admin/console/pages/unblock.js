@@ -37,7 +37,10 @@ export function unblockButton(topic, parts) {
       input(`${title}, at least ${count(least)}`, policy, { type: "number", min: least, max: 2 ** 31 - 1, value: least, required: true })),
     muted("If the application still does not acknowledge, delivery stops again at the new limit. Remove the policy under the topic's Policies once it does."),
   ], async (values) => {
-    for (const { policy } of reached) await request("POST", `${whole.path}/${policy}`, Number(values[policy]));
+    const elsewhere = new Error(`Another broker keeps the policies of ${whole.local}. The topic's tab Policies leads to its console.`);
+    for (const { policy } of reached) {
+      await request("POST", `${whole.path}/${policy}`, Number(values[policy])).catch((error) => Promise.reject(error.kind === "elsewhere" ? elsewhere : error));
+    }
     return "The limit is raised.";
   }), "primary");
 }
