@@ -29,4 +29,4 @@ export const allowedPages = () => allowed({
 });
 
 /** The request that the message browser needs. @param {import("./api.js").Topic} topic */
-export const browsing = (topic) => `GET ${topic.path}/ledger/0/entry/0`;
+export const browsing = (topic) => `GET ${topic.path}/ledger/0/entries/0`;

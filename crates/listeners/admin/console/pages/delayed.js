@@ -3,7 +3,8 @@
 import { get, request, subscriptionPath } from "../api.js";
 import { ask } from "../dialog.js";
 import { dateTime, duration } from "../format.js";
-import { button, card, changeButton, changeColumn, empty, h, link, muted, number, table, text } from "../ui.js";
+import { button, card, changeButton, changeColumn, empty, h, muted, number, table, text } from "../ui.js";
+import { messageLink } from "./messages.js";
 
 /** @param {import("../ui.js").View} view @param {import("../api.js").Topic} topic @param {string} name */
 export function delayed(view, topic, name) {
@@ -22,7 +23,7 @@ export function delayed(view, topic, name) {
       ? empty("None in this part of the backlog", "Go to the next page to search on.")
       : empty(from ? "No further delayed messages" : "No delayed messages", "A message that is sent with deliverAt or deliverAfter is listed here until it is due.");
     return card("Delayed messages, in the order of the topic", table([
-      text("Message", ({ messageId }) => link(messageId, "topic", { topic: topic.name, tab: "messages", id: messageId })),
+      text("Message", ({ messageId }) => messageLink(topic.name, messageId)),
       text("Due at", (one) => h("time", {}, dateTime(one.deliverAtTime))),
       number("Due in", (one) => duration((one.deliverAtTime - Date.now()) / 1000)),
       ...changeColumn(({ messageId }) => changeButton("Cancel", () => cancel(messageId), "danger")),

@@ -1,6 +1,6 @@
 // The functions, sources and sinks of a namespace, with the state, the last error and the log of their instances.
 
-import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, someNamespaces } from "../api.js";
+import { fullTopicName, get, getIfAvailable, namespacePath, request, segment, server, someNamespaces } from "../api.js";
 import { ask } from "../dialog.js";
 import { count, plural } from "../format.js";
 import { badge, card, changeButton, empty, h, heading, input, link, linkForm, muted, namespaceInput, notice, number, reasonOf, table, tabs, text, topicLink } from "../ui.js";
@@ -114,5 +114,5 @@ function flow(config) {
     [index > 0 && ", ", spec.regexPattern || spec.isRegexPattern ? h("code", {}, name) : topicLink(fullTopicName(name))]);
   const output = config.output ?? config.topicName;
   return muted(type && [badge(type), " "], inputs.length > 0 && ["Reads ", inputs, ". "], Boolean(output) && ["Writes ", topicLink(fullTopicName(output)), ". "],
-    Boolean(config.logTopic) && link("Read its log topic", "topic", { topic: fullTopicName(config.logTopic), tab: "messages" }));
+    Boolean(config.logTopic) && !server.hidesPayloads && link("Read its log topic", "topic", { topic: fullTopicName(config.logTopic), tab: "messages" }));
 }

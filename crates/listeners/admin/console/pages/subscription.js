@@ -8,6 +8,7 @@ import { ask, askDestructive } from "../dialog.js";
 import { ago, count, dateTime, duration, plural, rate } from "../format.js";
 import { badge, card, changeButton, checkbox, clientColumns, columns, empty, facts, h, heading, href, input, link, linkForm, muted, notice, number, table, tabs, text, tiles, topicLink } from "../ui.js";
 import { delayed } from "./delayed.js";
+import { messageLink } from "./messages.js";
 import { unblockButton, unblocking } from "./unblock.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -168,7 +169,7 @@ async function position(topic, name, backlog, mayBrowse) {
   const ledgers = ledgersOf(internal);
   const oldest = backlog > 0 && entryAfter(ledgers, parseId(cursor.markDeletePosition))?.join(":");
   const { holes, more } = holesOf(cursor, ledgers);
-  const message = (/** @type {string} */ id) => (mayBrowse ? link(id, "topic", { topic: topic.name, tab: "messages", id }) : id);
+  const message = (/** @type {string} */ id) => (mayBrowse ? messageLink(topic.name, id) : id);
   return card("Position", facts({
     "Oldest unacknowledged": oldest && message(oldest),
     "Acknowledged up to": cursor.markDeletePosition,

@@ -1,7 +1,7 @@
 // One topic: its traffic and clients, its messages, schema, policies and storage.
 
 import { allowed, browsing } from "../allowed.js";
-import { get, getIfAvailable, parseTopic, partitionCount, request, subscriptionPath, wholeTopic } from "../api.js";
+import { get, getIfAvailable, parseTopic, partitionCount, request, server, subscriptionPath, wholeTopic } from "../api.js";
 import { Traffic } from "../chart.js";
 import { indent } from "../decode.js";
 import { diagnose } from "../diagnosis.js";
@@ -51,7 +51,7 @@ export async function topic(view) {
     tabs(view, {
       "": "Activity",
       ...(may.seeHour && { hour: "Last hour" }),
-      ...(may.browse && shown.isPersistent && { messages: "Messages" }),
+      ...(may.browse && !server.hidesPayloads && shown.isPersistent && { messages: "Messages" }),
       schema: "Schema",
       ...(may.seePolicies && { policies: "Policies" }),
       ...(shown.isPersistent && partitions === 0 && { storage: "Storage" }),
