@@ -7,6 +7,7 @@ pub use crate::fetching::{read_chunks, search_from};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
 pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManagerStats};
 pub use crate::migration::MigratingTopic;
+pub use crate::owners::BundleOwners;
 pub use crate::peer_brokers::{ForwardedRequest, LeaderAnswer, PeerBrokers, peer_url};
 pub use crate::permission_checks::{AuthorizationError, Resource};
 pub use crate::placement::Isolation;

@@ -115,6 +115,9 @@ export function parseTopic(name) {
 /** @param {Topic} whole @param {number | string} index */
 export const partitionOf = (whole, index) => parseTopic(`${whole.name}-partition-${index}`);
 
+/** The partitioned topic of a partition, or else the topic itself. @param {Topic} topic */
+export const wholeTopic = (topic) => parseTopic(topic.name.replace(/-partition-\d+$/, ""));
+
 /** The server decodes a subscription's name twice, as Pulsar does. @param {Topic} topic @param {string} name */
 export function subscriptionPath(topic, name) {
   return `${topic.path}/subscription/${segment(segment(name).replaceAll(".", "%2E"))}`;
@@ -122,11 +125,6 @@ export function subscriptionPath(topic, name) {
 
 /** The number of partitions, which is 0 for a topic that is not partitioned. @param {Topic} topic @returns {Promise<number>} */
 export const partitionCount = async (topic) => (await get(`${topic.path}/partitions`)).partitions;
-
-/** Whether the user administers the tenant of this namespace. @param {string} namespace */
-export async function administers(namespace) {
-  return (await getIfAvailable(`namespaces/${segment(namespace.split("/")[0])}`)) !== null;
-}
 
 /** The namespaces of the first tenants, as suggestions. It is empty if the user may not list them. @returns {Promise<string[]>} */
 export async function someNamespaces() {

@@ -2,6 +2,7 @@
 //
 // A page is a function from a `View` (see ui.js) to its content. All of its state is in the link after the `#`.
 
+import { allowedPages } from "./allowed.js";
 import { ApiError, get, getIfAvailable, parseTopic, server, session } from "./api.js";
 import { clock } from "./format.js";
 import { access } from "./pages/access.js";
@@ -55,6 +56,8 @@ const main = element("main");
 /** Aborted when the user leaves the page that is shown. */
 let visit = new AbortController();
 let isSignedOut = false;
+/** @type {Record<string, boolean>} */
+let mayOpen = {};
 
 function currentLink() {
   const [page, ...rest] = location.hash.replace(/^#\/?/, "").split("?");
@@ -76,7 +79,11 @@ async function showPage() {
   main.setAttribute("aria-busy", "true");
   let content;
   try {
-    if (!server.isKnown) Object.assign(server, await get("console"), { isKnown: true });
+    if (!server.isKnown) {
+      const [offers, pages] = await Promise.all([get("console"), allowedPages()]);
+      Object.assign(server, offers, { isKnown: true });
+      mayOpen = pages;
+    }
     content = Object.hasOwn(PAGES, page) ? await PAGES[page](view) : [heading("No such page"), link("Go to the overview", "")];
   } catch (error) {
     if (is(error, "unauthenticated")) return signal.aborted ? undefined : showSignIn();
@@ -162,7 +169,7 @@ const isOffered = (title) => ({ Query: server.sql && !server.hidesPayloads, IoT:
 
 function showFrame() {
   const { page } = currentLink();
-  const items = isSignedOut ? [] : NAVIGATION.filter(([title]) => isOffered(title)).map(([title, pages, icon]) =>
+  const items = isSignedOut ? [] : NAVIGATION.filter(([title, [first]]) => mayOpen[first] !== false && isOffered(title)).map(([title, pages, icon]) =>
     h("a", { href: href(pages[0]), "aria-current": pages.includes(page) && "page" },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: icon })), title));
   patch(element("header nav"), h("nav", { "aria-label": "Pages" }, items));

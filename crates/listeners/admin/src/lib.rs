@@ -35,6 +35,8 @@
 //! - To change publishing over REST, start in `producing`.
 //! - To change WebSocket paths and their permissions, start in `websockets`.
 
+mod alerts;
+mod allowed;
 mod audit;
 mod authentication;
 mod body_budget;
@@ -56,6 +58,7 @@ mod form;
 pub mod fuzz;
 mod header_case;
 mod health;
+mod last_hour;
 mod log_filter;
 mod lookup;
 mod message_traces;
@@ -196,6 +199,7 @@ struct Inner {
     scrape_permits: Arc<Semaphore>,
     body_budget: body_budget::BodyBudget,
     topic_snapshots: topic_list::SharedSnapshots,
+    alerts: alerts::SharedReport,
 }
 
 impl Admin {
@@ -211,6 +215,7 @@ impl Admin {
                 next_partition: AtomicU32::new(0),
                 body_budget: body_budget::BodyBudget::new(),
                 topic_snapshots: topic_list::SharedSnapshots::default(),
+                alerts: alerts::SharedReport::default(),
                 scrape_permits: Arc::new(Semaphore::new(metrics::MAX_SCRAPED_TOPICS)),
             }),
             websockets: None,
@@ -248,6 +253,7 @@ fn topic_routes(domain: Domain) -> Routes {
         .merge(permissions::topic_routes())
         .merge(tiered_storage::topic_routes())
         .merge(compaction::topic_routes())
+        .merge(last_hour::topic_routes())
         .merge(message_traces::topic_routes())
         .merge(topic_policies::routes())
         .with_domain(domain)
@@ -312,6 +318,8 @@ fn routes() -> Routes {
         .merge(console_figures::routes())
         .merge(console_session::routes())
         .merge(bookie_figures::routes())
+        .merge(alerts::routes())
+        .merge(allowed::routes())
         .merge(bookie_changes::routes())
         .merge(recent_log::routes())
         .merge(tokens::routes())

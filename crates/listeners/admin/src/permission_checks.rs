@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use authorization::{Caller, Denied, Permission, TenantOperation};
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::handler::Handler;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
-use broker::api::{AuthorizationError, Domain, Resource};
+use axum::routing::{MethodFilter, MethodRouter};
+use broker::api::{AuthorizationError, Domain, NamespaceName, Resource, TopicName};
 use futures_util::future::BoxFuture;
 
 use crate::path::PathParams;
@@ -126,6 +126,18 @@ impl Routes {
             router.route(&all[0].path, methods)
         })
     }
+
+    /// A router with the same paths and none of their handlers. It responds with 204 if the caller has the permission
+    /// of a route, and with 403 if not. A request must have the extensions [`Admin`] and [`Caller`].
+    pub(crate) fn into_decisions(self) -> Router {
+        self.0.into_iter().fold(Router::new(), |router, RouteDeclaration { method, path, permission, domain, .. }| {
+            let handler = move |Extension(admin), parts: Parts| decide(admin, permission, domain, parts);
+            match method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok()) {
+                Some(filter) => router.route(&path, axum::routing::on(filter, handler)),
+                None => router.route(&path, axum::routing::any(handler)),
+            }
+        })
+    }
 }
 
 /// A type-erased handler, so that the authorization wrapper and the routing code are compiled once instead of for each
@@ -171,34 +183,66 @@ fn guarded(
 }
 
 async fn check(admin: &Admin, permission: Permission, parts: &mut Parts) -> Result<(), Refusal> {
-    // A request without a `Caller` has no role and is refused.
-    let caller = parts.extensions.get::<Caller>().cloned().unwrap_or_default();
-    let path_params = PathParams::read(parts, admin).await?;
-    let (topic, namespace, tenant, subscription);
-    let object = match permission {
-        Permission::Public
-        | Permission::Open
-        | Permission::SuperUser
-        | Permission::Broker(_)
-        | Permission::Tenant(TenantOperation::ListTenants) => Resource::Cluster,
-        Permission::TenantAdmin | Permission::Tenant(_) => {
-            tenant = path_params.tenant()?;
-            Resource::Tenant(&tenant)
+    let named = NamedInPath::read(permission, parts).await?;
+    require(admin, &caller_of(parts), permission, named.resource()).await
+}
+
+/// Makes the decision of [`check`] for a request that is not sent, so a denial is not logged.
+async fn decide(
+    admin: Admin,
+    permission: Permission,
+    domain: Option<Domain>,
+    mut parts: Parts,
+) -> Result<StatusCode, Refusal> {
+    if let Some(domain) = domain {
+        parts.extensions.insert(domain);
+    }
+    let named = NamedInPath::read(permission, &mut parts).await?;
+    match admin.broker.authorize(&caller_of(&parts), permission, named.resource()).await {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(AuthorizationError::Denied(_)) => Ok(StatusCode::FORBIDDEN),
+        Err(AuthorizationError::Undecided(error)) => Err(error.into()),
+    }
+}
+
+/// A request without a `Caller` has no role and is refused.
+fn caller_of(parts: &Parts) -> Caller {
+    parts.extensions.get::<Caller>().cloned().unwrap_or_default()
+}
+
+/// The object in a request's path to which the route's permission applies.
+enum NamedInPath {
+    Cluster,
+    Tenant(String),
+    Namespace(NamespaceName),
+    /// A topic, and its subscription if the path has one.
+    Topic(TopicName, Option<String>),
+}
+
+impl NamedInPath {
+    async fn read(permission: Permission, parts: &mut Parts) -> Result<Self, Refusal> {
+        let path = PathParams::read(parts, &()).await?;
+        Ok(match permission {
+            Permission::Public
+            | Permission::Open
+            | Permission::SuperUser
+            | Permission::Broker(_)
+            | Permission::Tenant(TenantOperation::ListTenants) => Self::Cluster,
+            Permission::TenantAdmin | Permission::Tenant(_) => Self::Tenant(path.tenant()?),
+            Permission::Namespace(_) | Permission::NamespacePolicy(..) => Self::Namespace(path.namespace()?),
+            Permission::Topic(_) | Permission::TopicPolicy(..) => Self::Topic(path.topic()?, path.subscription()),
+        })
+    }
+
+    fn resource(&self) -> Resource<'_> {
+        match self {
+            Self::Cluster => Resource::Cluster,
+            Self::Tenant(tenant) => Resource::Tenant(tenant),
+            Self::Namespace(namespace) => Resource::Namespace(namespace),
+            Self::Topic(topic, None) => Resource::Topic(topic),
+            Self::Topic(topic, Some(subscription)) => Resource::Subscription(topic, subscription),
         }
-        Permission::Namespace(_) | Permission::NamespacePolicy(..) => {
-            namespace = path_params.namespace()?;
-            Resource::Namespace(&namespace)
-        }
-        Permission::Topic(_) | Permission::TopicPolicy(..) => {
-            topic = path_params.topic()?;
-            subscription = path_params.subscription();
-            match &subscription {
-                Some(subscription) => Resource::Subscription(&topic, subscription),
-                None => Resource::Topic(&topic),
-            }
-        }
-    };
-    require(admin, &caller, permission, object).await
+    }
 }
 
 /// Checks that the caller has the permission on `object`. Handlers also call this when they reach objects that their

@@ -306,7 +306,7 @@ async fn backlog_size(State(admin): State<Admin>, ServedTopic(topic): ServedTopi
     let id = required(&body)?;
     not_partitioned(&admin, &topic, "calculate backlog size is not allowed for partitioned-topic").await?;
     let stats = admin.broker.topic_internal_stats(&topic).await?;
-    reply::json(bytes_after(&stats, Position::new(id.ledger_id, id.entry_id)))
+    reply::json(stored_after(&stats, Position::new(id.ledger_id, id.entry_id)).1)
 }
 
 /// The number of entries and bytes in a ledger. The statistics report the open ledger separately from the closed ones.
@@ -318,17 +318,18 @@ fn ledger_totals(stats: &TopicInternalStats, ledger: &LedgerStats) -> (u64, u64)
     }
 }
 
-fn bytes_after(stats: &TopicInternalStats, position: Position) -> u64 {
-    let bytes_in_ledger = |ledger: &LedgerStats| {
+/// The number of entries and bytes after a position.
+pub(crate) fn stored_after(stats: &TopicInternalStats, position: Position) -> (u64, u64) {
+    let in_ledger = |ledger: &LedgerStats| {
         let (entries, size) = ledger_totals(stats, ledger);
         let read = match ledger.ledger_id.cmp(&position.ledger.0) {
             Ordering::Less => entries,
             Ordering::Equal => u64::try_from(position.entry.0.saturating_add(1)).unwrap_or(0).min(entries),
             Ordering::Greater => 0,
         };
-        if entries == 0 { 0 } else { (u128::from(size) * u128::from(entries - read) / u128::from(entries)) as u64 }
+        (entries - read, (u128::from(size) * u128::from(entries - read) / u128::from(entries.max(1))) as u64)
     };
-    stats.ledgers.iter().map(bytes_in_ledger).sum()
+    stats.ledgers.iter().map(in_ledger).fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1))
 }
 
 async fn not_partitioned(admin: &Admin, topic: &TopicName, reason: &str) -> Result<(), Refusal> {

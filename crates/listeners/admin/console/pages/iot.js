@@ -1,5 +1,6 @@
 // The live readings of devices, with an alarm rule and a simulator that shows that no reading is lost.
 
+import { allowed } from "../allowed.js";
 import { fullTopicName, parseTopic, partitionCount, server } from "../api.js";
 import { chart } from "../chart.js";
 import { ask } from "../dialog.js";
@@ -30,6 +31,8 @@ export async function iot(view) {
   const factor = Number(view.param("factor", "3"));
   if (!(factor >= 1)) throw new Error("The factor of the alarm must be a number of at least 1.");
   const fleet = new Fleet(factor);
+  const may = await allowed({ produce: `GET /ws/v2/producer/${topic.path}`, consume: `GET /ws/v2/consumer/${topic.path}/console-simulator` });
+  const maySimulate = !server.readOnly && may.produce && may.consume;
   /** The server sends at most 1000 messages that are not acknowledged, which bounds this list and the rate of the page.
    * @type {{messageId: string, properties: Json, reading: ReturnType<typeof parseReading>, arrivedAt: number}[]} */
   const inbox = [];
@@ -86,10 +89,10 @@ export async function iot(view) {
         "Device to screen, p99": fleet.p99 === undefined ? "–" : milliseconds(fleet.p99),
         Alarms: count(fleet.alarmCount),
       }),
-      !server.readOnly && simulatorCard(simulator, start, running && problem),
+      maySimulate && simulatorCard(simulator, start, running && problem),
       // One element stands here in any case, so that those after it keep their state.
       h("div", { class: "optional" }, !running && problem && problemNotice(problem, "Readings that are published meanwhile are not shown.")),
-      h("div", { class: "fleet" }, devicesCard(fleet, now, others, topic), alarmsCard(fleet, factor)),
+      h("div", { class: "fleet" }, devicesCard(fleet, now, others, topic, maySimulate), alarmsCard(fleet, factor)),
       columns(
         chart("Readings per second", fleet.rates, { Shown: "readings" }, rate),
         chart("Latency, p99", fleet.latencies, { Screen: "screen", Browser: "browser" }, milliseconds),
@@ -144,8 +147,8 @@ function verdict({ state, waiting, counts: { sent, lost } }, problem) {
   return notice("good", "Nothing was lost", `Each of the ${plural(sent, "reading")} was confirmed by the server, and was shown once.`);
 }
 
-/** @param {Fleet} fleet @param {number} now @param {number} others @param {import("../api.js").Topic} topic */
-function devicesCard({ devices }, now, others, topic) {
+/** @param {Fleet} fleet @param {number} now @param {number} others @param {import("../api.js").Topic} topic @param {boolean} maySimulate */
+function devicesCard({ devices }, now, others, topic, maySimulate) {
   const names = [...devices.keys()].sort(BY_NAME.compare);
   const cell = (/** @type {import("../iot/fleet.js").Device} */ { last: { station, pm25, no2, temperature }, seenAt, alarmAt }) => {
     const [isOffline, hasAlarm] = [now - seenAt >= RECENT_MS, now - alarmAt < RECENT_MS];
@@ -158,7 +161,7 @@ function devicesCard({ devices }, now, others, topic) {
   const example = `hulse client produce ${topic.local === "readings" ? "readings" : "TOPIC"} -n 10 -r 1 \\\n  -s ';' -m '{"station": "roof", "pm25": 12.5}'`;
   return card("Last values", [
     names.length === 0
-      ? empty("No readings yet", `${server.readOnly ? "Run" : "Start the simulator, run"} examples/iot, or publish a reading yourself.`, example)
+      ? empty("No readings yet", `${maySimulate ? "Start the simulator, run" : "Run"} examples/iot, or publish a reading yourself.`, example)
       : h("ul", { class: "devices" }, names.slice(0, MAX_SHOWN_DEVICES).map((name) => cell(/** @type {import("../iot/fleet.js").Device} */ (devices.get(name))))),
     names.length > MAX_SHOWN_DEVICES && muted(`The first ${MAX_SHOWN_DEVICES} devices are shown.`),
     others > 0 && muted(`Left out: ${plural(others, "message")} without a station and its pm25 in JSON.`),
