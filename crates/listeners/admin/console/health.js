@@ -6,6 +6,7 @@ import { badge, card, columns, empty, h, link, muted, number, table, text, topic
 
 /** @typedef {import("./api.js").Json} Json */
 
+const MAX_ALERTS = 10;
 const MAX_NODES = 8;
 
 const percent = (/** @type {number} */ share) => `${count(share * 100)} %`;
@@ -41,15 +42,15 @@ export const health = (report) => columns(alertsCard(report.alerts), nodesCard(r
 function alertsCard(alerts) {
   const cases = Object.entries(alerts).flatMap(([name, { worst }]) => worst.map((one) => ({ ...one, name })));
   const isCritical = (/** @type {Json} */ one) => one.severity === "critical";
+  const shown = [...cases.filter(isCritical), ...cases.filter((one) => !isCritical(one))].slice(0, MAX_ALERTS);
   const total = Object.values(alerts).reduce((sum, one) => sum + one.count, 0);
   return card("Open alerts", [
     table([
       text("Alert", (one) => [h("div", {}, SUMMARIES[one.name](one.value)), h("small", { class: "muted" }, one.name)]),
-      text("Where", cause),
+      text("Where", (one) => h("div", { class: "where" }, cause(one))),
       number("Severity", (one) => badge(one.severity, isCritical(one) ? "bad" : "warn")),
-    ], [...cases.filter(isCritical), ...cases.filter((one) => !isCritical(one))],
-    empty("No alert is open", "The rules cover this broker's topics and the bookies.")),
-    total > cases.length && muted(`The worst ${cases.length} of ${count(total)} are shown.`),
+    ], shown, empty("No alert is open", "The rules cover this broker's topics and the bookies.")),
+    total > shown.length && muted(`${shown.length} of ${count(total)} are shown, critical ones first.`),
   ]);
 }
 
