@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
-import { PAGES, askFor, checkAccessibility, main, open, page, rest, run, see, topic, url, values } from "./driver.js";
+import { PAGES, askFor, checkAccessibility, main, open, page, press, rest, run, see, topic, url, values } from "./driver.js";
 
 /** Prints a figure. One over its limit fails the run at its end, so that all figures are printed. */
 function report(what, value, limit, unit) {
@@ -18,6 +18,13 @@ async function reportTimeUntil(text, what, limit, since = () => 0) {
 
 const names = () => main.locator("tbody a").allTextContents();
 
+async function scanLightAndDark() {
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await checkAccessibility();
+  }
+}
+
 const pages = {
   async "the overview opens quickly"() {
     await page.goto(`${url}/console/`, { waitUntil: "commit" });
@@ -27,11 +34,23 @@ const pages = {
   ...Object.fromEntries(PAGES.map(([name, params, expected]) => [`axe finds nothing serious on ${name || "overview"} ${params.tab ?? ""}`, async () => {
     await open(name, params);
     await see(expected);
-    for (const colorScheme of ["dark", "light"]) {
-      await page.emulateMedia({ colorScheme });
-      await checkAccessibility();
-    }
+    await scanLightAndDark();
   }])),
+
+  async "axe finds nothing serious on a message, its trace, the list of views and the form to sign in"() {
+    await open("topic", { topic: topic("orders"), tab: "messages" });
+    await main.locator("td button").first().click();
+    await scanLightAndDark();
+    await page.getByRole("link", { name: "Trace", exact: true }).click();
+    await see("Slowest step");
+    await scanLightAndDark();
+    await open("logs", { tab: "views" });
+    await see(topic("orders"));
+    await scanLightAndDark();
+    await press("Use a token", page);
+    await main.getByLabel("Token").waitFor();
+    await scanLightAndDark();
+  },
 
   async "the overview does not leak memory"() {
     const session = await page.context().newCDPSession(page);
@@ -97,8 +116,19 @@ const cluster = {
   async "the page of a topic leads to its new owner"() {
     await open("topic", { topic: topic("t") });
     await see(`Served by ${new URL(url).host}`);
-    await see(`Open this page at ${await askFor("move")}`);
+    const owner = await askFor("move");
+    await see(`Open this page at ${owner}`);
     assert.equal(await main.locator(".notice.bad").count(), 0);
+    const there = await page.context().newPage();
+    await there.goto(await main.getByRole("link", { name: "Open this page" }).getAttribute("href"));
+    await see(`Served by ${new URL(owner).host}`, there);
+    await there.close();
+  },
+
+  async "axe finds nothing serious on the page of a bookie"() {
+    await open("bookie", { id: values[0] });
+    await see("writable");
+    await scanLightAndDark();
   },
 
   async "a bookie that has stopped is shown as down"() {

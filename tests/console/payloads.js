@@ -19,7 +19,7 @@ const hidden = {
     ]) {
       await open(name, params);
       await see(expected);
-      assert.equal(await page.locator("a[href='#/iot'], a[href='#/query']").count(), 0);
+      assert.equal(await page.locator("a[href*='tab=messages'], a[href='#/iot'], a[href='#/query']").count(), 0);
     }
     for (const [name, params] of [["topic", { topic: topic("orders"), tab: "messages" }], ["iot", {}], ["query", {}]]) {
       await open(name, params);

@@ -4,11 +4,13 @@ import argparse
 import contextlib
 import pathlib
 import signal
+import subprocess
 import sys
 import tempfile
 import time
 
 import cluster
+import languages
 import pulsar
 import wire
 from console_support import CHECKS, TOPICS, drive, fill, install_packages
@@ -16,6 +18,15 @@ from hulse import HERE, Server, until
 from many_topics import open_topics
 
 SCRIPT = CHECKS / "long.js"
+LIST_NAMES = """public class ListNames {
+    public static void main(String[] url) throws Exception {
+        try (var admin = org.apache.pulsar.client.admin.PulsarAdmin.builder().serviceHttpUrl(url[0]).build()) {
+            java.util.stream.Stream.of(admin.tenants().getTenants(), admin.namespaces().getNamespaces("acme"),
+                    admin.topics().getPartitionedTopicList("acme/shop"), admin.topics().getList("acme/shop"))
+                .flatMap(names -> names.stream().sorted()).forEach(name -> System.out.print(name + " "));
+        }
+    }
+}"""
 
 
 def connect(server: Server) -> pulsar.Client:
@@ -28,6 +39,17 @@ def check_pages(folder: pathlib.Path, options: argparse.Namespace) -> None:
         with contextlib.closing(connect(server)) as app:
             clients = fill(server, app)
             drive(SCRIPT, "pages", server, options.minutes, seconds=900 + 60 * options.minutes)
+            del clients
+    finally:
+        server.kill9()
+
+
+def check_layout(folder: pathlib.Path, _: argparse.Namespace) -> None:
+    server = Server(folder / "data").start()
+    try:
+        with contextlib.closing(connect(server)) as app:
+            clients = fill(server, app)
+            drive(CHECKS / "journeys.js", "layout", server)
             del clients
     finally:
         server.kill9()
@@ -107,8 +129,27 @@ def check_devices(folder: pathlib.Path, _: argparse.Namespace) -> None:
         running.stop()
 
 
+def check_java(folder: pathlib.Path, _: argparse.Namespace) -> None:
+    """The library that `pulsar-admin` calls lists what the console has created."""
+    (folder / "ListNames.java").write_text(LIST_NAMES)
+    java = languages.jvm("admin", "-Dorg.slf4j.simpleLogger.defaultLogLevel=off", folder / "ListNames.java")
+    server = Server(folder / "data").start()
+    try:
+        listing = [*java, server.web]
+        drive(CHECKS / "journeys.js", "creating", server, list=lambda: subprocess.check_output(listing, text=True))
+    finally:
+        server.kill9()
+
+
 def main() -> int:
-    parts = {"crowded": check_crowded, "cluster": check_cluster, "devices": check_devices, "pages": check_pages}
+    parts = {
+        "crowded": check_crowded,
+        "cluster": check_cluster,
+        "devices": check_devices,
+        "java": check_java,
+        "layout": check_layout,
+        "pages": check_pages,
+    }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--topics", type=int, default=100_000, help="of the part `crowded`; at least 200")
     parser.add_argument("--minutes", type=float, default=60, help="for which the part `pages` leaves the overview open")

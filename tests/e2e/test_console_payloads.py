@@ -98,7 +98,8 @@ def test_masked_fields_are_shown_nowhere(browse, configured, tmp_path):
     embedded = json.dumps({"inner": json.dumps({"card": "secret"})})
     large = json.dumps({"card": "secret" * 5000, "rest": "x" * 20_000})
     plain.send([nested.encode(), embedded.encode(), b'{"card": "secret', b"\x00secret", b"a cardboard box"])
-    plain.send_entry(large.encode(), metadata=field(4, field(1, "pin") + field(2, "secret")) + field(6, '{"card":"secret"}'))
+    property_and_key = field(4, field(1, "pin") + field(2, "secret")) + field(6, '{"card":"secret"}')
+    plain.send_entry(large.encode(), metadata=property_and_key)
     plain.receipt()
     # The last of two chunks.
     plain.send_entry(b'secret"}', metadata=field(26, "uuid") + field(27, 2) + field(28, 20) + field(29, 1))

@@ -88,8 +88,8 @@ export async function messages(view, whole, partitions) {
       input("From", "since", { type: "datetime-local", step: 1, value: since }),
       input("Before", "time", { type: "datetime-local", step: 1, value: time }),
       select("Time zone", "zone", zone, { [ownZone]: ownZone, UTC: "UTC", [zone]: zone }),
-      input("Or up to id", "id", { value: id, size: 12, placeholder: "ledger:entry", pattern: "\\d+:\\d+.*" }),
-      input("Search this page", "search", { type: "search", value: view.param("search") })),
+      input("Or up to id", "id", { value: id, size: 10, placeholder: "ledger:entry", pattern: "\\d+:\\d+.*" }),
+      input("Search this page", "search", { type: "search", size: 14, value: view.param("search") })),
     list,
   ];
 }
