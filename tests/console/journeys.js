@@ -23,6 +23,10 @@ async function checkLayout() {
       const scrolls = (one) => one.scrollWidth > one.clientWidth && (one === root || /auto|scroll/.test(getComputedStyle(one).overflowX));
       const isLost = (control) => {
         control.scrollIntoView({ block: "center", inline: "center" });
+        // A script can also scroll what is clipped, but a user cannot.
+        for (let outer = control.parentElement; outer; outer = outer.parentElement) {
+          if (outer.scrollLeft > 0 && !outer.matches(".scroll")) return true;
+        }
         return ![...control.getClientRects()].some(({ x, y, width, height }) => control.contains(document.elementFromPoint(x + width / 2, y + height / 2)));
       };
       return [
