@@ -21,6 +21,7 @@ async function checkLayout() {
     const faults = await page.evaluate(() => {
       const root = document.querySelector("dialog") ?? document.documentElement;
       const scrolls = (one) => one.scrollWidth > one.clientWidth && (one === root || /auto|scroll/.test(getComputedStyle(one).overflowX));
+      const describe = (one) => `${one.localName} ${one.name || one.textContent.slice(0, 60)}`;
       const isLost = (control) => {
         control.scrollIntoView({ block: "center", inline: "center" });
         // A script can also scroll what is clipped, but a user cannot.
@@ -30,8 +31,8 @@ async function checkLayout() {
         return ![...control.getClientRects()].some(({ x, y, width, height }) => control.contains(document.elementFromPoint(x + width / 2, y + height / 2)));
       };
       return [
-        ...[root, ...root.querySelectorAll(":not(.scroll:has(> table), input, select, textarea)")].filter(scrolls).map((one) => `scrolls: ${one.outerHTML.slice(0, 80)}`),
-        ...[...root.querySelectorAll("a, button, input, select, textarea, summary")].filter(isLost).map((one) => `lost: ${one.outerHTML.slice(0, 80)}`),
+        ...[root, ...root.querySelectorAll(":not(.scroll:has(> table), input, select, textarea)")].filter(scrolls).map((one) => `scrolls: ${describe(one)}`),
+        ...[...root.querySelectorAll("a, button, input, select, textarea, summary")].filter(isLost).map((one) => `lost: ${describe(one)}`),
       ];
     });
     assert.deepEqual(faults, [], `${page.url()} at ${size.width} pixels`);

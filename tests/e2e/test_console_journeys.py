@@ -36,7 +36,8 @@ def test_the_console_agrees_with_clients_and_tools(browse, configured):
     formats.send([b"0123456789" * 500_000])
 
     def list_names():
-        lists = ["tenants list", "namespaces list acme", "topics list-partitioned-topics acme/shop", "topics list acme/shop"]
+        lists = ["tenants list", "namespaces list acme"]
+        lists += ["topics list-partitioned-topics acme/shop", "topics list acme/shop"]
         admin = [BINARY, "admin", "--admin-url", server.web]
         outputs = [subprocess.check_output([*admin, *words.split()], text=True, timeout=120) for words in lists]
         return " ".join(name for output in outputs for name in sorted(output.split()))
@@ -51,8 +52,10 @@ def test_the_console_agrees_with_clients_and_tools(browse, configured):
         bundle = server.get("/lookup/v2/topic/persistent/public/default/timed/bundle", raw=True).strip('"')
         assert server.call("PUT", f"/admin/v2/namespaces/public/default/{bundle}/unload")[0] == 204
 
-    actions = {"list": list_names, "consume": consume, "unload": unload, "publish": lambda: timed.send([b"odd and new"])}
-    travel("work", server, now, **actions)
+    def publish():
+        timed.send([b"odd and new"])
+
+    travel("work", server, now, list=list_names, consume=consume, unload=unload, publish=publish)
     app.close()
 
 
