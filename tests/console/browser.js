@@ -335,6 +335,8 @@ const guarded = {
   async "a role sees its namespace and no other"() {
     await main.getByLabel("Token").fill(values[0]);
     await page.keyboard.press("Enter");
+    await see("Choose a namespace");
+    await open("brokers");
     await see("Your role lacks a permission");
     await open("topics", { namespace: "public/default" });
     await see("visible");
@@ -366,6 +368,22 @@ const guarded = {
     await press("Sign out", page);
     await Promise.all([page, second].map((tab) => tab.getByLabel("Token").waitFor()));
     assert.deepEqual([await page.evaluate(() => localStorage.length), await page.context().cookies()], [0, []]);
+  },
+};
+
+const anonymous = {
+  async "after a session has ended, only the pages of the anonymous role are offered"() {
+    const tenants = page.locator("header").getByRole("link", { name: "Tenants" });
+    await open("topics");
+    await press("Use a token", page);
+    await main.getByLabel("Token").fill(values[0]);
+    await press("Sign in");
+    await tenants.waitFor();
+    await page.context().clearCookies();
+    await see("The session has ended");
+    await page.getByRole("link", { name: "Hulse" }).click();
+    await see("Choose a namespace");
+    assert.equal(await tenants.count(), 0);
   },
 };
 
@@ -447,4 +465,4 @@ const readOnly = {
   },
 };
 
-await run({ everyday, operating, guarded, readOnly, traced });
+await run({ everyday, operating, guarded, anonymous, readOnly, traced });

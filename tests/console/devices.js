@@ -128,6 +128,20 @@ const guarded = {
     await press("Sign out", page);
     await askFor("wait_until_unused");
   },
+
+  async "a simulator whose session has ended deletes its subscription in the next one"() {
+    const signIn = () => main.getByLabel("Token").fill(values[1]).then(() => press("Sign in"));
+    await signIn();
+    await startSimulator("5");
+    // As when a token expires, both the session and the sockets end.
+    await page.context().clearCookies();
+    await askFor("restart");
+    await see("The session has ended");
+    await signIn();
+    await see("No readings yet");
+    await open("topics");
+    await askFor("wait_until_unused");
+  },
 };
 
 const cluster = {

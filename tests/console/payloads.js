@@ -51,7 +51,7 @@ const masked = {
     await open("topic", { topic: topic("plain"), tab: "messages" });
     assert.deepEqual((await valuesShown()).reverse(), [
       '{"id":12345678901234567891,"all":[{"Card":"****","a":1}],"\\u0070in" :"****"}',
-      '{"inner": "{\\"card\\":\\"****\\"}"}',
+      '{"inner": "{\\"card\\":\\"****\\"}", "log": "****", "url": "****", "paid by": "card"}',
       "****",
       "****",
       "a cardboard box",

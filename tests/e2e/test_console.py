@@ -146,6 +146,11 @@ def test_the_console_has_only_the_rights_of_the_token(browse, guarded):
         assert server.call("GET", path)[0] == 401
 
 
+def test_the_anonymous_role_follows_a_session(browse, guarded):
+    server = guarded(authorizationEnabled="true", superUserRoles="admin", anonymousUserRole="guest")
+    browse("anonymous", server, token("admin"))
+
+
 def test_a_read_only_console_changes_nothing(browse, configured):
     server = configured(consoleReadOnly="true")
     app = client(server)

@@ -65,5 +65,10 @@ def test_the_page_has_only_the_rights_of_the_token(browse, guarded):
     def wait_until_unused():
         until(lambda: not server.get(f"{READINGS}/stats")["subscriptions"], what="the end of the subscriptions")
 
-    watch("guarded", server, token("reader"), publish=publish_and_revoke, wait_until_unused=wait_until_unused)
+    def restart():
+        server.stop()
+        server.start()
+
+    actions = {"publish": publish_and_revoke, "wait_until_unused": wait_until_unused, "restart": restart}
+    watch("guarded", server, token("reader"), token("admin"), **actions)
     assert token("reader") not in server.log_text()

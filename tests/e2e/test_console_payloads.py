@@ -84,6 +84,11 @@ def test_a_console_that_hides_payloads_gets_none(browse, configured):
         assert WebSocket(server, f"{READER}?messageId=earliest", headers=headers).receive()["key"] == "key-0"
     with pytest.raises(Refused, match="consoleHidePayloads"):
         WebSocket(server, READER, headers=[own, browser])
+    # The console behind a reverse proxy that rewrites `Host`.
+    views = server.get("/admin/v2/audit/messages")["kept"]
+    with pytest.raises(Refused, match="consoleHidePayloads"):
+        WebSocket(server, f"{READER}?csrf=none", headers=["Origin: https://console.example", browser])
+    assert server.get("/admin/v2/audit/messages")["kept"] == views + 1
     del clients
     app.close()
 
@@ -95,7 +100,8 @@ def test_masked_fields_are_shown_nowhere(browse, configured, tmp_path):
 
     plain = keep(server, "plain")
     nested = '{"id":12345678901234567891,"all":[{"Card":{"n":["secret}",{}]},"a":1}],"\\u0070in" : 7654321}'
-    embedded = json.dumps({"inner": json.dumps({"card": "secret"})})
+    quoted = {"log": 'got {"card" : "secret', "url": "/pay?pin=secret"}
+    embedded = json.dumps({"inner": json.dumps({"card": "secret"})} | quoted | {"paid by": "card"})
     large = json.dumps({"card": "secret" * 5000, "rest": "x" * 20_000})
     plain.send([nested.encode(), embedded.encode(), b'{"card": "secret', b"\x00secret", b"a cardboard box"])
     property_and_key = field(4, field(1, "pin") + field(2, "secret")) + field(6, '{"card":"secret"}')

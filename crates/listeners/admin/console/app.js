@@ -84,6 +84,8 @@ async function showPage() {
       Object.assign(server, offers, { isKnown: true });
       mayOpen = pages;
     }
+    // The overview is only for super-users, so other roles start with the topics.
+    if (page === "" && !mayOpen[page]) return signal.aborted ? undefined : location.replace(href("topics"));
     content = Object.hasOwn(PAGES, page) ? await PAGES[page](view) : [heading("No such page"), link("Go to the overview", "")];
   } catch (error) {
     if (is(error, "unauthenticated")) return signal.aborted ? undefined : showSignIn();
@@ -102,6 +104,7 @@ async function showPage() {
 /** What the server offers can depend on who asks. */
 function showPageAfresh() {
   server.isKnown = false;
+  dispatchEvent(new Event("sessionchanged"));
   document.querySelector("dialog")?.close();
   return showPage();
 }
@@ -205,6 +208,8 @@ function showSignIn() {
   document.title = "Sign in · Hulse";
   if (session.csrf()) fail("The session has ended. Sign in again.");
   session.forget();
+  // A link can lead on with the anonymous role.
+  server.isKnown = false;
   isSignedOut = true;
   showFrame();
   form.querySelector("input")?.focus();

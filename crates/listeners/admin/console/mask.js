@@ -7,14 +7,15 @@ export const MASK = "****";
 /** A string with the colon that makes it a name, a bracket or comma, or whatever else is between those. */
 const JSON_TOKENS = /("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|[{}[\],]|[^"{}[\],]+/g;
 
-/** The setting as it was last seen, taken apart. */
-let masks = { setting: "", names: /** @type {string[]} */ ([]), words: /(?!)/ };
+/** The setting as it was last seen, taken apart. `labels` finds a name that a value follows, as in `"name":` or `name=`. */
+let masks = { setting: "", names: /** @type {string[]} */ ([]), words: /(?!)/, labels: /(?!)/ };
 
 function current() {
   if (masks.setting !== server.maskedFields) {
     const names = server.maskedFields.toLowerCase().split(",").map((name) => name.trim()).filter(Boolean);
     const choices = names.map((name) => name.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")).join("|") || "(?!)";
-    masks = { setting: server.maskedFields, names, words: new RegExp(`(?<![\\p{L}\\p{N}_])(?:${choices})(?![\\p{L}\\p{N}_])`, "iu") };
+    const followedBy = (/** @type {string} */ rest) => new RegExp(`(?<![\\p{L}\\p{N}_])(?:${choices})${rest}`, "iu");
+    masks = { setting: server.maskedFields, names, words: followedBy("(?![\\p{L}\\p{N}_])"), labels: followedBy(`[\\\\"']*\\s*[:=]`) };
   }
   return masks;
 }
@@ -64,7 +65,9 @@ function maskJson(json) {
     }
     if (!string) return token;
     const text = JSON.parse(string);
-    if (!colon) return isJson(text) ? JSON.stringify(maskJson(text)) : token;
+    if (!colon && isJson(text)) return JSON.stringify(maskJson(text));
+    // A log line can quote JSON, or a part of it.
+    if (!colon) return current().labels.test(text) ? `"${MASK}"` : token;
     if (!isMasked(text)) return token;
     depth = 0;
     return `${token}"${MASK}"`;

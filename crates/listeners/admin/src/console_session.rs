@@ -159,18 +159,26 @@ struct SocketQuery {
     csrf: String,
 }
 
+/// What the console sends with each of its requests: the encrypted token, or [`SIGNED_OUT`].
+pub(crate) fn csrf(request: &Request) -> Option<String> {
+    let in_header = request.headers().get(CSRF).map(|value| value.to_str().unwrap_or_default().to_owned());
+    // A browser cannot set headers on a WebSocket.
+    let in_query = || Some(Query::<SocketQuery>::try_from_uri(request.uri()).ok()?.0.csrf);
+    in_header.or_else(|| is_socket(request).then(in_query)?)
+}
+
+fn is_socket(request: &Request) -> bool {
+    request.uri().path().starts_with("/ws/") && request.headers().contains_key(header::UPGRADE)
+}
+
 fn put_token(request: &mut Request, now_ms: u64) -> Result<(), SessionError> {
     let (headers, path) = (request.headers(), request.uri().path());
     // A session must not prolong itself by signing in.
     if headers.contains_key(header::AUTHORIZATION) || path == PATH && request.method() == Method::POST {
         return Ok(());
     }
-    // A browser cannot set headers on a WebSocket.
-    let is_socket = path.starts_with("/ws/") && headers.contains_key(header::UPGRADE);
-    let query = is_socket.then(|| Query::<SocketQuery>::try_from_uri(request.uri()).ok()).flatten();
-    let header_value = headers.get(CSRF).map(|value| value.to_str().unwrap_or_default());
-    let is_change = !request.method().is_safe();
-    let encrypted = match header_value.or(query.as_ref().map(|query| query.csrf.as_str())) {
+    let (csrf, is_change) = (csrf(request), !request.method().is_safe());
+    let encrypted = match csrf.as_deref() {
         None if is_change && cookies(headers).next().is_some() => return Err(SessionError::Foreign),
         None | Some(SIGNED_OUT) => return Ok(()),
         Some(encrypted) => encrypted,
@@ -178,7 +186,7 @@ fn put_token(request: &mut Request, now_ms: u64) -> Result<(), SessionError> {
     let session = Session::decrypt(encrypted, headers).filter(|session| now_ms < session.expires);
     let session = session.ok_or(SessionError::Ended)?;
     // Browsers leave the origin out only when a page reads from its own server.
-    if origin(headers).map_or(is_change || is_socket, |origin| origin != session.origin) {
+    if origin(headers).map_or(is_change || is_socket(request), |origin| origin != session.origin) {
         return Err(SessionError::Foreign);
     }
     let mut bearer = HeaderValue::try_from(format!("Bearer {}", session.token)).map_err(|_| SessionError::Ended)?;

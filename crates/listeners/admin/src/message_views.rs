@@ -9,11 +9,10 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tracing::info;
 
-use crate::Admin;
-use crate::console_session::CSRF;
 use crate::path::PathParams;
 use crate::redirect::BrokerRedirect;
 use crate::reply::Refusal;
+use crate::{Admin, console_session};
 
 pub(crate) const TARGET: &str = "audit::messages";
 
@@ -36,7 +35,8 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
     serve: impl FnOnce(Admin, Request) -> F,
 ) -> Response {
     let is_session = request.uri().path().starts_with("/ws/");
-    let is_console = if is_session { is_own_page(request.headers()) } else { is_browser(request.headers()) };
+    let is_console = console_session::csrf(&request).is_some()
+        || if is_session { is_own_page(request.headers()) } else { is_browser(request.headers()) };
     if is_session && !is_console {
         // Consuming is not viewing.
         return serve(admin, request).await;
@@ -86,10 +86,10 @@ pub(crate) async fn audited<F: Future<Output = Response>>(
     response
 }
 
-/// Whether a REST request comes from the console, or from the address bar of a browser. A GET has no `Origin` there.
+/// Whether a REST request comes from a browser, such as from its address bar. A GET has no `Origin` there.
 fn is_browser(headers: &HeaderMap) -> bool {
     // PowerShell also calls itself Mozilla, but names no language.
-    headers.contains_key(CSRF) || is_mozilla(headers) && headers.contains_key(header::ACCEPT_LANGUAGE)
+    is_mozilla(headers) && headers.contains_key(header::ACCEPT_LANGUAGE)
 }
 
 /// Whether a page of this server opens the WebSocket. Web applications have another origin. Some libraries, such as

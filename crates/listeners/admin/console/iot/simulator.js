@@ -109,10 +109,16 @@ export class Simulator {
     if (this.state === "ended") return;
     this.state = "ended";
     clearInterval(this.#timer);
-    // Nothing more can be done if the server is down.
-    if (this.#isSubscribed && !this.subscription.isOpen) request("DELETE", `${subscriptionPath(this.#topic, this.#name)}?force=true`).catch(() => null);
+    if (this.#isSubscribed && !this.subscription.isOpen) this.#deleteSubscription();
     this.subscription.close({ type: "unsubscribe" });
     this.#producer.close();
+  }
+
+  /** If the session has ended, the next one tries again. Nothing more can be done if the server is down. */
+  #deleteSubscription() {
+    request("DELETE", `${subscriptionPath(this.#topic, this.#name)}?force=true`).catch(({ kind }) => {
+      if (kind === "unauthenticated" || kind === "denied") addEventListener("sessionchanged", () => this.#deleteSubscription(), { once: true });
+    });
   }
 
   #step() {
