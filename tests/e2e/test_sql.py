@@ -521,6 +521,7 @@ def test_the_console_asks_with_the_token_of_its_user(broker, guarded, tmp_path):
         assert json.loads(server.call(*request)[1]) == {"columns": columns, "rows": [["0", None]], "truncated": False}
         server.headers = {"Authorization": f"Bearer {token('stranger')}"}
         status, answer = server.call(*request)
-        assert status == 400 and "AuthorizationError" in answer
+        assert status == 403 and "AuthorizationError" in answer
+        assert server.call("POST", "/admin/v2/sql", {"sql": "SELEKT"})[0] == 400
         server.headers = {}
         assert server.call(*request)[0] == 401

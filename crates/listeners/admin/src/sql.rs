@@ -39,6 +39,7 @@ static RUNNING: Semaphore = Semaphore::const_new(8);
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const PROTOCOL_3: [u8; 4] = [0, 3, 0, 0];
 const WANTS_PASSWORD: [u8; 4] = [0, 0, 0, 3];
+const INSUFFICIENT_PRIVILEGE: &[u8] = b"42501";
 /// The object ids of `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`, and of the two timestamp types.
 const NUMBER_TYPES: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 const TIME_TYPES: [u32; 2] = [1114, 1184];
@@ -92,7 +93,7 @@ async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answ
     };
     let answer = match tokio::time::timeout(MAX_TIME, query).await.unwrap_or_else(|late| Err(late.into())) {
         Ok(Ok(table)) => reply::json(table),
-        Ok(Err(message)) => Err(Refusal::new(StatusCode::BAD_REQUEST, message)),
+        Ok(Err(refusal)) => Err(refusal),
         Err(error) => {
             let reason = format!("cannot reach the SQL server at {}: {error}", service.address);
             Err(Refusal::new(StatusCode::FAILED_DEPENDENCY, reason))
@@ -128,8 +129,8 @@ impl SqlService {
         Ok(Some(SqlService { address: address.to_owned(), tls: tls.map(|tls| (tls, name)) }))
     }
 
-    /// The inner error is the server's message. Dropping the connection cancels the query.
-    async fn query(&self, token: Option<&str>, sql: &str) -> io::Result<Result<Table, String>> {
+    /// The inner error has the server's message. Dropping the connection cancels the query.
+    async fn query(&self, token: Option<&str>, sql: &str) -> io::Result<Result<Table, Refusal>> {
         let mut socket = TcpStream::connect(&self.address).await?;
         let Some((tls, name)) = &self.tls else { return converse(socket, token, sql).await };
         socket.write_all(&TLS_REQUEST).await?;
@@ -144,7 +145,7 @@ async fn converse(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     token: Option<&str>,
     sql: &str,
-) -> io::Result<Result<Table, String>> {
+) -> io::Result<Result<Table, Refusal>> {
     let mut socket = BufReader::new(socket);
     let user = if token.is_some() { "console" } else { "anonymous" };
     let mut request = Some(frame(b"", &[&PROTOCOL_3, b"user\0", user.as_bytes(), b"\0"]));
@@ -170,8 +171,10 @@ async fn converse(
             b'T' => table = Table { columns: list(&mut body, column).ok_or_else(malformed)?, ..Table::default() },
             b'D' => table.rows.push(list(&mut body, value).ok_or_else(malformed)?),
             b'E' => {
-                let message = body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(b"M"));
-                return Ok(Err(String::from_utf8_lossy(message.unwrap_or_default()).into_owned()));
+                let field = |name: &[u8]| body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(name));
+                let is_denied = field(b"C") == Some(INSUFFICIENT_PRIVILEGE);
+                let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST };
+                return Ok(Err(Refusal::new(status, String::from_utf8_lossy(field(b"M").unwrap_or_default()))));
             }
             _ => continue,
         }

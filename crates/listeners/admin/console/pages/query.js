@@ -51,7 +51,7 @@ async function run(sql) {
       muted(`${plural(result.rows.length, "row")} in ${seconds} s.`, result.truncated && " The result is larger; hulse sql prints all of it."),
     ])];
   } catch (error) {
-    if (error instanceof ApiError && error.kind === "refused") {
+    if (error instanceof ApiError && (error.kind === "refused" || error.kind === "denied")) {
       // An error can quote the value that caused it.
       const isWithheld = mentionsMasked(sql) || mentionsMasked(error.message);
       return notice("bad", "The query failed", isWithheld ? "The reason concerns a masked field, and is not shown. hulse sql prints it." : error.message);
