@@ -26,8 +26,8 @@ def drain(consumer, quiet_ms=500):
 
 
 @pytest.fixture
-def serve():
-    """Starts servers on folders; at the end they are stopped, and their logs are scanned."""
+def serve(tmp_path):
+    """Starts servers on folders of `tmp_path`; before that is deleted they are stopped, and their logs are scanned."""
     started = []
 
     def start(folder):
