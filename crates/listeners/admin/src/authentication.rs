@@ -95,6 +95,11 @@ impl Authentication {
     }
 }
 
+/// The token that a handler passes on in the caller's name.
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
 /// Parses `Authorization: Bearer TOKEN` or `Authorization: Basic BASE64`.
 fn credentials_in(headers: &HeaderMap) -> Option<RawCredentials<'_>> {
     let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim().split_once(' ')?;

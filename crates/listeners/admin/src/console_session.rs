@@ -24,7 +24,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::authentication::{METHOD, unauthorized};
+use crate::authentication::{METHOD, bearer_token, unauthorized};
 use crate::permission_checks::{Routes, post};
 use crate::producing::now_ms;
 use crate::reply::{self, Answer, Refusal};
@@ -105,8 +105,8 @@ fn origin(headers: &HeaderMap) -> Option<&str> {
 
 async fn sign_in(request: Request) -> Answer {
     let headers = request.headers();
-    let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-    let (Some(token), Some(origin)) = (token.filter(|token| token.len() <= MAX_TOKEN_BYTES), origin(headers)) else {
+    let token = bearer_token(headers).filter(|token| token.len() <= MAX_TOKEN_BYTES);
+    let (Some(token), Some(origin)) = (token, origin(headers)) else {
         let reason = "signing in needs a bearer token of at most 32 KiB, and the header `Origin`, which a reverse proxy \
                       must pass on";
         return Err(Refusal::new(StatusCode::BAD_REQUEST, reason));

@@ -4,10 +4,11 @@
 //! another site, and this server never agrees. That leaves the POST of a form, which is enough to clear a backlog.
 
 use axum::extract::Request;
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
+use crate::authentication::bearer_token;
 use crate::reply::Refusal;
 
 pub(crate) async fn refuse_forms(request: Request, next: Next) -> Response {
@@ -22,8 +23,15 @@ fn is_foreign_form(request: &Request) -> bool {
     // Only browsers send an origin.
     request.method() == Method::POST
         && request.headers().contains_key(header::ORIGIN)
-        && text("origin").split_once("://").is_none_or(|(_, authority)| authority != text("host"))
+        && !has_own_origin(request.headers())
         && text("sec-fetch-site") != "same-origin"
         && !text("content-type").starts_with("application/json")
-        && !text("authorization").starts_with("Bearer ")
+        && bearer_token(request.headers()).is_none()
+}
+
+/// Whether the header `Origin` names the host to which the request was sent.
+pub(crate) fn has_own_origin(headers: &HeaderMap) -> bool {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let origin = text(header::ORIGIN).and_then(|origin| origin.split_once("://"));
+    origin.is_some_and(|(_, authority)| Some(authority) == text(header::HOST))
 }

@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tracing::info;
 
+use crate::cross_site::has_own_origin;
 use crate::path::PathParams;
 use crate::redirect::BrokerRedirect;
 use crate::reply::Refusal;
@@ -95,9 +96,7 @@ fn is_browser(headers: &HeaderMap) -> bool {
 /// Whether a page of this server opens the WebSocket. Web applications have another origin. Some libraries, such as
 /// Python's `websocket-client`, send the server's own.
 fn is_own_page(headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let origin = text(header::ORIGIN).and_then(|origin| origin.split_once("://"));
-    is_mozilla(headers) && origin.is_some_and(|(_, authority)| Some(authority) == text(header::HOST))
+    is_mozilla(headers) && has_own_origin(headers)
 }
 
 /// Every browser begins its `User-Agent` in this way.

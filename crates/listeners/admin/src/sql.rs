@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use authorization::Permission;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Bu
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
+use crate::authentication::bearer_token;
 use crate::message_views::Viewed;
 use crate::permission_checks::{Routes, get};
 use crate::reply::{self, Answer, Refusal};
@@ -86,7 +87,7 @@ async fn run(State(admin): State<Admin>, headers: HeaderMap, body: Body) -> Answ
     if sql.contains('\0') {
         return Err(Refusal::new(StatusCode::BAD_REQUEST, "a statement cannot contain the character NUL"));
     }
-    let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let token = bearer_token(&headers);
     let query = async {
         let _permit = RUNNING.acquire().await;
         service.query(token, &sql).await
