@@ -107,7 +107,7 @@ impl Tenancy {
     }
 
     /// Returns the local policies and the authoritative bundle boundaries. On first use they are created from the
-    /// namespace's policies.
+    /// namespace's policies, unless the namespace is being deleted: the node could then outlive it.
     async fn local_policies(
         &self,
         name: &NamespaceName,
@@ -125,8 +125,18 @@ impl Tenancy {
                 return Ok((local, bundles));
             }
             let local = LocalPolicies { bundles: Some(bundles.data()), ..LocalPolicies::default() };
+            if policies.deleted {
+                return Ok((local, bundles));
+            }
             // If another broker created the node first, its boundaries apply.
             if self.create_object(&path, &local).await? {
+                // A deletion removes the policies and then this node, so one of us sees what the other has done.
+                if self.read::<Policies>(&policies_path(name)).await?.is_none() {
+                    self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
+                    let tenant = local_policies_path(name.tenant());
+                    self.delete_empty_cluster_nodes(&tenant).await?;
+                    self.delete_if_empty(&tenant).await?;
+                }
                 return Ok((local, bundles));
             }
         }
@@ -506,12 +516,39 @@ impl Tenancy {
             format!("{}/{namespace}", crate::resource_quotas::QUOTAS),
             local_policies_path(namespace),
             path,
-            // Any broker that has read the policies meanwhile has created this node again.
+            // A broker that read the policies before they were marked as deleted may have created this node again.
             local_policies_path(namespace),
         ] {
             self.store.delete_recursive(&path).await.map_err(|error| metadata_error(&path, error))?;
         }
         self.invalidate_namespace(namespace);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::{MemoryStore, MetadataStore as _};
+
+    use super::*;
+    use crate::TenancyLimits;
+
+    #[tokio::test]
+    async fn reading_a_namespace_during_its_deletion_leaves_no_node() {
+        let store = Arc::new(MemoryStore::new());
+        let limits =
+            TenancyLimits { default_bundles: 4, max_tenants: None, max_namespaces_per_tenant: None, threads: 1 };
+        let (tenancy, name) =
+            (Tenancy::new(store.clone(), "c".to_owned(), limits), NamespaceName::parse("t/n").unwrap());
+
+        let marked = Policies { deleted: true, ..Policies::default() };
+        tenancy.create_object(&policies_path(&name), &marked).await.unwrap();
+        assert!(tenancy.namespace(&name).await.unwrap().is_some());
+        assert!(!store.exists("/admin/local-policies/t").await.unwrap());
+
+        // This reader got the policies before the mark, and goes on when the deletion has ended.
+        tenancy.delete_namespace(&name).await.unwrap();
+        tenancy.local_policies(&name, &Policies::default()).await.unwrap();
+        assert!(!store.exists("/admin/local-policies/t").await.unwrap());
     }
 }
