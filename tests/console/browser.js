@@ -1,4 +1,4 @@
-// The quick checks of the console. tests/e2e/test_console.py starts the server, fills it and runs this.
+// The quick checks of the console. tests/e2e/console/test_console.py starts the server, fills it and runs this.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";

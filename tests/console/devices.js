@@ -1,4 +1,4 @@
-// The checks of the console's IoT page. tests/e2e/test_console_iot.py runs this.
+// The checks of the console's IoT page. tests/e2e/console/test_console_iot.py runs this.
 
 import assert from "node:assert/strict";
 import { askFor, checkAccessibility, complete, main, open, page, press, rest, run, see, url, values } from "./driver.js";

@@ -1,4 +1,4 @@
-// Drives the console in headless Chromium. tests/e2e/console_support.py runs the scripts that import this.
+// Drives the console in headless Chromium. tests/e2e/support/console_support.py runs the scripts that import this.
 // Their arguments are: SCENARIO URL CHROMIUM [VALUE...]
 
 import assert from "node:assert/strict";

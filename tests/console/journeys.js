@@ -1,4 +1,4 @@
-// Tasks of an operator, each compared with what a client or tool finds. tests/e2e/test_console_journeys.py and
+// Tasks of an operator, each compared with what a client or tool finds. tests/e2e/console/test_console_journeys.py and
 // console_run.py run this.
 
 import assert from "node:assert/strict";

@@ -1,4 +1,4 @@
-// The checks of the console that take long or measure time. tests/e2e/console_run.py runs this.
+// The checks of the console that take long or measure time. tests/e2e/runs/console_run.py runs this.
 
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";

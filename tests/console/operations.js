@@ -1,4 +1,4 @@
-// The quick checks of the log, tokens, bookies and draining. tests/e2e/test_console_operations.py runs this.
+// The quick checks of the log, tokens, bookies and draining. tests/e2e/console/test_console_operations.py runs this.
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";

@@ -1,5 +1,5 @@
 // The quick checks of alerts, owners, the last hour, unblocking, the logs of instances, and the controls of each role.
-// tests/e2e/test_console_pages.py runs this.
+// tests/e2e/console/test_console_pages.py runs this.
 
 import assert from "node:assert/strict";
 import { askFor, backlog, checkAccessibility, complete, dialog, main, open, page, press, rest, run, see, topic, url, values } from "./driver.js";

@@ -1,4 +1,4 @@
-// The checks of hidden and masked payloads, and of their audit. tests/e2e/test_console_payloads.py runs this.
+// The checks of hidden and masked payloads, and of their audit. tests/e2e/console/test_console_payloads.py runs this.
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";

@@ -10,7 +10,7 @@ pub const MODULE_TARGET: &str = "wasm32-unknown-unknown";
 /// The option that makes a cargo command work on the second workspace.
 pub const MANIFEST: &str = "--manifest-path=compute/Cargo.toml";
 
-/// Returns the build directory. `tests/e2e/wasm_support.py` looks there too.
+/// Returns the build directory. `tests/e2e/support/wasm_support.py` looks there too.
 pub fn target() -> String {
     run::target().join("compute").display().to_string()
 }

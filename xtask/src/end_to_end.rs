@@ -74,7 +74,8 @@ fn pytest(server: &str, arguments: &[&str]) -> Result<(), Failed> {
     let workers = (crate::cores() * WORKERS_PER_CORE).min(MAX_WORKERS).to_string();
     // The summary names failed tests, and skipped ones with their reason.
     let options = ["-m", "pytest", "-q", "-rfEs", "-n", &workers, "--dist", "worksteal"];
-    let arguments: Vec<String> = arguments.iter().map(|argument| with_test_directory(argument)).collect();
+    let arguments: Vec<String> =
+        arguments.iter().map(|argument| with_test_directory(argument, Path::new("tests/e2e"))).collect();
     if needs_compute(&arguments) {
         compute::build_for_tests()?;
         if (WASM_TARGET.provide)() {
@@ -87,17 +88,22 @@ fn pytest(server: &str, arguments: &[&str]) -> Result<(), Failed> {
 
 /// Returns whether pytest may run tests of functions. The others do not wait minutes for the second workspace.
 fn needs_compute(arguments: &[String]) -> bool {
-    let mut files =
-        arguments.iter().filter(|argument| !argument.starts_with('-') && argument.contains(".py")).peekable();
-    files.peek().is_none()
-        || files.any(|file| ["test_function", "test_connector", "test_sql"].iter().any(|name| file.contains(name)))
+    let is_path =
+        |argument: &&String| !argument.starts_with('-') && (argument.contains(".py") || argument.contains("e2e/"));
+    let mut paths = arguments.iter().filter(is_path).peekable();
+    paths.peek().is_none()
+        || paths.any(|path| ["e2e/functions", "e2e/connectors", "e2e/sql"].iter().any(|name| path.contains(name)))
 }
 
 /// Completes `test_rest.py` or `test_rest.py::name` to a path from the root of the workspace.
-fn with_test_directory(argument: &str) -> String {
+fn with_test_directory(argument: &str, tests: &Path) -> String {
     let file = argument.split("::").next().unwrap_or(argument);
-    let is_bare_file_name = file.ends_with(".py") && !file.starts_with('-') && Path::new(file).iter().count() == 1;
-    if is_bare_file_name { format!("tests/e2e/{argument}") } else { argument.to_owned() }
+    if !file.ends_with(".py") || file.starts_with('-') || Path::new(file).iter().count() > 1 {
+        return argument.to_owned();
+    }
+    let mut subjects = std::fs::read_dir(tests).into_iter().flatten().flatten().map(|entry| entry.path());
+    let directory = subjects.find(|directory| directory.join(file).exists());
+    format!("{}/{argument}", directory.as_deref().unwrap_or(tests).display())
 }
 
 #[cfg(test)]
@@ -114,20 +120,22 @@ mod tests {
     #[test]
     fn the_second_workspace_is_built_only_for_tests_of_functions() {
         let check = |line: &str| super::needs_compute(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert!(check("-k slow") && check("--ignore=test_rest.py") && check("test_rest.py test_function_wasm.py::a"));
+        assert!(check("-k slow") && check("--ignore=test_rest.py") && check("test_rest.py tests/e2e/sql"));
+        assert!(check("tests/e2e/functions/test_function_wasm.py::a") && !check("tests/e2e/protocols"));
         assert!(!check("test_rest.py -k function"));
     }
 
     #[test]
     fn bare_file_names_are_looked_up_in_the_test_directory() {
         for (given, expected) in [
-            ("test_rest.py", "tests/e2e/test_rest.py"),
-            ("test_rest.py::test_a[b/c]", "tests/e2e/test_rest.py::test_a[b/c]"),
+            ("test_rest.py", "../tests/e2e/test_rest.py"),
+            ("test_rest.py::test_a[b/c]", "../tests/e2e/test_rest.py::test_a[b/c]"),
+            ("test_mqtt.py", "../tests/e2e/protocols/test_mqtt.py"),
             ("tests/e2e/test_rest.py", "tests/e2e/test_rest.py"),
             ("--ignore=test_rest.py", "--ignore=test_rest.py"),
             ("-k", "-k"),
         ] {
-            assert_eq!(super::with_test_directory(given), expected);
+            assert_eq!(super::with_test_directory(given, "../tests/e2e".as_ref()), expected);
         }
     }
 }

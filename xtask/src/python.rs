@@ -47,9 +47,9 @@ pub(crate) fn run(server: &str, arguments: &[&str]) -> Result<(), Failed> {
     run::command(&python, arguments, &variables)
 }
 
-/// Runs `tests/e2e/<name>.py` against the release binary.
+/// Runs the long run `name` of `tests/e2e` against the release binary.
 pub(crate) fn script(name: &str, arguments: &[&str]) -> Result<(), Failed> {
-    run(&build::release_binary()?, &[&[&*format!("tests/e2e/{name}.py")], arguments].concat())
+    run(&build::release_binary()?, &[&["tests/e2e/run.py", name], arguments].concat())
 }
 
 /// Returns the interpreter of a virtual environment with these pinned `packages`, and creates it if it is missing

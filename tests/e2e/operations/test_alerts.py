@@ -1,0 +1,393 @@
+"""The alert rules and the Grafana dashboard, evaluated by `promtool` on made-up series and on those of real servers."""
+
+import json
+import re
+
+import geo
+import pytest
+from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from containers import PACKAGING, render_chart, tool
+from functions_support import PYTHON, Functions
+from hulse import until
+from kafka_support import kafka, produce, result
+from test_authentication import CLASSES, SECRET, token
+
+assert kafka  # A fixture.
+
+RULES = (PACKAGING / "helm/monitoring/alerts.yaml").resolve()
+DASHBOARD = PACKAGING / "helm/monitoring/dashboard.json"
+
+QUIET, WARNING, CRITICAL, BOTH = (), ("warning",), ("critical",), ("warning", "critical")
+MINUTES = 420
+GIB = 1 << 30
+TOPIC = {"namespace": "n", "topic": "t"}
+REMOTE = TOPIC | {"remote_cluster": "r"}
+
+
+def series(name, values, **labels):
+    """A number is constant. Text is in promtool's notation, with one value a minute."""
+    return name, labels, values if isinstance(values, str) else f"{values}+0x{MINUTES}"
+
+
+def growing(per_minute):
+    return f"0+{per_minute}x{MINUTES}"
+
+
+def subscription(on="t", **values):
+    labels = TOPIC | {"topic": on, "subscription": "s"}
+    return [series(f"pulsar_subscription_{metric}", value, **labels) for metric, value in values.items()]
+
+
+def storage(**values):
+    return [series(f"pulsar_storage_{metric}", value, **TOPIC) for metric, value in values.items()]
+
+
+def replication(**values):
+    return [series(f"pulsar_replication_{metric}", value, **REMOTE) for metric, value in values.items()]
+
+
+def publishes(percent, seconds, per_minute=1000, name="hulse_publish_latency_seconds"):
+    """So many percent of the publishes take up to `seconds`, and the others a millisecond."""
+    fast = per_minute * (100 - percent) / 100
+    bounds = (0.001, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1)
+    buckets = {bound: per_minute if bound >= seconds else fast for bound in bounds}
+    found = [series(f"{name}_bucket", growing(count), le=le) for le, count in (buckets | {"+Inf": per_minute}).items()]
+    return [*found, series(f"{name}_count", growing(per_minute))]
+
+
+def requests(kind, p99_ms, per_minute=1000):
+    name = f"bookkeeper_server_{kind}_ENTRY_REQUEST"
+    return [
+        series(name, p99_ms, success="true", quantile="0.99"),
+        series(name, 9000, success="true", quantile="1.0"),
+        series(name, 9000, success="false", quantile="0.99"),
+        series(f"{name}_count", growing(per_minute), success="true"),
+    ]
+
+
+def syncs(p99_ms, per_minute=1000):
+    sync = series("bookie_journal_JOURNAL_SYNC", p99_ms, success="true", quantile="0.99", journalIndex=0)
+    return [sync, *requests("ADD", 1, per_minute)]
+
+
+def bookies(*statuses):
+    return [series("bookie_SERVER_STATUS", status, instance=index) for index, status in enumerate(statuses)]
+
+
+def disks(*percents):
+    return [series(f"bookie_ledger_dir__disk{index}_usage", percent) for index, percent in enumerate(percents)]
+
+
+def brokers(*megabytes, standalone=False):
+    found = [series("pulsar_broker_throughput_in", each * 10**6, instance=n) for n, each in enumerate(megabytes)]
+    return found + [series("hulse_lb_leader", 0, instance=n) for n in range(len(megabytes)) if not standalone]
+
+
+def bundle(megabytes):
+    return [series("pulsar_bundle_msg_throughput_in", megabytes * 10**6, bundle="b", instance=0)]
+
+
+def exceptions(**per_second):
+    name = "pulsar_function_{}_exceptions_total"
+    return [series(name.format(kind), growing(60 * rate), fqfn="f") for kind, rate in per_second.items()]
+
+
+# For each alert: the series of one cluster, and the severities that fire after MINUTES.
+CASES = {
+    "HulseServerDown": [
+        ([series("up", "1x9 0x420"), series("pulsar_version_info", "1x9")], CRITICAL),
+        ([series("up", "1x9 0x420"), series("bookie_SERVER_STATUS", "1x9")], CRITICAL),
+        ([series("up", 1), series("pulsar_version_info", 1)], QUIET),
+        ([series("up", 0)], QUIET),  # Another program.
+    ],
+    "HulseAuthenticationFailures": [
+        ([series("pulsar_authentication_failures_total", growing(70), auth_method="token")], WARNING),
+        ([series("pulsar_authentication_failures_total", growing(50), auth_method="token")], QUIET),
+    ],
+    "HulseFunctionErrors": [(exceptions(user=6, system=5), WARNING), (exceptions(user=9, system=0), QUIET)],
+    "HulsePublishLatencyP99High": [
+        (publishes(2, 0.5), BOTH),
+        (publishes(2, 0.1), WARNING),
+        (publishes(2, 0.05), QUIET),
+        (publishes(0.5, 0.5), QUIET),
+        (publishes(2, 0.5, per_minute=90), QUIET),
+    ],
+    "HulsePublishLatencyP95High": [
+        (publishes(6, 0.2), BOTH),
+        (publishes(6, 0.05), WARNING),
+        (publishes(4, 0.2), QUIET),
+        (publishes(6, 0.2, per_minute=90), QUIET),
+    ],
+    "HulseReadLatencyP99High": [
+        (publishes(2, 0.2, name="hulse_read_latency_seconds"), BOTH),
+        (publishes(2, 0.05, name="hulse_read_latency_seconds"), WARNING),
+        (publishes(2, 0.02, name="hulse_read_latency_seconds"), QUIET),
+        (publishes(2, 0.2, per_minute=90, name="hulse_read_latency_seconds"), QUIET),
+    ],
+    "HulseMetadataLatencyHigh": [
+        (publishes(2, 1, name="hulse_metadata_latency_seconds"), WARNING),
+        (publishes(2, 0.5, name="hulse_metadata_latency_seconds"), QUIET),
+    ],
+    "HulseWritesOverOneSecond": [
+        (storage(write_latency_overflow=1), CRITICAL),
+        (storage(write_latency_overflow=0), QUIET),
+        (storage(write_latency_overflow="0x390 1x30"), QUIET),
+    ],
+    "HulseBacklogHigh": [
+        (subscription(back_log_no_delayed=100_001), BOTH),
+        (subscription(back_log_no_delayed=5001), WARNING),
+        (subscription(back_log_no_delayed=4000) + subscription(on="other", back_log_no_delayed=4000), QUIET),
+        (subscription(back_log_no_delayed=0, back_log=200_000), QUIET),
+        (subscription(back_log_no_delayed="0x390 200000x30"), QUIET),
+    ],
+    "HulseBacklogSizeHigh": [
+        (storage(backlog_size=21 * GIB), BOTH),
+        (storage(backlog_size=6 * GIB), WARNING),
+        (storage(backlog_size=4 * GIB, size=100 * GIB), QUIET),
+    ],
+    "HulseBacklogNearTimeQuota": [
+        (storage(backlog_age_seconds=81, backlog_quota_limit_time=100), BOTH),
+        (storage(backlog_age_seconds=51, backlog_quota_limit_time=100), WARNING),
+        (storage(backlog_age_seconds=49, backlog_quota_limit_time=100), QUIET),
+        (storage(backlog_age_seconds=-1, backlog_quota_limit_time=-1), QUIET),
+    ],
+    "HulseBacklogNearSizeQuota": [
+        (storage(backlog_size=81, backlog_quota_limit=100), BOTH),
+        (storage(backlog_size=51, backlog_quota_limit=100), WARNING),
+        (storage(backlog_size=49, backlog_quota_limit=100), QUIET),
+        (storage(backlog_size=49, backlog_quota_limit=-1), QUIET),
+    ],
+    "HulseUnackedMessagesHigh": [
+        (subscription(unacked_messages=46_000, consumers_count=1), BOTH),
+        (subscription(unacked_messages=101_000, consumers_count=10), WARNING),
+        (subscription(unacked_messages=46_000, consumers_count=2), QUIET),
+        (subscription(unacked_messages=1, consumers_count=0), QUIET),
+    ],
+    "HulseSubscriptionBlocked": [
+        (subscription(blocked_on_unacked_messages=1), CRITICAL),
+        (subscription(blocked_on_unacked_messages=0), QUIET),
+    ],
+    "HulseRedeliveryHigh": [
+        (subscription(msg_rate_redeliver=26, msg_rate_out=100), BOTH),
+        (subscription(msg_rate_redeliver=6, msg_rate_out=100), WARNING),
+        (subscription(msg_rate_redeliver=4, msg_rate_out=100), QUIET),
+        (subscription(msg_rate_redeliver=1, msg_rate_out=1), QUIET),
+    ],
+    "HulseBookieAddLatencyHigh": [
+        (requests("ADD", 501), BOTH),
+        (requests("ADD", 101), WARNING),
+        (requests("ADD", 99), QUIET),
+        (requests("ADD", 501, per_minute=90), QUIET),
+    ],
+    "HulseBookieReadLatencyHigh": [
+        (requests("READ", 1001), WARNING),
+        (requests("READ", 999), QUIET),
+        (requests("READ", 1001, per_minute=90), QUIET),
+    ],
+    "HulseJournalSyncSlow": [(syncs(101), BOTH), (syncs(21), WARNING), (syncs(19), QUIET), (syncs(101, 90), QUIET)],
+    "HulseBookieNotWritable": [(bookies(1, 0), WARNING), (bookies(1, -1), WARNING), (bookies(1, 1), QUIET)],
+    "HulseGarbageCollectionStopped": [
+        ([series("hulse_garbage_stopped", 1)], WARNING),
+        ([series("hulse_garbage_stopped", 0)], QUIET),
+    ],
+    "HulseTooFewWritableBookies": [(bookies(1, 0), CRITICAL), (bookies(0, 0), CRITICAL), (bookies(1, 1, -1), QUIET)],
+    "HulseStandaloneReadOnly": [
+        ([series("hulse_log_read_only", 1)], CRITICAL),
+        ([series("hulse_log_read_only", 0)], QUIET),
+    ],
+    "HulseBookieDiskFilling": [(disks(91, 92), BOTH), (disks(10, 76), WARNING), (disks(74, 74), QUIET)],
+    "HulseLedgersUnderReplicated": [
+        ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", growing(1))], BOTH),
+        ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x400 7x20")], WARNING),
+        ([series("auditor_NUM_UNDER_REPLICATED_LEDGERS", "0x300 7x120")], QUIET),
+    ],
+    "HulseBrokersUnbalanced": [
+        (brokers(125, 100, 75), WARNING),
+        (brokers(115, 100, 85), QUIET),
+        (brokers(9, 0, 0), QUIET),
+        (brokers(100, 0, standalone=True), QUIET),
+    ],
+    "HulseBundlesMoveOften": [
+        ([series("pulsar_lb_unload_bundle_total", "0x100 11x320")], WARNING),
+        ([series("pulsar_lb_unload_bundle_total", "500x100 509x320")], QUIET),
+    ],
+    "HulseBundleHot": [
+        (brokers(100) + bundle(51), BOTH),
+        (brokers(100) + bundle(26), WARNING),
+        (brokers(100) + bundle(24), QUIET),
+        (brokers(9) + bundle(9), QUIET),
+        (brokers(100, standalone=True) + bundle(100), QUIET),
+    ],
+    "HulseReplicationDelayed": [
+        (replication(delay_in_seconds=601), BOTH),
+        (replication(delay_in_seconds=61), WARNING),
+        (replication(delay_in_seconds=59), QUIET),
+    ],
+    "HulseReplicationDisconnected": [
+        (replication(connected_count=0, backlog=1), CRITICAL),
+        (replication(connected_count=1, backlog=1), QUIET),
+        (replication(connected_count=0, backlog=0), QUIET),
+    ],
+}
+
+
+@pytest.fixture(scope="module")
+def chart(tmp_path_factory):
+    monitoring = {"podMonitor": True, "alerts": True, "dashboard": True, "labels": {"release": "prometheus"}}
+    return render_chart(tmp_path_factory.mktemp("chart"), {"mode": "cluster", "monitoring": monitoring})
+
+
+@pytest.fixture
+def rules(chart):
+    return [rule for group in chart["PrometheusRule", "demo"]["spec"]["groups"] for rule in group["rules"]]
+
+
+def evaluate(folder, inputs, expected, minutes, rule_files=()):
+    """`inputs` has the values of each series, and `expected` the labels of the results of each query."""
+    queries = [
+        {"expr": query, "eval_time": f"{minutes}m", "exp_samples": [{"labels": each, "value": 1} for each in labels]}
+        for query, labels in expected.items()
+    ]
+    inputs = [{"series": name, "values": values} for name, values in inputs.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": queries}
+    file = folder / "test.json"
+    file.write_text(json.dumps({"rule_files": list(rule_files), "evaluation_interval": "5m", "tests": [test]}))
+    tool("promtool", "test", "rules", file)
+
+
+def annotation_labels(rule):
+    return set(re.findall(r"\$labels\.(\w+)", json.dumps(rule["annotations"])))
+
+
+def test_each_rule_fires_when_it_should_and_only_then(tmp_path, rules):
+    assert {rule["alert"] for rule in rules} == set(CASES)
+    inputs, expected = {}, {}
+    for rule in rules:
+        assert {rule["labels"]["severity"] in fired for _, fired in CASES[rule["alert"]]} == {True, False}, rule
+        assert set(rule["annotations"]) == {"summary", "description"}
+    for alert, cases in CASES.items():
+        # The alert must have every label that its texts print.
+        printed = set().union(*(annotation_labels(rule) for rule in rules if rule["alert"] == alert))
+        for number, (all_series, fired) in enumerate(cases):
+            case = f"{alert}-{number}"
+            for name, labels, values in all_series:
+                labels = {"cluster": case, "job": case, "instance": "one"} | labels
+                inputs[name + "{" + ",".join(f'{label}="{text}"' for label, text in labels.items()) + "}"] = values
+            matchers = "".join(f', {label}!=""' for label in sorted(printed) if fired)
+            firing = f'ALERTS{{alertname="{alert}", alertstate="firing", cluster="{case}"{matchers}}}'
+            expected[f"group by (severity) ({firing})"] = [f'{{severity="{severity}"}}' for severity in fired]
+    evaluate(tmp_path, inputs, expected, MINUTES, [str(RULES)])
+
+
+@pytest.fixture
+def standalone_page(kafka, tmp_path):
+    """The metrics of a standalone server that replicates a topic, and has a Kafka group and a function."""
+    server = kafka(statsUpdateFrequencyInSecs=1, exposeBundlesMetricsInPrometheus="true", **PYTHON)
+    server.name = "standalone"
+    server.announce("connection lost|cannot replicate")
+    remote = geo.Hulse(tmp_path, "remote").start()
+    try:
+        geo.join([server, remote])
+        functions = Functions(server, tmp_path)
+        functions.run(*functions.up())
+        server.create_topic("t")
+        produce(server.producer(), "t", [b"x"])
+        admin = server.admin()
+        result(admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions("g", [TopicPartition("t", 0, 0)])]))
+        with geo.connected(server) as client:
+            producer = client.create_producer(geo.topic("t"))
+
+            def complete_page():
+                producer.send(b"x")
+                page = server.get("/metrics/", raw=True)
+                late = ("GROUP_LAG{", "function_received_total{", "replication_backlog{", "latency_overflow{")
+                return all(name in page for name in late) and page
+
+            return until(complete_page, 90, "the metrics of all features")
+    finally:
+        remote.stop()
+
+
+@pytest.fixture
+def cluster_pages(start_cluster, tmp_path):
+    """The metrics of a broker with authentication, and of a bookie with auto-recovery."""
+    running = start_cluster(autoRecoveryDaemonEnabled="true")
+    (tmp_path / "key").write_bytes(SECRET)
+    tokens = {"authenticationProviders": f"{CLASSES}Token", "tokenSecretKey": f"file://{tmp_path}/key"}
+    broker = running.broker(wait=False, authenticationEnabled="true", **tokens)
+    broker.headers = {"Authorization": f"Bearer {token('admin')}"}
+    until(broker.healthy, what="the health check")
+    until(lambda: "hulse_lb_leader" in broker.get("/metrics/", raw=True), what="the first load report")
+    # The name of a disk's metric has the path of this test's directory.
+    bookie = re.sub(r"(?<=ledger_dir_)\w+(?=_usage)", "data", running.bookies[0].get("/metrics", raw=True))
+    return {"broker": broker.get("/metrics/", raw=True), "bookie": bookie}
+
+
+def selectors(query):
+    """The selectors of series in a query, and the labels by which it groups or joins them."""
+    grouping = r"\b(?:by|on|group_left) \(([^)]*)\)"
+    labels = set(re.findall(r"\w+", " ".join(re.findall(grouping, query))))
+    words = re.findall(r"\b[a-zA-Z_]\w*\b(?!\()(?:\{[^}]*\})?|\{[^}]*\}", re.sub(grouping, "()", query))
+    return [word for word in words if word not in ("and", "or", "bool", "sum", "max", "avg", "count")], labels
+
+
+def test_real_servers_have_what_the_rules_and_the_dashboard_ask_for(tmp_path, rules, standalone_page, cluster_pages):
+    inputs = {}
+    for instance, page in (cluster_pages | {"standalone": standalone_page}).items():
+        for name, labels in re.findall(r"^(\w+)(?:\{(.*)\})? \S+$", page + "up 1\n", re.M):
+            # What the scrape configuration adds.
+            added = f'job="hulse",instance="{instance}"' + (',cluster="test"' if instance == "bookie" else "")
+            inputs[f"{name}{{{added},{labels}}}"] = "1+1x5"
+
+    dashboard = DASHBOARD.read_text().replace("$__rate_interval", "5m")
+    dashboard = json.loads(re.sub(r"\$(cluster|namespace)\b", ".+", dashboard))
+    targets = [target for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    # Each of these must have a result, and one of the results must have the labels.
+    asked = [(target["expr"], re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))) for target in targets]
+    for variable in dashboard["templating"]["list"][1:]:
+        query, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
+        asked.append((query, [label]))
+    queries = [(rule["expr"], annotation_labels(rule)) for rule in rules] + [(one["expr"], set()) for one in targets]
+    for query, printed in queries:
+        (first, *others), grouped = selectors(query)
+        asked += [(first, grouped | printed), *((other, grouped - {"le"}) for other in others)]
+
+    expected = {}
+    for query, labels in asked:
+        for label in sorted(labels):
+            # vector(1) has no labels, so this removes the results that lack the label.
+            query = f"({query}) unless on ({label}) vector(1)"
+        expected[f"group({query})"] = ["{}"]
+    evaluate(tmp_path, inputs, expected, 5)
+
+
+def test_the_chart_ships_the_rules_and_the_dashboard_on_request(tmp_path, chart):
+    rule = chart["PrometheusRule", "demo"]
+    assert rule["metadata"]["labels"] == chart["PodMonitor", "demo"]["metadata"]["labels"] == {"release": "prometheus"}
+    (tmp_path / "rules.json").write_text(json.dumps(rule["spec"]))
+    checked = tool("promtool", "check", "rules", "--lint-fatal", tmp_path / "rules.json", RULES)
+    assert re.findall(r"(\d+) rules found", checked) == [str(RULES.read_text().count("- alert:"))] * 2
+    assert chart["ConfigMap", "demo-dashboard"]["data"] == {"hulse.json": DASHBOARD.read_text()}
+    assert set(render_chart(tmp_path, {})) == {("ConfigMap", "demo"), ("Service", "demo"), ("StatefulSet", "demo")}
+
+
+def scraped_ports(resources):
+    """The names of the ports that the PodMonitor scrapes, by workload."""
+    monitor, found = resources["PodMonitor", "demo"]["spec"], {}
+    for (kind, name), resource in resources.items():
+        pod = resource["spec"]["template"] if kind in ("StatefulSet", "Deployment") else None
+        if pod and monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items():
+            ports = [port["name"] for port in pod["spec"]["containers"][0]["ports"]]
+            found[name] = [each["port"] for each in monitor["podMetricsEndpoints"] if each["port"] in ports]
+    return found
+
+
+def test_the_pod_monitor_scrapes_every_hulse_pod_once(tmp_path, chart):
+    web, metrics = ["http"], ["metrics"]
+    expected = {"demo-broker": web, "demo-proxy": web, "demo-bookie": metrics, "demo-autorecovery": metrics}
+    assert scraped_ports(chart) == expected
+    for endpoint in chart["PodMonitor", "demo"]["spec"]["podMetricsEndpoints"]:
+        assert endpoint["honorLabels"] and {"targetLabel": "cluster", "replacement": "demo"} in endpoint["relabelings"]
+    monitoring = {"podMonitor": True, "webEndpoint": {"port": "https", "scheme": "https"}}
+    config = {"webServicePort": "", "webServicePortTls": 8443}
+    assert scraped_ports(render_chart(tmp_path, {"config": config, "monitoring": monitoring})) == {"demo": ["https"]}

@@ -1,0 +1,115 @@
+"""MQTT clients on a cluster of two brokers: either serves any client, whichever owns its session and its topics."""
+
+import contextlib
+
+import pulsar
+import pytest
+from harness import running_cluster
+from hulse import until
+from mqtt_support import DISCONNECT, PUBREC, Device, Will, Wire, listener, packet, publish_packet, text
+
+CLIENTS = [f"client-{n}" for n in range(6)]
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with running_cluster(tmp_path_factory.mktemp("mqtt")) as running:
+        yield running
+
+
+def owners(broker, names, namespace="public/default"):
+    return [broker.get(f"/lookup/v2/topic/persistent/{namespace}/{name}")["brokerUrl"] for name in names]
+
+
+def spread(broker, other, namespace, names):
+    """Moves bundles until both brokers own some of the topics."""
+    if len(set(found := owners(broker, names, namespace))) == 1:
+        owner, target = (broker, other) if found[0] == broker.url else (other, broker)
+        bundle = owner.get(f"/lookup/v2/topic/persistent/{namespace}/{names[0]}/bundle", raw=True).strip('"')
+        assert (
+            owner.call("PUT", f"/admin/v2/namespaces/{namespace}/{bundle}/unload?destinationBroker={target.id}")[0]
+            == 204
+        )
+    until(lambda: len(set(owners(broker, names, namespace))) == 2)
+
+
+def test_sessions_follow_their_clients_between_brokers_and_outlive_one(store):
+    ports, addresses = zip(listener(), listener(), strict=True)
+    brokers = [store.broker(mqttListeners=address, mqttSessionLogPartitions=4) for address in addresses]
+    topics = [f"t{n}" for n in range(6)]
+    spread(*brokers, "public/default", topics)
+    spread(*brokers, "public/__mqtt", [f"__system_log_sessions-partition-{n}" for n in range(4)])
+    with contextlib.ExitStack() as cleanup:
+
+        def wire(broker):
+            return cleanup.enter_context(contextlib.closing(Wire(ports[broker])))
+
+        def device(broker, *arguments, **options):
+            return cleanup.enter_context(contextlib.closing(Device(*arguments, **options))).connect(ports[broker])
+
+        first = [wire(0).resume(name) for name in CLIENTS]
+        assert [each.subscribe("+", 2) for each in first] == [2] * len(CLIENTS)
+        second = [device(1, name, lasting=True) for name in CLIENTS]
+        assert [each.expect(DISCONNECT)[0] for each in first] == [0x8E] * len(CLIENTS)
+        assert all(each.was_present for each in second)
+        assert all(broker.metric("hulse_mqtt_sessions") > 0 for broker in brokers)
+        publishers = [device(0), device(1)]
+        for qos, publisher in enumerate(publishers, 1):
+            assert [publisher.publish(topic, f"{topic} {qos}", qos, retain=True) for topic in topics] == [0] * 6
+        for each in second:
+            assert sorted(each.payloads(12)) == [f"{topic} {qos}" for topic in topics for qos in (1, 2)]
+        for each in [*second, *publishers]:
+            each.close()
+
+        # Nobody but a broker may name a role.
+        stranger = wire(0)
+        stranger.send(packet(0, b"\x0a" + text("guess")[1:]))
+        assert stranger.is_closed()
+
+        unreleased = b"".join(publish_packet(f"new{n}", b"once%d" % n, 2, n + 1) for n in range(4))
+        doomed = wire(0).resume("doomed", will=Will("will/doomed", retain=True))
+        doomed.send(unreleased)
+        assert [len(doomed.expect(PUBREC)) for _ in range(4)] == [2] * 4
+        brokers[0].kill9()
+        for broker in brokers:
+            broker.announce("")
+
+        late = device(1)
+        late.subscribe("+", "will/+")
+        assert sorted(late.payloads(7)) == ["gone", *(f"{topic} 2" for topic in topics)]
+        doomed = wire(1).resume("doomed")
+        doomed.send(unreleased)
+        assert [len(doomed.expect(PUBREC)) for _ in range(4)] == [2] * 4
+        for n in range(4):
+            late.publish(f"new{n}", f"then{n}")
+        for name in CLIENTS:
+            back, got = device(1, name, lasting=True), []
+            while len(got) < 8:
+                got += [message.payload.decode() for message in back.take(1) if message.topic.startswith("new")]
+            assert sorted(got) == [f"{word}{n}" for word in ("once", "then") for n in range(4)]
+    store.stop_brokers()
+
+
+def test_a_wildcard_gets_the_whole_of_a_topic_that_another_broker_created_while_its_own_was_down(store):
+    namespace, (port, address) = "public/late", listener()
+    own = {"mqttListeners": address, "mqttSessionLogPartitions": 1, "mqttMetadataTenant": "late"}
+    # This broker serves no MQTT, so the session does not run while the other one is down.
+    other = store.broker(loadBalancerEnabled="false")
+    assert other.call("PUT", "/admin/v2/tenants/late", {"allowedClusters": ["test"]})[0] == 204
+    assert other.call("PUT", f"/admin/v2/namespaces/{namespace}", {"bundles": {"numBundles": 1}})[0] == 204
+    with contextlib.closing(pulsar.Client(other.url)) as client:
+        client.create_producer(f"{namespace}/old").send(b"before the filter")
+        first = store.broker(loadBalancerEnabled="false", **own)
+        with contextlib.closing(Wire(port)) as wire:
+            assert wire.resume("away").subscribe(f"persistent://{namespace}/#") == 1
+        first.stop()
+        for topic in ("new", "old"):
+            client.create_producer(f"{namespace}/{topic}").send(topic.encode())
+        # The other broker may have been handed the sessions.
+        assert other.call("PUT", "/admin/v2/namespaces/late/__mqtt/unload")[0] == 204
+        first.start()
+        with contextlib.closing(Device("away", lasting=True)) as back:
+            assert back.connect(port).was_present
+            assert owners(first, ["old", "new"], namespace) == [other.url] * 2
+            assert sorted(back.payloads(2)) == ["new", "old"]
+    store.stop_brokers()

@@ -1,0 +1,505 @@
+"""RocketMQ's remoting protocol: with RocketMQ's Java client, and request by request."""
+
+import contextlib
+import json
+import random
+import socket
+import ssl
+import struct
+import subprocess
+import tarfile
+import time
+import urllib.parse
+import zlib
+
+import pulsar
+import pytest
+import rocketmq_support as rocketmq
+from certificates import Authority
+from harness import E2E
+from hulse import BINARY, free_port, until
+from rocketmq_support import COMMIT, NO_PERMISSION, ROLLBACK, Client, decode_messages, succeeded
+from test_authentication import guarded, token
+
+assert guarded  # A fixture.
+
+NAMESPACE = "rocketmq/default"
+HELD = "/admin/v2/persistent/pulsar/__rocketmq"
+FAST = {"messageDelayLevel": "1s 1s 1s 2s", "transactionTimeOut": 300, "transactionCheckInterval": 300}
+NEVER_CHECKED = {"transactionTimeOut": 3_600_000}
+
+
+def listening(start, scheme="rocketmq", **settings):
+    port = free_port()
+    server = start(rocketmqListeners=f"{scheme}://127.0.0.1:{port}", **settings)
+    server.rocketmq = port
+    return server
+
+
+def path(topic):
+    return f"/admin/v2/persistent/{NAMESPACE}/{urllib.parse.quote(topic)}"
+
+
+def pulsar_client(server):
+    return contextlib.closing(pulsar.Client(server.url, logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error)))
+
+
+def bodies(messages):
+    return [message.body for message in messages]
+
+
+def restart(server):
+    server.kill9()
+    return Client(server.start().rocketmq)
+
+
+def held_backlog(server, topic):
+    return server.get(f"{HELD}/{topic}/stats")["subscriptions"]["release"]["msgBacklog"]
+
+
+def secured(guarded, tmp_path, scheme="rocketmq", **settings):
+    """Starts a server on which the access key `shop` may use the topic `a`, and `b` exists too."""
+    (tmp_path / "keys").write_text("shop=s3cret\n")
+    settings |= {"authorizationEnabled": "true", "superUserRoles": "admin", "rocketmqAccessKeysFile": tmp_path / "keys"}
+    server = listening(guarded, scheme, **settings)
+    for topic in "ab":
+        assert server.call("PUT", path(topic))[0] == 204
+    assert server.call("POST", path("a") + "/permissions/shop", ["produce", "consume"])[0] == 204
+    return server
+
+
+def tls_settings(authority):
+    certificate, key = authority.sign("server")
+    trusted = authority.certificate("authority")
+    return {"tlsCertificateFilePath": certificate, "tlsKeyFilePath": key, "tlsTrustCertsFilePath": trusted}
+
+
+def test_the_java_client(configured, guarded, tmp_path):
+    server = listening(configured, rocketmqLockMaxLiveTimeMs=5000, transactionCheckMax=1000, **FAST)
+    with_tls = secured(guarded, tmp_path, "rocketmq+ssl", **tls_settings(Authority(tmp_path / "tls")))
+    addresses = [f"127.0.0.1:{each.rocketmq}" for each in (server, with_tls)]
+    command = [*rocketmq.java(tmp_path, addresses[0], "Checks"), *addresses]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
+    with pulsar_client(server) as client:
+        consumer = client.subscribe(f"{NAMESPACE}/T", "s", initial_position=pulsar.InitialPosition.Earliest)
+        messages = [consumer.receive(60_000) for _ in range(3)]
+    found = [(message.data(), message.properties().get("TAGS")) for message in messages]
+    assert found == [(b"tagB", "tagB"), (b"null", None), (b"tagA", "tagA")]
+    assert sorted(messages[0].properties()) == ["TAGS", "message-id"]
+
+
+def test_routes_create_topics_that_keep_their_messages(configured):
+    port = free_port()
+    server = configured(
+        rocketmqListeners=f"rocketmq://127.0.0.1:{port}",
+        rocketmqListenerPortMap=f"{port}:OUTSIDE",
+        advertisedListeners="INSIDE:pulsar://127.0.0.1:1,OUTSIDE:pulsar://localhost:2",
+    )
+    client = Client(port)
+    route = json.loads(client.must(rocketmq.ROUTE, topic="T").body)
+    assert (route["brokerDatas"][0]["brokerAddrs"], route["queueDatas"][0]["readQueueNums"]) == (
+        {"0": "localhost:2"},
+        5,
+    )
+    assert server.get(path("T") + "/retention")["retentionTimeInMinutes"] == 72 * 60
+    client.must(rocketmq.ROUTE, topic="%RETRY%public|default%g")
+    assert server.get("/admin/v2/persistent/public/default/%25RETRY%25g/partitions")["partitions"] == 1
+    assert (
+        server.call("POST", f"/admin/v2/namespaces/{NAMESPACE}/autoTopicCreation", {"allowAutoTopicCreation": False})[0]
+        == 204
+    )
+    for topic in ("other", "no|where%T", "TBW102"):
+        assert client.ask(rocketmq.ROUTE, topic=topic).code == rocketmq.NO_TOPIC
+    assert server.metric("rop_active_connections") == 1
+
+
+def test_sends_keep_their_order_and_pulls_wait(configured):
+    server = listening(configured)
+    producer, consumer = Client(server.rocketmq), Client(server.rocketmq)
+    producer.must(rocketmq.ROUTE, topic="T")
+    assert consumer.pull("T", 0, wait_ms=10).code == rocketmq.NOT_FOUND
+    waiting = consumer.start_pull("T", 0, wait_ms=30_000, maxMsgNums=1)
+    assert consumer.end_of("T") == 0 and waiting not in consumer.responses
+    sent = [b"%d" % number * 1000 for number in range(1000)]
+    fields = rocketmq.send_fields("T")
+    producer.socket.sendall(b"".join(producer.frame(rocketmq.SEND, body, one_way=True, **fields) for body in sent))
+    assert succeeded(producer.send("T", b"last")).fields["queueOffset"] == "1000" and not producer.responses
+    assert bodies(decode_messages(consumer.response(waiting).body)) == sent[:1]
+    assert bodies(consumer.receive("T", 1001)) == [*sent, b"last"]
+    # More than the socket and the server's output can hold is asked for before anything is read.
+    pulls = [consumer.start_pull("T", 500, maxMsgNums=500) for _ in range(80)]
+    assert {decode_messages(consumer.response(pull).body)[0].offset for pull in pulls} == {500}
+    moved = consumer.pull("T", 5000)
+    assert (moved.code, moved.fields["nextBeginOffset"]) == (rocketmq.OFFSET_MOVED, "0")
+    (publisher,) = server.get(path("T-partition-0") + "/stats")["publishers"]
+    assert publisher["clientVersion"] == "RocketMQ-PYTHON-475"
+
+
+def test_a_filter_skips_only_what_the_current_subscription_excludes(configured):
+    client = Client(listening(configured).rocketmq)
+    for properties in ({"TAGS": "a"}, {"TAGS": "b"}, {"TAGS": "a", "expires-at": int(time.time() - 1) * 1000}, {}):
+        succeeded(client.send("T", b"x", properties))
+    client.join("c", "T", tags="b", version=5)
+
+    def offsets(**options):
+        return [message.offset for message in decode_messages(client.pull("T", 0, **options).body)]
+
+    assert (offsets(tags="a"), offsets(subVersion=5), offsets(subVersion=6)) == ([0], [1], [0, 1, 3])
+    skipped = client.pull("T", 0, tags="c")
+    assert (skipped.code, skipped.fields["nextBeginOffset"]) == (rocketmq.SKIPPED, "4")
+
+
+def test_a_chunked_message_is_whole_wherever_the_pull_starts(configured):
+    server = listening(configured, maxMessageSize=20_000)
+    body = random.randbytes(50_000) * 2
+    client = Client(server.rocketmq)
+    client.must(rocketmq.ROUTE, topic="T")
+    client.commit("T", 0)
+    with pulsar_client(server) as writer:
+        options = {"chunking_enabled": True, "compression_type": pulsar.CompressionType.LZ4}
+        writer.create_producer(f"{NAMESPACE}/T-partition-0", **options).send(body)
+    assert client.end_of("T") > 2 and client.committed("T") == 0
+    assert [bodies(client.receive("T", 1, offset)) for offset in (0, 2)] == [[body], [body]]
+
+
+def test_offsets_are_subscriptions_and_survive_a_crash(configured):
+    server = listening(configured)
+    client, batch = Client(server.rocketmq), rocketmq.encode_batch([(b"x", {})] * 5)
+    for _ in range(3):
+        client.must(rocketmq.SEND_BATCH, batch, **rocketmq.send_fields("T"))
+
+    def subscription():
+        return server.get(path("T-partition-0") + "/stats")["subscriptions"]["g"]
+
+    # The first pull of a group creates its subscription, and later ones carry its offset.
+    assert client.committed("T") is None
+    client.join("reader@1", "T")
+    assert [message.offset for message in client.receive("T", 10, offset=5)] == list(range(5, 15))
+    assert (subscription()["msgBacklog"], subscription()["consumers"][0]["consumerName"]) == (2, "reader@1")
+    client.pull("T", 15, sysFlag=1, commitOffset=12)
+    assert client.committed("T") == 10
+    other = Client(server.rocketmq)
+    for offset, committer in zip((12, 13, 15, 7, 0, 11, 10, 8), [client, other] * 4, strict=True):
+        committer.commit("T", offset)
+        assert client.committed("T") == offset
+    assert client.ask(rocketmq.UPDATE_OFFSET, consumerGroup="g", topic="T", queueId=0, commitOffset=16).code == 1
+
+    client = restart(server)
+    assert client.committed("T") == 8
+    client.start(rocketmq.UPDATE_OFFSET, one_way=True, consumerGroup="g", topic="T", queueId=0, commitOffset=15)
+    client.close()
+    client = Client(server.rocketmq)
+    until(lambda: client.committed("T") == 15, what="the commit of a client that has left")
+    assert server.call("POST", path("T-partition-0") + "/subscription/g/resetcursor/0")[0] == 204
+    assert client.committed("T") == 0
+
+
+def test_members_hear_of_each_other_and_locks_outlive_the_server(configured):
+    server = listening(configured)
+    one, two = Client(server.rocketmq), Client(server.rocketmq)
+    one.must(rocketmq.ROUTE, topic="T")
+    one.join("one", "T")
+    one.next_pushed(rocketmq.MEMBERS_CHANGED)
+    for leave in (lambda: two.must(rocketmq.UNREGISTER, clientID="two", consumerGroup="g"), two.close):
+        two.join("two", "T")
+        assert one.next_pushed(rocketmq.MEMBERS_CHANGED).fields == {"consumerGroup": "g"}
+        assert one.members() == ["one", "two"]
+        leave()
+        one.next_pushed(rocketmq.MEMBERS_CHANGED)
+        assert one.members() == ["one"]
+
+    assert (one.lock("one", "T", [0, 1, 9]), one.lock("two", "T", [1, 2])) == ([0, 1], [2])
+    one.lock("two", "T", [0], rocketmq.UNLOCK)
+    one.lock("one", "T", [1], rocketmq.UNLOCK)
+    client = restart(server)
+    assert (client.lock("three", "T", range(4)), client.lock("one", "T", range(4))) == ([1, 3], [0])
+
+
+def test_held_messages_survive_a_crash(configured):
+    server = listening(configured, **NEVER_CHECKED)
+    client = Client(server.rocketmq)
+    due_ms = int(time.time() * 1000) + 2000
+    for number in range(20):
+        succeeded(
+            client.send("delayed", b"%d" % number, {"DELAY": 0, "TIMER_DELIVER_MS": due_ms + 1000 * (number == 0)})
+        )
+    first, second, third = (client.prepare("decided", body) for body in (b"first", b"second", b"third"))
+
+    client = restart(server)
+    for transaction, outcome in ((first, ROLLBACK), (first, COMMIT), (third, COMMIT), (third, COMMIT)):
+        client.end(transaction, outcome)
+    client.end(second, COMMIT, group="another")
+    until(lambda: held_backlog(server, "RMQ_SYS_TRANS_HALF_TOPIC") == 1, what="the decisions")
+    assert bodies(client.receive("decided", 1)) == [b"third"]
+    delayed = client.receive("delayed", 20)
+    assert {int(message.body) for message in delayed} == set(range(20))
+    assert all(message.stored_ms >= due_ms + 1000 * (message.body == b"0") for message in delayed)
+    assert delayed[0].properties == {}
+    until(lambda: held_backlog(server, "SCHEDULE_TOPIC_XXXX") == 0, what="an empty schedule")
+    assert (client.end_of("decided"), server.metric("rop_undecided_transactions")) == (1, 1)
+
+
+def test_any_producer_of_the_group_is_asked_until_the_broker_gives_up(configured):
+    server = listening(configured, transactionCheckMax=3, **FAST)
+    server.announce("dropping a transactional message")
+    with contextlib.closing(Client(server.rocketmq)) as sender:
+        transaction = sender.prepare("T", b"undecided")
+    other = Client(server.rocketmq)
+    other.join_producers()
+    check = other.next_pushed(rocketmq.CHECK_TRANSACTION)
+    assert (int(check.fields["commitLogOffset"]), bodies(decode_messages(check.body))) == (transaction, [b"undecided"])
+    until(lambda: held_backlog(server, "RMQ_SYS_TRANS_HALF_TOPIC") == 0, what="the end of the checks")
+    assert other.end_of("T") == 0
+    assert decode_messages([check, *other.pushed][-1].body)[0].properties["TRANSACTION_CHECK_TIMES"] == "3"
+
+
+def test_a_delayed_message_waits_for_a_topic_that_refuses_it(configured):
+    server = listening(configured, **FAST)
+    server.announce("cannot release a delayed or committed message")
+    client = Client(server.rocketmq)
+    succeeded(client.send("T", b"immediate"))
+    limit = path("T") + "/maxMessageSize"
+    assert server.call("POST", limit, 500)[0] == 204
+    until(lambda: client.send("T", b"x" * 1000).code == rocketmq.ILLEGAL, what="the policy")
+    end = client.end_of("T")
+    succeeded(client.send("T", b"y" * 1000, {"DELAY": 1}))
+    until(lambda: "cannot release" in server.log_text(), what="the refusal")
+    assert server.call("DELETE", limit)[0] == 204
+    assert bodies(client.receive("T", 1, end)) == [b"y" * 1000]
+
+
+def test_a_send_that_would_be_held_is_refused_by_a_terminated_topic(configured):
+    server = listening(configured, **NEVER_CHECKED)
+    client = Client(server.rocketmq)
+    succeeded(client.send("T", b"plain"))
+    succeeded(client.send("T", b"delayed", {"DELAY": 18}))
+    assert server.call("POST", path("T-partition-0") + "/terminate")[0] == 200
+    assert client.send("T", b"plain").code == NO_PERMISSION
+    for sender in (client, Client(server.rocketmq)):
+        for properties in ({"DELAY": 1}, {"TRAN_MSG": "true", "PGROUP": "p"}):
+            assert sender.send("T", b"x", properties).code == NO_PERMISSION
+    succeeded(client.send("T", b"to another queue", {"DELAY": 18}, e=1))
+    assert held_backlog(server, "SCHEDULE_TOPIC_XXXX") == 2
+
+
+def test_no_refusal_of_its_topic_loses_a_held_message(configured):
+    server = listening(configured, backlogQuotaCheckIntervalInSeconds=1, **NEVER_CHECKED)
+    server.announce("cannot release a delayed or committed message")
+    client = Client(server.rocketmq)
+    transactions = [client.prepare(topic, topic.encode()) for topic in ("terminated", "deleted", "fenced", "full")]
+    assert server.call("POST", path("terminated-partition-0") + "/terminate")[0] == 200
+    assert server.call("DELETE", path("deleted") + "/partitions?force=true")[0] == 204
+    client.commit("full", 0)
+    succeeded(client.send("full", b"x" * 1000))
+    quota = {"limitSize": 100, "limitTime": -1, "policy": "producer_exception"}
+    assert server.call("POST", path("full") + "/backlogQuota", quota)[0] == 204
+    until(lambda: client.send("full", b"x").code != 0, what="the quota")
+    end = client.end_of("full")
+    with pulsar_client(server) as other:
+        fencing = pulsar.ProducerAccessMode.ExclusiveWithFencing
+        exclusive = other.create_producer(f"{NAMESPACE}/fenced-partition-0", access_mode=fencing)
+        for transaction in transactions:
+            client.end(transaction, COMMIT)
+        until(lambda: server.call("GET", f"{HELD}/UNDELIVERABLE/stats")[0] == 200, what="the undeliverable messages")
+        consumer = other.subscribe("pulsar/__rocketmq/UNDELIVERABLE", "release")
+        kept = [consumer.receive(60_000) for _ in range(2)]
+        assert {one.data(): json.loads(one.properties()["__rocketmq_held"])["partition"] for one in kept} == {
+            topic.encode(): f"persistent://{NAMESPACE}/{topic}-partition-0" for topic in ("terminated", "deleted")
+        }
+        exclusive.close()
+    assert client.send("full", b"x", {"DELAY": 1}).code == client.send("full", b"x").code != 0
+    assert server.call("DELETE", path("full") + "/backlogQuota")[0] == 204
+    assert bodies(client.receive("fenced", 1) + client.receive("full", 1, offset=end)) == [b"fenced", b"full"]
+
+
+def test_a_folder_with_held_messages_and_locks_in_their_first_format_opens_whole(configured, tmp_path):
+    """It is never written anew."""
+    with tarfile.open(E2E / "golden" / "rocketmq-1.tar.gz") as archive:
+        archive.extractall(tmp_path / "data0")
+    server = listening(configured)
+    client = Client(server.rocketmq)
+    messages = client.receive("golden", 3)
+    assert bodies(messages) == [b"one", b"two", b"delayed"] and client.committed("golden") == 1
+    assert messages[0].properties == {"UNIQ_KEY": "id", "TAGS": "tag", "KEYS": "key"}
+    assert client.lock("other", "golden", [0]) == []
+    client.join_producers()
+    client.end(client.next_pushed(rocketmq.CHECK_TRANSACTION).fields["commitLogOffset"], COMMIT)
+    assert bodies(client.receive("golden", 1, offset=3)) == [b"half"]
+
+
+def test_every_request_needs_credentials_and_rights(guarded, tmp_path):
+    server = secured(guarded, tmp_path, anonymousUserRole="admin", **FAST)
+    port, big = server.rocketmq, b"x" * 200_000
+    for key, secret in ((None, ""), ("shop", "guessed"), ("unknown", "s3cret"), (token("shop", seconds=-5), "")):
+        stranger = Client(port, key, secret)
+        assert stranger.ask(rocketmq.ROUTE, topic="a").code == NO_PERMISSION
+        assert stranger.input.read() == b""
+    stranger = Client(port)
+    stranger.socket.sendall(stranger.frame(rocketmq.SEND, big, **rocketmq.send_fields("a"))[:1000])
+    assert stranger.response(1).code == NO_PERMISSION
+    assert Client(port).ask(30_000, secret="", role="admin", address="127.0.0.1:1").code == NO_PERMISSION
+
+    for credentials in (("shop", "s3cret"), (token("shop"),)):
+        shop = Client(port, *credentials)
+        succeeded(shop.send("a", big))
+        shop.key = token("admin")
+        assert shop.send("b", b"x").code == NO_PERMISSION
+    shop, admin = Client(port, "shop", "s3cret"), Client(port, token("admin"))
+    for properties in ({}, {"DELAY": 1}, {"TRAN_MSG": "true", "PGROUP": "p"}):
+        assert shop.send("b", b"x", properties).code == NO_PERMISSION
+    assert (shop.pull("b", 0).code, shop.lock("shop", "b", [0])) == (NO_PERMISSION, [])
+    assert (
+        shop.ask(rocketmq.UPDATE_OFFSET, consumerGroup="g", topic="b", queueId=0, commitOffset=0).code == NO_PERMISSION
+    )
+    assert admin.pull("pulsar|__rocketmq%SCHEDULE_TOPIC_XXXX", 0).code == NO_PERMISSION
+    shop.join("shop", "b")
+    admin.join("admin", "b")
+    assert admin.members() == ["admin"]
+
+    # Neither a dead letter nor the end of another's transaction is a way into a topic.
+    assert server.call("PUT", path("%DLQ%g"))[0] == 204
+    assert server.call("POST", path("%DLQ%g") + "/permissions/shop", ["consume"])[0] == 204
+    back = {"offset": shop.receive("a", 1)[0].physical_offset, "group": "g", "originTopic": "a"}
+    assert [shop.ask(rocketmq.SEND_BACK, delayLevel=level, **back).code for level in (0, -1)] == [NO_PERMISSION] * 2
+    shop.join_producers()
+    transaction = admin.prepare("b", b"secret")
+    shop.end(transaction, COMMIT)
+    for _ in range(3):
+        admin.next_pushed(rocketmq.CHECK_TRANSACTION)
+    admin.end(transaction, ROLLBACK)
+    assert (admin.end_of("b"), admin.end_of("%DLQ%g"), shop.end_of("a"), shop.pushed) == (0, 0, 2, [])
+
+    assert server.call("DELETE", path("a") + "/permissions/shop")[0] == 204
+    until(lambda: shop.pull("a", 0).code == shop.send("a", b"x").code == NO_PERMISSION, what="the revocation")
+    expiring = Client(port, token("admin", seconds=3))
+    expiring.start_pull("b", 0, wait_ms=30_000)
+    assert expiring.response(1).code in (rocketmq.UNAVAILABLE, NO_PERMISSION) and expiring.input.read() == b""
+
+
+def test_a_pull_needs_the_permission_for_its_group(guarded, tmp_path):
+    server = secured(guarded, tmp_path)
+    shop = Client(server.rocketmq, "shop", "s3cret")
+    succeeded(shop.send("a", b"x"))
+    succeeded(shop.pull("a", 0))
+    assert server.call("POST", "/admin/v2/namespaces/rocketmq/default/permissions/subscription/g", ["other"])[0] == 204
+    until(lambda: shop.pull("a", 0).code == NO_PERMISSION, what="the restriction of the group")
+    succeeded(shop.pull("a", 0, consumerGroup="own"))
+
+
+def test_ports_that_only_look_protected_are_refused(tmp_path):
+    for setting in ("ropAclEnable=true", "rocketmqAccessKeysFile=keys"):
+        command = [BINARY, "standalone", "--data-dir", tmp_path / "data", "--set", setting]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 1 and "only with authenticationEnabled=true" in done.stderr
+
+
+def test_bad_requests_get_their_codes_and_garbage_costs_one_connection(configured):
+    server = listening(configured)
+    client = Client(server.rocketmq)
+    half = client.frame(rocketmq.ROUTE, topic="T")[:20]
+    nested = b'{"code":105,"extFields":' + b'{"a":' * 1000
+    garbage = [random.randbytes(1 << 20), struct.pack(">i", 256 << 20), half, b"GET / HTTP/1.1\r\n\r\n", b"\0" * 8]
+    garbage.append(struct.pack(">ii", 4 + len(nested), len(nested)) + nested)
+    connections = [socket.create_connection(("127.0.0.1", server.rocketmq), timeout=60) for _ in garbage]
+    for connection, data in zip(connections, garbage, strict=True):
+        with contextlib.suppress(ConnectionError):
+            connection.sendall(data)
+
+    assert client.ask(9999).code == 3
+    assert client.ask(rocketmq.PULL, topic="T").code == 1
+    assert client.send("T", b"x", e=5).code == 1
+    assert client.send("SCHEDULE_TOPIC_XXXX", b"x").code == NO_PERMISSION
+    for topic, body, properties, fields in [
+        ("T", b"", {}, {}),
+        ("T", b"x" * ((4 << 20) + 1), {}, {}),
+        ("T", zlib.compress(bytes(5 << 20)), {}, {"f": 1}),
+        ("T", b"not a batch", {}, {"m": "true"}),
+        ("T", b"x", {"a": "x" * 32_767}, {}),
+        ("T", b"x", {"TIMER_DELAY_SEC": 41 * 86_400}, {}),
+        ("T", b"x", {"DELAY": "soon"}, {}),
+        ("T" * 128, b"x", {}, {}),
+        ("a.b", b"x", {}, {}),
+    ]:
+        assert client.send(topic, body, properties, **fields).code == rocketmq.ILLEGAL
+    assert succeeded(client.send("T", b"x" * (4 << 20))).fields["queueOffset"] == "0"
+    assert len(client.receive("T", 1)[0].body) == 4 << 20
+
+    for connection in connections:
+        with contextlib.suppress(ConnectionError), connection:
+            assert connection.recv(1) == b""
+    assert server.log_text().count("connection closed") == len(garbage)
+
+
+def test_a_grpc_client_is_told_that_its_protocol_is_not_supported(configured):
+    with socket.create_connection(("127.0.0.1", listening(configured).rocketmq), timeout=60) as connection:
+        settings, headers = b"\0\0\0\x04\0\0\0\0\0", b"\0\0\x01\x01\x04\0\0\0\x01\x83"
+        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings + headers)
+        answer = b""
+        while not answer.endswith(b"remoting protocol"):
+            answer += connection.recv(1000) or pytest.fail("closed by the server")
+    assert b"grpc-status\x0212" in answer
+
+
+def test_any_broker_serves_any_queue_through_moves_and_a_crash(start_cluster, tmp_path):
+    """The brokers have only TLS ports for RocketMQ, and reach each other through those."""
+    authority = Authority(tmp_path / "tls")
+    settings = tls_settings(authority) | FAST | {"transactionCheckMax": 1000, "defaultTopicQueueNums": 16}
+    settings |= {"brokerClientTrustCertsFilePath": authority.certificate("authority"), "brokerClientTlsEnabled": "true"}
+    context = ssl.create_default_context(cafile=authority.certificate("authority"))
+    running = start_cluster()
+
+    def start():
+        ports = {"brokerServicePortTls": free_port(), "webServicePortTls": free_port()}
+        broker = listening(running.broker, "rocketmq+ssl", **settings, **ports)
+        broker.announce("")
+        return broker
+
+    def persist(work):
+        """Clients repeat what has failed while a partition moves."""
+
+        def attempt():
+            with contextlib.suppress(AssertionError):
+                return [work()]
+
+        return until(attempt, seconds=120, what="a partition")[0]
+
+    # The first broker owns the topics that hold messages and locks.
+    first = start()
+    near = Client(first.rocketmq, tls=context)
+    assert near.must(rocketmq.ROUTE, topic="T") and near.lock("near", "T", [0]) == [0]
+    second = start()
+    far = Client(second.rocketmq, tls=context)
+    near.join("near", "T")
+    far.join("far", "T")
+    far.next_pushed(rocketmq.MEMBERS_CHANGED)
+    assert near.members() == far.members() == ["far", "near"] and far.lock("far", "T", [0, 1]) == [1]
+
+    bundle = first.get(f"/lookup/v2/topic/persistent/{NAMESPACE}/T-partition-0/bundle", raw=True)
+    unload = f"/admin/v2/namespaces/{NAMESPACE}/{bundle}/unload?destinationBroker={second.id}"
+    assert first.call("PUT", unload)[0] == 204
+    for queue in range(16):
+        for offset, client in enumerate((near, far)):
+            sent = persist(lambda c=client, q=queue: succeeded(c.send("T", b"%d" % q, e=q)))
+            assert sent.fields["queueOffset"] == str(offset)
+        assert bodies(far.receive("T", 2, queueId=queue)) == bodies(near.receive("T", 2, queueId=queue))
+        (near, far)[queue % 2].commit("T", 1, queue=queue)
+    assert second.get(path("T-partition-0") + "/stats")["ownerBroker"] == second.id
+
+    # The answer to this batch has a larger header than any request may have.
+    batch = rocketmq.encode_batch([(b"x", {})] * 9000)
+    for client in (near, far):
+        sent = client.must(rocketmq.SEND_BATCH, batch, **rocketmq.send_fields("T") | {"e": 15})
+        assert len(sent.fields["msgId"].split(",")) == 9000
+
+    back = {"offset": near.receive("T", 1)[0].physical_offset, "group": "g", "originTopic": "T", "delayLevel": 0}
+    near.must(rocketmq.SEND_BACK, **back)
+    assert [(one.body, one.reconsume_times) for one in far.receive("%RETRY%g", 1)] == [(b"0", 1)]
+    transaction = far.prepare("T", b"decided after the crash")
+    far.next_pushed(rocketmq.CHECK_TRANSACTION)
+
+    first.kill9()
+    persist(lambda: far.end(transaction, COMMIT) or far.join("far", "T"))
+    assert persist(lambda: far.lock("far", "T", [0, 1])) == [1] and far.members() == ["far"]
+    assert [persist(lambda q=queue: far.committed("T", queue=q)) for queue in range(16)] == [1] * 16
+    assert bodies(far.receive("T", 1, offset=2))[0] == b"decided after the crash"

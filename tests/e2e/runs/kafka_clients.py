@@ -1,0 +1,380 @@
+"""Runs Kafka's own clients, tools and applications against a standalone. Exits with an error if any part fails."""
+
+import argparse
+import collections
+import contextlib
+import json
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+import urllib.request
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import confluent_kafka
+import confluent_kafka.admin
+import languages
+from harness import E2E
+from hulse import free_port, until
+from kafka_support import SECONDS, KafkaServer, client_options, consume, produce, result
+
+OLD, NEW, TOOLS = "2.8.2", "4.4.0", "4.0.0"
+TEN_RECORDS = [f"{number} value{number}" for number in range(10)]
+# For hangs: a JVM may have to start, and wait for the session of its predecessor to end.
+JVM_SECONDS = 300
+
+
+def java(version: str = TOOLS) -> list[str]:
+    """Fetches the client of a version, or for `TOOLS` all of Kafka, and returns how to start Java with it."""
+    out = languages.BUILD / f"kafka-{version}"
+    if not (out / "complete").exists():
+        profile = ["-Peverything"] if version == TOOLS else []
+        languages.build(
+            ["mvn", "--quiet", "--batch-mode", f"-Dout={out}", f"-Dkafka.version={version}", *profile, "package"],
+            E2E / "kafka_java",
+        )
+        (out / "complete").touch()
+    return [
+        "java",
+        "-Xmx1g",
+        "-XX:TieredStopAtLevel=1",
+        "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+        "-cp",
+        f"{out / 'lib'}/*",
+    ]
+
+
+def run(*command: object, stdin: str = "") -> str:
+    done = subprocess.run(
+        [str(word) for word in command], input=stdin, capture_output=True, text=True, timeout=JVM_SECONDS
+    )
+    assert done.returncode == 0, f"{command[-8:]} failed:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
+    return done.stdout
+
+
+@contextlib.contextmanager
+def running(log: pathlib.Path, *command: object) -> Iterator[None]:
+    """Runs a process for the time of the block, and ends it with kill -9."""
+    with log.open("ab") as output:
+        process = subprocess.Popen(
+            [str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent
+        )
+    try:
+        yield
+    except Exception:
+        print(log.read_text(errors="replace")[-6000:])
+        raise
+    finally:
+        process.kill()
+        process.wait()
+
+
+def properties(path: pathlib.Path, values: dict[str, object]) -> pathlib.Path:
+    path.write_text("".join(f"{key}={value}\n" for key, value in values.items()))
+    return path
+
+
+def eventually(condition: Callable[[], object], what: str) -> None:
+    """Like `until`, for a condition that fails while a JVM starts."""
+
+    def attempt() -> object:
+        time.sleep(0.5)
+        with contextlib.suppress(OSError, confluent_kafka.KafkaException):
+            return condition()
+        return None
+
+    until(attempt, seconds=JVM_SECONDS, what=what)
+
+
+def python_clients(server: KafkaServer, folder: pathlib.Path) -> None:
+    run(
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        f"--basetemp={folder / 'pytest'}",
+        E2E / "protocols/test_kafka.py",
+        "-k",
+        "librdkafka_and_kafka_python",
+    )
+
+
+def java_clients(server: KafkaServer, folder: pathlib.Path) -> None:
+    for version, protocol in ((OLD, "classic"), (NEW, "classic"), (NEW, "consumer")):
+        printed = run(
+            *java(version),
+            E2E / "kafka_java/TenRecords.java",
+            server.bootstrap,
+            f"java-{version}-{protocol}",
+            protocol,
+        )
+        assert printed.splitlines() == TEN_RECORDS, printed
+
+
+def franz_go(server: KafkaServer, folder: pathlib.Path) -> None:
+    languages.build(["go", "build", "-o", str(languages.BUILD / "kafka-go"), "."], E2E / "kafka_go")
+    printed = run(languages.BUILD / "kafka-go", server.bootstrap, "franz")
+    assert printed.splitlines() == TEN_RECORDS, printed
+
+
+def tools(server: KafkaServer, folder: pathlib.Path) -> None:
+    def check(tool: str, arguments: str, *expected: str, stdin: str = "") -> str:
+        main = tool if tool.startswith("kafka.") else f"org.apache.kafka.tools.{tool}"
+        printed = run(*java(), main, "--bootstrap-server", server.bootstrap, *arguments.split(), stdin=stdin)
+        assert all(part in " ".join(printed.split()) for part in expected), (
+            f"{tool} {arguments}: expected {expected} in\n{printed}"
+        )
+        return printed
+
+    check(
+        "TopicCommand",
+        "--create --topic t --partitions 1 --replication-factor 3 --config retention.ms=600000",
+        "Created topic t",
+    )
+    check("ConsoleProducer", "--topic t", stdin="a\nb\nc\n")
+    check("consumer.ConsoleConsumer", "--topic t --group g --from-beginning --max-messages 2", "a b")
+    check("TopicCommand", "--alter --topic t --partitions 2")
+    check("kafka.admin.ConfigCommand", "--alter --topic t --add-config segment.ms=5000", "Completed")
+    check("TopicCommand", "--describe --topic t", "PartitionCount: 2", "retention.ms=600000", "segment.ms=5000")
+    check("kafka.admin.ConfigCommand", "--describe --broker 0 --all", "num.partitions=1")
+    check("GetOffsetShell", "--topic t", "t:0:3 t:1:0")
+    check("consumer.group.ConsumerGroupCommand", "--describe --group g", "g t 0 2 3 1")
+    check(
+        "consumer.group.ConsumerGroupCommand", "--reset-offsets --to-earliest --topic t --group g --execute", "g t 0 0"
+    )
+    check("consumer.group.ConsumerGroupCommand", "--delete --group g", "successful")
+    check("LogDirsCommand", "--describe --topic-list t", '"partition":"t-0"')
+    check("LeaderElectionCommand", "--election-type preferred --topic t --partition 0", "t-0")
+    versions = check("BrokerApiVersionsCommand", "", "Produce(0): 0 to")
+    used = [0, 1, 2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 22, 24, 25, 26, 28, 68]
+    assert [key for key in used if f"({key}): UNSUPPORTED" in versions] == [], versions
+    check("TopicCommand", "--delete --topic t")
+    assert "t" not in check("TopicCommand", "--list").split()
+
+
+def connect(server: KafkaServer, folder: pathlib.Path) -> None:
+    """A distributed worker copies a file to a topic. After kill -9 it finds its connector and its position again."""
+    port, source = free_port(), folder / "lines"
+    worker = properties(
+        folder / "connect.properties",
+        {
+            "bootstrap.servers": server.bootstrap,
+            "group.id": "connect",
+            "listeners": f"http://127.0.0.1:{port}",
+            "key.converter": "org.apache.kafka.connect.storage.StringConverter",
+            "value.converter": "org.apache.kafka.connect.storage.StringConverter",
+            "config.storage.topic": "connect-configs",
+            "offset.storage.topic": "connect-offsets",
+            "status.storage.topic": "connect-status",
+            "exactly.once.source.support": "enabled",
+            "plugin.discovery": "service_load",
+            "scheduled.rebalance.max.delay.ms": 0,
+        },
+    )
+    command = [*java(), "org.apache.kafka.connect.cli.ConnectDistributed", worker]
+    connector = {
+        "connector.class": "org.apache.kafka.connect.file.FileStreamSourceConnector",
+        "file": str(source),
+        "topic": "lines",
+    }
+    request = urllib.request.Request(
+        f"http://127.0.0.1:{port}/connectors/file/config",
+        json.dumps(connector).encode(),
+        {"Content-Type": "application/json"},
+        method="PUT",
+    )
+    server.create_topic("lines")
+    with contextlib.closing(server.consumer("lines")) as consumer:
+        consumer.subscribe(["lines"])
+        read: list[bytes] = []
+
+        def has_read(count: int) -> bool:
+            read.extend(message.value() for message in consumer.consume(100, 0.1))
+            return len(read) >= count
+
+        source.write_text("1\n2\n")
+        with running(folder / "connect.log", *command):
+            eventually(lambda: urllib.request.urlopen(request, timeout=SECONDS).read(), "the worker")
+            eventually(lambda: has_read(2), "the first lines")
+        with source.open("a") as more:
+            more.write("3\n")
+        with running(folder / "connect.log", *command):
+            eventually(lambda: has_read(3), "the line after the restart")
+    assert read == [b"1", b"2", b"3"], read
+
+
+def streams(server: KafkaServer, folder: pathlib.Path) -> None:
+    """Counts words with exactly_once_v2. The application is killed at work, and restarted without its local state."""
+    server.create_topic("words", 3)
+    server.create_topic("counts")
+    words, producer = [b"word%d" % (number % 7) for number in range(3000)], server.producer()
+    counts: dict[bytes, int] = {}
+    with contextlib.closing(server.consumer("counts", isolation_level="read_committed")) as consumer:
+        consumer.subscribe(["counts"])
+
+        def has_counted(total: int) -> bool:
+            counts.update((message.key(), int(message.value())) for message in consumer.consume(1000, 0.1))
+            return sum(counts.values()) >= total
+
+        command = [*java(), E2E / "kafka_java/StreamsCount.java", server.bootstrap]
+        with running(folder / "streams.log", *command, folder / "state1"):
+            produce(producer, "words", words[:1000])
+            eventually(lambda: has_counted(1000), "the first counts")
+            produce(producer, "words", words[1000:2000])
+        with running(folder / "streams.log", *command, folder / "state2"):
+            produce(producer, "words", words[2000:])
+            eventually(lambda: has_counted(len(words)), "all counts")
+    assert counts == collections.Counter(words), counts
+
+
+def mirror_maker(server: KafkaServer, folder: pathlib.Path) -> None:
+    """MirrorMaker 2 copies a topic with its configs, and the offsets of a group, from Apache Kafka."""
+    source, controller = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    settings = properties(
+        folder / "kafka.properties",
+        {
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "controller.quorum.voters": f"1@{controller}",
+            "log.dirs": folder / "kafka",
+            "listeners": f"PLAINTEXT://{source},CONTROLLER://{controller}",
+            "advertised.listeners": f"PLAINTEXT://{source}",
+            "controller.listener.names": "CONTROLLER",
+            "offsets.topic.replication.factor": 1,
+            "offsets.topic.num.partitions": 1,
+        },
+    )
+    factors = [
+        "",
+        "checkpoints.topic.",
+        "heartbeats.topic.",
+        "offset-syncs.topic.",
+        "offset.storage.",
+        "status.storage.",
+        "config.storage.",
+    ]
+    mirror = properties(
+        folder / "mirror.properties",
+        {f"{prefix}replication.factor": 1 for prefix in factors}
+        | {
+            "clusters": "kafka,hulse",
+            "kafka.bootstrap.servers": source,
+            "hulse.bootstrap.servers": server.bootstrap,
+            "kafka->hulse.enabled": "true",
+            "kafka->hulse.topics": "orders",
+            "kafka->hulse.sync.group.offsets.enabled": "true",
+            "sync.group.offsets.interval.seconds": 1,
+            "emit.checkpoints.interval.seconds": 1,
+            "refresh.groups.interval.seconds": 5,
+            "offset.lag.max": 0,
+            "offset.flush.interval.ms": 1000,
+            "plugin.discovery": "service_load",
+        },
+    )
+    run(*java(), "kafka.tools.StorageTool", "format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAg", "--config", settings)
+    values = [b"%d" % number for number in range(100)]
+    with running(folder / "kafka.log", *java(), "kafka.Kafka", settings):
+        admin = confluent_kafka.admin.AdminClient(client_options(source))
+        eventually(lambda: admin.list_topics(timeout=2).brokers, "Kafka")
+        result(admin.create_topics([confluent_kafka.admin.NewTopic("orders", 1, config={"retention.ms": "7200000"})]))
+        produce(confluent_kafka.Producer(client_options(source)), "orders", values)
+        with contextlib.closing(confluent_kafka.Consumer(client_options(source, group_id="shop"))) as consumer:
+            eventually(
+                lambda: consumer.commit(offsets=[confluent_kafka.TopicPartition("orders", 0, 100)], asynchronous=False),
+                "the commit",
+            )
+        with running(
+            folder / "mirror.log", *java(), "org.apache.kafka.connect.mirror.MirrorMaker", mirror, "--clusters", "hulse"
+        ):
+            target = server.admin()
+            eventually(lambda: "kafka.orders" in target.list_topics(timeout=SECONDS).topics, "the mirrored topic")
+            with contextlib.closing(server.consumer("check")) as consumer:
+                consumer.subscribe(["kafka.orders"])
+                assert [message.value() for message in consume(consumer, len(values))] == values
+
+            def retention() -> Any:
+                return result(target.describe_configs([confluent_kafka.admin.ConfigResource("topic", "kafka.orders")]))[
+                    "retention.ms"
+                ].value
+
+            def offsets() -> list[int]:
+                found = result(
+                    target.list_consumer_group_offsets([confluent_kafka.ConsumerGroupTopicPartitions("shop")])
+                )
+                return [partition.offset for partition in found.topic_partitions]
+
+            eventually(lambda: retention() == "7200000", "the mirrored config")
+            eventually(lambda: offsets() == [100], "the mirrored offset")
+
+
+def franz_go_tests(server: KafkaServer, folder: pathlib.Path) -> None:
+    """The integration tests of franz-go. KGO_TEST_RECORDS sets their size, and GOFLAGS=-run=PATTERN selects some."""
+    module = subprocess.run(
+        ["go", "mod", "download", "-json", "github.com/twmb/franz-go"],
+        cwd=E2E / "kafka_go",
+        capture_output=True,
+        check=True,
+    )
+    # The module cache is read-only.
+    copy = shutil.copytree(json.loads(module.stdout)["Dir"], folder / "franz-go")
+    run("chmod", "-R", "u+w", copy)
+    variables = {"KGO_TEST_RECORDS": "50000"} | dict(os.environ) | {"KGO_SEEDS": server.bootstrap, "KGO_TEST_RF": "1"}
+    command = ["go", "test", "-mod=mod", "-json", "-count=1", "-timeout=30m", "./pkg/kgo"]
+    done = subprocess.run(command, cwd=copy, env=variables, stdout=subprocess.PIPE, text=True)
+    events = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+    outcomes = {
+        event["Test"]: event["Action"]
+        for event in events
+        if "Test" in event and event["Action"] in ("run", "pass", "fail", "skip")
+    }
+    print(dict(collections.Counter(outcomes.values())))
+    for test in (test for test, outcome in outcomes.items() if outcome in ("run", "fail")):
+        print(test, "".join(event.get("Output", "") for event in events if event.get("Test") == test)[-1500:])
+    assert done.returncode == 0 and "pass" in outcomes.values(), done.stdout[-2000:]
+
+
+PARTS = {
+    "python": python_clients,
+    "java": java_clients,
+    "franz-go": franz_go,
+    "tools": tools,
+    "connect": connect,
+    "streams": streams,
+    "mirror-maker": mirror_maker,
+    "franz-go-tests": franz_go_tests,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; all by default")
+    parts = parser.parse_args().parts or list(PARTS)
+    if unknown := [part for part in parts if part not in PARTS]:
+        parser.error(f"there is no part {unknown[0]}: choose from {', '.join(PARTS)}")
+    failed = []
+    for part in parts:
+        began = time.monotonic()
+        with tempfile.TemporaryDirectory(prefix="hulse-kafka-") as folder:
+            # One test of franz-go sends a record of 5 MiB, which with its batch is just above the default limit.
+            settings = {"maxMessageSize": 8 << 20} if part == "franz-go-tests" else {}
+            server = KafkaServer(pathlib.Path(folder) / "data", settings=settings)
+            try:
+                server.start()
+                PARTS[part](server, pathlib.Path(folder))
+                assert server.unannounced() == [], server.unannounced()[:5]
+            except Exception:
+                traceback.print_exc()
+                failed.append(part)
+            finally:
+                server.stop()
+        print(f"{part}: {'FAILED' if part in failed else 'passed'} in {time.monotonic() - began:.0f} s", flush=True)
+    sys.exit(f"failed: {', '.join(failed)}" if failed else 0)
+
+
+if __name__ == "__main__":
+    main()

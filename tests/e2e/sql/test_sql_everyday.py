@@ -1,0 +1,288 @@
+"""Everyday PostgreSQL gets PostgreSQL's answer or an error, and the usual clients take their first steps."""
+
+import asyncio
+import datetime
+import decimal
+import io
+import json
+import math
+import os
+import subprocess
+import sys
+
+import console_support
+import fastavro
+import languages
+import psycopg
+import pytest
+from harness import E2E, ROOT
+from hulse import Server, free_port
+from sql_support import Producer, SqlServer, record, upload
+
+sys.path.append(str(ROOT / "examples/iot"))
+import database
+
+FILES = E2E / "sql"
+COLUMNS = {
+    "id": ("bigint", "long"),
+    "name": ("text", "string"),
+    "city": ("text", "string"),
+    "qty": ("int", "int"),
+    "price": ("numeric(10,2)", {"type": "bytes", "logicalType": "decimal", "precision": 10, "scale": 2}),
+    "weight": ("float8", "double"),
+    "paid": ("bool", "boolean"),
+    "at": ("timestamptz", {"type": "long", "logicalType": "timestamp-millis"}),
+    "day": ("date", {"type": "int", "logicalType": "date"}),
+    "tags": ("text[]", {"type": "array", "items": "string"}),
+    "doc": ("text", "string"),
+}
+
+
+def sale(number, name, city, qty, price, weight, paid, at, tags, doc):
+    at = datetime.datetime.fromisoformat(at + "+00:00")
+    return number, name, city, qty, decimal.Decimal(price), weight, paid, at, at.date(), tags, json.dumps(doc)
+
+
+ROWS = [
+    sale(1, "Alice", "Oslo", 3, "19.99", 2.5, True, "2026-01-31 08:15:30.250", ["a", "b", "a"], {"k": "v", "n": 1}),
+    sale(2, "bob o'neil", "Zürich", 0, "0.50", 0.1, False, "2026-03-29 01:30:00", [], {"o": {"p": "q"}, "f": 1.5}),
+    sale(3, " Carol ", "Oslo", -7, "-2.50", -3.5, True, "2025-12-31 23:59:59.999", ["b c"], {"l": [7], "n": "2"}),
+    sale(4, "", "Rome", 12, "1234.56", 100.0, False, "2024-02-29 00:00:00", ["b"], {"k": None}),
+    sale(5, "100%", "Oslo", 1, "100.00", 1.75, True, "2026-07-04 12:00:00", ["z", "a"], {}),
+    sale(6, 'Eve, "E"', "Rome", 4, "7.05", 0.00001, None, "2026-10-25 22:45:10", ["a"], {"k": True}),
+    (7, *[None] * 10),
+]
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("everyday")
+    server = Server(folder / "data").start()
+    schema = record(**{name: ["null", avro] for name, (_, avro) in COLUMNS.items()})
+    version, payloads = upload(server, "sales", "AVRO", schema), [io.BytesIO() for _ in ROWS]
+    for payload, row in zip(payloads, ROWS, strict=True):
+        fastavro.schemaless_writer(payload, schema, dict(zip(COLUMNS, row, strict=True)))
+    Producer(server, "sales").send([payload.getvalue() for payload in payloads], version=version)
+    with SqlServer(server, folder / "cwd") as running:
+        yield running
+    server.stop()
+    assert server.unannounced() == []
+
+
+@pytest.fixture(scope="module")
+def reference():
+    if not database.programs():
+        languages.missing("PostgreSQL")
+    number = free_port()
+    with (
+        database.temporary_postgres(number) as password,
+        psycopg.connect(host="127.0.0.1", port=number, user="postgres", password=password, autocommit=True) as postgres,
+    ):
+        postgres.execute(f"CREATE TABLE sales ({', '.join(f'{name} {of}' for name, (of, _) in COLUMNS.items())})")
+        postgres.cursor().executemany(f"INSERT INTO sales VALUES ({', '.join(['%s'] * len(COLUMNS))})", ROWS)
+        yield postgres
+
+
+def cases(file, section=""):
+    parts = [part for part in (FILES / file).read_text().split("\n\n") if part.startswith(f"# {section}")]
+    return [case for part in parts for line in part.splitlines()[1:] for case in line.split(" ; ")]
+
+
+def answer(connection, case):
+    """Returns the names of the columns and the rows, or the error."""
+    is_query = case.startswith(("SELECT", "WITH", "VALUES"))
+    try:
+        cursor = connection.execute(case if is_query else f"SELECT {case} FROM sales ORDER BY sales.id")
+    except psycopg.Error as error:
+        return error
+    return [[column.name for column in cursor.description], *map(list, cursor.fetchall())]
+
+
+def is_same(ours, theirs):
+    """Numbers of any types must be equal, or to 14 digits if PostgreSQL's is a float or a longer fraction."""
+    if isinstance(theirs, list):
+        return isinstance(ours, list) and len(ours) == len(theirs) and all(map(is_same, ours, theirs))
+    if {type(ours), type(theirs)} <= {int, float, decimal.Decimal}:
+        is_float = isinstance(theirs, float)
+        ours, theirs = decimal.Decimal(str(ours)), decimal.Decimal(str(theirs))
+        is_rounded = is_float or (len(theirs.normalize().as_tuple().digits) > 14 and theirs != int(theirs))
+        return ours == theirs or (is_rounded and math.isclose(ours, theirs, rel_tol=1e-14))
+    return type(ours) is type(theirs) and str(ours) == str(theirs)
+
+
+def compare(port, reference, zone, listed):
+    """Returns the cases that only Hulse refuses."""
+    refused, different = [], []
+    with port.connect() as hulse:
+        for connection in (hulse, reference):
+            connection.execute(f"SET TIME ZONE '{zone}'")
+        for case in listed:
+            ours, theirs = answer(hulse, case), answer(reference, case)
+            assert not isinstance(theirs, Exception) or theirs.sqlstate[:2] in ("21", "22"), (case, theirs)
+            if not isinstance(ours, Exception):
+                different += [] if is_same(ours, theirs) else [f"{case}\n  ours:   {ours}\n  theirs: {theirs}"]
+            elif not isinstance(theirs, Exception):
+                refused.append(f"{case}: {ours}")
+    print(f"{len(listed)} cases, {len(refused)} refused, {len(different)} different", *refused, *different, sep="\n")
+    assert not different
+    return refused
+
+
+def test_everyday_sql_gets_the_answer_of_postgresql_or_an_error(port, reference):
+    listed = cases("everyday.txt")
+    assert len(set(listed)) >= 300
+    assert len(compare(port, reference, "UTC", listed)) <= 0.05 * len(listed)
+
+
+def test_times_follow_the_zone_of_the_session(port, reference):
+    listed = cases("everyday.txt", "Dates") + cases("everyday.txt", "Casts")
+    assert len(compare(port, reference, "Europe/Berlin", listed)) <= 0.05 * len(listed)
+
+
+def test_corner_cases_do_not_differ_silently(port, reference):
+    listed = cases("corners.txt")
+    assert len(compare(port, reference, "Europe/Berlin", listed)) <= 0.2 * len(listed)
+
+
+def test_the_time_zone_follows_the_login_and_transactions(port, reference, monkeypatch):
+    steps = """SET TIME ZONE 'Asia/Tokyo'; BEGIN; SET LOCAL TIME ZONE -5; SAVEPOINT a; SET timezone = 'UTC';
+        ROLLBACK TO a; COMMIT; BEGIN; SET TIME ZONE 'Europe/Oslo'; ROLLBACK"""
+    monkeypatch.setenv("PGTZ", "America/Lima")
+    with port.connect() as hulse:
+        assert hulse.info.parameter_status("TimeZone") == "America/Lima"
+        for step in steps.split(";"):
+            for connection in (hulse, reference):
+                connection.execute(step)
+            assert answer(hulse, "at::text") == answer(reference, "at::text"), step
+        hulse.execute("DISCARD ALL")
+        assert hulse.execute("SELECT current_setting('TimeZone')").fetchone() == ("America/Lima",)
+
+
+def test_parameters_have_the_meaning_of_constants(port, reference):
+    price, hour = decimal.Decimal("19.99"), datetime.timedelta(hours=1)
+    with port.connect() as hulse:
+        reference.execute("SET TIME ZONE 'UTC'")
+        for expression, *values in [
+            ("%s::int", price),
+            ("qty * %s", price),
+            ("qty / %s + %s", 2, 0.5),
+            ("qty = %s", decimal.Decimal("3.2")),
+            ("round(price / 3, %s)", 1),
+            ("day + %s", hour),
+            ("at - %s::interval > %s", "1 day", "2026-01-30 08:00"),
+            ("to_char(at AT TIME ZONE %s, %s)", "Asia/Tokyo", "DD HH24"),
+            ("date_trunc(%s, at)", "month"),
+            ("name ILIKE '%%' || %s || '%%' OR name ~ %s", "ALI", "^b.b"),
+            ("coalesce(qty, %s) IN (%s, %s)", 1, 1, None),
+            ("qty <> ALL(%s)", [1, 3]),
+            ("id = ANY(%s)", []),
+            ("day = ANY(%s)", [ROWS[0][8]]),
+        ]:
+            query = f"SELECT {expression} FROM sales ORDER BY id"
+            ours, theirs = ([value for (value,) in one.execute(query, values)] for one in (hulse, reference))
+            assert is_same(ours, theirs), expression
+
+
+def test_json_without_a_cast_is_compared_with_numbers(port):
+    query = "SELECT doc -> 'f' > 1.2, (doc ->> 'f') || '4' > 1.5, to_char(at, '%Y') FROM sales WHERE id = 2"
+    with port.connect() as connection:
+        assert connection.execute(query).fetchall() == [(True, True, "2026")]
+
+
+def test_binary_results_equal_those_in_text(port):
+    query = "SELECT *, price / 3, price * 1000000000000 / 7, at - day, at::time, ARRAY[price] FROM sales ORDER BY id"
+    with port.connect() as connection:
+        assert connection.execute(query, binary=True).fetchall() == connection.execute(query).fetchall()
+
+
+def test_sqlalchemy_with_pandas_and_polars(port):
+    import pandas
+    import polars
+    import sqlalchemy
+
+    engine = sqlalchemy.create_engine(f"postgresql+psycopg://u@127.0.0.1:{port.port}/pulsar")
+    query = "SELECT id, price, at FROM sales ORDER BY id LIMIT 2"
+    assert list(pandas.read_sql(query, engine)["price"]) == [19.99, 0.5]
+    assert polars.read_database(query, engine).row(0) == (1, ROWS[0][4], ROWS[0][7])
+    inspector = sqlalchemy.inspect(engine)
+    assert "public/default" in inspector.get_schema_names()
+    assert "sales" in inspector.get_table_names()
+    assert (inspector.has_table("sales"), inspector.has_table("absent")) == (True, False)
+    sales = sqlalchemy.Table("sales", sqlalchemy.MetaData(), autoload_with=engine)
+    assert [sales.c[name].type.python_type for name in COLUMNS] == list(map(type, ROWS[0]))
+    with engine.connect() as connection, connection.begin_nested():
+        chosen = sales.select().where(sales.c.city.in_(["Oslo"]), sales.c.price > 1).order_by(sales.c.id).limit(1)
+        assert connection.execution_options(stream_results=True).execute(chosen).one()[: len(COLUMNS)] == ROWS[0]
+        connection.execution_options(stream_results=False)
+    assert pandas.read_sql_table("sales", engine).set_index("id")["at"][1] == ROWS[0][7]
+    engine.dispose()
+
+
+def test_polars_with_its_default_driver(port):
+    import polars
+
+    query = f"SELECT {', '.join(COLUMNS)} FROM sales ORDER BY id"
+    assert polars.read_database_uri(query, f"postgresql://u@127.0.0.1:{port.port}/pulsar").rows() == ROWS
+
+
+def test_asyncpg(port):
+    import asyncpg
+
+    async def steps():
+        async with asyncpg.create_pool(host="127.0.0.1", port=port.port, user="u", min_size=1, max_size=1) as pool:
+            rows = await pool.fetch(f"SELECT {', '.join(COLUMNS)} FROM sales ORDER BY id LIMIT $1 OFFSET $2", 2, 1)
+            assert list(map(tuple, rows)) == ROWS[1:3]
+            assert await pool.fetchval("SELECT $1::int + 1", 1) == 2
+            assert await pool.fetchval("SELECT id FROM sales WHERE at = $1 AND price = $2", ROWS[0][7], ROWS[0][4]) == 1
+            await pool.execute("SET TIME ZONE 'Asia/Tokyo'")
+            assert await pool.fetchval("SHOW TIME ZONE") == "UTC"
+            async with pool.acquire() as connection, connection.transaction(), connection.transaction():
+                assert len([row async for row in connection.cursor("SELECT id FROM sales", prefetch=2)]) == len(ROWS)
+            assert await pool.fetchval("SELECT count(*) FROM sales WHERE city = ANY($1)", ["Rome", "x"]) == 2
+            assert await pool.fetchval("SELECT count(*) FROM sales WHERE id = ANY($1)", [1, 2, 99]) == 2
+            assert await pool.fetchval("SELECT $1::int[]", [1, None]) == [1, None]
+
+    asyncio.run(steps())
+
+
+def test_cursors_and_arrays_of_psycopg(port):
+    with port.connect(autocommit=False) as connection, connection.cursor("named") as cursor:
+        cursor.execute("SELECT id FROM sales WHERE id = ANY(%s) OR name = ANY(%s) ORDER BY id", [[1, 2], [ROWS[5][1]]])
+        assert (cursor.fetchone(), cursor.fetchmany(1), cursor.fetchall()) == ((1,), [(2,)], [(6,)])
+        with pytest.raises(psycopg.NotSupportedError, match="forward"):
+            connection.execute("FETCH BACKWARD 1 FROM named")
+
+
+@pytest.mark.parametrize("options", ["", "CSV HEADER", "(FORMAT csv, DELIMITER ';', NULL 'x')", "(FORMAT binary)"])
+def test_copy_sends_the_bytes_of_postgresql(port, reference, options):
+    def copied(connection):
+        columns = "id, name, qty, weight, at, day" if "binary" in options else ", ".join(COLUMNS)
+        connection.execute("SET TIME ZONE 'Asia/Kolkata'")
+        query = f"SELECT {columns}, E'\\t\\\\\\n' AS odd FROM sales ORDER BY id"
+        with connection.cursor().copy(f"COPY ({query}) TO STDOUT {options}") as copy:
+            return b"".join(copy)
+
+    with port.connect() as hulse:
+        assert copied(hulse) == copied(reference)
+
+
+def test_psql(port):
+    languages.need("psql")
+    steps = {
+        r"\d+ sales": "price|numeric",
+        r"\dt+": "public/default|sales|table",
+        r"\l": "pulsar|",
+        r"\copy sales (id, name) TO STDOUT CSV": "1,Alice\n",
+    }
+    for step, expected in steps.items():
+        line = ["psql", "-XA", f"postgresql://u@127.0.0.1:{port.port}/pulsar", "-c", step]
+        done = subprocess.run(line, capture_output=True, text=True, timeout=120, check=False)
+        assert (done.stderr, expected in done.stdout) == ("", True), (step, done.stdout)
+
+
+def test_node_postgres(port):
+    languages.need("npm")
+    console_support.install_packages()
+    line = ["node", FILES / "first_steps.cjs", f"postgresql://u@127.0.0.1:{port.port}/pulsar"]
+    variables = os.environ | {"NODE_PATH": str(console_support.CHECKS / "node_modules")}
+    subprocess.run(line, env=variables, timeout=120, check=True)

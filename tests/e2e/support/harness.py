@@ -1,0 +1,41 @@
+"""The harness for clusters, and the directories that tests read. `pytest.ini` loads this module as a plugin."""
+
+import contextlib
+import itertools
+import pathlib
+
+import pytest
+
+# A plugin is loaded before `conftest.py`, which asks for the same.
+pytest.register_assert_rewrite("bookies", "cluster", "hulse", "languages", "wire")
+
+import cluster  # noqa: E402
+from hulse import HERE  # noqa: E402
+
+E2E = pathlib.Path(__file__).resolve().parents[1]
+ROOT = E2E.parents[1]
+
+
+@contextlib.contextmanager
+def running_cluster(folder, bookies=1, store=cluster.etcd, **settings):
+    """Runs a metadata store and bookies with `settings`, and yields a cluster whose `broker()` adds a broker.
+
+    At the end every process is stopped, and a warning or error that the test has not announced fails it.
+    """
+    folder.mkdir(exist_ok=True)
+    with contextlib.ExitStack() as cleanup:
+        server = store(folder / "store")
+        cleanup.callback(server.stop)
+        running = cluster.Cluster(folder, server, [HERE] * bookies, **settings)
+        cleanup.pop_all()
+        cleanup.callback(running.stop)
+        cleanup.callback(running.stop_brokers)
+        yield running
+
+
+@pytest.fixture
+def start_cluster(tmp_path):
+    """Starts clusters that end with the test: `start_cluster(bookies=3, key=value)`. See `running_cluster`."""
+    folders = (tmp_path / f"cluster{number}" for number in itertools.count())
+    with contextlib.ExitStack() as cleanup:
+        yield lambda **options: cleanup.enter_context(running_cluster(next(folders), **options))
