@@ -15,9 +15,6 @@ const WORKERS_PER_CORE: usize = 2;
 /// `tests/e2e/hulse.py` divides the ports among at most this many workers.
 const MAX_WORKERS: usize = 8;
 
-/// More failures than this have a common cause, so they get no second try.
-const MAX_RETRIED: usize = 5;
-
 /// The tests that send the most unusual input or corrupt the most data. `cargo xtask test` runs them against the dev
 /// binary too, whose overflow checks and debug assertions find what the release binary would pass over.
 pub(crate) const ALSO_ON_DEV_BUILD: [&str; 6] =
@@ -30,30 +27,12 @@ pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     pytest(&server, &arguments)
 }
 
-/// Runs the tests in `files` (all, if there are none) against `server`, and then those that failed once more, one at a
-/// time.
-///
-/// Returns the tests that passed only the second time. Each of them is flaky, which is a defect to fix.
-pub(crate) fn run_with_retry(server: &str, files: &[&str]) -> Result<Vec<String>, Failed> {
-    let cache = run::target().join("e2e-cache");
-    let _ = std::fs::remove_dir_all(&cache);
-    let option = format!("cache_dir={}", std::path::absolute(&cache).map_err(failed)?.display());
-    let Err(first) = pytest(
-        server,
-        &[&["-o", &option, "--durations", "5", &format!("--junit-xml={}", report_file())], files].concat(),
-    ) else {
-        return Ok(Vec::new());
-    };
-    let Ok(failures) = std::fs::read(cache.join("v/cache/lastfailed")) else { return Err(first) };
-    let failures: BTreeMap<String, bool> = serde_json::from_slice(&failures).map_err(failed)?;
-    if failures.is_empty() || failures.len() > MAX_RETRIED {
-        return Err(first);
-    }
-    pytest(server, &["-o", &option, "-n", "0", "--last-failed", "--last-failed-no-failures", "none"])?;
-    Ok(failures.into_keys().collect())
+/// Runs the tests in `files` (all, if there are none) against `server`.
+pub(crate) fn run(server: &str, files: &[&str]) -> Result<(), Failed> {
+    pytest(server, &[&["--durations", "5", &format!("--junit-xml={}", report_file())], files].concat())
 }
 
-/// Returns one line for each reason for which the last [`run_with_retry`] skipped tests.
+/// Returns one line for each reason for which the last [`run`] skipped tests.
 pub(crate) fn skipped() -> Result<Vec<String>, Failed> {
     Ok(skipped_in(&std::fs::read_to_string(report_file()).map_err(failed)?))
 }

@@ -89,22 +89,16 @@ fn test(steps: &mut Steps) -> Result<(), Failed> {
     steps.can_run("Rust tests on etcd", &[ETCD])?;
     steps.can_run("Rust tests on ZooKeeper", &[ZOOKEEPER])?;
     steps.run("Rust tests", || rust_tests::run(programs))?;
-    let mut flaky = Vec::new();
     steps.run_with("end-to-end: dev build", &[PYTHON], || {
-        flaky = end_to_end::run_with_retry(&build::dev_binary("hulse")?, &end_to_end::ALSO_ON_DEV_BUILD)?;
-        Ok(())
+        end_to_end::run(&build::dev_binary("hulse")?, &end_to_end::ALSO_ON_DEV_BUILD)
     })?;
     let server = steps.run("release build", build::release_binary)?;
     steps.run_with("instructions", &[VALGRIND], || dispatch(&["instructions"]))?;
     if steps.can_run("end-to-end: release", &[PYTHON])? {
-        flaky.extend(steps.run("end-to-end: release", || end_to_end::run_with_retry(&server, &[]))?);
+        steps.run("end-to-end: release", || end_to_end::run(&server, &[]))?;
         steps.record_skipped(end_to_end::skipped()?);
     }
-    steps.run_with("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"]))?;
-    for test in flaky {
-        eprintln!("FLAKY, failed once and then passed by itself: {test}");
-    }
-    Ok(())
+    steps.run_with("kill -9", &[PYTHON], || python::script("crash", &["--kills", "8"]))
 }
 
 /// Returns the number of cores that this process may use.
