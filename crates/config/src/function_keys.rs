@@ -29,6 +29,9 @@ keys! {
     "functionIsolation" isolation: String = "basic", "", "How instances of functions are isolated: none, basic or strict. Not in Pulsar.";
     "functionRunAsRoot" runs_as_root: bool = "false", "", "Let the functions and connectors of a worker that runs as root keep that user, instead of getting one of their own. They can then change the mode of root's files. Not in Pulsar.";
     "functionPython" python: String = "python3", "path", "Interpreter of Python functions, which needs the package pulsar-client. Not in Pulsar.";
+    "installUserCodeDependencies" installs_dependencies: bool = "false", "", "Let pip install the requirements.txt of a Python function's ZIP file, and the dependencies of its wheel. pip runs in the instance's sandbox at each start.";
+    "pythonDependencyRepository" python_index: String = "", "URL", "Package index for installUserCodeDependencies. If empty, PyPI. Functions can read this URL, with its password.";
+    "pythonExtraDependencyRepository" python_extra_index: String = "", "URL", "A further package index for installUserCodeDependencies.";
     "functionJava" java: String = "", "path", "The java program for Java functions. If empty, it is found through JAVA_HOME or the PATH. Not in Pulsar.";
     "functionJavaRuntimeDirectory" java_jars: String = "", "path", "A Pulsar distribution, or a directory with the jars of its Java runtime. If empty, the one that `hulse install-java-runtime` fills. Not in Pulsar.";
     "functionReadablePaths" readable: Names = "", "paths", "Comma-separated files and directories that functions may read besides the system and their runtime. Not in Pulsar.";
@@ -67,6 +70,13 @@ impl Values {
         if let Some(Yaml::Object(properties)) = file.remove("properties") {
             file.extend(properties);
         }
+        // Pulsar has these keys among those of its runtime.
+        for key in ["installUserCodeDependencies", "pythonDependencyRepository", "pythonExtraDependencyRepository"] {
+            let runtime = file.get_mut("functionRuntimeFactoryConfigs").and_then(Yaml::as_object_mut);
+            if let Some(value) = runtime.and_then(|runtime| runtime.remove(key)) {
+                file.entry(key.to_owned()).or_insert(value);
+            }
+        }
         let mut unused = Vec::new();
         for (key, text) in
             file.into_iter().map(|(key, value)| (key, plain(&value))).filter(|(_, text)| !text.is_empty())
@@ -104,7 +114,7 @@ mod tests {
     fn a_worker_inside_a_broker_takes_only_its_own_keys_from_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let yaml = "functionsDirectory: a\ndownloadDirectory: b\nworkerPort: 1\nadditionalEnabledFunctionsUrlPatterns:\n  - x\n  - z\n\
-            functionRuntimeFactoryConfigs:\n  logDirectory: c\nsuperUserRoles: []\n";
+            functionRuntimeFactoryConfigs:\n  logDirectory: c\n  installUserCodeDependencies: true\nsuperUserRoles: []\n";
         std::fs::write(&file, yaml).unwrap();
         let sets = ["functionsDirectory=set".to_owned()];
         let mut values = Values::collect(ProcessKind::Standalone, None, std::iter::empty(), &sets).unwrap();
@@ -113,6 +123,7 @@ mod tests {
             ["functionRuntimeFactoryConfigs", "workerPort"]
         );
         let keys = FunctionKeys::parse(&values).unwrap();
+        assert!(keys.installs_dependencies);
         assert_eq!([keys.functions_directory, keys.directory, keys.url_patterns.0.join("|")], ["set", "b", "x|z"]);
     }
 }

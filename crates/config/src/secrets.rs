@@ -4,8 +4,18 @@
 const HIDDEN: &str = "****";
 
 /// Lower-case substrings of key names that suggest a secret.
-const SECRET_MARKERS: &[&str] =
-    &["password", "passwd", "secret", "token", "credential", "key", "params", "parameters", "authconf"];
+const SECRET_MARKERS: &[&str] = &[
+    "password",
+    "passwd",
+    "secret",
+    "token",
+    "credential",
+    "key",
+    "params",
+    "parameters",
+    "authconf",
+    "dependencyrepository",
+];
 
 /// Keys that contain such a substring but whose values are not secret: file paths, class names, numbers and rules.
 const HARMLESS: &[&str] = &[
@@ -84,6 +94,7 @@ mod tests {
             "bookkeeperClientAuthenticationParameters",
             "brokerClient_authParams",
             "s3ManagedLedgerOffloadCredentialSecret",
+            "pythonExtraDependencyRepository",
             "somebodysPassword",
         ] {
             assert!(is_secret(key), "{key}");

@@ -275,6 +275,10 @@ impl FunctionsConfig {
                 isolation: keys.isolation.parse().map_err(|_| "invalid functionIsolation")?,
                 runs_as_root: keys.runs_as_root,
                 python: keys.python.clone().into(),
+                python_indexes: keys.installs_dependencies.then(|| function_runtime::PythonIndexes {
+                    main: Some(keys.python_index.clone()).filter(|url| !url.is_empty()),
+                    extra: Some(keys.python_extra_index.clone()).filter(|url| !url.is_empty()),
+                }),
                 java: path(&keys.java),
                 java_jars: path(&keys.java_jars),
                 readable: keys.readable.0.iter().map(PathBuf::from).collect(),

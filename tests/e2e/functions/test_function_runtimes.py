@@ -6,6 +6,7 @@ import json
 import os
 import pathlib
 import signal
+import sys
 import textwrap
 import time
 import zipfile
@@ -276,6 +277,84 @@ def process(value): return Greeting(text=helper.WORD + value)
     assert function.receive(7) == ["int", "float", "float", "complex", "str", "str", "bytes"]
     function.send([1], "second")
     assert function.receive(1) == ["int"]
+
+
+def wheel(name, version, files, tags="py3-none-any", requires=()):
+    """Returns the name and the content of a wheel that pip accepts."""
+    info = f"{name}-{version}.dist-info"
+    fields = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    fields += [f"Requires-Dist: {other}" for other in requires]
+    files = files | {f"{info}/METADATA": "\n".join(fields) + "\n", f"{info}/RECORD": ""}
+    files[f"{info}/WHEEL"] = f"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: {tags}\n"
+    return f"{name}-{version}-{tags}.whl", archive(files)
+
+
+def application(modules, wheels=(), requirements=None):
+    """Returns a ZIP file whose function `app` answers with the `WORD` of each module."""
+    code = f"import {', '.join(modules)}\ndef process(_): return ' '.join(m.WORD for m in [{', '.join(modules)}])"
+    files = {"app/src/app.py": code} | {f"app/deps/{name}": content for name, content in wheels}
+    return archive(files | ({"app/requirements.txt": requirements} if requirements else {}))
+
+
+def test_packed_wheels_are_installed_by_the_rules_of_pip(worker):
+    create = worker()
+    python_tag, system = f"cp3{sys.version_info[1]}", f"linux_{os.uname().machine}"
+    foreign = wheel("fast", "1", {"fast.py": "WORD = 'foreign'"}, f"{python_tag}-{python_tag}-win_amd64")
+    wheels = [
+        wheel("fast", "1", {"fast.py": "WORD = 'native'"}, f"{python_tag}-{python_tag}-{system}"),
+        wheel("fast", "1", {"fast.py": "WORD = 'pure'"}),
+        foreign,
+        wheel("spread", "1", {"spread-1.data/purelib/spread.py": "WORD = 'data'"}),
+        wheel("linked", "1", {"linked.pth": "inner\n", "inner/linked.py": "WORD = 'path'"}),
+    ]
+    function = create("fits", "app.zip", application(["fast", "spread", "linked"], wheels), className="app")
+    assert function.ask("x") == "native data path"
+    with pytest.raises(Refused, match="win_amd64.whl. is not a supported wheel"):
+        create("foreign", "app.zip", application(["fast"], [foreign]), className="app")
+    with pytest.raises(Refused, match="two versions of fast"):
+        create("twice", "app.zip", application(["fast"], [wheels[1], wheel("fast", "2", {})]), className="app")
+    function = create("listed", "app.zip", application(["fast"], requirements="fast"), className="app")
+    assert "installUserCodeDependencies=true" in function.error()
+
+
+def test_pip_installs_requirements_in_the_sandbox(worker, tmp_path):
+    for index, name, version, requires in [
+        ("main", "first", "1", ["second<2"]),
+        ("extra", "second", "1", []),
+        ("extra", "second", "2", []),
+    ]:
+        file_name, content = wheel(name, version, {f"{name}.py": f"WORD = '{name}{version}'"}, requires=requires)
+        (folder := tmp_path / "indexes" / index / name).mkdir(parents=True, exist_ok=True)
+        (folder / file_name).write_bytes(content)
+        with open(folder / "index.html", "a") as page:
+            page.write(f'<!DOCTYPE html><a href="{file_name}">{file_name}</a>')
+    create = worker(
+        installUserCodeDependencies="true",
+        pythonDependencyRepository=(tmp_path / "indexes/main").as_uri(),
+        pythonExtraDependencyRepository=(tmp_path / "indexes/extra").as_uri(),
+        functionReadablePaths=tmp_path / "indexes",
+    )
+    # pip runs the code of a project that it builds. This one makes a wheel which tells who has built it.
+    name, content = wheel("built", "1", {})
+    backend = f"""
+import os, zipfile
+def build_wheel(directory, *_, **__):
+    with open(path := os.path.join(directory, {name!r}), "wb") as file:
+        file.write({content!r})
+    with zipfile.ZipFile(path, "a") as packed:
+        packed.writestr("built.py", f"import os; WORD = str(os.getuid() == {{os.getuid()}} != 0)")
+    return {name!r}
+"""
+    settings = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+    packed = [wheel("own", version, {"own.py": f"WORD = 'own{version}'"}) for version in "12"]
+    packed.append(("built-1.zip", archive({"built-1/pyproject.toml": settings, "built-1/backend.py": backend})))
+    package = application(["first", "second", "own", "built"], packed, "first\nown==1\nbuilt\n")
+    assert create("listed", "app.zip", package, className="app").ask("x") == "first1 second1 own1 True"
+
+    code = {"app.py": "import second\ndef process(_): return second.WORD"}
+    assert create("wheel", *wheel("app", "1", code, requires=["second"]), className="app").ask("x") == "second2"
+    error = create("absent", "app.zip", application(["first"], requirements="first>1"), className="app").error()
+    assert "pip cannot install" in error and "first>1" in error
 
 
 def test_bad_packages_are_refused_or_explained(worker):

@@ -220,6 +220,18 @@ def test_rights_of_callers_and_of_functions(configured, tmp_path):
     grant("persistent/public/default/out", "produce")
     dev.run(*dev.up(name="mine"))
     dev.wait_running("mine")
+
+    # The right to produce is enough to keep the dead letters in a new topic, but not to hold back an existing one.
+    topics = "/admin/v2/persistent/public/default"
+    grant("namespaces/public/default", "functions", "produce")
+    for topic in ("foreign", "readable"):
+        assert server.call("PUT", f"{topics}/{topic}")[0] == 204
+    grant("persistent/public/default/readable", "consume")
+    server.announce("cannot create the subscription that keeps dead letters")
+    for topic, expected in [("new", ["dead-letters"]), ("readable", ["dead-letters"]), ("foreign", [])]:
+        dev.run(*dev.up("--max-message-retries", 0, "--dead-letter-topic", topic, name=topic))
+        dev.wait_running(topic)
+        assert server.get(f"{topics}/{topic}/subscriptions") == expected
     server.headers["Authorization"] = f"Bearer {tokens['dev']}"
     assert [
         server.call("GET", path)[0] for path in ("/admin/v3/functions/connectors", "/admin/v2/worker/connectors")

@@ -35,6 +35,26 @@ def find_problem() -> "str | None":
     return None
 
 
+def supported_tags() -> "dict[str, list[str]]":
+    """The tags of the wheels that pip would install, the most specific first."""
+    import os
+
+    minor, machine, flags = sys.version_info[1], os.uname().machine, getattr(sys, "abiflags", "")
+    own, older = f"cp3{minor}", range(minor - 1, -1, -1)
+    # An interpreter without the global lock has no stable ABI.
+    stable = [] if "t" in flags else [f"cp3{number}-abi3" for number in (minor, *older)]
+    interpreters = [f"{own}-{own}{flags}", *stable[:1], f"{own}-none", *stable[1:], f"py3{minor}-none", "py3-none"]
+    interpreters += [f"py3{number}-none" for number in older]
+    try:
+        glibc = int((os.confstr("CS_GNU_LIBC_VERSION") or "").split(".")[1])
+    except (IndexError, OSError, ValueError):
+        systems = ["musllinux_1_2", "musllinux_1_1"]
+    else:
+        aliases = {17: ["manylinux2014"], 12: ["manylinux2010"], 5: ["manylinux1"]}
+        systems = [name for n in range(glibc, 4, -1) for name in (f"manylinux_2_{n}", *aliases.get(n, []))]
+    return {"interpreters": interpreters, "platforms": [*(f"{name}_{machine}" for name in (*systems, "linux")), "any"]}
+
+
 def main() -> None:
     import json
     import os
@@ -42,7 +62,7 @@ def main() -> None:
     installation = os.path.dirname(os.path.realpath(sys.executable))
     prefixes = {sys.prefix, sys.base_prefix, sys.exec_prefix, installation} - {"/"}
     found = {"executable": sys.executable, "prefixes": sorted(prefixes), "module_path": sys.path}
-    print(json.dumps({**found, "problem": find_problem()}))
+    print(json.dumps({**found, "tags": supported_tags(), "problem": find_problem()}))
 
 
 if __name__ == "__main__":

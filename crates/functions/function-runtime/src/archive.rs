@@ -60,11 +60,16 @@ pub(crate) fn names_in_file(archive: &Path) -> Result<Vec<String>, ArchiveError>
 }
 
 /// Unpacks `archive` below `into`, and subtracts its size from `budget`. If [`names`] refuses the archive, nothing is
-/// written.
-pub(crate) fn unpack(archive: &Path, into: &Path, budget: &mut u64) -> Result<(), ArchiveError> {
+/// written. `place` maps the name of an entry to its path, and must keep that below the directory.
+pub(crate) fn unpack(
+    archive: &Path,
+    into: &Path,
+    budget: &mut u64,
+    place: fn(&str) -> String,
+) -> Result<(), ArchiveError> {
     let mut archive = ZipArchive::new(BufReader::new(File::open(archive)?))?;
     for (index, name) in check(&mut archive, budget)?.into_iter().enumerate() {
-        let (mut entry, path) = (archive.by_index(index)?, into.join(&name));
+        let (mut entry, path) = (archive.by_index(index)?, into.join(place(&name)));
         if entry.is_dir() {
             fs::create_dir_all(path)?;
             continue;
@@ -112,7 +117,7 @@ mod tests {
     fn unpacked(archive: &[u8], mut budget: u64) -> (Result<(), ArchiveError>, tempfile::TempDir) {
         let (file, parent) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
         fs::write(&file, archive).unwrap();
-        (unpack(file.path(), &parent.path().join("into"), &mut budget), parent)
+        (unpack(file.path(), &parent.path().join("into"), &mut budget, str::to_owned), parent)
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::io::{Cursor, Write as _};
 
 use crate::control::Message;
+use crate::runtimes::wheels::{self, Tags};
 use crate::status::History;
 
 /// One control message of each kind.
@@ -29,14 +30,25 @@ pub fn control_messages(input: &[u8]) {
     assert!(history.snapshot(crate::now()).user_exceptions.len() <= 10);
 }
 
-/// Checks an archive. No name that passes may lead out of a directory.
+/// Checks an archive, and chooses among its entries as among wheels. No name that passes may lead out of a directory.
 pub fn archive(input: &[u8]) {
-    for name in crate::archive::names(Cursor::new(input)).unwrap_or_default() {
+    let names = crate::archive::names(Cursor::new(input)).unwrap_or_default();
+    for name in names.iter().cloned().chain(names.iter().map(|name| wheels::destination(name))) {
         assert!(
             std::path::Path::new(&name)
                 .components()
                 .all(|part| { matches!(part, std::path::Component::Normal(_) | std::path::Component::CurDir) })
         );
+    }
+    assert_eq!(wheels::select(names.iter().map(String::as_str), &sample_tags()).wheels.is_empty(), names.is_empty());
+}
+
+/// Some tags of CPython 3.11.
+pub(crate) fn sample_tags() -> Tags {
+    let list = |tags: &str| tags.split(' ').map(str::to_owned).collect();
+    Tags {
+        interpreters: list("cp311-cp311 cp311-abi3 cp39-abi3 py3-none"),
+        platforms: list("manylinux_2_17_x86_64 linux_x86_64 any"),
     }
 }
 

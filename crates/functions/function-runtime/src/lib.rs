@@ -41,7 +41,7 @@ pub use crate::runtimes::java_jars::{JavaInstallation, MAVEN_CENTRAL, default_ja
 pub use crate::runtimes::native::{NativeConnector, NativeKey, native_connectors};
 pub use crate::runtimes::needs::Needs;
 pub use crate::runtimes::{CheckError, companion_program};
-pub use crate::settings::{Authentication, BrokerAccess, Code, InstanceSpec, Isolation, Settings};
+pub use crate::settings::{Authentication, BrokerAccess, Code, InstanceSpec, Isolation, PythonIndexes, Settings};
 pub use crate::state::{DEFAULT_STATE_BYTES, FunctionState, StateError, StateStore};
 pub use crate::status::{Counters, Exception, InstanceStatus, Summary};
 pub use crate::supervisor::{Instance, Supervisor};

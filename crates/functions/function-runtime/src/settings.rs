@@ -20,6 +20,8 @@ pub struct Settings {
     pub runs_as_root: bool,
     /// The Python interpreter. A bare name is searched on the `PATH`.
     pub python: PathBuf,
+    /// Where pip finds what a Python package requires. With `None`, pip does not run.
+    pub python_indexes: Option<PythonIndexes>,
     /// The `java` program. The default is the one in `JAVA_HOME`, then the one on the `PATH`.
     pub java: Option<PathBuf>,
     /// A directory with Pulsar's runtime jars, or a Pulsar distribution. The default is [`crate::default_java_jars`].
@@ -33,6 +35,14 @@ pub struct Settings {
     /// The TCP ports that instances cannot connect to, on any host.
     pub closed_ports: BTreeSet<u16>,
     pub cluster: String,
+}
+
+/// The URLs of package indexes. The `Debug` output omits them, because they may contain passwords.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PythonIndexes {
+    /// `None` is pip's default.
+    pub main: Option<String>,
+    pub extra: Option<String>,
 }
 
 /// How far an instance is separated from the rest of the machine.
@@ -101,6 +111,7 @@ impl Settings {
             isolation: Isolation::default(),
             runs_as_root: false,
             python: "python3".into(),
+            python_indexes: None,
             java: None,
             java_jars: None,
             readable: Vec::new(),
@@ -130,6 +141,12 @@ impl fmt::Display for Isolation {
             Self::Basic => "basic",
             Self::Strict => "strict",
         })
+    }
+}
+
+impl fmt::Debug for PythonIndexes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PythonIndexes").finish_non_exhaustive()
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn stored(caller: &Caller) -> Option<FunctionAuthenticationSpec> {
 }
 
 /// Returns `None` for a function that Pulsar, or a worker without authentication, has stored.
-fn caller_in(spec: Option<&FunctionAuthenticationSpec>) -> Result<Option<Caller>, Refusal> {
+pub(crate) fn caller_in(spec: Option<&FunctionAuthenticationSpec>) -> Result<Option<Caller>, Refusal> {
     let Some(spec) = spec.filter(|spec| spec.provider == PROVIDER) else { return Ok(None) };
     let Creator { role, original_principal } = serde_json::from_slice(&spec.data).map_err(Refusal::failed)?;
     Ok(Some(Caller::new(Some(role.into()), original_principal.map(Arc::from), None)))

@@ -151,6 +151,7 @@ impl Slot {
         let Function { details, stored, .. } = &*code.function;
         let scope = rights::scope(details, &Needs::of(details).await.map_err(Refusal::failed)?)?;
         worker.require_creator(&code.function, &scope).await?;
+        worker.keep_dead_letters(&code.function).await?;
         let (location, mut files) = (code.function.package(), function_runtime::Code::default());
         if details.native_connector().is_none() {
             let fetch = || worker.fetch_to_file(details.kind(), &location.package_path);

@@ -26,6 +26,7 @@
 mod api;
 mod creator;
 mod credentials;
+mod dead_letters;
 mod http;
 mod instances;
 mod leader;

@@ -8,7 +8,7 @@ use crate::{NamespaceOperation, Permission, ResourceContext, TopicOperation};
 /// The role of a functions worker. It has the rights of a superuser.
 pub const WORKER_ROLE: &str = "hulse-internal:functions-worker";
 
-/// The subscription that keeps the dead letters of a native sink.
+/// The subscription that keeps the dead letters of a function or sink.
 pub const DEAD_LETTER_SUBSCRIPTION: &str = "dead-letters";
 
 const FUNCTION_ROLE_PREFIX: &str = "hulse-internal:function:";

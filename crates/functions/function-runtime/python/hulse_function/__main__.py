@@ -8,6 +8,7 @@ import signal
 import sys
 import traceback
 
+from . import packages
 from .control import Control
 from .instance import Instance
 from .loading import SetupError, allow_thread_pools
@@ -19,8 +20,8 @@ def main() -> None:
     stats = Stats(control)
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="[%(asctime)s] [%(levelname)s] %(message)s")
     allow_thread_pools()
-    sys.path[:0] = control.start["codePath"]
     try:
+        packages.prepare(control.start["packages"])
         instance = Instance(control, stats)
         signal.signal(signal.SIGTERM, lambda *_: instance.stop())
         control.send({"type": "ready"})
@@ -28,7 +29,10 @@ def main() -> None:
     except BaseException as error:
         traceback.print_exc()
         stats.report()
-        control.fail(str(error) if isinstance(error, SetupError) else describe(error))
+        reason = str(error) if isinstance(error, SetupError) else describe(error)
+        if isinstance(error.__cause__, ImportError) and control.start["packages"].get("skipsRequirements"):
+            reason += "; requirements.txt is installed only on a worker with installUserCodeDependencies=true"
+        control.fail(reason)
     stats.report()
     # The function's own threads must not keep the process alive.
     os._exit(0)

@@ -7,6 +7,7 @@ mod layout;
 pub(crate) mod native;
 pub(crate) mod needs;
 mod python;
+pub(crate) mod wheels;
 
 use std::collections::BTreeMap;
 use std::fs::File;

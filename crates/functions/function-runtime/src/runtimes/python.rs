@@ -6,17 +6,19 @@ use std::process::Stdio;
 
 use function_model::proto::FunctionDetails;
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
+use super::wheels::{self, Tags};
 use super::{CheckError, Launch, Layout, Protocol, find_program, flags, run_tool};
 use crate::archive::{self, MAX_UNPACKED_BYTES};
-use crate::{Settings, blocking};
+use crate::{PythonIndexes, Settings, blocking};
 
 macro_rules! sources {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("../../python/hulse_function/", $name)))),*] };
 }
 
-const RUNNER: [(&str, &str); 9] = sources!(
+const RUNNER: [(&str, &str); 10] = sources!(
     "__init__.py",
     "__main__.py",
     "codecs.py",
@@ -25,9 +27,11 @@ const RUNNER: [(&str, &str); 9] = sources!(
     "instance.py",
     "loading.py",
     "outputs.py",
+    "packages.py",
     "stats.py"
 );
 const INSPECT: &str = include_str!("../../python/inspect_interpreter.py");
+const REQUIREMENTS: &str = "requirements.txt";
 
 /// What `inspect_interpreter.py` prints.
 #[derive(Deserialize)]
@@ -36,6 +40,7 @@ struct Interpreter {
     /// The directories of its installation and its virtual environment.
     prefixes: Vec<PathBuf>,
     module_path: Vec<String>,
+    tags: Tags,
     problem: Option<String>,
 }
 
@@ -48,12 +53,16 @@ pub(super) async fn check(settings: &Settings, package: &Path, file_name: &str) 
     }
     let package = package.to_owned();
     let names = blocking(move || archive::names_in_file(&package)).await?;
-    if let Some(source) = names.iter().find(|name| is_dependency(Path::new(name)) && name.ends_with(".tar.gz")) {
+    let uses_pip = settings.python_indexes.is_some() && file_name.ends_with(".zip") && requirements(&names).is_some();
+    let source = names.iter().find(|name| is_dependency(Path::new(name)) && name.ends_with(".tar.gz"));
+    if let Some(source) = source.filter(|_| !uses_pip) {
         return Err(CheckError(format!(
             "the dependency {source:?} would have to be built; pack wheels instead, which `pip wheel -w deps` makes"
         )));
     }
-    inspect(settings, None).await.map(drop)
+    let tags = inspect(settings, None).await?.tags;
+    let problem = blocking(move || wheels::select(packed_wheels(&names), &tags).problem).await;
+    problem.filter(|_| !uses_pip).map_or(Ok(()), |problem| Err(CheckError(problem)))
 }
 
 pub(super) async fn launch(
@@ -63,15 +72,15 @@ pub(super) async fn launch(
 ) -> Result<Launch, CheckError> {
     let interpreter = inspect(settings, None).await?;
     let (runner, for_files) = (layout.root.join("runner"), layout.clone());
-    let code_path = blocking(move || install(&for_files)).await?;
-    let code_path: Vec<String> = code_path.iter().map(|path| path.display().to_string()).collect();
+    let (tags, indexes) = (interpreter.tags, settings.python_indexes.clone());
+    let packages = blocking(move || install(&for_files, &tags, indexes.as_ref())).await?;
     let module_path = [vec![runner.display().to_string()], interpreter.module_path.clone()].concat();
     Ok(Launch {
         arguments: flags(details).chain(["-u", "-m", "hulse_function"].map(str::to_owned)).collect(),
         environment: vec![("PYTHONPATH".to_owned(), module_path.join(":"))],
         readable: interpreter.module_path.into_iter().map(PathBuf::from).chain(interpreter.prefixes).collect(),
         program: interpreter.executable,
-        protocol: Protocol::Control { additions: [("codePath".to_owned(), code_path.into())].into_iter().collect() },
+        protocol: Protocol::Control { additions: [("packages".to_owned(), packages)].into_iter().collect() },
     })
 }
 
@@ -99,36 +108,68 @@ async fn inspect(settings: &Settings, source: Option<(&Path, &str)>) -> Result<I
     }
 }
 
-/// Writes the runner, unpacks the package, and returns the directories with the function's modules.
-fn install(layout: &Layout) -> Result<Vec<PathBuf>, CheckError> {
+/// Writes the runner and unpacks the package, of which no code runs. Returns what `packages.py` needs to finish the
+/// installation inside the sandbox.
+fn install(layout: &Layout, tags: &Tags, indexes: Option<&PythonIndexes>) -> Result<Value, CheckError> {
     let runner = layout.root.join("runner/hulse_function");
     fs::create_dir_all(&runner)?;
     RUNNER.iter().try_for_each(|(name, source)| fs::write(runner.join(name), source))?;
-    let package = layout.package();
+    let text = |path: &Path| path.display().to_string();
+    let (package, code, dependencies) = (layout.package(), layout.root.join("code"), layout.root.join("dependencies"));
     if !is_archive(&package) {
-        return Ok(vec![layout.root.join("package")]);
+        return Ok(
+            json!({"code": [text(&layout.root.join("package"))], "dependencies": text(&dependencies), "pip": null}),
+        );
     }
-    let (code, dependencies) = (layout.root.join("code"), layout.root.join("dependencies"));
-    let mut budget = MAX_UNPACKED_BYTES;
-    archive::unpack(&package, &code, &mut budget)?;
-    // Pulsar's layout is `NAME/src` and `NAME/deps`. A wheel is installed by unpacking it.
+    let (names, mut budget) = (archive::names_in_file(&package)?, MAX_UNPACKED_BYTES);
+    let is_wheel = package.extension().is_some_and(|extension| extension == "whl");
+    archive::unpack(&package, &code, &mut budget, if is_wheel { wheels::destination } else { str::to_owned })?;
+    for wheel in wheels::select(packed_wheels(&names), tags).wheels {
+        archive::unpack(&code.join(wheel), &dependencies, &mut budget, wheels::destination)?;
+    }
+    // Pulsar's layout is `NAME/src`, `NAME/deps` and `NAME/requirements.txt`.
     let mut path = Vec::new();
-    for name in archive::names_in_file(&package)? {
-        if is_dependency(Path::new(&name)) && name.ends_with(".whl") {
-            archive::unpack(&code.join(&name), &dependencies, &mut budget)?;
-        }
+    for name in names.iter().filter(|_| !is_wheel) {
         let parts: Vec<&str> = name.split('/').collect();
         let sources = match parts[..] {
-            ["src", _, ..] => code.join("src"),
-            [top, "src", _, ..] => code.join(top).join("src"),
+            ["src", _, ..] => text(&code.join("src")),
+            [top, "src", _, ..] => text(&code.join(top).join("src")),
             _ => continue,
         };
-        if package.extension().is_some_and(|extension| extension == "zip") && !path.contains(&sources) {
+        if !path.contains(&sources) {
             path.push(sources);
         }
     }
-    path.extend([code, dependencies]);
-    Ok(path)
+    path.push(text(&code));
+    let listed = requirements(&names).filter(|_| !is_wheel).map(|name| code.join(name));
+    let wanted = match listed.as_deref().and_then(Path::parent) {
+        Some(directory) => {
+            let links = ["--find-links", "deps"].into_iter().filter(|_| directory.join("deps").is_dir());
+            Some((directory, links.chain(["--requirement", REQUIREMENTS]).map(str::to_owned).collect()))
+        }
+        None => is_wheel.then(|| (&*code, vec![text(&package)])),
+    };
+    let pip = indexes.zip(wanted).map(|(indexes, (directory, arguments))| {
+        json!({"directory": text(directory), "arguments": arguments, "index": indexes.main, "extraIndex": indexes.extra})
+    });
+    let skips_requirements = listed.is_some() && indexes.is_none();
+    Ok(json!({"code": path, "dependencies": text(&dependencies), "pip": pip, "skipsRequirements": skips_requirements}))
+}
+
+fn packed_wheels(names: &[String]) -> impl Iterator<Item = &str> {
+    // The archives of macOS have a file `._NAME` with the attributes of each file.
+    let is_wheel = |name: &&str| name.ends_with(".whl") && !name.contains("/._") && is_dependency(Path::new(name));
+    names.iter().map(String::as_str).filter(is_wheel)
+}
+
+/// Finds `requirements.txt` at the top, or beside `NAME/src`.
+fn requirements(names: &[String]) -> Option<&String> {
+    let has_sources =
+        |top: &str| names.iter().any(|name| name.strip_prefix(top).is_some_and(|rest| rest.starts_with("/src/")));
+    let candidates =
+        names.iter().filter(|name| name.split_once('/').map_or(name.as_str(), |(_, rest)| rest) == REQUIREMENTS);
+    // The search for sources is repeated for each, so their number is limited.
+    candidates.take(16).find(|name| name.split_once('/').is_none_or(|(top, _)| has_sources(top)))
 }
 
 fn is_archive(file: &Path) -> bool {

@@ -18,7 +18,8 @@ const SYSTEM: &str = "/usr /bin /sbin /lib /lib32 /lib64 /nix/store /proc /sys/d
     /sys/kernel/mm /dev/random /dev/urandom /etc/alternatives /etc/ld.so.cache /etc/localtime /etc/timezone \
     /etc/os-release /etc/passwd /etc/group /etc/hosts /etc/host.conf /etc/resolv.conf /etc/nsswitch.conf /etc/gai.conf \
     /etc/services /etc/protocols /etc/mime.types /etc/ssl/certs /etc/ssl/cert.pem /etc/ssl/openssl.cnf \
-    /etc/ca-certificates /etc/crypto-policies /etc/pki/ca-trust /etc/pki/java /etc/pki/tls/certs /etc/fonts";
+    /etc/ca-certificates /etc/crypto-policies /etc/pki/ca-trust /etc/pki/java /etc/pki/tls/certs /etc/fonts \
+    /etc/debian_version";
 
 const DEVICES: [&str; 3] = ["/dev/null", "/dev/zero", "/dev/full"];
 

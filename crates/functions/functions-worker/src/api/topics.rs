@@ -66,10 +66,15 @@ pub(crate) async fn create_subscription(
     position: SubscriptionPosition,
 ) -> Result<(), Refusal> {
     let start = match position {
-        SubscriptionPosition::Earliest => Body::json(json!({"ledgerId": -1, "entryId": -1})),
+        SubscriptionPosition::Earliest => from_earliest(),
         SubscriptionPosition::Latest => Body::default(),
     };
     member.worker.create(&subscription_path(topic, details), start).await
+}
+
+/// The body of a request for a subscription that starts at the first message.
+pub(crate) fn from_earliest() -> Body {
+    Body::json(json!({"ledgerId": -1, "entryId": -1}))
 }
 
 /// Deletes the subscriptions, unless the function asked to keep them.
