@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Parser;
-use xtask::fuzz_targets;
 use xtask::run::{self, Failed, failed};
+use xtask::{compute, fuzz_targets};
 
 /// The instrumentation that libFuzzer needs: edge counters and the operands of comparisons. It works on stable Rust.
 const RUSTFLAGS: [&str; 5] = [
@@ -24,7 +24,8 @@ const LIMITS: [&str; 2] = ["-rss_limit_mb=1024", "-timeout=10"];
 ///
 /// A panic, more than 1 GiB of memory or more than 10 seconds for one input is a finding, and the exit code is then 1.
 /// Each target keeps its corpus, findings and last log in `fuzzing/TARGET` of the build directory, so a run continues
-/// where the last one ended. The first build takes several minutes and needs a C++ compiler.
+/// where the last one ended. The first build takes several minutes and needs a C++ compiler. The targets of the
+/// second workspace have a build of their own.
 #[derive(Parser)]
 #[command(name = "cargo xtask fuzz", no_binary_name = true)]
 struct Options {
@@ -42,32 +43,45 @@ struct Options {
     replay: Option<PathBuf>,
 }
 
+/// The build of the fuzzer that a target is in.
+#[derive(Clone, Copy, PartialEq)]
+enum Build {
+    Main,
+    Compute,
+}
+
 pub(crate) fn command(arguments: &[&str]) -> Result<(), Failed> {
     let options = Options::parse_from(arguments);
-    let known = fuzz_targets::find(Path::new("."))?;
-    let list: String = known.iter().map(|target| format!("{:<25}{}\n", target.name, target.about)).collect();
+    let mut known = Vec::new();
+    for (build, root) in [(Build::Main, "."), (Build::Compute, "compute")] {
+        known.extend(fuzz_targets::find(Path::new(root))?.into_iter().map(|target| (build, target)));
+    }
+    let list: String = known.iter().map(|(_, target)| format!("{:<25}{}\n", target.name, target.about)).collect();
     if options.list {
         print!("{list}");
         return Ok(());
     }
-    if let Some(unknown) = options.targets.iter().find(|name| known.iter().all(|target| target.name != **name)) {
+    if let Some(unknown) = options.targets.iter().find(|name| known.iter().all(|(_, target)| target.name != **name)) {
         return Err(Failed(format!("unknown fuzz target `{unknown}`; the targets are:\n{}", list.trim_end())));
     }
-    match (&options.replay, &options.targets[..]) {
-        (Some(input), [name]) => replay(name, input),
+    known.retain(|(_, target)| options.targets.is_empty() || options.targets.contains(&target.name));
+    let chosen: Vec<(Build, String)> = known.into_iter().map(|(build, target)| (build, target.name)).collect();
+    match (&options.replay, &chosen[..]) {
+        (Some(input), [(build, name)]) => replay(*build, name, input),
         (Some(_), _) => Err(Failed("`--replay` needs exactly one target".to_owned())),
-        (None, []) => fuzz_all(&known.into_iter().map(|target| target.name).collect::<Vec<_>>(), options.seconds),
-        (None, names) => fuzz_all(names, options.seconds),
+        (None, _) => fuzz_all(&chosen, options.seconds),
     }
 }
 
-/// Runs all of `names`, also after one has failed.
-fn fuzz_all(names: &[String], seconds: u32) -> Result<(), Failed> {
-    let fuzzer = build()?;
+/// Runs all of `targets`, which are grouped by build, also after one has failed.
+fn fuzz_all(targets: &[(Build, String)], seconds: u32) -> Result<(), Failed> {
     let mut failures = Vec::new();
-    for name in names {
-        if !fuzz(&fuzzer, name, seconds)? {
-            failures.push(name.as_str());
+    for group in targets.chunk_by(|one, other| one.0 == other.0) {
+        let fuzzer = build(group[0].0)?;
+        for (_, name) in group {
+            if !fuzz(&fuzzer, name, seconds)? {
+                failures.push(name.as_str());
+            }
         }
     }
     if failures.is_empty() { Ok(()) } else { Err(Failed(format!("fuzzing failed in {}", failures.join(", ")))) }
@@ -99,12 +113,12 @@ fn fuzz(fuzzer: &Path, name: &str, seconds: u32) -> Result<bool, Failed> {
     Ok(status.success())
 }
 
-fn replay(name: &str, input: &Path) -> Result<(), Failed> {
+fn replay(which: Build, name: &str, input: &Path) -> Result<(), Failed> {
     // libFuzzer would take a directory for a corpus and fuzz without end.
     if !input.is_file() {
         return Err(Failed(format!("cannot replay {}: not a file", input.display())));
     }
-    let status = prepare(&build()?, name).env("RUST_BACKTRACE", "1").arg(input).status().map_err(failed)?;
+    let status = prepare(&build(which)?, name).env("RUST_BACKTRACE", "1").arg(input).status().map_err(failed)?;
     if status.success() { Ok(()) } else { Err(Failed(format!("{name} fails on {}", input.display()))) }
 }
 
@@ -115,11 +129,18 @@ fn prepare(fuzzer: &Path, name: &str) -> Command {
 }
 
 /// Builds the instrumented program and returns its path.
-fn build() -> Result<PathBuf, Failed> {
+fn build(which: Build) -> Result<PathBuf, Failed> {
+    let flags = RUSTFLAGS.join(" ");
+    if which == Build::Compute {
+        let wrapper = std::path::absolute("compute/crates/fuzz/instrument.sh").map_err(failed)?.display().to_string();
+        let arguments = ["--workspace", "--example", "fuzzer", "--features", "compute-fuzz/libfuzzer"];
+        compute::cargo("build", &arguments, &[("RUSTC_WORKSPACE_WRAPPER", &wrapper), ("FUZZ_RUSTFLAGS", &flags)])?;
+        return Ok(Path::new(&compute::target()).join("debug/examples/fuzzer"));
+    }
     // With an explicit `--target`, RUSTFLAGS does not apply to build scripts, which cannot link the instrumentation.
     let host = String::from_utf8_lossy(&run::output("rustc", &["--print", "host-tuple"])?).trim().to_owned();
     let arguments = ["build", "--profile", "fuzz", "--target", &host, "--package", "fuzz", "--features", "libfuzzer"];
-    run::command(&run::cargo_program(), &arguments, &[("RUSTFLAGS", &RUSTFLAGS.join(" "))])?;
+    run::command(&run::cargo_program(), &arguments, &[("RUSTFLAGS", &flags)])?;
     Ok(run::target().join(host).join("fuzz/fuzzer"))
 }
 

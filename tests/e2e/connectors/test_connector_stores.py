@@ -138,6 +138,37 @@ def test_the_kafka_source_passes_the_markers_of_transactions(bench, kind):
 
 
 @pytest.mark.parametrize("kind", [store.KafkaSource, pytest.param(store.ApacheKafkaSource, marks=slow)])
+def test_the_kafka_source_starts_where_its_group_has_committed(bench, kind):
+    bench = bench(kind)
+    target, consumer = bench.target, bench.listen("out")
+    producer = confluent_kafka.Producer(target.options())
+
+    def send(partition, *values):
+        for value in values:
+            producer.produce("rows", value, partition=partition)
+        assert producer.flush(PATIENCE) == 0
+
+    def commit(offset):
+        group = confluent_kafka.Consumer(target.options(group_id="old", enable_auto_commit=False))
+        group.commit(offsets=[confluent_kafka.TopicPartition("rows", 0, offset)], asynchronous=False)
+        group.close()
+
+    send(0, b"a", b"b", b"c")
+    send(1, b"x")
+    commit(2)
+    instance = bench.start({"groupId": "old"})
+    assert sorted(message.data() for message in receive(consumer, 2)) == [b"c", b"x"]
+    instance.stop()
+
+    # From now on its own offset counts.
+    send(0, b"d", b"e")
+    commit(5)
+    bench.start({"groupId": "old"})
+    assert [message.data() for message in receive(consumer, 2)] == [b"d", b"e"]
+    assert [one.exceptions for one in bench.instances] == [[], []]
+
+
+@pytest.mark.parametrize("kind", [store.KafkaSource, pytest.param(store.ApacheKafkaSource, marks=slow)])
 def test_the_isolation_level_of_the_kafka_source(bench, kind):
     bench = bench(kind)
     everything, committed = bench.listen("out"), bench.listen("committed")

@@ -1,13 +1,11 @@
 //! Entry points for fuzzing the parsers of this crate. Each panics on a finding. The connectors never call them.
-//!
-//! The tests run them on seeded inputs. `cargo xtask fuzz` does not, because it builds only the first workspace.
 
-use connector::values::{Column, Type, Value};
+use connector::values::{Column, Type, Value, hex};
 use connector::{Config, json};
 
 use crate::change::settings::Settings;
 use crate::change::{self, Change, Origin, Place, Table};
-use crate::{mysql, postgres};
+use crate::{jdbc, mysql, postgres};
 
 /// Follows a binlog. Each event is its type, two bytes of length and its body.
 pub fn binlog_events(input: &[u8]) {
@@ -25,6 +23,16 @@ pub fn binlog_values(input: &[u8]) {
     });
 }
 
+/// Parses a set of GTIDs, which must then survive being stored.
+pub fn gtid_sets(input: &[u8]) {
+    mysql::fuzz::gtids(&String::from_utf8_lossy(input));
+}
+
+/// Parses a JDBC URL of each database.
+pub fn jdbc_urls(input: &[u8]) {
+    jdbc::parse_urls(&String::from_utf8_lossy(input));
+}
+
 /// Parses a message of `pgoutput`.
 pub fn pgoutput_messages(input: &[u8]) {
     postgres::fuzz::message(input);
@@ -33,6 +41,16 @@ pub fn pgoutput_messages(input: &[u8]) {
 /// Parses the text of a PostgreSQL value. The input is two bytes of type, a modifier, and the text.
 pub fn postgres_values(input: &[u8]) {
     postgres::fuzz::value(input, |of, value| drop(envelopes(of, value)));
+}
+
+/// Returns an input for [`binlog_events`] that creates a table and inserts the number 7.
+pub fn sample_binlog() -> Vec<u8> {
+    let hex = |digits: &str| hex::decode(&digits.replace(' ', "")).expect("the digits are hexadecimal");
+    let query = [hex("0000000000000000 04 0000 0000 73686f7000"), b"create table t (id int)".into()].concat();
+    let map = hex("010000000000 0000 0473686f7000 017400 01 03 00 00");
+    let events = [(15, vec![]), (2, query), (162, vec![0; 19]), (19, map)];
+    let events = [&events[..], &[(23, hex("010000000000 0000 01 01 00 07000000")), (16, vec![0; 8])]].concat();
+    events.iter().flat_map(|(kind, body)| [&[*kind, body.len() as u8, 0], &body[..]].concat()).collect()
 }
 
 fn settings(envelope: &str) -> Settings {
@@ -90,12 +108,7 @@ mod tests {
 
     #[test]
     fn damaged_events_messages_and_texts() {
-        let query = [hex("0000000000000000 04 0000 0000 73686f7000"), b"create table t (id int)".into()].concat();
-        let map = hex("010000000000 0000 0473686f7000 017400 01 03 00 00");
-        let events = [(15, vec![]), (2, query), (162, vec![0; 19]), (19, map)];
-        let events = [&events[..], &[(23, hex("010000000000 0000 01 01 00 07000000")), (16, vec![0; 8])]].concat();
-        let log: Vec<u8> =
-            events.iter().flat_map(|(kind, body)| [&[*kind, body.len() as u8, 0], &body[..]].concat()).collect();
+        let log = sample_binlog();
         let mut found = String::new();
         mysql::fuzz::follow(&settings("debezium"), &log, |_, value| found += &format!("{value:?}"));
         assert_eq!(found, "Int(7)");

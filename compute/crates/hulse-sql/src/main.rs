@@ -1,14 +1,12 @@
 //! `hulse-sql`: SQL over topics in a terminal, and behind the PostgreSQL protocol. `hulse sql` starts it.
 //!
 //! Tables and queries are in `topic-tables`, and the options in `cli-common`. Read [`shell`] or [`server`] first. The
-//! tests are `tests/e2e/test_sql*.py`; there is no test program, because each link with DataFusion is slow.
+//! tests are in `tests/e2e/sql`; there is no test program, because each link with DataFusion is slow.
 
 mod output;
 mod prompt;
-mod server;
 mod shell;
 
-use std::error::Error;
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,10 +16,10 @@ use cli_common::connection_args::Cluster;
 use cli_common::sql::{AUTH_PARAMS_VARIABLE, Arguments, Command};
 use cli_common::terminal::print_error;
 use client::ClientConf;
+use hulse_sql::server::session_process::{self, SESSION_VARIABLE};
+use hulse_sql::{Failure, server};
 use thread_priority::{ThreadPriority, set_current_thread_priority};
 use topic_tables::{AdminApi, Audience, Limits, Settings};
-
-use crate::server::session_process::{self, SESSION_VARIABLE};
 
 /// Query topics with SQL, on any Pulsar server, or serve them to PostgreSQL clients
 #[derive(Parser)]
@@ -30,8 +28,6 @@ struct Cli {
     #[command(flatten)]
     arguments: Arguments,
 }
-
-type Failure = Box<dyn Error + Send + Sync>;
 
 const TIME_OPTION: &str = "--max-query-seconds";
 const LOCAL_LIMITS: Limits = Limits {

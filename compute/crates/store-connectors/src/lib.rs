@@ -8,6 +8,8 @@
 
 mod aerospike;
 mod cassandra;
+#[doc(hidden)]
+pub mod fuzz;
 mod kafka;
 mod mongo;
 mod redis;

@@ -1,6 +1,4 @@
 //! The fuzz entry point of the decoders. `decode::properties` runs it on seeded mutations.
-//!
-//! It is not in the table of `cargo xtask fuzz`, which would have to build DataFusion in the first workspace.
 
 use std::sync::Arc;
 

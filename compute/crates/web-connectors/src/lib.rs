@@ -11,6 +11,8 @@
 
 mod clickhouse;
 mod elasticsearch;
+#[doc(hidden)]
+pub mod fuzz;
 mod influxdb;
 mod kinesis;
 mod transport;

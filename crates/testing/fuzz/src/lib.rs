@@ -2,11 +2,13 @@
 //!
 //! A target is a function `pub fn NAME(input: &[u8])` in the `src/fuzz.rs` of the crate whose parser it tests, and it
 //! panics on a finding. This crate contains no checks of its own. `cargo xtask fuzz` runs the targets under libFuzzer
-//! (`main.rs`), and the tests in `tests.rs` run them briefly without it.
+//! (`main.rs`), and the test in `mutations.rs` runs them briefly without it.
 //!
 //! To add a target, write the function and add a row to [`targets`]. The first sentence of its doc comment appears in
 //! `cargo xtask fuzz --list`.
 
+#[cfg(test)]
+mod mutations;
 #[cfg(test)]
 mod tests;
 

@@ -13,7 +13,7 @@ use fuzz::Target;
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
     let name = env::var("FUZZ_TARGET").expect("`cargo xtask fuzz` sets FUZZ_TARGET");
     let target = fuzz::targets().into_iter().find(|target| target.name == name);
-    target.unwrap_or_else(|| panic!("add `{name}` to the table in crates/testing/fuzz/src/lib.rs"))
+    target.unwrap_or_else(|| panic!("add `{name}` to the table of its workspace's crate `fuzz`"))
 });
 
 libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| (TARGET.run)(input));

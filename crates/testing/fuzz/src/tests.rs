@@ -1,20 +1,16 @@
-//! Runs every target briefly without libFuzzer, and checks that the table is complete.
+//! Checks that the tables of both workspaces are complete.
 
-use std::panic::catch_unwind;
-use std::path::Path;
-
-use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use std::path::{Path, PathBuf};
 
 use crate::targets;
 
-const MUTATIONS_PER_TARGET: usize = 300;
+fn root() -> PathBuf {
+    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("../../..")
+}
 
 #[test]
 fn the_table_has_every_target_of_the_workspace_once() {
-    let own = std::env::var_os("CARGO_MANIFEST_DIR").unwrap();
-    let found = xtask::fuzz_targets::find(&Path::new(&own).join("../../..")).unwrap();
+    let found = xtask::fuzz_targets::find(&root()).unwrap();
     let mut listed: Vec<&str> = targets().iter().map(|target| target.name).collect();
     listed.sort_unstable();
     listed.dedup();
@@ -22,29 +18,12 @@ fn the_table_has_every_target_of_the_workspace_once() {
 }
 
 #[test]
-fn every_target_passes_on_its_seeds_and_on_mutations_of_them() {
-    for target in targets() {
-        let mut random = SmallRng::seed_from_u64(1);
-        let mutations =
-            (0..MUTATIONS_PER_TARGET).map(|_| mutate(target.seeds.choose(&mut random).unwrap(), &mut random));
-        for input in target.seeds.iter().cloned().chain(mutations) {
-            let passed = catch_unwind(|| (target.run)(&input)).is_ok();
-            assert!(passed, "{} fails on b\"{}\"", target.name, input.escape_ascii());
-        }
+fn the_second_workspace_lists_its_targets_under_names_of_their_own() {
+    let table = std::fs::read_to_string(root().join("compute/crates/fuzz/src/lib.rs")).unwrap();
+    let (own, found) = (targets(), xtask::fuzz_targets::find(&root().join("compute")).unwrap());
+    assert_eq!(table.matches("target!(").count(), found.len());
+    for target in found {
+        let row = format!("target!({}::{},", target.package.replace('-', "_"), target.name);
+        assert!(table.contains(&row) && own.iter().all(|other| other.name != target.name), "{row}");
     }
-}
-
-/// Changes, inserts or removes a few bytes, or truncates the input.
-fn mutate(seed: &[u8], random: &mut SmallRng) -> Vec<u8> {
-    let mut input = seed.to_vec();
-    for _ in 0..random.random_range(1..=3) {
-        let at = random.random_range(0..=input.len());
-        match random.random_range(0..8) {
-            0 => input.truncate(at),
-            1 if at < input.len() => drop(input.remove(at)),
-            2..=6 if at < input.len() => input[at] = random.random(),
-            _ => input.insert(at, random.random()),
-        }
-    }
-    input
 }

@@ -10,8 +10,13 @@ use crate::endpoint::{self, Endpoint, TlsMode};
 
 const JSON_CONVERTER: &str = "org.apache.kafka.connect.json.JsonConverter";
 const NO_SCHEMAS: &str = "Messages are JSON without embedded schemas.";
-const TUNING: &str = "It tunes a part of Debezium or of Kafka Connect that this source does not have.";
+pub(crate) const TUNING: &str = "It tunes a part of Debezium or of Kafka Connect that this source does not have.";
 const NO_HEARTBEATS: &str = "The offset follows the log of all tables without heartbeats.";
+const SAME_NAMES: &str = "Fields have the names of their columns.";
+const NOT_MASKED: &str =
+    "Values are published whole: leave the column out with `column.exclude.list`, or use a function.";
+const NO_PLUGINS: &str = "The source loads no Java classes: use a function.";
+const WHOLE_SNAPSHOT: &str = "A snapshot has all rows of all captured tables.";
 const NOT_NEEDED: &str = "The source keeps its state in its offset topic.";
 
 pub(crate) const KEYS: &[Key] = &[
@@ -47,12 +52,29 @@ pub(crate) const KEYS: &[Key] = &[
     Key::text("offset.storage.topic", "The topic for the offset. By default, `NAME-source-offsets`."),
     Key::fixed("provide.transaction.metadata", "false", "There is no topic for transactions."),
     Key::refused("transforms", "The database sinks take change events as they are. Use a function for other changes."),
+    Key::fixed("topic.delimiter", ".", "The parts of a topic's name are joined with dots."),
+    Key::fixed("field.name.adjustment.mode", "none", SAME_NAMES),
+    Key::fixed("sanitize.field.names", "false", SAME_NAMES),
+    Key::fixed("source.struct.version", "v2", "The field `source` has one form."),
+    Key::fixed("skip.messages.without.change", "false", "Every update is published."),
+    Key::fixed("errors.tolerance", "none", "No change is skipped because of an error of Kafka Connect."),
+    Key::refused("column.mask.*", NOT_MASKED),
+    Key::refused("column.truncate.*", NOT_MASKED),
+    Key::refused("converters", NO_PLUGINS),
+    Key::refused("post.processors", NO_PLUGINS),
+    Key::refused("signal.data.collection", "There are no signals. A table that is added to the lists gets a snapshot."),
+    Key::refused("snapshot.include.collection.list", WHOLE_SNAPSHOT),
+    Key::refused("snapshot.select.statement.overrides*", WHOLE_SNAPSHOT),
+    Key::refused("database.initial.statements", "The source sets up its sessions itself."),
+    Key::ignored("column.propagate.source.type", NO_SCHEMAS),
+    Key::ignored("datatype.propagate.source.type", NO_SCHEMAS),
     Key::ignored("pulsar.service.url", NOT_NEEDED),
     Key::ignored("schema.history.*", NOT_NEEDED),
     Key::ignored("database.history*", NOT_NEEDED),
-    Key::ignored("offset.storage", NOT_NEEDED),
+    Key::ignored("offset.storage*", NOT_NEEDED),
     Key::ignored("offset.flush.*", NOT_NEEDED),
     Key::ignored("heartbeat.interval.ms", NO_HEARTBEATS),
+    Key::ignored("heartbeat.action.query", NO_HEARTBEATS),
     Key::ignored("heartbeat.topics.prefix", NO_HEARTBEATS),
     Key::ignored("topic.heartbeat.prefix", NO_HEARTBEATS),
     Key::ignored("name", TUNING),
@@ -69,7 +91,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key::ignored("snapshot.max.threads", TUNING),
     Key::ignored("snapshot.delay.ms", TUNING),
     Key::ignored("snapshot.lock.timeout.ms", TUNING),
-    Key::ignored("incremental.snapshot.chunk.size", TUNING),
+    Key::ignored("incremental.snapshot.*", TUNING),
     Key::ignored("retriable.restart.connector.wait.ms", TUNING),
     Key::ignored("errors.max.retries", TUNING),
     Key::ignored("errors.retry.*", TUNING),
@@ -85,6 +107,19 @@ pub(crate) const KEYS: &[Key] = &[
     Key::ignored("connect.keep.alive*", TUNING),
     Key::ignored("binlog.buffer.size", TUNING),
     Key::ignored("min.row.count.to.stream.results", TUNING),
+    Key::ignored("snapshot.tables.order.by.row.count", TUNING),
+    Key::ignored("streaming.delay.ms", TUNING),
+    Key::ignored("read.only", TUNING),
+    Key::ignored("signal.poll.interval.ms", TUNING),
+    Key::ignored("notification.*", TUNING),
+    Key::ignored("openlineage.*", TUNING),
+    Key::ignored("topic.creation.*", TUNING),
+    Key::ignored("topic.transaction", TUNING),
+    Key::ignored("header.converter*", TUNING),
+    Key::ignored("errors.deadletterqueue.*", TUNING),
+    Key::ignored("executor.shutdown.timeout.ms", TUNING),
+    Key::ignored("connection.validation.timeout.ms", TUNING),
+    Key::ignored("database.query.timeout.ms", TUNING),
 ];
 
 /// The choices of `time.precision.mode`, whose default differs between the sources.
@@ -176,7 +211,7 @@ impl Settings {
             has_destination: config.instance.output.is_some(),
             envelope: if config.text("envelope") == "maxwell" { Envelope::Maxwell } else { Envelope::Debezium },
             snapshot: match config.text("snapshot.mode") {
-                "initial" => Snapshot::Initial,
+                "initial" | "exported" => Snapshot::Initial,
                 "initial_only" => Snapshot::InitialOnly,
                 "when_needed" => Snapshot::WhenNeeded,
                 _ => Snapshot::NoData,

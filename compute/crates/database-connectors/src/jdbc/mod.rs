@@ -73,6 +73,11 @@ const KEYS: &[Key] = &[
 /// How long a statement waits for a lock before the status reports it and the batch is tried again.
 const LOCK_TIMEOUT_SECONDS: u32 = 2;
 
+/// The entry point of [`crate::fuzz::jdbc_urls`].
+pub(crate) fn parse_urls(text: &str) {
+    drop([Dialect::Postgres, Dialect::Mariadb].map(|dialect| url::parse(text, dialect)));
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     Postgres,

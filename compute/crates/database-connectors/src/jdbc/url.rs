@@ -42,6 +42,16 @@ const TUNING: &[&str] = &[
     "defaultRowFetchSize",
     "assumeMinServerVersion",
     "loggerLevel",
+    "autoReconnectForPools",
+    "cacheResultSetMetadata",
+    "cacheServerConfiguration",
+    "elideSetAutoCommits",
+    "maintainTimeStats",
+    "useJDBCCompliantTimezoneShift",
+    "defaultFetchSize",
+    "preparedStatementCacheSizeMiB",
+    "cancelSignalTimeout",
+    "logUnclosedConnections",
 ];
 
 pub(super) struct JdbcUrl {

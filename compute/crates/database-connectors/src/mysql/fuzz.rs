@@ -7,6 +7,7 @@ use super::cells::{self, Decoder};
 use super::definition::{Column, Definition, Kind};
 use super::event::Header;
 use super::follower::{Effect, Follower, Position};
+use super::gtid::Gtids;
 use crate::change::settings::Settings;
 use crate::reader::Reader;
 
@@ -34,6 +35,11 @@ pub(crate) fn follow(settings: &Settings, input: &[u8], mut each: impl FnMut(&Ty
         }
     }
     None
+}
+
+pub(crate) fn gtids(text: &str) {
+    let Some(set) = Gtids::default().with(text) else { return };
+    assert_eq!(Gtids::default().with(&set.to_string()), Some(set));
 }
 
 pub(crate) fn decode(input: &[u8], mut each: impl FnMut(&Type, &Value<'_>)) -> Option<()> {

@@ -23,7 +23,7 @@ use self::catalogue::Catalogue;
 use self::connection::{texts, unavailable};
 use self::follower::Position;
 use crate::change::coverage::Coverage;
-use crate::change::settings::{self, Settings, Snapshot, TIME_MODES};
+use crate::change::settings::{self, Settings, Snapshot, TIME_MODES, TUNING};
 use crate::endpoint::Endpoint;
 
 pub(crate) const SOURCE: Connector = Connector {
@@ -61,6 +61,19 @@ const KEYS: &[Key] = &[
     .default("initial"),
     Key::ignored("database.connectionTimeZone", "Timestamps are read in UTC.").alias("database.serverTimezone"),
     Key::fixed("database.allowPublicKeyRetrieval", "true", "Without TLS, the server's public key is always fetched."),
+    Key::fixed("inconsistent.schema.handling.mode", "fail", "Use `event.processing.failure.handling.mode`."),
+    Key::fixed("event.deserialization.failure.handling.mode", "fail", "Use `event.processing.failure.handling.mode`."),
+    Key::fixed("enable.time.adjuster", "false", "Years are published as they are stored."),
+    Key::fixed("table.ignore.builtin", "true", "The server's own databases are not captured."),
+    Key::refused("gtid.source.*", "The transactions of all servers are published."),
+    Key::ignored("connector.adapter", TUNING),
+    Key::ignored("database.protocol", TUNING),
+    Key::ignored("database.jdbc.driver", TUNING),
+    Key::ignored("database.server.id.offset", TUNING),
+    Key::ignored("database.useUnicode", TUNING),
+    Key::ignored("database.characterEncoding", TUNING),
+    Key::ignored("snapshot.new.tables", TUNING),
+    Key::ignored("use.nongraceful.disconnect", TUNING),
     Key::fixed("include.query", "false", "The statement behind a change is not published."),
     Key::fixed("snapshot.locking.mode", "minimal", "MySQL is locked only while a snapshot begins, and MariaDB never."),
     Key::fixed("include.schema.changes", "false", "DDL is followed, but not published."),

@@ -49,6 +49,14 @@ const KEYS: &[Key] = &[
     Key::fixed("slot.drop.on.stop", "false", "Without its slot, the source would miss changes."),
     Key::fixed("include.schema.changes", "false", "PostgreSQL does not log DDL."),
     Key::fixed("include.unknown.datatypes", "true", "Every type is published, if need be as its text."),
+    Key::fixed("slot.failover", "false", "To have a failover slot, create it yourself."),
+    Key::fixed("flush.lsn.source", "true", "The slot is advanced to what is stored."),
+    Key::fixed("xmin.fetch.interval.ms", "0", "The slot's `xmin` is not published."),
+    Key::fixed("snapshot.locking.mode", "none", "A snapshot takes only the locks of a `SELECT`."),
+    Key::fixed("event.processing.failure.handling.mode", "fail", "No change is skipped."),
+    Key::fixed("truncate.handling.mode", "skip", "Use `skipped.operations`."),
+    Key::refused("replica.identity.autoset.values", "Run `ALTER TABLE … REPLICA IDENTITY` yourself."),
+    Key::refused("database.sslpassword", "The key in `database.sslkey` must not be encrypted."),
     Key::text("publication.name", "The publication whose tables are captured.").default("dbz_publication"),
     Key::choice(
         "publication.autocreate.mode",
@@ -60,7 +68,7 @@ const KEYS: &[Key] = &[
         .default("false"),
     Key::choice(
         "snapshot.mode",
-        &["initial", "initial_only", "when_needed", "no_data", "never"],
+        &["initial", "initial_only", "when_needed", "no_data", "never", "exported"],
         "When the existing rows are published.",
     )
     .default("initial"),

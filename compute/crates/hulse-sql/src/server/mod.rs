@@ -10,10 +10,11 @@
 mod connection;
 mod copy;
 mod error;
+pub(crate) mod fuzz;
 mod memory;
 mod parameters;
 mod results;
-pub(crate) mod session_process;
+pub mod session_process;
 mod statements;
 mod supervisor;
 mod turn;
@@ -81,12 +82,7 @@ struct Registration<'a> {
     key: [u8; 8],
 }
 
-pub(crate) async fn run(
-    arguments: &ServeArguments,
-    cluster: Cluster,
-    limits: Limits,
-    namespace: &str,
-) -> Result<(), Failure> {
+pub async fn run(arguments: &ServeArguments, cluster: Cluster, limits: Limits, namespace: &str) -> Result<(), Failure> {
     let identity = arguments.tls_cert.clone().zip(arguments.tls_key.clone());
     let tls = identity.map(|(certificates, key)| server_tls(Identity { certificates, key })).transpose()?;
     if tls.is_none() && !arguments.bind.is_loopback() && !arguments.allow_plaintext {

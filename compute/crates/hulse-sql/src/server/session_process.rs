@@ -26,7 +26,7 @@ use super::wire::Wire;
 use crate::Failure;
 
 /// The environment variable that makes `hulse-sql serve` a session process.
-pub(crate) const SESSION_VARIABLE: &str = "HULSE_SQL_SESSION";
+pub const SESSION_VARIABLE: &str = "HULSE_SQL_SESSION";
 
 /// The first message on the control socket. Other users of the machine could read a token on a command line.
 pub(super) struct Login {
@@ -37,7 +37,7 @@ pub(super) struct Login {
     pub(super) is_console: bool,
 }
 
-pub(crate) async fn run(mut cluster: Cluster, settings: Settings) -> Result<(), Failure> {
+pub async fn run(mut cluster: Cluster, settings: Settings) -> Result<(), Failure> {
     // It would be listed as `exe`.
     std::fs::write("/proc/self/comm", "hulse-sql")?;
     // A process that is computing would not notice that its sockets are closed.

@@ -1,52 +1,47 @@
-//! Fetches the record batches of a partition from its leader.
+//! The source's own connections to Kafka's brokers.
 //!
-//! The driver's own fetch is not used: it cannot read the markers of transactions or a header without a value, has no
-//! choice of the isolation level, and hides where a batch ends. So this module sends the request through the driver's
-//! connection type, and `kafka_records` reads the batches.
+//! The driver's fetch is not used: it cannot read the markers of transactions or a header without a value, has no choice
+//! of the isolation level, and hides where a batch ends. Nor does the driver know consumer groups. So this module sends
+//! the requests of `wire`, and `kafka_records` reads the batches.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
-use std::io::{Read, Write};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use connector::{Error, rustls};
 use kafka_records::Header;
+use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 use rskafka::client::error::ProtocolError;
-use rskafka::messenger::Messenger;
-use rskafka::protocol::api_key::ApiKey;
-use rskafka::protocol::api_version::{ApiVersion, ApiVersionRange};
-use rskafka::protocol::messages::{
-    FetchRequest, FetchRequestPartition, FetchRequestTopic, IsolationLevel, MetadataRequest, MetadataRequestTopic,
-    ReadVersionedError, ReadVersionedType, RequestBody, WriteVersionedError, WriteVersionedType,
-};
-use rskafka::protocol::primitives::{Boolean, Int16, Int32, Int64, NullableBytes, String_};
-use rskafka::protocol::traits::{ReadError, ReadType as _};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{Topic, in_time};
+use super::wire::{self, Failure, Request};
+use super::{Sasl, Topic, in_time};
 use crate::{Address, not_connected};
 
 /// The limit of one answer. Kafka exceeds it if the first batch is larger.
 pub(super) const FETCH_BYTES: i32 = 1 << 20;
 /// The limit on an answer, and on a batch after decompression.
 pub(super) const MAX_BYTES: usize = 100 << 20;
-const FETCH_WAIT: Duration = Duration::from_secs(2);
 
-/// A connection to one broker.
-pub(super) struct Broker(Messenger<Pin<Box<dyn Stream>>>);
+/// A connection to one broker. After an error it must be dropped.
+pub(super) struct Broker {
+    stream: Pin<Box<dyn Stream>>,
+    client_id: String,
+    correlation_id: i32,
+}
 
 /// What is the same in all fetches of a source.
 #[derive(Clone, Copy)]
-pub(super) struct Options {
+pub(crate) struct Options {
     pub min_bytes: i32,
-    pub isolation: IsolationLevel,
+    pub reads_committed: bool,
 }
 
 /// The answer for one partition.
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub error: Option<ProtocolError>,
     pub aborted: Aborted,
     /// The first batch may begin before the offset that was asked for, and the last may be cut short.
@@ -55,7 +50,7 @@ pub(super) struct Answer {
 
 /// The aborted transactions that overlap an answer. Kafka lists them only with `read_committed`.
 #[derive(Default)]
-pub(super) struct Aborted {
+pub(crate) struct Aborted {
     /// The first offset and the producer of those that have not begun yet.
     ahead: BinaryHeap<Reverse<(i64, i64)>>,
     /// The producers of those that have begun, and have not had their marker.
@@ -66,14 +61,38 @@ trait Stream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Stream for T {}
 
-/// A fetch of one partition whose batches stay bytes.
-struct RawFetch(FetchRequest);
-
 /// Returns the address of each partition that has a leader.
 pub(super) async fn leaders(topic: &Topic) -> Result<HashMap<i32, Address>, Error> {
+    let doing = "cannot find the leaders of the partitions in Kafka";
+    let answer = ask_any(topic, doing, &wire::leaders(&topic.name)).await?;
+    answer.map_err(|failure| Error::unavailable(doing, &failure))
+}
+
+/// Returns the offsets that a consumer group has committed, or `None` if this user may not describe the group.
+pub(super) async fn committed_offsets(
+    topic: &Topic,
+    group: &str,
+    partitions: &[i32],
+) -> Result<Option<HashMap<i32, i64>>, Error> {
+    let doing = &format!("cannot read the offsets of the group {group} in Kafka");
+    let answer = match ask_any(topic, doing, &wire::coordinator(group)).await? {
+        Ok(coordinator) => {
+            let request = wire::committed_offsets(group, &topic.name, partitions);
+            in_time(doing, Broker::connect(topic, &coordinator).await?.ask(&request)).await?
+        }
+        Err(failure) => Err(failure),
+    };
+    match answer {
+        Err(Failure::Refused(ProtocolError::GroupAuthorizationFailed)) => Ok(None),
+        answer => answer.map(Some).map_err(|failure| Error::unavailable(doing, &failure)),
+    }
+}
+
+/// Returns the response of the first bootstrap server that gives one.
+async fn ask_any<T>(topic: &Topic, doing: &str, request: &Request<T>) -> Result<Result<T, Failure>, Error> {
     let mut outcome = Err(not_connected());
     for server in &topic.servers {
-        outcome = async { Broker::connect(topic, server).await?.leaders(topic).await }.await;
+        outcome = async { in_time(doing, Broker::connect(topic, server).await?.ask(request)).await }.await;
         if outcome.is_ok() {
             break;
         }
@@ -94,55 +113,63 @@ impl Broker {
                     Box::pin(tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(name, plain).await?)
                 }
             };
-            let mut messenger = Messenger::new(stream, MAX_BYTES, topic.client_id.as_str().into());
-            messenger.sync_versions().await?;
+            let mut broker = Broker { stream, client_id: topic.client_id.clone(), correlation_id: 0 };
             if let Some(sasl) = &topic.sasl {
-                messenger.do_sasl(sasl.clone()).await?;
+                broker.authenticate(sasl).await?;
             }
-            Ok::<_, Box<dyn std::error::Error>>(Broker(messenger))
+            Ok::<_, Box<dyn std::error::Error>>(broker)
         };
         in_time(&format!("cannot connect to Kafka at {address}"), open).await
     }
 
-    async fn leaders(&self, topic: &Topic) -> Result<HashMap<i32, Address>, Error> {
-        let request = MetadataRequest {
-            topics: Some(vec![MetadataRequestTopic { name: String_(topic.name.clone()) }]),
-            allow_auto_topic_creation: Some(Boolean(false)),
-        };
-        let answer = in_time("cannot find the leaders of the partitions in Kafka", self.0.request(request)).await?;
-        let address = |leader: i32| {
-            let broker = answer.brokers.iter().find(|broker| broker.node_id.0 == leader)?;
-            Some(Address { host: broker.host.0.clone(), port: broker.port.0.try_into().ok()? })
-        };
-        let partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
-        Ok(partitions.filter_map(|one| Some((one.partition_index.0, address(one.leader_id.0)?))).collect())
-    }
-
     pub(super) async fn fetch(
-        &self,
+        &mut self,
         topic: &Topic,
         index: i32,
         offset: i64,
         options: Options,
     ) -> Result<Answer, Error> {
-        let partition = FetchRequestPartition {
-            partition: Int32(index),
-            fetch_offset: Int64(offset),
-            partition_max_bytes: Int32(FETCH_BYTES),
-        };
-        let request = FetchRequest {
-            replica_id: Int32(-1),
-            max_wait_ms: Int32(FETCH_WAIT.as_millis() as i32),
-            min_bytes: Int32(options.min_bytes),
-            max_bytes: Some(Int32(FETCH_BYTES)),
-            isolation_level: Some(options.isolation),
-            topics: vec![FetchRequestTopic { topic: String_(topic.name.clone()), partitions: vec![partition] }],
-        };
-        in_time("cannot fetch from Kafka", self.0.request(RawFetch(request))).await
+        let doing = "cannot fetch from Kafka";
+        let answer = in_time(doing, self.ask(&wire::fetch(&topic.name, index, offset, options))).await?;
+        answer.map_err(|failure| Error::unavailable(doing, &failure))
+    }
+
+    async fn authenticate(&mut self, sasl: &Sasl) -> Result<(), Box<dyn std::error::Error>> {
+        self.ask(&wire::sasl_handshake(&sasl.mechanism)).await??;
+        let client = SASLClient::new(SASLConfig::with_credentials(None, sasl.user.clone(), sasl.password.clone())?);
+        let mut session = client.start_suggested(&[Mechname::parse(sasl.mechanism.as_bytes())?])?;
+        let mut received: Option<Vec<u8>> = None;
+        loop {
+            let mut token = Vec::new();
+            let state = session.step(received.as_deref(), &mut token)?;
+            if state.has_sent_message() {
+                received = Some(self.ask(&wire::sasl_authenticate(&token)).await??);
+            }
+            if state.is_finished() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn ask<T>(&mut self, request: &Request<T>) -> io::Result<Result<T, Failure>> {
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        self.stream.write_all(&request.frame(self.correlation_id, &self.client_id)).await?;
+        self.stream.flush().await?;
+        let length = self.stream.read_u32().await? as usize;
+        if length > MAX_BYTES {
+            return Err(io::Error::other(format!("the response has {length} bytes; does the port expect TLS?")));
+        }
+        let mut response = vec![0; length];
+        self.stream.read_exact(&mut response).await?;
+        Ok(request.parse(self.correlation_id, &response))
     }
 }
 
 impl Aborted {
+    pub(super) fn add(&mut self, first_offset: i64, producer: i64) {
+        self.ahead.push(Reverse((first_offset, producer)));
+    }
+
     /// Returns whether a batch has records for the application. Call it for each batch of the answer, in order.
     pub(super) fn lets_pass(&mut self, header: &Header) -> bool {
         let last_offset = header.base_offset.saturating_add(header.last_offset_delta.into());
@@ -155,43 +182,6 @@ impl Aborted {
             self.open.remove(&producer);
         }
         !(header.is_control || (header.is_transactional && self.open.contains(&producer)))
-    }
-}
-
-impl RequestBody for RawFetch {
-    type ResponseBody = Answer;
-
-    const API_KEY: ApiKey = ApiKey::Fetch;
-    const API_VERSION_RANGE: ApiVersionRange = ApiVersionRange::new(ApiVersion(Int16(4)), ApiVersion(Int16(4)));
-    const FIRST_TAGGED_FIELD_IN_REQUEST_VERSION: ApiVersion = FetchRequest::FIRST_TAGGED_FIELD_IN_REQUEST_VERSION;
-}
-
-impl<W: Write> WriteVersionedType<W> for RawFetch {
-    fn write_versioned(&self, writer: &mut W, version: ApiVersion) -> Result<(), WriteVersionedError> {
-        self.0.write_versioned(writer, version)
-    }
-}
-
-impl<R: Read> ReadVersionedType<R> for Answer {
-    fn read_versioned(reader: &mut R, _: ApiVersion) -> Result<Self, ReadVersionedError> {
-        let (_throttle_ms, topics) = (Int32::read(reader)?, Int32::read(reader)?.0);
-        let mut answer = Answer { error: None, aborted: Aborted::default(), batches: Vec::new() };
-        // A broker that throttles the client names no topic.
-        if topics == 0 {
-            return Ok(answer);
-        }
-        let (_name, partitions, _index) = (String_::read(reader)?, Int32::read(reader)?.0, Int32::read(reader)?);
-        if (topics, partitions) != (1, 1) {
-            return Err(ReadError::Malformed("the answer is not for one partition".into()).into());
-        }
-        answer.error = ProtocolError::new(Int16::read(reader)?.0);
-        let (_high_watermark, _last_stable_offset) = (Int64::read(reader)?, Int64::read(reader)?);
-        for _ in 0..Int32::read(reader)?.0 {
-            let (producer, first_offset) = (Int64::read(reader)?.0, Int64::read(reader)?.0);
-            answer.aborted.ahead.push(Reverse((first_offset, producer)));
-        }
-        answer.batches = NullableBytes::read(reader)?.0.unwrap_or_default();
-        Ok(answer)
     }
 }
 

@@ -1,8 +1,9 @@
 //! The sink and the source `kafka`, and their connection.
 
-mod fetch;
+pub(crate) mod fetch;
 pub(crate) mod sink;
 pub(crate) mod source;
+pub(crate) mod wire;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -31,18 +32,29 @@ const KEYS: &[Key] = &[
     Key::refused("sslTruststorePassword", NO_JAVA_STORES),
 ];
 
-/// The properties of Kafka's clients that affect neither data nor security, besides all times.
+/// The properties of Kafka's clients that affect neither data nor security, besides all times. As in Pulsar, the
+/// connector's own keys take the place of `acks`, `auto.offset.reset` and `group.id`.
 const TUNING: &[&str] = &[
+    "acks",
+    "auto.offset.reset",
     "batch.size",
     "buffer.memory",
     "client.dns.lookup",
     "client.rack",
     "enable.auto.commit",
+    "enable.idempotence",
+    "enable.metrics.push",
     "fetch.max.bytes",
     "fetch.min.bytes",
+    "group.id",
+    "group.instance.id",
+    "group.protocol",
     "max.in.flight.requests.per.connection",
     "max.partition.fetch.bytes",
     "max.poll.records",
+    "metric.reporters",
+    "metrics.num.samples",
+    "metrics.recording.level",
     "partition.assignment.strategy",
     "receive.buffer.bytes",
     "retries",
@@ -51,6 +63,9 @@ const TUNING: &[&str] = &[
 
 /// The driver has no deadline of its own for a request.
 const REQUEST_TIME: Duration = Duration::from_secs(45);
+
+/// The longest name that Kafka's protocol can hold.
+const MAX_NAME_BYTES: usize = i16::MAX as usize;
 
 /// How often the partitions of the topic are counted again.
 const METADATA_AGE: Duration = Duration::from_secs(60);
@@ -61,7 +76,13 @@ struct Topic {
     servers: Vec<Address>,
     client_id: String,
     tls: Option<Tls>,
-    sasl: Option<SaslConfig>,
+    sasl: Option<Sasl>,
+}
+
+struct Sasl {
+    mechanism: String,
+    user: String,
+    password: String,
 }
 
 impl Topic {
@@ -85,18 +106,15 @@ impl Topic {
                 let option = |name| line.and_then(|line| jaas_option(line, name));
                 let (user, password) = (option("username").zip(option("password")))
                     .ok_or("SASL needs the key `saslJaasConfig` with `username=\"…\"` and `password=\"…\"`")?;
-                Some(match config.text("saslMechanism") {
-                    "SCRAM-SHA-256" => SaslConfig::ScramSha256(Credentials::new(user, password)),
-                    "SCRAM-SHA-512" => SaslConfig::ScramSha512(Credentials::new(user, password)),
-                    _ => SaslConfig::Plain(Credentials::new(user, password)),
-                })
+                Some(Sasl { mechanism: config.text("saslMechanism").to_owned(), user, password })
             }
         };
         let own = &config.instance;
+        let client_id = property(config, properties, "client.id").unwrap_or_else(|| format!("{}-{}", own.name, own.id));
         Ok(Topic {
-            name: config.text("topic").to_owned(),
+            name: name("topic", config.text("topic"))?,
             servers: Address::list(config, "bootstrapServers", 9092)?,
-            client_id: property(config, properties, "client.id").unwrap_or_else(|| format!("{}-{}", own.name, own.id)),
+            client_id: name("client.id", &client_id)?,
             tls: protocol.ends_with("SSL").then_some(tls),
             sasl,
         })
@@ -115,8 +133,13 @@ impl Topic {
         if let Some(tls) = &self.tls {
             builder = builder.tls_config(Arc::new(tls.client_config()?));
         }
-        if let Some(sasl) = &self.sasl {
-            builder = builder.sasl_config(sasl.clone());
+        if let Some(Sasl { mechanism, user, password }) = &self.sasl {
+            let credentials = Credentials::new(user.clone(), password.clone());
+            builder = builder.sasl_config(match mechanism.as_str() {
+                "SCRAM-SHA-256" => SaslConfig::ScramSha256(credentials),
+                "SCRAM-SHA-512" => SaslConfig::ScramSha512(credentials),
+                _ => SaslConfig::Plain(credentials),
+            });
         }
         in_time("cannot connect to Kafka", builder.build()).await
     }
@@ -144,6 +167,10 @@ async fn in_time<T, E: Display>(doing: &str, request: impl Future<Output = Resul
     answer.map_err(|error| Error::Unavailable(format!("{doing}: {error}")))
 }
 
+fn name(key: &str, text: &str) -> Result<String, String> {
+    (text.len() <= MAX_NAME_BYTES).then(|| text.to_owned()).ok_or_else(|| format!("`{key}` is too long"))
+}
+
 fn property(config: &Config, properties: &str, name: &str) -> Option<String> {
     config.map(properties).get(name).map(|value| match value {
         Value::String(text) => text.clone(),
@@ -152,7 +179,7 @@ fn property(config: &Config, properties: &str, name: &str) -> Option<String> {
 }
 
 /// Returns the value of an option in a line such as `Module required username="a" password="b";`.
-fn jaas_option(line: &str, name: &str) -> Option<String> {
+pub(crate) fn jaas_option(line: &str, name: &str) -> Option<String> {
     let mut rest = line;
     loop {
         let (before, after) = rest.split_once('=')?;

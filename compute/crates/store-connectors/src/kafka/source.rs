@@ -15,17 +15,17 @@ use kafka_records::{Batch, BatchError, Record};
 use rskafka::client::Client;
 use rskafka::client::error::ProtocolError;
 use rskafka::client::partition::OffsetAt;
-use rskafka::protocol::messages::IsolationLevel;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::fetch::{self, Answer, Broker, FETCH_BYTES};
-use super::{METADATA_AGE, Topic, in_time, property};
+use super::{METADATA_AGE, Topic, in_time, name, property};
 use crate::Address;
 
 pub(crate) const SOURCE: Connector = Connector {
     name: "kafka",
     description: "Publishes the records of a Kafka topic, with their keys, values and times.\n\n\
-        The source joins no consumer group, and neither reads nor commits offsets in Kafka. Its instances share the \
+        The source joins no consumer group, and commits no offsets in Kafka. It first reads a partition at the offset \
+        that the group `groupId` has committed, so it can replace that group's consumers. Its instances share the \
         partitions, and store an offset only when the records before it are published. As with Kafka's consumer, the \
         records of aborted transactions are published too, unless `isolation.level` is `read_committed`.",
     keys: &[super::KEYS, KEYS, connector::tls::KEYS],
@@ -38,8 +38,8 @@ const NO_GROUP: &str = "The source joins no consumer group, and stores offsets a
 
 #[rustfmt::skip]
 const KEYS: &[Key] = &[
-    Key::text("groupId", "The name under which the offsets are stored. With another name, the source starts over."),
-    Key::choice("autoOffsetReset", &["earliest", "latest"], "Where a partition is first read. An offset that Kafka no longer has continues at the earliest.").default("earliest"),
+    Key::text("groupId", "The consumer group whose committed offsets the source starts at, and the name under which it stores its own. With another name, it starts anew."),
+    Key::choice("autoOffsetReset", &["earliest", "latest"], "Where a partition without a committed offset is first read. An offset that Kafka no longer has continues at the earliest.").default("earliest"),
     Key::int("fetchMinBytes", 1..=FETCH_BYTES as i64, "The bytes that Kafka waits for, for up to 2 s, before it answers.").default("1"),
     Key::bool("copyHeadersEnabled", "Copy headers into properties, in Base64, and add `__kafka_topic`, `__kafka_partition` and `__kafka_offset`.").default("false"),
     Key::map(PROPERTIES, "`client.id` and `isolation.level`, as for Kafka's consumer."),
@@ -65,18 +65,18 @@ struct KafkaSource {
 }
 
 fn new(config: &Config) -> Result<Box<dyn Source>, String> {
-    let isolation = match property(config, PROPERTIES, "isolation.level").as_deref() {
-        None | Some("read_uncommitted") => IsolationLevel::ReadUncommitted,
-        Some("read_committed") => IsolationLevel::ReadCommitted,
+    let reads_committed = match property(config, PROPERTIES, "isolation.level").as_deref() {
+        None | Some("read_uncommitted") => false,
+        Some("read_committed") => true,
         Some(_) => {
             return Err("the property `isolation.level` must be `read_uncommitted` or `read_committed`".to_owned());
         }
     };
     Ok(Box::new(KafkaSource {
         topic: Topic::new(config, PROPERTIES, &["isolation.level"])?,
-        group: config.text("groupId").to_owned(),
+        group: name("groupId", config.text("groupId"))?,
         start: if config.text("autoOffsetReset") == "latest" { OffsetAt::Latest } else { OffsetAt::Earliest },
-        options: fetch::Options { min_bytes: config.int("fetchMinBytes") as i32, isolation },
+        options: fetch::Options { min_bytes: config.int("fetchMinBytes") as i32, reads_committed },
         copies_headers: config.bool("copyHeadersEnabled"),
         instance: config.instance.id,
         parallelism: config.instance.parallelism,
@@ -93,9 +93,12 @@ impl Source for KafkaSource {
             // All that a partition holds which is added while the source runs is new.
             let start = if known == 0 { self.start } else { OffsetAt::Earliest };
             let leaders = if known < count { fetch::leaders(&self.topic).await? } else { HashMap::new() };
-            for index in (known..count).filter(|index| index.unsigned_abs() % self.parallelism == self.instance) {
+            let own: Vec<i32> =
+                (known..count).filter(|index| index.unsigned_abs() % self.parallelism == self.instance).collect();
+            let committed = self.committed_offsets(&own, output).await?;
+            for index in own {
                 let broker = self.connect(&leaders, index).await?;
-                let offset = self.first_offset(&client, output, index, start).await?;
+                let offset = self.first_offset(&client, output, index, committed.get(&index).copied(), start).await?;
                 readers.push(self.read(&client, broker, index, offset, output));
             }
             known = known.max(count);
@@ -126,12 +129,38 @@ impl KafkaSource {
         in_time("cannot read an offset of Kafka", self.topic.partition(client, index).await?.get_offset(at)).await
     }
 
-    async fn first_offset(&self, client: &Client, output: &Output, index: i32, start: OffsetAt) -> Result<i64, Error> {
+    /// Asks only for the partitions that have no stored offset, so a source that has run does not depend on the group.
+    async fn committed_offsets(&self, partitions: &[i32], output: &Output) -> Result<HashMap<i32, i64>, Error> {
+        let new: Vec<i32> =
+            partitions.iter().copied().filter(|index| output.offset(&self.offset_name(*index)).is_none()).collect();
+        if self.group.is_empty() || new.is_empty() {
+            return Ok(HashMap::new());
+        }
+        Ok(fetch::committed_offsets(&self.topic, &self.group, &new).await?.unwrap_or_else(|| {
+            output.warn(&format!(
+                "this user may not describe the group {}; starting as `autoOffsetReset` says",
+                self.group
+            ));
+            HashMap::new()
+        }))
+    }
+
+    async fn first_offset(
+        &self,
+        client: &Client,
+        output: &Output,
+        index: i32,
+        committed: Option<i64>,
+        start: OffsetAt,
+    ) -> Result<i64, Error> {
         let name = self.offset_name(index);
         if let Some(offset) = output.offset(&name).and_then(|offset| offset.as_i64()) {
             return Ok(offset);
         }
-        let offset = self.offset_at(client, index, start).await?;
+        let offset = match committed {
+            Some(offset) => offset,
+            None => self.offset_at(client, index, start).await?,
+        };
         output.checkpoint(&name, offset.into());
         Ok(offset)
     }
@@ -147,13 +176,13 @@ impl KafkaSource {
         let name = self.offset_name(index);
         loop {
             let (asked_at, asked_for) = (Instant::now(), offset);
-            let answer = match self.fetch(&broker, index, offset).await {
+            let answer = match self.fetch(&mut broker, index, offset).await {
                 Ok(answer) => answer,
                 // A partition that has only moved does not interrupt the others.
                 Err(_) => {
                     sleep(PAUSE).await;
                     broker = self.connect(&fetch::leaders(&self.topic).await?, index).await?;
-                    self.fetch(&broker, index, offset).await?
+                    self.fetch(&mut broker, index, offset).await?
                 }
             };
             match answer {
@@ -175,7 +204,7 @@ impl KafkaSource {
     }
 
     /// Returns `None` if the partition does not have the offset.
-    async fn fetch(&self, broker: &Broker, index: i32, offset: i64) -> Result<Option<Answer>, Error> {
+    async fn fetch(&self, broker: &mut Broker, index: i32, offset: i64) -> Result<Option<Answer>, Error> {
         let answer = broker.fetch(&self.topic, index, offset, self.options).await?;
         match answer.error {
             None => Ok(Some(answer)),

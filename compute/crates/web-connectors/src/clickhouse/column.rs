@@ -10,7 +10,7 @@ const INEXACT: &str = "the value cannot be stored exactly: see `roundValues`";
 /// The years 1900 to 2299, in days since 1970.
 const WIDE_DAYS: RangeInclusive<i128> = -25_567..=120_529;
 
-pub(super) struct Column {
+pub(crate) struct Column {
     pub(super) name: String,
     pub(super) type_name: String,
     /// The name in JSON, with the colon.
@@ -35,7 +35,7 @@ enum Kind {
 }
 
 impl Column {
-    pub(super) fn new(name: String, type_name: String, rounds: bool) -> Self {
+    pub(crate) fn new(name: String, type_name: String, rounds: bool) -> Self {
         let outer = type_name.trim_start_matches("LowCardinality(");
         let (signed, unsigned) =
             (|bits: u32| -(1_i128 << (bits - 1))..=(1 << (bits - 1)) - 1, |bits: u32| 0..=(1_i128 << bits) - 1);
@@ -51,11 +51,15 @@ impl Column {
             "UInt64" => Kind::Integer(unsigned(64)),
             "Float32" => Kind::Float32,
             "Float64" => Kind::Float64,
-            "Decimal" => Kind::Decimal { scale: words.nth(1).and_then(|word| word.parse().ok()).unwrap_or(0) },
+            "Decimal" => {
+                Kind::Decimal { scale: words.nth(1).and_then(|word| word.parse::<u8>().ok()).map_or(0, i64::from) }
+            }
             "Date" => Kind::Date { days: unsigned(16) },
             "Date32" => Kind::Date { days: WIDE_DAYS },
             "DateTime" => Kind::DateTime(unsigned(32)),
-            "DateTime64" => Kind::DateTime64 { digits: words.next().and_then(|word| word.parse().ok()).unwrap_or(3) },
+            "DateTime64" => {
+                Kind::DateTime64 { digits: words.next().and_then(|word| word.parse::<u8>().ok()).unwrap_or(3).min(9) }
+            }
             "String" | "FixedString" => Kind::Text,
             _ => Kind::Other,
         };
@@ -65,13 +69,17 @@ impl Column {
     }
 
     /// `times` is the form of a time in a column of text.
-    pub(super) fn append(&self, value: &Value<'_>, times: Times, out: &mut Vec<u8>) -> Result<(), &'static str> {
+    pub(crate) fn append(&self, value: &Value<'_>, times: Times, out: &mut Vec<u8>) -> Result<(), &'static str> {
         match (&self.kind, value) {
             (_, Value::Null) => out.extend_from_slice(b"null"),
             (_, Value::Unchanged) => {
                 return Err("the update lacks this unchanged value: give the source table `REPLICA IDENTITY FULL`");
             }
             (_, Value::Array(items)) if self.is_array => {
+                // The server would store a zero or an empty text.
+                if items.contains(&Value::Null) && !self.type_name.contains("Nullable(") {
+                    return Err("the array has a null, but the column's items are not `Nullable`");
+                }
                 out.push(b'[');
                 for (index, item) in items.iter().enumerate() {
                     out.extend((index > 0).then_some(b','));
@@ -96,8 +104,14 @@ impl Column {
                 self.append(&Value::unsigned(u64::from_str_radix(bits, 2).map_err(|_| OUT_OF_RANGE)?), times, out)?;
             }
             (Kind::Integer(range) | Kind::DateTime(range), _) if !fits(range, value) => return Err(OUT_OF_RANGE),
-            (Kind::Float32, Value::Decimal(_)) if !self.rounds && value.exact_f32().is_none() => return Err(INEXACT),
-            (Kind::Float64, Value::Decimal(_)) if !self.rounds && value.exact_f64().is_none() => return Err(INEXACT),
+            (Kind::Float32, Value::Int(_) | Value::Double(_) | Value::Decimal(_))
+                if !self.rounds && value.exact_f32().is_none() =>
+            {
+                return Err(INEXACT);
+            }
+            (Kind::Float64, Value::Int(_) | Value::Decimal(_)) if !self.rounds && value.exact_f64().is_none() => {
+                return Err(INEXACT);
+            }
             (Kind::Decimal { scale }, _) if !self.rounds && decimal::scale(&value.text()) > Some(*scale) => {
                 return Err(INEXACT);
             }
@@ -164,4 +178,29 @@ fn append_bytes(bytes: &[u8], out: &mut Vec<u8>) {
         }
     }
     out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_server_would_change_is_refused() {
+        let with_null = Value::Array(vec![Value::Int(1), Value::Null]);
+        for (type_name, value, rounds, expected) in [
+            ("Float32", Value::Double(0.1), false, "0.1"),
+            ("Float32", Value::Double(0.123_456_789_012), false, INEXACT),
+            ("Float32", Value::Double(0.123_456_789_012), true, "0.123456789012"),
+            ("Float32", Value::Number("0.123456789012"), false, "0.123456789012"),
+            ("Array(Float32)", Value::Array(vec![Value::Int(16_777_217)]), false, INEXACT),
+            ("Float64", Value::Int(1 << 53), false, "9007199254740992"),
+            ("Float64", Value::Int((1 << 53) + 1), false, INEXACT),
+            ("Array(Nullable(Int8))", with_null.clone(), false, "[1,null]"),
+            ("Array(Int8)", with_null, true, "the array has a null, but the column's items are not `Nullable`"),
+        ] {
+            let (column, mut out) = (Column::new("c".into(), type_name.into(), rounds), Vec::new());
+            let found = column.append(&value, Times::Text, &mut out).map(|()| String::from_utf8(out).unwrap());
+            assert_eq!(found.unwrap_or_else(String::from), expected, "{type_name} {value:?}");
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! The sink `jdbc-clickhouse`, which inserts through ClickHouse's HTTP interface.
 
-mod column;
+pub(crate) mod column;
 
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ const KEYS: &[Key] = &[
     Key::bool("roundValues", "Drop the digits of a decimal or a time that its column cannot hold. Not in Pulsar.")
         .default("false"),
     Key::ignored("useJdbcBatch", "A batch is always one statement."),
+    Key::ignored("maxQueueSize", "The sink holds a bounded number of batches."),
     Key::ignored("useTransactions", "ClickHouse has no transactions."),
     Key::fixed("insertMode", "INSERT", ONLY_INSERTS),
     Key::fixed("nullValueAction", "FAIL", ONLY_INSERTS),

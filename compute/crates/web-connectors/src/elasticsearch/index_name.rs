@@ -5,20 +5,20 @@ use std::borrow::Cow;
 use chrono::{DateTime, Datelike, Timelike, Utc};
 use pulsar_proto::TopicName;
 
-pub(super) enum IndexName {
+pub(crate) enum IndexName {
     Fixed(String),
     OfTopic,
     Dated(Vec<Part>),
 }
 
-pub(super) enum Part {
+pub(crate) enum Part {
     Text(String),
     /// A number of the time, and its digits.
     Time(fn(&DateTime<Utc>) -> u32, usize),
 }
 
 impl IndexName {
-    pub(super) fn new(pattern: Option<&str>) -> Result<Self, String> {
+    pub(crate) fn new(pattern: Option<&str>) -> Result<Self, String> {
         let Some(pattern) = pattern else { return Ok(IndexName::OfTopic) };
         let mut pieces = pattern.split("%{+");
         let mut parts = vec![Part::Text(pieces.next().unwrap_or_default().to_owned())];
@@ -38,7 +38,7 @@ impl IndexName {
         Ok(name)
     }
 
-    pub(super) fn of(&self, topic: &str, time_ms: u64) -> Cow<'_, str> {
+    pub(crate) fn of(&self, topic: &str, time_ms: u64) -> Cow<'_, str> {
         match self {
             IndexName::Fixed(name) => name.into(),
             IndexName::OfTopic => {

@@ -1,7 +1,7 @@
 //! The sink `elastic_search`, which writes to Elasticsearch and OpenSearch through `_bulk`.
 
 mod document;
-mod index_name;
+pub(crate) mod index_name;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};

@@ -1,0 +1,8 @@
+//! The PostgreSQL port of `hulse-sql`. It is a library so that the fuzzer reaches its parsers. Read [`server`] first.
+
+#[doc(hidden)]
+pub mod fuzz;
+pub mod server;
+
+/// Why the program ends.
+pub type Failure = Box<dyn std::error::Error + Send + Sync>;
