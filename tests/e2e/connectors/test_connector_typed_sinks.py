@@ -1,4 +1,4 @@
-"""Avro's logical types and change events in ClickHouse, InfluxDB, the search sink, MongoDB and webhooks."""
+"""Avro's logical types and change events in the sinks other than those for JDBC."""
 
 import contextlib
 import datetime
@@ -12,7 +12,7 @@ import pulsar.schema
 import pytest
 from connector_suite import PATIENCE, Instance
 from connector_targets_database import Postgres
-from connector_targets_store import MongoSink
+from connector_targets_store import AerospikeMock, Cassandra, KafkaSink, MongoSink, Redis
 from database_support import databases, db, on  # noqa: F401
 from test_connector_records import reasons
 from test_connector_stores import slow
@@ -57,6 +57,7 @@ def send_avro(bench, *differences):
     schema = pulsar.schema.AvroSchema(None, {"type": "record", "name": "R", "fields": fields})
     row = {name: case[1] for name, case in CASES.items()}
     bench.send([{"content": row | other, "partition_key": "k"} for other in ({}, *differences)], schema=schema)
+    return schema.encode(row)
 
 
 def drain(bench, configs, topic="in"):
@@ -111,6 +112,40 @@ def test_a_webhook_gets_decimals_as_numbers(bench):
     send_avro(bench)
     drain(bench, {})
     assert [json.loads(body) for _, _, body in bench.target.requests] == [AS_JSON]
+
+
+def test_redis_and_kafka_get_the_bytes_of_avro_and_aerospike_its_json(bench):
+    redis, kafka, aerospike = (bench(kind) for kind in (Redis, KafkaSink, AerospikeMock))
+    for one in (redis, kafka, aerospike):
+        sent = send_avro(one)
+        drain(one, {})
+    as_hex = "return (redis.call('GET', 'k'):gsub('.', function(c) return string.format('%02x', c:byte()) end))"
+    assert redis.target.call("EVAL", as_hex, 0) == [sent.hex()]
+    assert [record.value() for record in kafka.target.records()] == [sent]
+    assert [json.loads(bins["row"]) for bins in aerospike.target.records.values()] == [AS_JSON]
+
+
+@slow
+def test_cassandra_stores_values_exactly_or_not_at_all(bench):
+    bench, at = bench(Cassandra), datetime.datetime.fromisoformat(AT)
+    columns = {
+        "uuid": ("uuid PRIMARY KEY", uuid.UUID(SOME)),
+        "price": ("decimal", Decimal("128.50")),
+        "big": ("double", 128.5),
+        "day": ("date", datetime.date(1970, 1, 2)),
+        "millis": ("time", 7_000_000),
+        "micros": ("time", 7000),
+        "span": ("text", AS_JSON["span"]),
+        "raw": ("blob", CASES["raw"][1]),
+    }
+    columns |= {name: ("timestamp", at) for name in CASES.keys() - columns.keys()}
+    execute = bench.target.session.execute
+    execute(f"CREATE TABLE shop.typed ({', '.join(f'{name} {of}' for name, (of, _) in columns.items())})")
+    send_avro(bench, {"at_micros": SECONDS * 10**6 + 1})
+    drain(bench, {"columnFamily": "typed"})
+    expected = {name: value for name, (_, value) in columns.items()}
+    assert [row._asdict() for row in execute("SELECT * FROM shop.typed")] == [expected]
+    assert reasons(bench) == ["the column `at_micros` cannot hold the value exactly"]
 
 
 def test_influxdb_takes_the_unit_of_a_time_from_its_type(bench):

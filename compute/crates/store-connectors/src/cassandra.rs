@@ -2,10 +2,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use connector::values::time::{DAY_NANOS, unit_nanos};
+use connector::values::{Fields, Times, Value, hex};
 use connector::{Batching, Config, Connector, Error, Key, Record, Rejection, Role, Sink, async_trait};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
+use scylla::cluster::metadata::{CollectionType, ColumnType, NativeType, Table};
 use scylla::errors::{DbError, ExecutionError, RequestAttemptError};
 use scylla::statement::Consistency;
 use scylla::statement::prepared::PreparedStatement;
@@ -40,6 +43,7 @@ struct Cassandra {
     nodes: Vec<String>,
     login: Option<(String, String)>,
     keyspace: String,
+    table: String,
     consistency: Consistency,
     insert: String,
     /// `None` if the records are JSON.
@@ -61,8 +65,8 @@ enum Row {
 }
 
 fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
-    let (keyspace, table) = (identifier(config, "keyspace")?, identifier(config, "columnFamily")?);
-    let table = format!(r#""{keyspace}"."{table}""#);
+    let (keyspace, name) = (identifier(config, "keyspace")?, identifier(config, "columnFamily")?);
+    let table = format!(r#""{keyspace}"."{name}""#);
     let (insert, delete) = match (config.is_set("keyname"), config.is_set("columnName")) {
         (false, false) => (format!("INSERT INTO {table} JSON ? DEFAULT UNSET USING TIMESTAMP ?"), None),
         (true, true) => {
@@ -76,6 +80,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
         nodes: Address::list(config, "roots", 9042)?.iter().map(Address::to_string).collect(),
         login: crate::login(config)?,
         keyspace,
+        table: name,
         consistency: match config.text("consistencyLevel") {
             "ONE" => Consistency::One,
             "LOCAL_ONE" => Consistency::LocalOne,
@@ -93,9 +98,7 @@ fn new(config: &Config) -> Result<Box<dyn Sink>, String> {
 
 /// Returns the name that a key gives, in the case in which Cassandra stores it. It is safe between double quotes.
 fn identifier(config: &Config, key: &str) -> Result<String, String> {
-    let text = config.text(key);
-    let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
-    let name = quoted.map_or_else(|| text.to_ascii_lowercase(), str::to_owned);
+    let name = stored_name(config.text(key));
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Err(format!("the key `{key}` must be a name of letters, digits and `_`"));
     }
@@ -125,12 +128,10 @@ impl Sink for Cassandra {
     }
 
     async fn write(&mut self, records: &[Record]) -> Result<Vec<Rejection>, Error> {
-        let (rows, mut rejections) = converted(records, |record| match self.delete {
-            Some(_) => text_pair(record).map(|(key, value)| Row::Pair(key, value)),
-            None => {
-                record.value.object().and_then(|_| record.value.exact_text()).map(|text| Row::Json(text.into_owned()))
-            }
-        });
+        let (rows, mut rejections) = match self.delete {
+            Some(_) => converted(records, |record| text_pair(record).map(|(key, value)| Row::Pair(key, value))),
+            None => self.json_rows(records).await?,
+        };
         #[expect(clippy::disallowed_methods, reason = "Cassandra orders writes by the wall clock")]
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
         let first = now.max(self.clock + 1);
@@ -157,6 +158,22 @@ impl Sink for Cassandra {
 }
 
 impl Cassandra {
+    async fn json_rows(&self, records: &[Record]) -> Result<(Vec<(usize, Row)>, Vec<Rejection>), Error> {
+        let session = &self.connection.as_ref().ok_or_else(not_connected)?.session;
+        let convert = || {
+            let state = session.get_cluster_state();
+            let table = state.get_keyspace(&self.keyspace)?.tables.get(&self.table)?;
+            Some(converted(records, |record| json_row(record.value.row()?, table).map(Row::Json)))
+        };
+        if let Some(all) = convert().filter(|(_, rejections)| rejections.is_empty()) {
+            return Ok(all);
+        }
+        // The table may have changed since the driver last read its columns.
+        let doing = "cannot use the table in Cassandra";
+        session.refresh_metadata().await.map_err(|error| Error::unavailable(doing, &error))?;
+        convert().ok_or_else(|| Error::Unavailable(format!("{doing}: it does not exist")))
+    }
+
     async fn prepare(&self, session: &Session, text: &str) -> Result<PreparedStatement, Error> {
         let failed = |error| Error::Unavailable(format!("cannot use the table in Cassandra: {error}"));
         let mut statement = session.prepare(text).await.map_err(failed)?;
@@ -164,6 +181,76 @@ impl Cassandra {
         statement.set_is_idempotent(true);
         Ok(statement)
     }
+}
+
+fn json_row(mut row: Fields<'_>, table: &Table) -> Result<String, String> {
+    for (name, value) in &mut row.0 {
+        let column = table.columns.get(&stored_name(name)).ok_or_else(|| format!("there is no column `{name}`"))?;
+        fit(value, &column.typ).ok_or_else(|| format!("the column `{name}` cannot hold the value exactly"))?;
+    }
+    let mut row = Value::Record(row);
+    connector::make_plain(&mut row);
+    Ok(row.to_json(Times::Numbers))
+}
+
+/// Gives a value the form in which Cassandra's JSON has its column's type. Returns `None` if it would change.
+///
+/// Cassandra takes any number in a `timestamp` for milliseconds, and reads any number with a fraction as a double.
+fn fit(value: &mut Value<'_>, column: &ColumnType<'_>) -> Option<()> {
+    let native = match (column, &mut *value) {
+        (ColumnType::Native(native), _) => native,
+        (
+            ColumnType::Collection { typ: CollectionType::List(of) | CollectionType::Set(of), .. },
+            Value::Array(items),
+        ) => {
+            return items.iter_mut().try_for_each(|item| fit(item, of));
+        }
+        (ColumnType::Collection { typ: CollectionType::Map(_, of), .. }, Value::Record(map)) => {
+            return map.0.iter_mut().try_for_each(|(_, item)| fit(item, of));
+        }
+        (ColumnType::Tuple(types), Value::Array(items)) => {
+            return items.iter_mut().zip(types).try_for_each(|(item, of)| fit(item, of));
+        }
+        (ColumnType::UserDefinedType { definition, .. }, Value::Record(fields)) => {
+            return fields.0.iter_mut().try_for_each(|(name, field)| {
+                let name = stored_name(name);
+                definition
+                    .field_types
+                    .iter()
+                    .find(|(other, _)| *other == name)
+                    .map_or(Some(()), |(_, of)| fit(field, of))
+            });
+        }
+        _ => return Some(()),
+    };
+    *value = match (native, &*value) {
+        (NativeType::Timestamp, Value::Date(at) | Value::DateTime { at, .. } | Value::Instant { at, .. }) => {
+            let (nanos, unit) = (at.epoch_nanos()?, i128::from(unit_nanos(3)));
+            Value::Int((nanos / unit).try_into().ok().filter(|_| nanos % unit == 0)?)
+        }
+        (NativeType::Timestamp, Value::Time { .. }) => return None,
+        (NativeType::Date, Value::Date(at) | Value::DateTime { at, .. } | Value::Instant { at, .. }) => {
+            Value::Text((at.nanos == 0).then(|| at.date_text())?.into())
+        }
+        (NativeType::Time, Value::Time { nanos, .. }) if !(0..DAY_NANOS).contains(nanos) => return None,
+        (NativeType::Time, Value::Time { .. })
+        | (NativeType::Decimal | NativeType::Varint, Value::Decimal(_) | Value::Number(_)) => {
+            Value::Text(value.text().into_owned().into())
+        }
+        (NativeType::Blob, Value::Bytes(bytes)) => Value::Text(format!("0x{}", hex::encode(bytes)).into()),
+        (NativeType::Float, Value::Int(_) | Value::Double(_) | Value::Decimal(_)) => {
+            return value.exact_f32().map(drop);
+        }
+        (NativeType::Double, Value::Int(_) | Value::Decimal(_)) => return value.exact_f64().map(drop),
+        _ => return Some(()),
+    };
+    Some(())
+}
+
+/// As in CQL, a name is case-sensitive only in double quotes.
+fn stored_name(text: &str) -> String {
+    let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+    quoted.map_or_else(|| text.to_lowercase(), |name| name.replace(r#""""#, "\""))
 }
 
 impl Connection {
@@ -196,6 +283,24 @@ mod tests {
 
     use super::*;
     use crate::refusal;
+
+    #[test]
+    fn a_value_gets_the_form_of_its_column_or_is_refused() {
+        let counted = |of: connector::values::Type, count| of.counted(count).unwrap();
+        let micros = |count| counted(connector::values::Type::Instant(6), count);
+        for (column, mut value, expected) in [
+            (NativeType::Timestamp, micros(-7000), Some("-7")),
+            (NativeType::Timestamp, micros(7001), None),
+            (NativeType::Timestamp, counted(connector::values::Type::Date, 1), Some("86400000")),
+            (NativeType::BigInt, micros(7001), Some("7001")),
+            (NativeType::Date, micros(1), None),
+            (NativeType::Decimal, Value::Number("0.12345678901234567891"), Some(r#""0.12345678901234567891""#)),
+            (NativeType::Double, Value::Int((1 << 53) + 1), None),
+        ] {
+            let found = fit(&mut value, &ColumnType::Native(column)).map(|()| value.to_json(Times::Numbers));
+            assert_eq!(found.as_deref(), expected, "{value:?}");
+        }
+    }
 
     #[test]
     fn a_name_is_never_part_of_a_statement() {
