@@ -12,8 +12,11 @@ import languages
 import pulsar
 import pytest
 from certificates import Authority
+from confluent_kafka.admin import ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 from connector_suite import PATIENCE, Bench
 from hulse import free_port, until
+from kafka_support import KafkaServer, result
+from test_authentication import CLASSES, SECRET, token
 
 slow = pytest.mark.skipif(not os.environ.get("HULSE_E2E_ALL_CONNECTORS"), reason="the server starts slowly")
 
@@ -166,6 +169,44 @@ def test_the_kafka_source_starts_where_its_group_has_committed(bench, kind):
     bench.start({"groupId": "old"})
     assert [message.data() for message in receive(consumer, 2)] == [b"d", b"e"]
     assert [one.exceptions for one in bench.instances] == [[], []]
+
+
+def test_the_kafka_source_logs_in_with_each_mechanism(bench, tmp_path):
+    (tmp_path / "secret.key").write_bytes(SECRET)
+    admin_token = token("admin")
+    settings = {
+        "authenticationEnabled": "true",
+        "authenticationProviders": f"{CLASSES}Token",
+        "tokenSecretKey": f"file://{tmp_path / 'secret.key'}",
+    }
+
+    class Guarded(store.KafkaSource):
+        login = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "PLAIN"}
+        login |= {"sasl_username": "public", "sasl_password": f"token:{admin_token}"}
+
+        def start(self):
+            headers = {"Authorization": f"Bearer {admin_token}"}
+            self.server = KafkaServer(tmp_path / "kafka", settings=settings, protocol="SASL_PLAINTEXT", headers=headers)
+            super().start()
+
+    bench = bench(Guarded)
+    admin = confluent_kafka.admin.AdminClient(bench.target.options())
+    for mechanism in (ScramMechanism.SCRAM_SHA_256, ScramMechanism.SCRAM_SHA_512):
+        user = UserScramCredentialUpsertion("admin", ScramCredentialInfo(mechanism, 4096), b"pencil")
+        result(admin.alter_user_scram_credentials([user]))
+    bench.target.write([("a", 1)])
+    for mechanism, user, password in (
+        ("PLAIN", "public", f"token:{admin_token}"),
+        ("SCRAM-SHA-256", "admin", "pencil"),
+        ("SCRAM-SHA-512", "admin", "pencil"),
+    ):
+        name = mechanism.lower()
+        consumer = bench.listen(name)
+        line = f'LoginModule required username="{user}" password="{password}";'
+        login = {"securityProtocol": "SASL_PLAINTEXT", "saslMechanism": mechanism, "saslJaasConfig": line}
+        instance = bench.start(login | {"groupId": name}, name=name, sink={"topic": name})
+        assert [bench.target.parse(message) for message in receive(consumer, 1)] == [("a", 1)]
+        assert instance.exceptions == []
 
 
 @pytest.mark.parametrize("kind", [store.KafkaSource, pytest.param(store.ApacheKafkaSource, marks=slow)])
