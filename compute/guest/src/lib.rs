@@ -11,7 +11,7 @@
 //!
 //! This crate wraps the calls that `docs/webassembly.md` specifies, and has no dependencies. A call that cannot be
 //! carried out does not return: the message fails, and the next one gets a new copy of the module.
-//! `tests/e2e/test_function_wasm.py` runs its examples.
+//! `tests/e2e/functions/test_function_wasm.py` runs its examples.
 #![cfg(target_arch = "wasm32")]
 #![allow(unsafe_code, reason = "imports and exports of a module cannot be written without it")]
 

@@ -124,8 +124,9 @@ def test_a_stopping_broker_hands_over_and_a_killed_one_is_not_waited_for(running
     flow.lap()
 
     first.start()
-    assert second.call("PUT", f"/admin/v2/namespaces/{flow.namespace}/0x00000000_0xffffffff/unload?destinationBroker="
-                       + first.id) == (204, "")
+    assert second.call(
+        "PUT", f"/admin/v2/namespaces/{flow.namespace}/0x00000000_0xffffffff/unload?destinationBroker=" + first.id
+    ) == (204, "")
     flow.lap()
     first.kill9()
     flow.lap()

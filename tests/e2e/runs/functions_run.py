@@ -118,8 +118,11 @@ def check_guarantees(runtime, create, where, kills, options):
         seen = collections.Counter(survive(function, options.messages, kills))
         missing = sum(str(number) not in seen for number in range(options.messages))
         repeated = seen.total() - len(seen)
-        print(f"{runtime}, {where}, {guarantee}: {options.messages} messages, {options.kills} kills, "
-              f"{missing} missing, {repeated} repeated", flush=True)
+        print(
+            f"{runtime}, {where}, {guarantee}: {options.messages} messages, {options.kills} kills, "
+            f"{missing} missing, {repeated} repeated",
+            flush=True,
+        )
         if missing or (repeated and guarantee == "EFFECTIVELY_ONCE"):
             yield f"{runtime}, {where}, breaks {guarantee}"
         function.delete()
@@ -231,8 +234,12 @@ def main():
     parser.add_argument("--runtimes", nargs="+", choices=PACKAGES, default=list(PACKAGES))
     parser.add_argument("--messages", type=int, default=100_000, help="for each guarantee; 0 leaves the kills out")
     parser.add_argument("--kills", type=int, default=9, help="at least 1; in standalone every third hits the server")
-    parser.add_argument("--workers", type=int, default=3, help="for a second run, in which every other kill hits one "
-                        "of them; it needs etcd, and 0 leaves it out")
+    parser.add_argument(
+        "--workers",
+        type=int,
+        default=3,
+        help="for a second run, in which every other kill hits one of them; it needs etcd, and 0 leaves it out",
+    )
     parser.add_argument("--rate-messages", type=int, default=300_000, help="for Python, others get 4 times as many")
     parser.add_argument("--increments", type=int, default=10_000, help="of a counter in Python; 0 leaves them out")
     options = parser.parse_args()

@@ -4,7 +4,8 @@
 //! else that an instance needs. It must not know any target.
 //!
 //! Read [`Sink`] and [`Source`] first, then `sink::delivery`. Unit tests are beside the code, `sink::histories` plays
-//! seeded faults, and `tests/e2e/connector_suite.py` is the conformance suite that runs against every connector.
+//! seeded faults, and `tests/e2e/support/connector_suite.py` is the conformance suite that runs against every
+//! connector.
 //!
 //! **Invariant:** a message is acknowledged only when the target or the dead letter topic has all its records, and
 //! after all earlier messages of its partition (`sink::delivery`).

@@ -6,7 +6,7 @@
 //! of. Connectors have loops of their own, and use [`Process`] and [`Settings`].
 //!
 //! Read [`Handler`] and [`Context`] first, then `flow`. Unit tests are beside the code, `histories` plays seeded crashes,
-//! and `tests/e2e/test_function_wasm.py` runs real instances.
+//! and `tests/e2e/functions/test_function_wasm.py` runs real instances.
 //!
 //! **Invariant:** what can lose or duplicate a message is decided without I/O, in `flow` and `sequencer`. `driver` and
 //! `outputs` perform the decisions.

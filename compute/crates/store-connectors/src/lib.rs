@@ -4,7 +4,7 @@
 //! `connector`, and nothing here may know of topics or subscriptions.
 //!
 //! Read `redis` first, which is the simplest. Unit tests are beside the code, and
-//! `tests/e2e/connector_targets_store.py` has the servers for the conformance suite.
+//! `tests/e2e/support/connector_targets_store.py` has the servers for the conformance suite.
 
 mod aerospike;
 mod cassandra;

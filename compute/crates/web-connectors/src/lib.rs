@@ -4,7 +4,7 @@
 //! that do not. Batches, retries and acknowledgements belong to `connector`.
 //!
 //! Read `transport` first, then `webhook`, which is the smallest. Unit tests check the text of requests, and
-//! `tests/e2e/connector_targets_web.py` has the servers for the conformance suite.
+//! `tests/e2e/support/connector_targets_web.py` has the servers for the conformance suite.
 //!
 //! **Invariant:** a request goes only to an address in the configuration: there are no redirects, no proxies from the
 //! environment, and no search for credentials.

@@ -3,7 +3,7 @@
 //! It must not know how functions are stored, scheduled or authorized: the worker hands it an [`InstanceSpec`] and
 //! reads an [`InstanceStatus`]. Read [`Supervisor`] first, then `process` (one life of an instance), [`sandbox`] (the
 //! processes in between) and `control` (what the runners and the worker say to each other). Unit tests are beside the
-//! code; `tests/e2e/test_function_runtimes.py` runs real functions.
+//! code; `tests/e2e/functions/test_function_runtimes.py` runs real functions.
 //!
 //! # Invariants
 //!

@@ -4,7 +4,8 @@
 //! The worker reaches the brokers as any client does, so it is the same in `standalone`, in a broker and in a process
 //! of its own. It must not depend on how an instance runs, which is the subject of `function-runtime`.
 //!
-//! Read [`Worker`] and `member` first. The tests are in `tests/e2e/test_functions.py` and `test_connector_api.py`.
+//! Read [`Worker`] and `member` first. The tests are in `tests/e2e/functions/test_functions.py` and
+//! `test_connector_api.py`.
 //!
 //! | To change | Start in |
 //! |---|---|

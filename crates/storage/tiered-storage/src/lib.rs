@@ -4,7 +4,7 @@
 //! policies, nor decide when a ledger is offloaded or deleted; `managed-ledger` does that.
 //!
 //! Read [`ObjectStorage`] and [`format`] first. `tests.rs` has the conformance suite of ledger sources, and
-//! `tests/e2e/test_tiered_storage.py` runs the server against S3.
+//! `tests/e2e/storage/test_tiered_storage.py` runs the server against S3.
 //!
 //! # Invariants
 //!

@@ -6,8 +6,8 @@
 //! when they are exported. Ids are computed from the entry's ledger and entry id, so nodes agree on them without
 //! exchanging anything. The crate must not depend on the broker or the bookie.
 //!
-//! Read `sampling`, `record` and `tree` first. Unit tests are beside the code; `tests/e2e/test_tracing.py` tests the
-//! binary.
+//! Read `sampling`, `record` and `tree` first. Unit tests are beside the code; `tests/e2e/console/test_tracing.py`
+//! tests the binary.
 //!
 //! # Invariants
 //!

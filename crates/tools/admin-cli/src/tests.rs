@@ -152,11 +152,11 @@ fn every_verb_is_compared() {
     }
     // Extracting a schema needs a JVM, and Pulsar's client computes the offload position itself.
     // Pulsar does not have `brokers load`.
-    // The verbs of functions that send forms run against a worker in `tests/e2e/test_functions.py`.
+    // The verbs of functions that send forms run against a worker in `tests/e2e/functions/test_functions.py`.
     let forms =
         ["create", "update", "localrun", "trigger", "putstate", "upload", "download", "reload", "available-functions"];
     missing.retain(|verb| !verb.strip_prefix("functions ").is_some_and(|verb| forms.contains(&verb)));
-    // Those of connectors do in `tests/e2e/test_connector_api.py`.
+    // Those of connectors do in `tests/e2e/connectors/test_connector_api.py`.
     missing
         .retain(|verb| !matches!(verb.split_once(' '), Some(("sinks" | "sources", "create" | "update" | "localrun"))));
     assert_eq!(missing, ["topics offload", "brokers load", "schemas extract"]);
