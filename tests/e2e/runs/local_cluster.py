@@ -65,7 +65,9 @@ def main() -> None:
     ports = itertools.count(options.first_port)
     store, url = metadata_store(options, ports)
     stages = [[store], *servers(options, url, ports)]
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # A process that a shell starts in the background inherits an ignored SIGINT.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
     try:
         print(f"Starting a cluster with its data and logs in {options.dir}", flush=True)
         for stage in stages:
