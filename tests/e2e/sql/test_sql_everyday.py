@@ -57,7 +57,8 @@ ROWS = [
 @pytest.fixture(scope="module")
 def port(tmp_path_factory):
     folder = tmp_path_factory.mktemp("everyday")
-    server = Server(folder / "data").start()
+    # Nobody subscribes to the table, so in a slow run the server would delete it as inactive.
+    server = Server(folder / "data", settings={"brokerDeleteInactiveTopicsEnabled": "false"}).start()
     schema = record(**{name: ["null", avro] for name, (_, avro) in COLUMNS.items()})
     version, payloads = upload(server, "sales", "AVRO", schema), [io.BytesIO() for _ in ROWS]
     for payload, row in zip(payloads, ROWS, strict=True):

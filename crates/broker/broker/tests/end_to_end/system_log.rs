@@ -80,7 +80,9 @@ async fn compaction_bounds_the_log_and_keeps_the_last_values() {
     let mut env = TestEnv::new();
     env.ledger_config =
         ManagedLedgerConfig { max_entries_per_ledger: 3, min_rollover_time: Duration::ZERO, ..Default::default() };
-    let broker = env.start().await;
+    // On a slow machine, the periodic check would start the compaction before this test does.
+    let compaction = TopicCompaction { check_interval: Duration::from_secs(86_400), ..TopicCompaction::default() };
+    let broker = env.start_with(BrokerConfig { shards: Some(2), compaction, ..Default::default() }).await;
     let (mut log, _) = open(&broker).await;
     write(&mut log, "kept=1 gone=1").await;
     let many: String = (0..3000).map(|number| format!("many={number} ")).collect();
