@@ -21,16 +21,19 @@ fn main() -> std::io::Result<()> {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
     // Place the functions that a server runs next to each other; `cargo xtask order` lists them.
-    let rule = |line: &str| {
-        // The standard library's symbols are listed in full. All others follow the crate whose object file has them, and
-        // lack their prefix and hash.
-        let (file, symbol) = match line.split_once(' ') {
-            Some((user, name)) => (format!("*.{user}.*.o"), format!("_ZN{name}17h")),
-            None => ("*".to_owned(), line.to_owned()),
-        };
-        format!("{file}(.text.{symbol}* .text.unlikely.{symbol}*)\n")
+    // The standard library's symbols are listed in full. All others follow the crate whose object file has them, and
+    // lack their prefix and hash.
+    let parse = |line: &str| match line.split_once(' ') {
+        Some((user, name)) => (format!("*.{user}.*.o"), format!("_ZN{name}17h")),
+        None => ("*".to_owned(), line.to_owned()),
     };
-    let rules: String = include_str!("order.txt").lines().map(rule).collect();
+    let functions: Vec<_> = include_str!("order.txt").lines().map(parse).collect();
+    // The linker goes through all sections once for each rule, so the functions of a crate share one.
+    let mut rules = String::new();
+    for of_file in functions.chunk_by(|one, next| one.0 == next.0) {
+        let sections = of_file.iter().map(|(_, symbol)| format!(".text.{symbol}* .text.unlikely.{symbol}*"));
+        rules += &format!("{}({})\n", of_file[0].0, sections.collect::<Vec<_>>().join(" "));
+    }
     let script = format!("{}/order.ld", var("OUT_DIR").expect("cargo sets it"));
     std::fs::write(&script, format!("SECTIONS {{ .text.used : {{\n{rules}}} }} INSERT BEFORE .text;\n"))?;
     println!("cargo::rustc-link-arg-bins=-T{script}");
