@@ -278,7 +278,17 @@ impl Client {
     }
 
     /// Returns pooled connection number `index` to `target`, opening it if it is absent or lost.
-    async fn connection_at(&self, target: &Target, index: usize) -> Result<Connection, ConnectError> {
+    ///
+    /// The future is boxed here so that the code of a connection is not compiled again in the crates that await it.
+    fn connection_at<'a>(
+        &'a self,
+        target: &'a Target,
+        index: usize,
+    ) -> std::pin::Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send + 'a>> {
+        Box::pin(self.pooled_or_opened(target, index))
+    }
+
+    async fn pooled_or_opened(&self, target: &Target, index: usize) -> Result<Connection, ConnectError> {
         let options = &self.inner.options;
         let slot = {
             let mut pool = self.inner.pool.lock();

@@ -109,15 +109,25 @@ impl fmt::Debug for Request<'_> {
 pub async fn send(request: Request<'_>, limits: Limits, tls: Option<&ClientTls>) -> Result<HttpResponse, RequestError> {
     let target = Target::parse(request.url).ok_or(RequestError::Address)?;
     let server = || target.server.clone();
-    // The types of the client are nested too deeply for the compiler to check them within the futures of callers.
-    let response: Pin<Box<dyn Future<Output = Result<HttpResponse, RequestError>> + Send + '_>> = Box::pin(async {
-        if !target.has_tls {
-            return exchange(Connector, request, &target, limits).await;
-        }
-        let config = Arc::clone(tls.ok_or_else(|| RequestError::NoTls { server: server() })?.connector().config());
-        exchange(HttpsConnector::from((Connector, config)), request, &target, limits).await
-    });
+    let response = boxed_exchange(request, &target, limits, tls);
     timeout(limits.time, response).await.map_err(|_| RequestError::Timeout { server: server(), after: limits.time })?
+}
+
+/// Not an `async fn`, because that would be compiled again, with all of hyper's client, in the crates that await it.
+/// The types of the client are also nested too deeply for the compiler to check them within the futures of callers.
+fn boxed_exchange<'a>(
+    request: Request<'a>,
+    target: &'a Target,
+    limits: Limits,
+    tls: Option<&'a ClientTls>,
+) -> Pin<Box<dyn Future<Output = Result<HttpResponse, RequestError>> + Send + 'a>> {
+    Box::pin(async move {
+        if !target.has_tls {
+            return exchange(Connector, request, target, limits).await;
+        }
+        let tls = tls.ok_or_else(|| RequestError::NoTls { server: target.server.clone() })?;
+        exchange(HttpsConnector::from((Connector, Arc::clone(tls.connector().config()))), request, target, limits).await
+    })
 }
 
 /// The maximum size of a response's status line and headers.
