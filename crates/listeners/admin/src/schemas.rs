@@ -49,7 +49,7 @@ fn schema_of(body: Body) -> Result<Schema, Refusal> {
         return Err(Refusal::malformed("a schema is expected"));
     };
     let Some(kind) = SchemaType::from_name(&kind) else {
-        return Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unknown schema type `{kind}`")));
+        return Err(Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, format!("unknown schema type `{kind}`")));
     };
     let text = schema.unwrap_or_default();
     let data = match kind {

@@ -13,7 +13,7 @@ fn versions_are_registered_and_deleted() {
             GET {t}/schema => 404 reason: Schema not found
             GET {t}/schemas => 200 {"getSchemaResponses":[]}
             DELETE {t}/schema => 404 reason: Schema not found
-            POST {t}/schema {"type":"NOPE"} => 500
+            POST {t}/schema {"type":"NOPE"} => 422
             POST {t}/schema => 400
             POST {t}/schema {"type":"AVRO","schema":"{}"} => 422
             POST {t}/schema {"type":"AVRO","schema":"\"int\"","properties":{"k":"v"}} => 200 {"version":{"version":0}}
