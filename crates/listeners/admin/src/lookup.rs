@@ -61,7 +61,7 @@ async fn lookup(
     if let Some(listener) = query.listener_name.as_deref().filter(is_name).or(named).filter(is_name) {
         let missing = || format!("the broker do not have {listener} listener");
         let for_listener = owner.for_listener(listener);
-        owner = for_listener.ok_or_else(|| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, missing()))?;
+        owner = for_listener.ok_or_else(|| Refusal::new(StatusCode::PRECONDITION_FAILED, missing()))?;
     }
     let mut answer = json!({
         "brokerUrl": owner.service_url,

@@ -49,7 +49,7 @@ fn brokers_and_lookup() {
             GET /lookup/v2/topic/persistent/public/none/tt => 404 reason: Namespace not found
             GET /lookup/v2/topic/persistent/public/default/tt?listenerName= => 200 {"brokerUrl":"pulsar://localhost:6650","brokerUrlSsl":"","httpUrl":"http://localhost:8080","nativeUrl":"pulsar://localhost:6650"}
             GET /lookup/v2/topic/persistent/public/default/tt?listenerName=outside => 200 {"brokerUrl":"pulsar://outside:1","brokerUrlSsl":"","httpUrl":"http://localhost:8080","nativeUrl":"pulsar://outside:1"}
-            GET /lookup/v2/topic/persistent/public/default/tt?listenerName=zz => 500 reason: the broker do not have zz listener
+            GET /lookup/v2/topic/persistent/public/default/tt?listenerName=zz => 412 reason: the broker do not have zz listener
             GET /lookup/v2/destination/persistent/p/global/n/tt => 404 reason: Namespace not found
             GET /admin/v2/brokers/standalone/localhost:8080/ownedNamespaces => 200 {"public/default/0xc0000000_0xffffffff":{"broker_assignment":"shared","is_active":true,"is_controlled":false},"pulsar/localhost:8080/0x00000000_0xffffffff":{"broker_assignment":"shared","is_active":true,"is_controlled":false}}
             GET /admin/v2/brokers/standalone/none:1/ownedNamespaces => 404 reason: Broker id 'none:1' not found in available brokers.
