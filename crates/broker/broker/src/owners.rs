@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
+use futures_util::future::BoxFuture;
 use pulsar_proto::TopicName;
 use runtime::HashMap;
 use tenancy::{NamespaceEphemeralData, Owner};
@@ -130,47 +131,49 @@ impl Broker {
 
     /// Returns the other broker that owns the bundle or has just been asked to take it. `None` means that this broker
     /// may take it.
-    async fn place_elsewhere(
-        &self,
-        topic: &TopicName,
-        namespace: &Namespace,
-        bundle: &Bundle,
+    fn place_elsewhere<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        namespace: &'a Namespace,
+        bundle: &'a Bundle,
         choice: BrokerChoice,
-    ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        let ownership = &self.inner().ownership;
-        if self.config().initializes_cluster || self.is_heartbeat(&topic.namespace()) {
-            return Ok(None);
-        }
-        ownership.wait_while_unloading(bundle).await;
-        if let Some(other) = with_metadata_timeout(self.live_owner(bundle)).await? {
-            if choice == BrokerChoice::ThisBroker {
-                self.prepare_for_handover(topic, namespace, bundle).await;
+    ) -> BoxFuture<'a, Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>> {
+        Box::pin(async move {
+            let ownership = &self.inner().ownership;
+            if self.config().initializes_cluster || self.is_heartbeat(&topic.namespace()) {
+                return Ok(None);
             }
-            return Ok(Some(other));
-        }
-        if ownership.local_ownership(bundle)?.is_some() {
-            return Ok(None);
-        }
-        // Other brokers take a node of this broker's previous process for this broker's, so none of them can be chosen.
-        if with_metadata_timeout(ownership.is_named_owner(bundle)).await? {
-            return Ok(None);
-        }
-        // This is read after the owner, because a handover is announced before the bundle is released.
-        match with_metadata_timeout(ownership.next_owner(bundle)).await? {
-            Some(next) if self.is_own_address(&next) && !self.is_leaving() => return Ok(None),
-            Some(next) if !self.is_own_address(&next) => match self.ask_to_take_bundle(&next, topic).await {
-                Ok(()) => return self.owner_that_was_asked(bundle).await.map(Some),
-                Err(error) => {
-                    tracing::debug!(%bundle, %error, "the destination of a handover does not take the bundle")
+            ownership.wait_while_unloading(bundle).await;
+            if let Some(other) = with_metadata_timeout(self.live_owner(bundle)).await? {
+                if choice == BrokerChoice::ThisBroker {
+                    self.prepare_for_handover(topic, namespace, bundle).await;
                 }
-            },
-            Some(_) | None => {}
-        }
-        match choice {
-            _ if !self.is_leaving() => self.place_unowned(topic, namespace, bundle, choice).await,
-            BrokerChoice::Undecided => self.place_while_leaving(topic, bundle).await.map(Some),
-            BrokerChoice::ThisBroker => Err(BrokerError::stopping()),
-        }
+                return Ok(Some(other));
+            }
+            if ownership.local_ownership(bundle)?.is_some() {
+                return Ok(None);
+            }
+            // Other brokers take a node of this broker's previous process for this broker's, so none of them can be chosen.
+            if with_metadata_timeout(ownership.is_named_owner(bundle)).await? {
+                return Ok(None);
+            }
+            // This is read after the owner, because a handover is announced before the bundle is released.
+            match with_metadata_timeout(ownership.next_owner(bundle)).await? {
+                Some(next) if self.is_own_address(&next) && !self.is_leaving() => return Ok(None),
+                Some(next) if !self.is_own_address(&next) => match self.ask_to_take_bundle(&next, topic).await {
+                    Ok(()) => return self.owner_that_was_asked(bundle).await.map(Some),
+                    Err(error) => {
+                        tracing::debug!(%bundle, %error, "the destination of a handover does not take the bundle")
+                    }
+                },
+                Some(_) | None => {}
+            }
+            match choice {
+                _ if !self.is_leaving() => self.place_unowned(topic, namespace, bundle, choice).await,
+                BrokerChoice::Undecided => self.place_while_leaving(topic, bundle).await.map(Some),
+                BrokerChoice::ThisBroker => Err(BrokerError::stopping()),
+            }
+        })
     }
 
     /// Returns the other broker that owns the bundle now. A bundle whose owner's process has ended is freed.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bookkeeper_proto::{EntryId, LedgerId};
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaLocation, SchemaType, SchemaVersion};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ledger::Ledgers;
 use metadata::{Expected, MetadataStore};
 use parking_lot::Mutex;
@@ -125,22 +126,33 @@ impl SchemaStorage {
         if let Some(known) = self.cache.lock().by_ledger.get(&location.ledger) {
             return Ok(known.clone());
         }
-        let entry = EntryId(location.entry);
-        let read = self.ledgers.read(LedgerId(location.ledger), entry, entry, usize::MAX).await;
-        let views = read.map_err(|error| read_error(id, &error.to_string()))?;
-        let payload = views.first().map(|view| view.payload()).unwrap_or_default();
-        let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
-        let info = decoded.map_err(|error| read_error(id, &error.to_string()))?;
-        let schema = Schema {
-            kind: SchemaType::from_wire(info.kind - 1).ok_or_else(|| read_error(id, "unknown type"))?,
-            // Copy the data, so that it does not keep the buffer of a whole commit or read alive.
-            data: Bytes::copy_from_slice(&info.schema),
-            properties: info.props.into_iter().map(|pair| (pair.key, pair.value)).collect(),
-        };
-        let version =
-            SchemaVersion { version: location.version, registered_ms: info.timestamp, deleted: info.deleted, schema };
-        self.cache.lock().insert(location.ledger, &version);
-        Ok(version)
+        self.load(id, location).await
+    }
+
+    /// Reads a version from its ledger into the cache.
+    fn load<'a>(&'a self, id: &'a str, location: SchemaLocation) -> BoxFuture<'a, Result<SchemaVersion, BrokerError>> {
+        Box::pin(async move {
+            let entry = EntryId(location.entry);
+            let read = self.ledgers.read(LedgerId(location.ledger), entry, entry, usize::MAX).await;
+            let views = read.map_err(|error| read_error(id, &error.to_string()))?;
+            let payload = views.first().map(|view| view.payload()).unwrap_or_default();
+            let decoded = SchemaEntry::decode(payload).and_then(|entry| SchemaInfo::decode(entry.schema_data));
+            let info = decoded.map_err(|error| read_error(id, &error.to_string()))?;
+            let schema = Schema {
+                kind: SchemaType::from_wire(info.kind - 1).ok_or_else(|| read_error(id, "unknown type"))?,
+                // Copy the data, so that it does not keep the buffer of a whole commit or read alive.
+                data: Bytes::copy_from_slice(&info.schema),
+                properties: info.props.into_iter().map(|pair| (pair.key, pair.value)).collect(),
+            };
+            let version = SchemaVersion {
+                version: location.version,
+                registered_ms: info.timestamp,
+                deleted: info.deleted,
+                schema,
+            };
+            self.cache.lock().insert(location.ledger, &version);
+            Ok(version)
+        })
     }
 
     /// Appends a version after those in `found`. `hash` is the SHA-256 of the data. Durable on return.
@@ -223,24 +235,27 @@ impl SchemaStorage {
     }
 
     /// Creates a ledger that holds only this entry. It is durable and closed on return.
-    async fn write(&self, id: &str, payload: Bytes) -> Result<LedgerId, BrokerError> {
-        let failed = |error: &dyn std::fmt::Display| {
-            BrokerError::new(BrokerErrorKind::Persistence, format!("cannot write schema `{id}`: {error}"))
-        };
-        let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-        let custom = [("application", text("pulsar")), ("component", text("schema")), ("pulsar/schemaId", text(id))];
-        let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
-        let ledger = written.ledger();
-        let added = written.add(payload).map(drop).map_err(|error| failed(&error));
-        let closed = written.close().await.map(drop).map_err(|error| failed(&error));
-        match added.and(closed) {
-            Ok(()) => Ok(ledger),
-            Err(error) => {
-                self.drop_ledger(ledger).await;
-                Err(error)
+    fn write<'a>(&'a self, id: &'a str, payload: Bytes) -> BoxFuture<'a, Result<LedgerId, BrokerError>> {
+        Box::pin(async move {
+            let failed = |error: &dyn std::fmt::Display| {
+                BrokerError::new(BrokerErrorKind::Persistence, format!("cannot write schema `{id}`: {error}"))
+            };
+            let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+            let custom =
+                [("application", text("pulsar")), ("component", text("schema")), ("pulsar/schemaId", text(id))];
+            let custom = custom.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+            let mut written = self.ledgers.write(custom).await.map_err(|error| failed(&error))?;
+            let ledger = written.ledger();
+            let added = written.add(payload).map(drop).map_err(|error| failed(&error));
+            let closed = written.close().await.map(drop).map_err(|error| failed(&error));
+            match added.and(closed) {
+                Ok(()) => Ok(ledger),
+                Err(error) => {
+                    self.drop_ledger(ledger).await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 }
 

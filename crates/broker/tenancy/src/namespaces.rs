@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use broker_types::{BrokerError, BrokerErrorKind, Bundles, Namespace, SharedLimits};
+use futures_util::future::BoxFuture;
 use metadata::{Event, Expected, Watch};
 use policies::{ClusterData, LeaderBroker, LocalPolicies, Policies, TenantInfo};
 use pulsar_proto::NamespaceName;
@@ -81,22 +82,32 @@ impl Tenancy {
         if let Some(namespace) = self.namespaces.read().get(name.as_str()) {
             return Ok(Some(namespace.clone()));
         }
-        let epoch = self.cache_epoch.load(Ordering::Acquire);
-        let Some((policies, _)) = self.read::<Policies>(&policies_path(name)).await? else { return Ok(None) };
-        let (local, bundles) = self.local_policies(name, &policies).await?;
-        let group = match group_of(&policies) {
-            Some(group) => self.group_limits(group).await?,
-            None => SharedLimits::default(),
-        };
-        let mut namespace = Namespace::new(policies, bundles, group);
-        namespace.local = local;
-        let namespace = Arc::new(namespace);
-        let mut cache = self.namespaces.write();
-        // An event that arrived in the meantime may have invalidated what was read above.
-        if self.cache_epoch.load(Ordering::Acquire) == epoch {
-            cache.insert(name.as_str().to_owned(), namespace.clone());
-        }
-        Ok(Some(namespace))
+        self.load_namespace(name).await
+    }
+
+    /// Reads a namespace from the metadata store into the cache.
+    fn load_namespace<'a>(
+        &'a self,
+        name: &'a NamespaceName,
+    ) -> BoxFuture<'a, Result<Option<Arc<Namespace>>, BrokerError>> {
+        Box::pin(async move {
+            let epoch = self.cache_epoch.load(Ordering::Acquire);
+            let Some((policies, _)) = self.read::<Policies>(&policies_path(name)).await? else { return Ok(None) };
+            let (local, bundles) = self.local_policies(name, &policies).await?;
+            let group = match group_of(&policies) {
+                Some(group) => self.group_limits(group).await?,
+                None => SharedLimits::default(),
+            };
+            let mut namespace = Namespace::new(policies, bundles, group);
+            namespace.local = local;
+            let namespace = Arc::new(namespace);
+            let mut cache = self.namespaces.write();
+            // An event that arrived in the meantime may have invalidated what was read above.
+            if self.cache_epoch.load(Ordering::Acquire) == epoch {
+                cache.insert(name.as_str().to_owned(), namespace.clone());
+            }
+            Ok(Some(namespace))
+        })
     }
 
     /// Fails with `NotFound` unless the namespace exists and is not being deleted. Reads the store directly, because

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaType};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ledger::ErrorChain;
 use managed_ledger::Position;
 use policies::avro;
@@ -141,46 +142,48 @@ impl Broker {
         }
     }
 
-    async fn publish_remotely(
-        &self,
-        topic: &TopicName,
+    fn publish_remotely<'a>(
+        &'a self,
+        topic: &'a TopicName,
         avro: &'static str,
         event: Event,
-        owner: &NamespaceEphemeralData,
-    ) -> Result<Position, BrokerError> {
-        let write_error = |error: &dyn std::error::Error| {
-            let message = format!("cannot write to {topic} at {}: {}", owner.native_url, ErrorChain(error));
-            BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
-        };
-        // Schema versions are the same on every broker, so the schema can be registered here.
-        let version = self.register_schema(topic, &schema(avro)).await?;
-        let client = self.client_of(owner)?;
-        let options = client::ProducerOptions {
-            batching: None,
-            schema: Some(proto::Schema {
-                name: topic.local_name().to_owned(),
-                schema_data: Bytes::from_static(avro.as_bytes()).to_vec().into(),
-                r#type: proto::schema::Type::Avro as i32,
-                properties: events::SCHEMA_PROPERTIES
-                    .map(|(key, value)| proto::KeyValue { key: key.to_owned(), value: value.to_owned() })
-                    .into(),
-            }),
-            send_timeout: Some(super::READ_BACK_TIMEOUT),
-            ..Default::default()
-        };
-        let producer = client.producer(topic.as_str(), options).await.map_err(|error| write_error(&error))?;
-        let message = client::OutgoingMessage {
-            is_null: event.value.is_none(),
-            payload: event.value.unwrap_or_default().into(),
-            key: Some(event.key),
-            replicate_to: event.replicate_to.unwrap_or_default(),
-            schema_version: Some(version),
-            ..Default::default()
-        };
-        let sent = producer.send(message).await.map_err(|error| write_error(&error))?;
-        producer.close().await;
-        client.close().await;
-        Ok(position(sent))
+        owner: &'a NamespaceEphemeralData,
+    ) -> BoxFuture<'a, Result<Position, BrokerError>> {
+        Box::pin(async move {
+            let write_error = |error: &dyn std::error::Error| {
+                let message = format!("cannot write to {topic} at {}: {}", owner.native_url, ErrorChain(error));
+                BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
+            };
+            // Schema versions are the same on every broker, so the schema can be registered here.
+            let version = self.register_schema(topic, &schema(avro)).await?;
+            let client = self.client_of(owner)?;
+            let options = client::ProducerOptions {
+                batching: None,
+                schema: Some(proto::Schema {
+                    name: topic.local_name().to_owned(),
+                    schema_data: Bytes::from_static(avro.as_bytes()).to_vec().into(),
+                    r#type: proto::schema::Type::Avro as i32,
+                    properties: events::SCHEMA_PROPERTIES
+                        .map(|(key, value)| proto::KeyValue { key: key.to_owned(), value: value.to_owned() })
+                        .into(),
+                }),
+                send_timeout: Some(super::READ_BACK_TIMEOUT),
+                ..Default::default()
+            };
+            let producer = client.producer(topic.as_str(), options).await.map_err(|error| write_error(&error))?;
+            let message = client::OutgoingMessage {
+                is_null: event.value.is_none(),
+                payload: event.value.unwrap_or_default().into(),
+                key: Some(event.key),
+                replicate_to: event.replicate_to.unwrap_or_default(),
+                schema_version: Some(version),
+                ..Default::default()
+            };
+            let sent = producer.send(message).await.map_err(|error| write_error(&error))?;
+            producer.close().await;
+            client.close().await;
+            Ok(position(sent))
+        })
     }
 
     async fn publish_locally(
