@@ -51,7 +51,7 @@ def test_each_partition_of_a_shadow_follows_its_source(server):
     client.close()
     status, answer = server.call("DELETE", ADMIN + "orders/partitions")
     assert status == 412 and "remove-shadow-topics" in str(answer)
-    # Nothing was acknowledged. The warning is logged unless the source is deleted before its partitions see the removal.
+    # Nothing was acknowledged. The partitions warn of that, unless they are deleted before they see the removal.
     server.announce("replicator removed with a backlog")
     admin(server, f"topics remove-shadow-topics {SOURCE}")
     until(lambda: server.call("DELETE", ADMIN + "orders/partitions")[0] == 204, what="the deletion of the source")
