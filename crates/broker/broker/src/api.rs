@@ -47,6 +47,7 @@ pub use policies::{
 pub use pulsar_proto::{Domain, NamespaceName, TopicName};
 pub use replication::{COPY_OVERHEAD_BYTES, Header as ReplicationHeader};
 pub use tenancy::{BookieInfo, BookieRacks};
+pub use tenant_budget::{Account, Charge, CoarseCharge, NO_TENANT, Purpose, ShareExceeded, TenantBudget};
 pub use topics::{
     AccessMode, Ack, AckId, AckIds, AckRequest, CompactionStatus, ConsumerHandle, ConsumerSnapshot, DroppedPublish,
     Expiry, HashRange, InitialPosition, KeySharedMode, KeySharedPolicy, LastMessageId, MigratedClient, NewConsumer,

@@ -32,6 +32,7 @@ use tenancy::{
     ChangedNamespaces, ClusterUrls, Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy, TenancyLimits,
     metadata_error,
 };
+use tenant_budget::TenantBudget;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use topics::stats::QuotaChecks;
 use topics::{
@@ -146,6 +147,7 @@ pub(crate) struct Inner {
     /// Rate limit for the log lines about denied requests.
     pub(crate) denial_log_limit: Mutex<AttemptLimiter>,
     pub(crate) watcher_memory: Arc<WatcherMemory>,
+    memory: TenantBudget,
     /// Held by the one topic list watcher that may use the blocking pool to match its pattern.
     pub(crate) long_search: Arc<tokio::sync::Mutex<()>>,
     shards: Arc<[Arc<Mailbox>]>,
@@ -230,6 +232,8 @@ impl Broker {
             lookups: Semaphore::new(config.max_concurrent_lookups.min(Semaphore::MAX_PERMITS)),
             long_search: Arc::default(),
             watcher_memory: WatcherMemory::new(config.max_publish_buffer_bytes),
+            // The publish buffer is three sixteenths of the limit, and this is the quarter that no cache gets.
+            memory: TenantBudget::new("--memory-limit", config.max_publish_buffer_bytes / 3 * 4),
             settings: RwLock::new(CurrentSettings::at_start(&config, limits)),
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
@@ -419,6 +423,11 @@ impl Broker {
     #[inline]
     pub fn config(&self) -> &BrokerConfig {
         &self.inner.config
+    }
+
+    /// Returns the budget, in bytes, for the state that clients make this broker hold outside its caches and buffers.
+    pub fn memory(&self) -> &TenantBudget {
+        &self.inner.memory
     }
 
     /// Returns the number of shards: the threads that own topics and also serve connections.
