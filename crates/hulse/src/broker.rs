@@ -164,7 +164,7 @@ async fn serve(
     };
     let running = Frontend::open(ports, deployment, serving, &budget, context, || {}, Vec::new).await?;
     if keys.fast_failover {
-        running.broker.enable_fast_failover();
+        running.broker.owners().enable_fast_failover();
     }
     let (memory_limit, probe) = (args.limit.memory_limit.0, machine.usage_probe());
     let load_manager = runtime::spawn(

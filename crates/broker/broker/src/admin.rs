@@ -6,23 +6,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broker_types::{
-    BrokerError, BrokerErrorKind, Bundle, Namespace, is_coordinator_log, is_pending_ack_log, is_system,
-};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, is_system};
 use ledger::ErrorChain;
 use managed_ledger::Position;
 use packages::Packages;
 use policies::{
-    ClusterData, Effective, LeaderBroker, PartitionedTopicMetadata, Policies, ResourceGroup, ResourceQuota, TenantInfo,
+    ClusterData, Effective, IsolationPolicy, LeaderBroker, LocalPolicies, PartitionedTopicMetadata, Policies,
+    ResourceGroup, ResourceQuota, TenantInfo,
 };
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use tenancy::{BookieInfo, BookieRacks};
 use topics::stats::{StatsDetail, TopicInternalStats, TopicStats};
 use topics::{PropertyChanges, TopicRequest};
 
+use crate::catalog::Creation;
 use crate::input_limits::{check_property_key, check_topic_properties};
-use crate::peer_brokers::{ForwardedRequest, peer_url};
-use crate::serving::{Broker, Creation};
+use crate::owners::not_ready;
+use crate::peer_brokers::ForwardedRequest;
+use crate::serving::Broker;
 
 /// Selects which topics a list includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,27 +180,7 @@ impl Broker {
         namespace: &NamespaceName,
         mode: TopicsMode,
     ) -> Result<Vec<TopicName>, BrokerError> {
-        let tenancy = &self.inner().tenancy;
-        let not_found = || BrokerError::new(BrokerErrorKind::NotFound, format!("Namespace not found: {namespace}"));
-        let known = tenancy.namespace(namespace).await?;
-        if known.is_none() && !self.needs_no_creation(namespace) {
-            return Err(not_found());
-        }
-        let mut topics = Vec::new();
-        if mode != TopicsMode::NonPersistent {
-            topics = tenancy.persistent_topics(namespace).await?;
-        }
-        if mode != TopicsMode::Persistent {
-            topics.extend(self.non_persistent_topics(namespace).await);
-        }
-        if known.is_none() && topics.is_empty() {
-            return Err(not_found());
-        }
-        // Operations on all topics of a namespace must skip the transaction logs, except when the namespace is being
-        // deleted.
-        let is_deleted = known.is_some_and(|known| known.policies.deleted);
-        topics.retain(|topic| is_deleted || !is_pending_ack_log(topic) && !is_coordinator_log(topic));
-        Ok(topics)
+        self.inner().catalog.unsorted_topics(namespace, mode).await
     }
 
     /// Lists the full base names of a namespace's partitioned topics, sorted.
@@ -216,22 +197,41 @@ impl Broker {
 
     /// Returns the policies that would be in effect for a topic if it had no topic-level policies.
     pub async fn inherited_policies(&self, topic: &TopicName) -> Result<Effective, BrokerError> {
-        let policies = self.namespace_of(topic).await?.effective_policies(&self.settings().policies());
+        let policies = self.inner().catalog.namespace_of(topic).await?.effective_policies(&self.settings().policies());
         Ok(if is_system(topic) { policies.of_system_topic() } else { policies })
     }
 
     /// Returns whether a topic of that name exists: partitioned, stored or open.
     pub async fn topic_exists(&self, topic: &TopicName) -> Result<bool, BrokerError> {
         let tenancy = &self.inner().tenancy;
-        Ok(tenancy.partitioned(topic).await?.is_some() || self.is_stored_or_open(topic).await?)
+        Ok(tenancy.partitioned(topic).await?.is_some() || self.inner().catalog.is_stored_or_open(topic).await?)
     }
 
     /// Creates a non-partitioned topic. Fails with `AlreadyExists` if any topic has that name, or with `TopicNotFound`
     /// if the namespace does not exist.
     pub async fn create_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        self.namespace_for_new_topic(topic).await?;
+        self.inner().catalog.namespace_for_new_topic(topic).await?;
         self.check_topic_name_unused(topic).await?;
         self.ask_topic(topic, Creation::Always, |reply| TopicRequest::Touch { reply }).await
+    }
+
+    /// Creates a non-partitioned topic whose `properties` name a source. It fails like [`Self::create_topic`].
+    ///
+    /// The topic must never be open as an ordinary one. Its cursors would get positions in a ledger that is newer than
+    /// the source's, and the shadow would take everything before those for announced.
+    pub async fn create_shadow_topic(
+        &self,
+        topic: &TopicName,
+        properties: BTreeMap<String, String>,
+    ) -> Result<(), BrokerError> {
+        self.inner().catalog.namespace_for_new_topic(topic).await?;
+        self.check_topic_name_unused(topic).await?;
+        // Without the node, opening fails with the reason why the topic may not be created.
+        let may_create = self.inner().router.grant(topic, Creation::Always).await?.create;
+        if may_create && !self.inner().tenancy.create_stored(topic, properties).await? {
+            return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
+        }
+        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await
     }
 
     pub(super) async fn check_topic_name_unused(&self, topic: &TopicName) -> Result<(), BrokerError> {
@@ -318,8 +318,7 @@ impl Broker {
 
     /// Returns the state of a topic's ledgers and cursors, asking the owning broker if necessary.
     pub async fn topic_internal_stats(&self, topic: &TopicName) -> Result<TopicInternalStats, BrokerError> {
-        let here = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await;
-        self.or_forward(topic, here.map(|stats| *stats), || ForwardedRequest::InternalStats).await
+        self.inner().router.topic_internal_stats(topic).await
     }
 
     /// Adds each ledger's metadata (the bookies that store it) to `stats`. Ledgers that were deleted in the meantime
@@ -334,62 +333,16 @@ impl Broker {
         Ok(())
     }
 
-    /// Unloads all bundles of a namespace. Their topics are closed, and reopen on whichever broker their clients reach.
-    /// Fails with `NotFound`.
-    pub async fn unload_namespace(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
-        let known = self.existing_namespace(namespace).await?;
-        for bundle in known.bundles.all(namespace.as_str()) {
-            match (self.live_owner(&bundle).await?, self.inner().peers.get()) {
-                (Some(other), Some(peers)) => {
-                    let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
-                    peers.unload_bundle(url, namespace, &bundle.range()).await?;
-                }
-                _ => self.release_bundle(&bundle).await,
-            }
-        }
-        Ok(())
-    }
-
-    /// Unloads one bundle, given as `0xlow_0xhigh`. Fails with `InvalidArgument` if the range is not a bundle, or with
-    /// `ServiceNotReady` if another broker owns it.
-    pub async fn unload_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<(), BrokerError> {
-        let bundle = self.own_bundle(namespace, range).await?;
-        self.release_bundle(&bundle).await;
-        Ok(())
-    }
-
     /// Finds a bundle by its range. Fails with `NotFound` if the namespace does not exist, or with `InvalidArgument` if
     /// the range is not a bundle.
     pub async fn bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
-        let found = self.existing_namespace(namespace).await?.bundles.named(namespace.as_str(), range);
-        found
-            .ok_or_else(|| BrokerError::new(BrokerErrorKind::InvalidArgument, format!("Invalid bundle range: {range}")))
-    }
-
-    /// Like [`Self::bundle`], but fails if another broker owns the bundle.
-    pub(crate) async fn own_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
-        let bundle = self.bundle(namespace, range).await?;
-        match self.live_owner(&bundle).await? {
-            Some(other) => {
-                let message = format!("bundle {bundle} is served by another broker");
-                Err(BrokerError::served_elsewhere(message, other.web_address()))
-            }
-            None => Ok(bundle),
-        }
-    }
-
-    pub(crate) async fn existing_namespace(&self, namespace: &NamespaceName) -> Result<Arc<Namespace>, BrokerError> {
-        match self.inner().tenancy.namespace(namespace).await? {
-            Some(known) => Ok(known),
-            None => Err(BrokerError::new(BrokerErrorKind::NotFound, "Namespace does not exist")),
-        }
+        self.inner().catalog.bundle(namespace, range).await
     }
 
     /// Returns the hash range of a topic's bundle as `0xlow_0xhigh`. Fails with `TopicNotFound` if the namespace does
     /// not exist.
     pub async fn bundle_of(&self, topic: &TopicName) -> Result<String, BrokerError> {
-        let namespace = self.namespace_of(topic).await?;
-        Ok(namespace.bundles.of(topic.namespace_str(), topic.bundle_hash()).range())
+        self.inner().catalog.bundle_of(topic).await
     }
 
     /// Returns the bundles that this broker owns now, as `tenant/namespace/0xlow_0xhigh`, sorted.
@@ -430,5 +383,60 @@ impl Broker {
     /// Removes a bookie's rack assignment. Returns false if it had none.
     pub async fn remove_rack(&self, bookie: &str) -> Result<bool, BrokerError> {
         self.inner().tenancy.set_rack(bookie, None).await
+    }
+
+    /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound` if the namespace
+    /// does not exist.
+    pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
+        Ok(self.inner().catalog.existing_namespace(namespace).await?.local.clone())
+    }
+
+    /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` if the
+    /// namespace does not exist.
+    pub async fn update_local_policies(
+        &self,
+        namespace: &NamespaceName,
+        change: impl Fn(&mut LocalPolicies) + Sync,
+    ) -> Result<(), BrokerError> {
+        self.inner().catalog.existing_namespace(namespace).await?;
+        let change = |local: &mut LocalPolicies| {
+            change(local);
+            Ok(())
+        };
+        self.inner().tenancy.update_local_policies(namespace, &change).await
+    }
+
+    /// Stores an isolation policy and unloads the namespaces in its unload scope. Fails with `InvalidArgument` if the
+    /// policy is invalid.
+    pub async fn set_isolation_policy(
+        &self,
+        cluster: &str,
+        name: &str,
+        policy: &IsolationPolicy,
+    ) -> Result<(), BrokerError> {
+        let moved = self.inner().placement.store_isolation_policy(cluster, name, policy).await?;
+        let mut not_unloaded = Vec::new();
+        for namespace in &moved {
+            let failed = self
+                .inner()
+                .bundle_moves
+                .unload_namespace(namespace)
+                .await
+                .err()
+                .filter(|error| error.kind != BrokerErrorKind::NotFound);
+            not_unloaded.extend(failed.map(|error| format!("{namespace} ({error})")));
+        }
+        if not_unloaded.is_empty() {
+            return Ok(());
+        }
+        Err(not_ready(format!(
+            "the policy is stored, but these namespaces have yet to be unloaded: {}",
+            not_unloaded.join(", ")
+        )))
+    }
+
+    /// Returns the policies that are in effect for the topic.
+    pub async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
+        self.inner().followed.effective_policies(topic).await
     }
 }

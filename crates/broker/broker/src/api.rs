@@ -2,29 +2,33 @@
 //! of the results. It contains no command frames and no HTTP.
 
 pub use crate::admin::TopicsMode;
+pub use crate::backlog_quotas::BacklogQuotaChecker;
+pub use crate::bookie_cluster::BookieCluster;
 pub use crate::delayed_messages::DelayedPage;
 pub use crate::deletion::{DeleteNodes, Deleted, DeletingNodes, Deletion, Deletions, DeletionsOf};
 pub use crate::fetching::{read_chunks, search_from};
 pub use crate::input_limits::{MAX_BATCH_MESSAGES, check_topic_properties};
-pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManagerStats};
-pub use crate::migration::MigratingTopic;
-pub use crate::owners::BundleOwners;
+pub use crate::load_manager::{DecisionCount, HostSample, LoadExplanation, LoadManager, LoadManagerStats, Rebalancer};
+pub use crate::migration::{MigratingTopic, Migration};
+pub use crate::moves::{BundleMoves, SplitPoint};
+pub use crate::owners::{BundleOwners, Owners};
 pub use crate::peer_brokers::{ForwardedRequest, LeaderAnswer, PeerBrokers, peer_url};
 pub use crate::permission_checks::{AuthorizationError, Resource};
-pub use crate::placement::Isolation;
+pub use crate::placement::{Isolation, Placement};
 pub use crate::publishing::{Producer, PublishHeader, PublishRefusal, ValidPublish, shared_producer};
-pub use crate::replication::parse_shadow_source;
+pub use crate::replication::{Replication, parse_shadow_source};
+pub use crate::schema_checks::TopicSchemas;
 pub use crate::serving::{Broker, Lookup};
 pub use crate::session::{Access, Consumer, Grant, InternalSession, Session};
-pub use crate::splitting::SplitPoint;
-pub use crate::stats_collection::{TopicBatch, TopicGroup};
+pub use crate::stats_collection::{StatsCollector, TopicBatch, TopicGroup};
 pub use crate::stored_message::StoredMessage;
 pub use crate::subscriptions::ResetTo;
 pub use crate::system_log::{LogRecord, SystemLog};
-pub use crate::tiered_storage::Orphans;
+pub use crate::tiered_storage::{Orphans, TieredStorage};
 pub use crate::topic_list::{TopicListChange, TopicPattern, TopicWatcher, WatcherEnd};
+pub use crate::topic_policies::TopicPolicyStore;
 pub use crate::transactions::{
-    ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, coordinators_topic,
+    ActiveTransaction, CoordinatorError, CoordinatorStats, ExternalCoordinator, Transactions, coordinators_topic,
 };
 pub use broker_types::{
     BrokerError, BrokerErrorKind, Bundle, REST_PRODUCER, Schema, SchemaCompatibility, SchemaLocation, SchemaType,

@@ -5,15 +5,16 @@ use broker_types::BrokerError;
 use pulsar_proto::TopicName;
 use topics::{CompactionStatus, TopicRequest};
 
+use crate::catalog::Creation;
 use crate::peer_brokers::ForwardedRequest;
-use crate::serving::{Broker, Creation};
+use crate::serving::Broker;
 
 impl Broker {
     /// Starts compacting a topic, or each partition of a partitioned topic. Fails with `AlreadyExists` while a
     /// compaction is running.
     pub async fn compact_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Compact { reply }).await;
             error = error.or(self.or_forward(&part, here, || ForwardedRequest::Compact).await.err());
         }

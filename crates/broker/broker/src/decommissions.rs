@@ -7,9 +7,9 @@ use bookkeeper_proto::{BookieId, LedgersRoot};
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 
-use crate::serving::Broker;
+use crate::bookie_cluster::BookieCluster;
 
-impl Broker {
+impl BookieCluster {
     /// Finds out how many ledgers still need a bookie, and what keeps them from being copied. This reads the metadata
     /// of all ledgers. Fails with `NotFound` unless the bookie has joined the cluster.
     pub async fn survey_decommission(&self, bookie: &str) -> Result<Survey, BrokerError> {
@@ -20,11 +20,6 @@ impl Broker {
     /// that are left. Fails with `PreconditionFailed` if they cannot all be copied.
     pub async fn advance_decommission(&self, bookie: &str) -> Result<usize, BrokerError> {
         self.decommission_of(bookie).await?.advance().await.map_err(broker_error)
-    }
-
-    /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
-    pub fn default_ensemble_size(&self) -> usize {
-        self.inner().ledgers.quorums().ensemble()
     }
 
     async fn decommission_of(&self, bookie: &str) -> Result<Decommission, BrokerError> {

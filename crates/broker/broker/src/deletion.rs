@@ -24,9 +24,12 @@ use tokio::time::timeout;
 use topics::{ClosedTopic, InactiveTopicDeletion, TopicRequest};
 use tracing::warn;
 
-pub use self::notices::{Deletion, Deletions, DeletionsOf};
+use crate::catalog::Creation;
 use crate::peer_brokers::ForwardedRequest;
-use crate::serving::{Broker, Creation};
+use crate::serving::Broker;
+
+pub(crate) use self::ledgers::delete_leftover_ledgers;
+pub use self::notices::{Deletion, Deletions, DeletionsOf};
 
 /// The number of inactive topics that are deleted at once.
 const CONCURRENT_DELETIONS: usize = 256;
@@ -113,7 +116,7 @@ impl Broker {
         let mut has_policies = false;
         if !topic.is_partition() {
             self.delete_own_schema(topic).await?;
-            has_policies = !matches!(timeout(POLICIES_TIMEOUT, self.drop_topic_policies(topic)).await, Ok(Ok(())));
+            has_policies = !matches!(timeout(POLICIES_TIMEOUT, self.drop_grants_and_policies(topic)).await, Ok(Ok(())));
         }
         closed.delete().await?;
         if let Some(record) = record {
@@ -130,15 +133,21 @@ impl Broker {
     pub(crate) async fn delete_own_schema(&self, topic: &TopicName) -> Result<(), BrokerError> {
         if !topic.is_persistent()
             && let Ok(stored) = TopicName::of(Domain::Persistent, &topic.namespace(), topic.local_name())
-            && (self.is_stored_or_open(&stored).await? || self.partitioned_metadata(&stored).await?.is_some())
+            && (self.inner().catalog.is_stored_or_open(&stored).await?
+                || self.partitioned_metadata(&stored).await?.is_some())
         {
             return Ok(());
         }
-        self.delete_schema(topic, true).await.map(drop)
+        self.inner().topic_schemas.delete_schema(topic, true).await.map(drop)
+    }
+
+    async fn drop_grants_and_policies(&self, topic: &TopicName) -> Result<(), BrokerError> {
+        self.drop_grants(topic).await?;
+        self.inner().topic_policy_store.drop_topic_policies(topic).await
     }
 
     pub(crate) async fn drop_topic_policies_or_warn(&self, topic: &TopicName) {
-        if let Err(error) = self.drop_topic_policies(topic).await {
+        if let Err(error) = self.drop_grants_and_policies(topic).await {
             warn!(%topic, %error, "cannot delete the policies of a deleted topic: a new topic of the same name will inherit them");
         }
     }

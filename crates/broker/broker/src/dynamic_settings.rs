@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, SharedLimits};
+use parking_lot::RwLock;
 use runtime::TaskKind;
 use topics::Command;
 
@@ -24,9 +25,21 @@ pub struct DynamicSettings {
     pub configure: Configure,
 }
 
-/// The settings that are currently in effect.
-pub(crate) struct CurrentSettings {
-    pub config: Arc<BrokerConfig>,
+/// The configuration that is in effect, which the parts of the broker read.
+pub(crate) struct Settings(RwLock<CurrentSettings>);
+
+impl Settings {
+    pub(crate) fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
+        Self(RwLock::new(CurrentSettings::at_start(config, limits)))
+    }
+
+    pub(crate) fn current(&self) -> Arc<BrokerConfig> {
+        self.0.read().config.clone()
+    }
+}
+
+struct CurrentSettings {
+    config: Arc<BrokerConfig>,
     /// The overrides from which `config` was built.
     overrides: SettingOverrides,
     /// The broker-wide publish and dispatch rate limiters.
@@ -34,7 +47,7 @@ pub(crate) struct CurrentSettings {
 }
 
 impl CurrentSettings {
-    pub(crate) fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
+    fn at_start(config: &BrokerConfig, limits: SharedLimits) -> Self {
         Self { config: Arc::new(config.clone()), overrides: SettingOverrides::new(), limits }
     }
 
@@ -74,7 +87,7 @@ const RELOAD_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(3
 impl Broker {
     /// Returns the current settings. Those that cannot change at run time are also in [`Self::config`].
     pub fn settings(&self) -> Arc<BrokerConfig> {
-        self.inner().settings.read().config.clone()
+        self.inner().settings.current()
     }
 
     /// Applies the stored overrides and keeps applying later changes. Call this once, before the listeners start.
@@ -109,20 +122,24 @@ impl Broker {
         let (config, changes) =
             dynamic.apply(&stored).map_err(|why| BrokerError::new(BrokerErrorKind::InvalidArgument, why))?;
         {
-            let mut current = self.inner().settings.write();
+            let mut current = self.inner().settings.0.write();
             if current.overrides == changes {
                 return Ok(());
             }
             tracing::info!(?changes, "settings changed");
-            current.change(config.clone(), changes, self.all_shards().len());
+            current.change(config.clone(), changes, self.inner().shards.all().len());
             // This is posted under the lock so that all shards end up with the same limits.
             let shared = &current.limits;
-            self.all_shards().iter().for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
+            self.inner()
+                .shards
+                .all()
+                .iter()
+                .for_each(|shard| shard.post(Command::Settings(config.clone(), shared.clone())));
         }
         self.inner().tenancy.set_limits(limits(&config));
         self.inner().permission_changes.send_replace(());
         // The settings apply wherever no policy overrides them, so the effective policies may have changed.
-        self.push_namespace_policies(&self.inner().followed.names()).await
+        self.inner().topic_policy_store.push_all().await
     }
 
     /// Returns the keys that this broker can change at run time.
@@ -137,7 +154,7 @@ impl Broker {
 
     /// Returns the overrides that are in effect on this broker.
     pub fn overrides_in_effect(&self) -> SettingOverrides {
-        self.inner().settings.read().overrides.clone()
+        self.inner().settings.0.read().overrides.clone()
     }
 
     /// Overrides a setting on all brokers. A `value` of `None` restores each broker's own configured value.

@@ -11,8 +11,9 @@ use topics::{
     TopicRequest, unpinned,
 };
 
+use crate::catalog::Creation;
 use crate::publishing::ValidPublish;
-use crate::serving::{Broker, Creation};
+use crate::serving::Broker;
 use crate::session::{Access, Session};
 
 /// The search for the chunks of a message reads at most this many times the limit of the message.
@@ -34,7 +35,8 @@ impl Session {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, format!("topic {topic} holds no messages")));
         }
         let broker = self.broker();
-        broker.check_served_here(topic, &*broker.namespace_of(topic).await?)?;
+        let catalog = &broker.inner().catalog;
+        catalog.check_served_here(topic, &*catalog.namespace_of(topic).await?)?;
         let opened = broker.ask_topic(topic, Creation::Never, |reply| TopicRequest::OpenLog { reply }).await?;
         Ok(opened.into_handle(broker.inner().storage.clone()).while_allowed(move || !grant.is_revoked()))
     }

@@ -5,7 +5,7 @@ use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::TopicName;
 use topics::RESERVED_PROPERTY_PREFIX;
 
-use crate::serving::Broker;
+use crate::dynamic_settings::Settings;
 
 pub use topics::MAX_BATCH_MESSAGES;
 
@@ -22,14 +22,14 @@ const MAX_PROPERTIES_BYTES: usize = 512 << 10;
 /// What storing a property takes in addition to its key and value.
 const PROPERTY_OVERHEAD_BYTES: usize = 16;
 
-impl Broker {
+impl Settings {
     /// Returns the most partitions that a topic may be given.
     pub(crate) fn max_partitions(&self) -> u32 {
-        self.settings().max_partitions_per_topic.unwrap_or(DEFAULT_MAX_PARTITIONS)
+        self.current().max_partitions_per_topic.unwrap_or(DEFAULT_MAX_PARTITIONS)
     }
 
     /// Fails with `InvalidArgument` unless a topic may be given this number of partitions.
-    pub fn check_partitions(&self, partitions: u32) -> Result<(), BrokerError> {
+    pub(crate) fn check_partitions(&self, partitions: u32) -> Result<(), BrokerError> {
         let message = match self.max_partitions() {
             _ if partitions == 0 => "Number of partitions should be more than 0".to_owned(),
             max if partitions > max => format!("Number of partitions should be less than or equal to {max}"),
@@ -40,7 +40,7 @@ impl Broker {
 
     /// Returns the names of a topic's `count` partitions. Fails with `PreconditionFailed` if there are too many to go
     /// through.
-    pub fn partition_names(&self, topic: &TopicName, count: u32) -> Result<Vec<TopicName>, BrokerError> {
+    pub(crate) fn partition_names(&self, topic: &TopicName, count: u32) -> Result<Vec<TopicName>, BrokerError> {
         let max = self.max_partitions().max(MAX_VISITED_PARTITIONS);
         if count > max {
             let message = format!(

@@ -1,25 +1,38 @@
 //! A running broker: the API that listeners call, and its implementation.
 //!
 //! This crate contains [`Broker`], which finds or becomes the owner of a topic and routes requests to the topic's shard
-//! (the thread that serves it). It also handles partitioned topics, topic lists, schema checks, topic-level policies
-//! and transaction coordinators. It must not depend on command frames, HTTP, a bookie's storage or files.
+//! (the thread that serves it). It must not depend on command frames, HTTP, a bookie's storage or files.
 //!
-//! Read [`api`] (everything that listeners may call) first, then `serving`. The tests in `tests/end_to_end/` go through
-//! that API.
+//! The broker is assembled from parts that own their state. A part uses only parts of earlier rows, or earlier ones of
+//! its own row, and never the broker:
+//!
+//! | Subject | Parts |
+//! |---|---|
+//! | shared resources | `Settings`, `Shards`, `PeerClient`, `Registration` |
+//! | what exists, and under which policies | `Catalog`, `FollowedNamespaces`, `Placement`, `StatsCollector` |
+//! | which broker serves a bundle | `LoadManager`, `Owners`, `BundleMoves`, `Rebalancer` |
+//! | reaching a topic | `TopicRouter`, `TopicSchemas`, `TopicClients`, `EventPublisher` |
+//! | features | `TopicPolicyStore`, `Transactions`, `Replication`, `Migration`, `TieredStorage`, `BacklogQuotaChecker`, `BookieCluster` |
+//!
+//! Read [`api`] (everything that listeners may call) first, then `serving` and `parts`. The tests in `tests/end_to_end/`
+//! go through that API.
 //!
 //! **Invariant:** listeners produce and consume only through a [`api::Session`], call [`Broker::authorize`] before they
 //! pass any other request on, and refuse a request that cannot be decided.
 //!
 //! | To change | start in |
 //! |---|---|
-//! | which broker takes a bundle, or how one is split | `placement::rules`, `placement`, `splitting` |
+//! | which topics exist or may be created | `catalog` |
+//! | what a shard is given to open a topic | `routing` |
+//! | which broker takes a bundle | `placement`, `load_manager::choosing`, `owners::assigning` |
+//! | how a bundle is split | `moves::splitting` |
 //! | load reports, the leader's moves and splits | `load_manager`; the decisions are in the `load-balancer` crate |
 //! | how the owner of a bundle is found, and when a lookup waits | `owners`, `probing` |
-//! | how a bundle goes to another broker, also when this one stops | `handover` |
+//! | how a bundle goes to another broker, also when this one stops | `moves::handover` |
 //! | where producers and consumers are sent when their topic moves | `moves` |
 //! | what happens when a permission is revoked | `session` |
 //! | the checks on every published message | `publishing` |
-//! | requests to other brokers | `peer_brokers` |
+//! | requests to other brokers | `peer_brokers`, `peer_client` |
 //! | settings that change at run time | `dynamic_settings` |
 //! | migration to another cluster | `migration` |
 //! | connections to other clusters | `replication` |
@@ -40,15 +53,16 @@
 pub mod api;
 
 mod admin;
+mod attaching;
 mod backlog_quotas;
-mod cluster_nodes;
+mod bookie_cluster;
+mod catalog;
 mod compaction;
 mod decommissions;
 mod delayed_messages;
 mod deletion;
 mod dynamic_settings;
 mod fetching;
-mod handover;
 mod input_limits;
 mod load_manager;
 mod migration;
@@ -56,20 +70,24 @@ mod moves;
 mod namespace_deletion;
 mod owners;
 mod partitioned;
+mod parts;
 mod peer_brokers;
+mod peer_client;
 mod permission_checks;
 mod placement;
 mod probing;
 mod publishing;
 mod registration;
 mod replication;
+mod routing;
 mod schema_checks;
 mod serving;
 mod session;
-mod splitting;
+mod shards;
 mod stats_collection;
 mod stored_message;
 mod subscriptions;
+mod system_events;
 mod system_log;
 mod tiered_storage;
 mod topic_list;

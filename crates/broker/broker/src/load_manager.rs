@@ -2,40 +2,63 @@
 //!
 //! Every broker reports its load (`reporting`) and stands for election. The leader reads all reports as they change,
 //! and moves and splits bundles (`leading`). The other brokers read the reports only when they must choose a broker
-//! without the leader. `explaining` shows what the load manager sees and does.
+//! without the leader (`choosing`). `explaining` shows what the load manager sees and does.
 
+mod choosing;
 mod explaining;
 mod leading;
 mod reporting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, WebAddress};
 use leader_election::Role;
 use load_balancer::{Balancer, LoadReport, MODULAR_LOAD_MANAGER, Now};
 use metadata::{Event, MetadataStore, Watch};
 use parking_lot::Mutex;
-use tenancy::metadata_error;
+use tenancy::{OwnershipDriver, Tenancy, metadata_error};
 use tokio::time::Instant;
 
 use self::explaining::Journal;
-use crate::registration::REGISTRATIONS;
-use crate::serving::Broker;
+use crate::catalog::Catalog;
+use crate::dynamic_settings::Settings;
+use crate::parts::Resources;
+use crate::peer_client::PeerClient;
+use crate::placement::Placement;
+use crate::registration::{REGISTRATIONS, Registration};
+use crate::stats_collection::StatsCollector;
 
+pub(crate) use self::choosing::NONE_ALLOWED;
 pub use self::explaining::{DecisionCount, LoadExplanation, LoadManagerStats};
+pub use self::leading::Rebalancer;
 pub use self::reporting::HostSample;
 
 /// The node of the leader among brokers that run Pulsar's extensible load manager. It exists while any of them runs.
 const EXTENSIBLE_LEADER: &str = "/loadbalance/extension/leader";
 
-/// The state of the load manager. It is created on first use, so a standalone broker has none.
-pub(crate) struct LoadManager {
-    pub(crate) balancer: Mutex<Balancer>,
-    pub(crate) journal: Mutex<Journal>,
+/// Measures this broker's load, follows that of the others, and chooses brokers for bundles.
+pub struct LoadManager {
+    /// Created on first use, so a standalone broker has none.
+    view: OnceLock<Box<LoadView>>,
+    config: Arc<BrokerConfig>,
+    settings: Arc<Settings>,
+    tenancy: Arc<Tenancy>,
+    ownership: Arc<OwnershipDriver>,
+    registration: Arc<Registration>,
+    peers: Arc<PeerClient>,
+    catalog: Arc<Catalog>,
+    placement: Arc<Placement>,
+    stats_collector: Arc<StatsCollector>,
+}
+
+/// What this broker knows about the load of the cluster, and what it has decided.
+struct LoadView {
+    balancer: Mutex<Balancer>,
+    journal: Mutex<Journal>,
     /// Until then the leader is not asked, because it did not answer.
-    pub(crate) leader_silent_until: Mutex<Now>,
+    leader_silent_until: Mutex<Now>,
     /// The last measurement of this broker's load, which may be newer than its registration.
     measured: Mutex<Arc<LoadReport>>,
     registrations: tokio::sync::Mutex<Registrations>,
@@ -53,40 +76,80 @@ struct Registrations {
     last_read: u64,
 }
 
-impl LoadManager {
-    pub(crate) fn now(&self) -> Now {
+impl LoadView {
+    fn now(&self) -> Now {
         self.started.elapsed()
     }
 
     /// Returns the admin REST address of a registered broker.
-    pub(crate) fn address_of(&self, broker: &str) -> Option<WebAddress> {
+    fn address_of(&self, broker: &str) -> Option<WebAddress> {
         self.balancer.lock().report(broker).map(|report| web_address(report))
     }
 
     /// Returns the admin REST addresses of the registered brokers, by id.
-    pub(crate) fn addresses(&self) -> BTreeMap<String, WebAddress> {
+    fn addresses(&self) -> BTreeMap<String, WebAddress> {
         self.balancer.lock().reports().map(|(id, report)| (id.to_owned(), web_address(report))).collect()
     }
 }
 
-impl Broker {
-    /// Runs the load manager until the future is dropped. Call this once, after [`Self::set_peer_brokers`]. `probe`
-    /// measures the resources of this process and machine. For a standalone broker it returns at once.
-    pub async fn manage_load(self, probe: impl Fn() -> HostSample + Send + Sync) {
-        let Some(election) = &self.inner().registration.election else { return };
+impl LoadManager {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        placement: &Arc<Placement>,
+        stats_collector: &Arc<StatsCollector>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            view: OnceLock::new(),
+            config: resources.config.clone(),
+            settings: resources.settings.clone(),
+            tenancy: resources.tenancy.clone(),
+            ownership: resources.ownership.clone(),
+            registration: resources.registration.clone(),
+            peers: resources.peers.clone(),
+            catalog: catalog.clone(),
+            placement: placement.clone(),
+            stats_collector: stats_collector.clone(),
+        })
+    }
+
+    /// Stands for election, reports the load and, as the leader, runs the `rebalancer`, until the future is dropped. For
+    /// a standalone broker it returns at once.
+    pub(crate) async fn run(&self, rebalancer: &Rebalancer, probe: impl Fn() -> HostSample + Send + Sync) {
+        let Some(election) = &self.registration.election else { return };
         tokio::join!(
             election.run(),
             self.keep_reporting(probe),
-            self.lead_when_elected(election),
+            rebalancer.lead_when_elected(election),
             self.watch_for_other_load_managers()
         );
     }
 
-    pub(crate) fn load_manager(&self) -> &LoadManager {
-        let registration = &self.inner().registration;
-        self.inner().load_manager.get_or_init(|| {
+    /// Returns the admin REST addresses of the registered brokers, by id.
+    pub(crate) async fn read_addresses(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
+        Ok(self.read_reports().await?.addresses())
+    }
+
+    /// Returns the admin REST address of a broker that was registered when the reports were last read.
+    pub(crate) fn address_of(&self, broker: &str) -> Option<WebAddress> {
+        self.view().address_of(broker)
+    }
+
+    /// Returns the admin REST addresses of the other registered brokers, by id.
+    pub async fn other_brokers(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
+        if self.config.initializes_cluster {
+            return Ok(BTreeMap::new());
+        }
+        let mut addresses = self.read_addresses().await?;
+        addresses.remove(&self.config.broker_id);
+        Ok(addresses)
+    }
+
+    fn view(&self) -> &LoadView {
+        let registration = &self.registration;
+        self.view.get_or_init(|| {
             let changes = registration.store.watch(REGISTRATIONS);
-            Box::new(LoadManager {
+            Box::new(LoadView {
                 balancer: Mutex::default(),
                 journal: Mutex::default(),
                 leader_silent_until: Mutex::default(),
@@ -98,21 +161,21 @@ impl Broker {
         })
     }
 
-    pub(crate) fn role(&self) -> Role {
-        self.inner().registration.election.as_ref().map_or(Role::Unknown, |election| election.role())
+    fn role(&self) -> Role {
+        self.registration.election.as_ref().map_or(Role::Unknown, |election| election.role())
     }
 
     /// Gives the balancer the brokers that are registered now, and the reports that have changed.
-    pub(crate) async fn read_reports(&self) -> Result<&LoadManager, BrokerError> {
-        let (manager, store) = (self.load_manager(), &self.inner().registration.store);
-        let begun_before = manager.reads_begun.load(Ordering::SeqCst);
-        let mut registrations = manager.registrations.lock().await;
+    async fn read_reports(&self) -> Result<&LoadView, BrokerError> {
+        let (view, store) = (self.view(), &self.registration.store);
+        let begun_before = view.reads_begun.load(Ordering::SeqCst);
+        let mut registrations = view.registrations.lock().await;
         // Callers that wait together share the one read that began after their arrival.
         if registrations.last_read > begun_before {
-            return Ok(manager);
+            return Ok(view);
         }
-        let number = manager.reads_begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let ids: BTreeSet<String> = self.inner().tenancy.brokers().await?.into_iter().collect();
+        let number = view.reads_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let ids: BTreeSet<String> = self.tenancy.brokers().await?.into_iter().collect();
         while let Some(change) = registrations.changes.try_next() {
             match change.path().and_then(|path| path.strip_prefix(REGISTRATIONS)?.strip_prefix('/')) {
                 Some(id) => _ = registrations.current.remove(id),
@@ -121,31 +184,32 @@ impl Broker {
             }
         }
         registrations.current.retain(|id| ids.contains(id));
-        let known: Vec<String> = manager.balancer.lock().reports().map(|(id, _)| id.to_owned()).collect();
-        known.iter().filter(|id| !ids.contains(*id)).for_each(|id| manager.balancer.lock().remove_broker(id));
+        let known: Vec<String> = view.balancer.lock().reports().map(|(id, _)| id.to_owned()).collect();
+        known.iter().filter(|id| !ids.contains(*id)).for_each(|id| view.balancer.lock().remove_broker(id));
         for id in &ids - &registrations.current {
             let path = format!("{REGISTRATIONS}/{id}");
             let node = store.get(&path).await.map_err(|error| metadata_error(&path, error))?;
             match node.map(|node| LoadReport::decode(&node.value)) {
-                Some(Ok(report)) => manager.balancer.lock().set_report(&id, Arc::new(report)),
+                Some(Ok(report)) => view.balancer.lock().set_report(&id, Arc::new(report)),
                 Some(Err(error)) => {
                     tracing::warn!(broker = id, %error, "cannot parse the load report of a broker; it gets no bundles");
-                    manager.balancer.lock().remove_broker(&id);
+                    view.balancer.lock().remove_broker(&id);
                 }
                 None => {
-                    manager.balancer.lock().remove_broker(&id);
+                    view.balancer.lock().remove_broker(&id);
                     continue;
                 }
             }
             registrations.current.insert(id);
         }
+        debug_assert!(registrations.last_read < number, "load reports are read by one caller at a time");
         registrations.last_read = number;
-        Ok(manager)
+        Ok(view)
     }
 
     /// Logs an error when a broker with the extensible load manager joins the cluster.
     async fn watch_for_other_load_managers(&self) {
-        let mut changes = self.inner().registration.store.watch(EXTENSIBLE_LEADER);
+        let mut changes = self.registration.store.watch(EXTENSIBLE_LEADER);
         while let Some(change) = changes.next().await {
             if matches!(change, Event::Created { .. }) {
                 tracing::error!(
@@ -183,7 +247,7 @@ pub(crate) async fn check_load_managers(store: &dyn MetadataStore, own_id: &str)
     Ok(())
 }
 
-pub(crate) fn web_address(report: &LoadReport) -> WebAddress {
+fn web_address(report: &LoadReport) -> WebAddress {
     WebAddress { url: report.web_service_url.clone().unwrap_or_default(), url_tls: report.web_service_url_tls.clone() }
 }
 

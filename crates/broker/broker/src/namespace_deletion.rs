@@ -40,10 +40,7 @@ impl Broker {
             check.await?;
             self.delete_topics(namespace, |_| true).await?;
             self.give_up_bundles(namespace).await?;
-            // A schema can be uploaded for a topic that does not exist.
-            for id in self.inner().tenancy.schema_ids(namespace).await? {
-                self.inner().schemas.delete(&id).await?;
-            }
+            self.inner().topic_schemas.delete_all(namespace).await?;
             self.inner().packages.delete_all(namespace).await?;
             self.delete_feature_state(Deleted::Namespace(namespace)).await
         };
@@ -104,7 +101,7 @@ impl Broker {
 
     async fn give_up_bundles(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
         let ownership = &self.inner().ownership;
-        for bundle in self.existing_namespace(namespace).await?.bundles.all(namespace.as_str()) {
+        for bundle in self.inner().catalog.existing_namespace(namespace).await?.bundles.all(namespace.as_str()) {
             match (ownership.other_owner(&bundle).await?, self.inner().peers.get()) {
                 (Some(other), Some(peers)) => {
                     let url = peer_url(&**peers, &other.http_url, other.http_url_tls.as_deref())?;
@@ -123,7 +120,7 @@ impl Broker {
     /// `NotFound`; `InvalidArgument` if the range is not a bundle or the bundle has no owner; `PreconditionFailed`
     /// while it has topics; `ServiceNotReady` if another broker owns it.
     pub async fn delete_bundle(&self, namespace: &NamespaceName, range: &str, force: bool) -> Result<(), BrokerError> {
-        let bundle = self.own_bundle(namespace, range).await?;
+        let bundle = self.inner().owners.own_bundle(namespace, range).await?;
         if !self.owned_bundles().contains(&bundle.to_string()) {
             let message = format!("Failed to find ownership for ServiceUnit:{bundle}");
             return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));

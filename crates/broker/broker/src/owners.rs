@@ -3,18 +3,31 @@
 //! A request for a bundle whose owner is changing is held until the change has ended. An error would send the client
 //! into its backoff, which soon lasts much longer than the change.
 
-use std::sync::Arc;
+mod assigning;
+
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
 use futures_util::future::BoxFuture;
-use pulsar_proto::TopicName;
-use runtime::HashMap;
-use tenancy::{NamespaceEphemeralData, Owner};
+use managed_ledger::Context;
+use pulsar_proto::{NamespaceName, TopicName};
+use runtime::{HashMap, TaskKind};
+use tenancy::{Failover, NamespaceEphemeralData, Owner, OwnershipDriver, Tenancy};
 use tokio::time::{sleep, timeout};
 
+use crate::catalog::Catalog;
+use crate::dynamic_settings::Settings;
+use crate::load_manager::LoadManager;
+use crate::parts::Resources;
 use crate::peer_brokers::peer_url;
-use crate::serving::Broker;
+use crate::peer_client::PeerClient;
+use crate::placement::Placement;
+use crate::probing::TcpProber;
+use crate::shards::Shards;
+use crate::topic_policies::FollowedNamespaces;
 
 /// Timeout for the metadata store, and for each broker that is asked to take a bundle. After it, clients should try
 /// another broker.
@@ -35,7 +48,7 @@ pub(crate) enum BrokerChoice {
 
 /// Tells the present owners of many topics, and reads that of each bundle only once. It assigns no bundle.
 pub struct BundleOwners<'a> {
-    broker: &'a Broker,
+    owners: &'a Owners,
     known: HashMap<Bundle, Option<String>>,
 }
 
@@ -45,13 +58,13 @@ impl BundleOwners<'_> {
     /// # Errors
     /// The namespace does not exist, or the metadata store cannot be read.
     pub async fn owner_of(&mut self, topic: &TopicName) -> Result<Option<String>, BrokerError> {
-        let (ownership, namespace) = (&self.broker.inner().ownership, self.broker.namespace_of(topic).await?);
+        let (ownership, namespace) = (&self.owners.ownership, self.owners.catalog.namespace_of(topic).await?);
         let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
         if let Some(owner) = self.known.get(&bundle) {
             return Ok(owner.clone());
         }
         let owner = if ownership.local_ownership(&bundle)?.is_some() {
-            Some(self.broker.config().broker_id.clone())
+            Some(self.owners.config.broker_id.clone())
         } else {
             // A broker's id is the host and port of its admin REST API.
             let id = |url: &str| url.split_once("://").map_or(url, |(_, id)| id).to_owned();
@@ -62,10 +75,68 @@ impl BundleOwners<'_> {
     }
 }
 
-impl Broker {
+/// Finds the owners of bundles, and acquires bundles for this broker.
+pub struct Owners {
+    /// Set if fast failover is enabled.
+    failover: OnceLock<Arc<Failover>>,
+    /// Set once the broker has begun to hand its bundles over because it is stopping.
+    is_leaving: AtomicBool,
+    config: Arc<BrokerConfig>,
+    settings: Arc<Settings>,
+    storage: Context,
+    tenancy: Arc<Tenancy>,
+    ownership: Arc<OwnershipDriver>,
+    shards: Arc<Shards>,
+    peers: Arc<PeerClient>,
+    catalog: Arc<Catalog>,
+    followed: Arc<FollowedNamespaces>,
+    placement: Arc<Placement>,
+    load_manager: Arc<LoadManager>,
+}
+
+impl Owners {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        followed: &Arc<FollowedNamespaces>,
+        placement: &Arc<Placement>,
+        load_manager: &Arc<LoadManager>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            failover: OnceLock::new(),
+            is_leaving: AtomicBool::new(false),
+            config: resources.config.clone(),
+            settings: resources.settings.clone(),
+            storage: resources.storage.clone(),
+            tenancy: resources.tenancy.clone(),
+            ownership: resources.ownership.clone(),
+            shards: resources.shards.clone(),
+            peers: resources.peers.clone(),
+            catalog: catalog.clone(),
+            followed: followed.clone(),
+            placement: placement.clone(),
+            load_manager: load_manager.clone(),
+        })
+    }
+
+    /// From now on, takes the bundles of a broker whose process has ended without waiting for its metadata session to
+    /// expire.
+    pub fn enable_fast_failover(&self) {
+        self.failover.get_or_init(|| Failover::new(self.ownership.clone(), Box::new(TcpProber)));
+    }
+
+    /// Stops acquiring bundles. Returns false if that had happened before.
+    pub(crate) fn begin_leaving(&self) -> bool {
+        !self.is_leaving.swap(true, Ordering::Relaxed)
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::Relaxed)
+    }
+
     /// Begins to look up owners. The result does not notice later changes, so it is for one request.
     pub fn bundle_owners(&self) -> BundleOwners<'_> {
-        BundleOwners { broker: self, known: HashMap::default() }
+        BundleOwners { owners: self, known: HashMap::default() }
     }
 
     /// Returns the topic's namespace and the owner of its bundle, assigning an owner if there is none.
@@ -79,9 +150,9 @@ impl Broker {
         topic: &TopicName,
         choice: BrokerChoice,
     ) -> Result<(Arc<Namespace>, Owner), BrokerError> {
-        let (ownership, mut retries) = (&self.inner().ownership, 0);
+        let (ownership, mut retries) = (&self.ownership, 0);
         loop {
-            let namespace = self.namespace_of(topic).await?;
+            let namespace = self.catalog.namespace_of(topic).await?;
             let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
             if let Some(owner) = ownership.local_ownership(&bundle)? {
                 return Ok((namespace, owner));
@@ -98,12 +169,12 @@ impl Broker {
             }
             // Bundles of a namespace that is being deleted are released, and a reconnecting client must not make this
             // broker acquire one again.
-            if namespace.policies.deleted && !self.is_stored_or_open(topic).await? {
+            if namespace.policies.deleted && !self.catalog.is_stored_or_open(topic).await? {
                 return Err(broker_types::topic_not_found(topic));
             }
             let owner = ownership.owner(&bundle).await?;
             // A split that this broker learns of after this check is handled by `give_up_split_bundles`.
-            if !self.namespace_of(topic).await?.bundles.is_split(&bundle) {
+            if !self.catalog.namespace_of(topic).await?.bundles.is_split(&bundle) {
                 return Ok((namespace, owner));
             }
             ownership.unload(&bundle).await;
@@ -112,14 +183,13 @@ impl Broker {
 
     /// Waits before another attempt if the bundle has been given an owner since `error`, and otherwise returns it.
     async fn hold(&self, bundle: &Bundle, error: BrokerError, retries: usize) -> Result<(), BrokerError> {
-        let inner = self.inner();
         let Some(delay_ms) = RETRY_DELAYS_MS.get(retries).filter(|_| error.kind == BrokerErrorKind::ServiceNotReady)
         else {
             return Err(error);
         };
         let is_answerable = async {
-            matches!(inner.tenancy.address_of_owner(bundle).await, Ok(Some(_)))
-                || matches!(inner.ownership.next_owner(bundle).await, Ok(Some(_)))
+            matches!(self.tenancy.address_of_owner(bundle).await, Ok(Some(_)))
+                || matches!(self.ownership.next_owner(bundle).await, Ok(Some(_)))
         };
         // A store that has just failed to answer is not given the full time again.
         if !timeout(Duration::from_secs(1), is_answerable).await.unwrap_or(false) {
@@ -139,8 +209,8 @@ impl Broker {
         choice: BrokerChoice,
     ) -> BoxFuture<'a, Result<Option<Arc<NamespaceEphemeralData>>, BrokerError>> {
         Box::pin(async move {
-            let ownership = &self.inner().ownership;
-            if self.config().initializes_cluster || self.is_heartbeat(&topic.namespace()) {
+            let ownership = &self.ownership;
+            if self.config.initializes_cluster || self.catalog.is_heartbeat(&topic.namespace()) {
                 return Ok(None);
             }
             ownership.wait_while_unloading(bundle).await;
@@ -178,7 +248,7 @@ impl Broker {
 
     /// Returns the other broker that owns the bundle now. A bundle whose owner's process has ended is freed.
     pub(crate) async fn live_owner(&self, bundle: &Bundle) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
-        match (self.inner().ownership.other_owner(bundle).await?, self.inner().failover.get()) {
+        match (self.ownership.other_owner(bundle).await?, self.failover.get()) {
             (Some(owner), Some(failover)) => failover.confirm_owner(bundle, owner).await,
             (owner, _) => Ok(owner),
         }
@@ -186,7 +256,7 @@ impl Broker {
 
     /// Asks another broker to acquire the topic's bundle, unless the bundle has an owner.
     pub(crate) async fn ask_to_take_bundle(&self, broker: &WebAddress, topic: &TopicName) -> Result<(), BrokerError> {
-        let peers = self.inner().peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
+        let peers = self.peers.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
         let url = peer_url(&**peers, &broker.url, broker.url_tls.as_deref())?;
         let taken = timeout(PLACEMENT_TIMEOUT, peers.take_bundle(url, topic)).await;
         taken.map_err(|_| not_ready(format!("the broker at {url} does not answer")))?
@@ -198,12 +268,68 @@ impl Broker {
         bundle: &Bundle,
     ) -> Result<Arc<NamespaceEphemeralData>, BrokerError> {
         let changing = || not_ready(format!("the owner of bundle `{bundle}` is changing"));
-        self.inner().ownership.other_owner(bundle).await?.ok_or_else(changing)
+        self.ownership.other_owner(bundle).await?.ok_or_else(changing)
     }
 
     pub(crate) fn is_own_address(&self, address: &WebAddress) -> bool {
-        let config = self.config();
+        let config = &self.config;
         address.url == config.web_service_url && address.url_tls == config.web_service_url_tls
+    }
+
+    /// Returns the redirect error if another broker owns the topic. Never acquires the bundle.
+    pub(crate) async fn redirect_to_owner(&self, topic: &TopicName) -> Result<Option<BrokerError>, BrokerError> {
+        Ok(self.other_owner_of(topic).await?.map(|other| served_elsewhere_error(topic, &other)))
+    }
+
+    pub(crate) async fn other_owner_of(
+        &self,
+        topic: &TopicName,
+    ) -> Result<Option<Arc<NamespaceEphemeralData>>, BrokerError> {
+        // A namespace that does not exist has no owner.
+        let Some(namespace) = self.catalog.served_namespace(&topic.namespace()).await? else { return Ok(None) };
+        let bundle = namespace.bundles.of(topic.namespace_str(), topic.bundle_hash());
+        self.live_owner(&bundle).await
+    }
+
+    /// Finds a bundle by its range. Fails if another broker owns the bundle.
+    pub(crate) async fn own_bundle(&self, namespace: &NamespaceName, range: &str) -> Result<Bundle, BrokerError> {
+        let bundle = self.catalog.bundle(namespace, range).await?;
+        match self.live_owner(&bundle).await? {
+            Some(other) => {
+                let message = format!("bundle {bundle} is served by another broker");
+                Err(BrokerError::served_elsewhere(message, other.web_address()))
+            }
+            None => Ok(bundle),
+        }
+    }
+
+    /// Unloads owned bundles that have been split. A broker that learns of a split late may have acquired the parent
+    /// after its owner released it.
+    pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
+        for bundle in self.ownership.owned_in(name.as_str()) {
+            if self.tenancy.namespace(name).await?.is_some_and(|now| now.bundles.is_split(&bundle)) {
+                let ownership = self.ownership.clone();
+                self.shards.spawn_on(0, TaskKind::Critical("bundle unloading"), move || async move {
+                    ownership.unload(&bundle).await
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Disconnects the clients of a namespace from which this cluster has been removed. Its data is kept.
+    pub(crate) fn stop_serving(&self, name: &NamespaceName, namespace: &Namespace) {
+        let bundles =
+            if self.catalog.is_served_here(namespace) { Vec::new() } else { self.ownership.owned_in(name.as_str()) };
+        if !bundles.is_empty() {
+            tracing::warn!(namespace = %name, "this cluster is not among the namespace's clusters: its topics are not served, and their data is kept until they are deleted");
+        }
+        for bundle in bundles {
+            let ownership = self.ownership.clone();
+            self.shards.spawn_on(0, TaskKind::Critical("bundle unloading"), move || async move {
+                ownership.unload(&bundle).await
+            });
+        }
     }
 }
 
@@ -215,4 +341,9 @@ pub(crate) async fn with_metadata_timeout<T>(
 
 pub(crate) fn not_ready(message: String) -> BrokerError {
     BrokerError::new(BrokerErrorKind::ServiceNotReady, message)
+}
+
+pub(crate) fn served_elsewhere_error(topic: &TopicName, owner: &NamespaceEphemeralData) -> BrokerError {
+    let message = format!("Namespace bundle for topic ({topic}) not served by this instance");
+    BrokerError::served_elsewhere(message, owner.web_address())
 }

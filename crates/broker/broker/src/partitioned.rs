@@ -9,11 +9,23 @@ use topics::stats::{PartitionedInternalStats, PartitionedTopicStats, StatsDetail
 use topics::{Command, MovingTopics, SHADOW_SOURCE, SubscriptionStart, TopicRequest};
 
 use crate::admin::TopicsMode;
+use crate::catalog::Creation;
 use crate::deletion::Deleted;
 use crate::peer_brokers::ForwardedRequest;
-use crate::serving::{Broker, Creation};
+use crate::serving::Broker;
 
 impl Broker {
+    /// Fails with `InvalidArgument` unless a topic may be given this number of partitions.
+    pub fn check_partitions(&self, partitions: u32) -> Result<(), BrokerError> {
+        self.inner().settings.check_partitions(partitions)
+    }
+
+    /// Returns the names of a topic's `count` partitions. Fails with `PreconditionFailed` if there are too many to go
+    /// through.
+    pub fn partition_names(&self, topic: &TopicName, count: u32) -> Result<Vec<TopicName>, BrokerError> {
+        self.inner().settings.partition_names(topic, count)
+    }
+
     /// Returns `None` if there is no partitioned topic of that name. A non-partitioned one may exist.
     pub async fn partitioned_metadata(
         &self,
@@ -29,10 +41,10 @@ impl Broker {
         topic: &TopicName,
         metadata: PartitionedTopicMetadata,
     ) -> Result<(), BrokerError> {
-        let namespace = self.namespace_for_new_topic(topic).await?;
+        let namespace = self.inner().catalog.namespace_for_new_topic(topic).await?;
         self.check_partitions(metadata.partitions)?;
         self.check_topic_name_unused(topic).await?;
-        self.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
+        self.inner().catalog.check_topic_limit_for(topic, &namespace, metadata.partitions).await?;
         if !self.inner().tenancy.create_partitioned(topic, &metadata).await? {
             return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, "This topic already exists"));
         }
@@ -58,7 +70,8 @@ impl Broker {
     /// Returns the number of partitions of a new partitioned topic whose creator names none, and whether the topic may
     /// be auto-created. Fails with `TopicNotFound` if the namespace does not exist.
     pub async fn default_partitions(&self, topic: &TopicName) -> Result<(u32, bool), BrokerError> {
-        let (is_allowed, partitions) = self.auto_creation(&*self.namespace_for_new_topic(topic).await?);
+        let (is_allowed, partitions) =
+            self.inner().catalog.auto_creation(&*self.inner().catalog.namespace_for_new_topic(topic).await?);
         Ok((partitions.unwrap_or(self.settings().default_num_partitions.max(1)), is_allowed))
     }
 
@@ -108,13 +121,13 @@ impl Broker {
         if partitions < current {
             return refuse(format!("Expect partitions {partitions} can't less than current partitions {current}."));
         }
-        let max = self.max_partitions();
+        let max = self.inner().settings.max_partitions();
         if partitions > max {
             return refuse(format!("Expect partitions {partitions} grater than maximum partitions per topic {max}"));
         }
         for index in current..partitions {
             let partition = topic.partition(index);
-            if !force && self.is_stored_or_open(&partition).await? {
+            if !force && self.inner().catalog.is_stored_or_open(&partition).await? {
                 let message = format!(
                     "Already have non partition topic {partition} which contains partition suffix '-partition-' and end with \
                      numeric value smaller than the new number of partition. Update of partitioned topic {topic} could cause \
@@ -188,7 +201,7 @@ impl Broker {
         }
         // Since the first attempt, a client may have created a non-partitioned topic of this name. The schema and
         // policies then belong to that topic.
-        if !self.is_stored_or_open(topic).await? {
+        if !self.inner().catalog.is_stored_or_open(topic).await? {
             self.delete_feature_state(Deleted::Topic(topic)).await?;
             self.delete_own_schema(topic).await?;
             self.drop_topic_policies_or_warn(topic).await;
@@ -199,7 +212,7 @@ impl Broker {
     /// Closes the topic, or all its partitions, and disconnects their clients, which reconnect and reopen them. Fails
     /// with `TopicNotFound`.
     pub async fn unload_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let here = self.unload_part(&part).await;
             self.or_forward(&part, here, || ForwardedRequest::Unload).await?;
         }
@@ -207,18 +220,18 @@ impl Broker {
     }
 
     async fn unload_part(&self, part: &TopicName) -> Result<(), BrokerError> {
-        if let Some(other) = self.redirect_to_owner(part).await? {
+        if let Some(other) = self.inner().owners.redirect_to_owner(part).await? {
             return Err(other);
         }
         let (reply, answer) = oneshot::channel();
-        let _move = self.begin_move(MovingTopics::Topic(part.clone()));
-        self.shard_of(part).post(Command::Unload { topic: part.clone(), reply });
+        let _move = self.inner().bundle_moves.begin_move(MovingTopics::Topic(part.clone()));
+        self.inner().shards.of(part).post(Command::Unload { topic: part.clone(), reply });
         answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
     }
 
     /// Returns the statistics of a partition, or empty ones if it does not exist yet.
     async fn partition_stats(&self, partition: &TopicName, detail: StatsDetail) -> Result<TopicStats, BrokerError> {
-        if !self.is_stored_or_open(partition).await? {
+        if !self.inner().catalog.is_stored_or_open(partition).await? {
             return Ok(TopicStats::default());
         }
         match self.topic_stats_with(partition, detail).await {
@@ -253,7 +266,7 @@ impl Broker {
         let Some(metadata) = self.partitioned_metadata(topic).await? else { return Err(topic_not_found(topic)) };
         let mut all = PartitionedInternalStats::default();
         for partition in self.partition_names(topic, metadata.partitions)? {
-            if self.is_stored_or_open(&partition).await? {
+            if self.inner().catalog.is_stored_or_open(&partition).await? {
                 all.partitions.insert(partition.to_string(), self.topic_internal_stats(&partition).await?);
             }
         }

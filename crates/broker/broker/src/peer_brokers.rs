@@ -137,15 +137,7 @@ impl Broker {
         here: Result<T, BrokerError>,
         request: impl FnOnce() -> ForwardedRequest,
     ) -> Result<T, BrokerError> {
-        let (Err(BrokerError { redirect_to: Some(there), .. }), Some(peers)) = (&here, self.inner().peers.get()) else {
-            return here;
-        };
-        let url = peer_url(&**peers, &there.url, there.url_tls.as_deref())?;
-        let answer = peers.send(url, topic, &request()).await?;
-        serde_json::from_value(answer).map_err(|error| {
-            let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
-            BrokerError::new(BrokerErrorKind::Unknown, message)
-        })
+        self.inner().peers.or_forward(topic, here, request).await
     }
 }
 

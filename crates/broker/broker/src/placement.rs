@@ -1,26 +1,79 @@
-//! Chooses the broker for a bundle (a hash range of a namespace's topics) that has no owner.
+//! Finds the brokers that may own a bundle (a hash range of a namespace's topics).
 //!
 //! Isolation policies (which reserve brokers for namespaces) and anti-affinity groups (namespaces that should be on
-//! different brokers) give the candidates, and `choice` picks one by load. The broker that received the request asks
-//! that broker to take the bundle, so that the client is always given an actual owner.
+//! different brokers) give the candidates. The load manager picks one of them.
 
-mod choice;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
-use policies::{FailureDomain, IsolationPolicies, IsolationPolicy, LocalPolicies};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, Bundle, WebAddress};
+use parking_lot::Mutex;
+use policies::{FailureDomain, IsolationPolicies, IsolationPolicy};
 use pulsar_proto::NamespaceName;
+use tenancy::Tenancy;
 
 use self::rules::{AntiAffinityLoad, Patterns, Rule};
-use crate::owners::{not_ready, with_metadata_timeout};
-use crate::serving::Broker;
+use crate::owners::with_metadata_timeout;
+use crate::parts::Resources;
 
 pub use self::rules::Isolation;
 
-impl Broker {
+/// The isolation policies, failure domains and anti-affinity groups that restrict where a bundle may be placed.
+pub struct Placement {
+    /// The isolation policies that were read last, and their compiled form.
+    isolation: Mutex<Option<(IsolationPolicies, Arc<Isolation>)>>,
+    config: Arc<BrokerConfig>,
+    tenancy: Arc<Tenancy>,
+}
+
+impl Placement {
+    pub(crate) fn new(resources: &Resources) -> Arc<Self> {
+        Arc::new(Self {
+            isolation: Mutex::default(),
+            config: resources.config.clone(),
+            tenancy: resources.tenancy.clone(),
+        })
+    }
+
+    /// Returns those of `brokers` that the isolation policies allow, that are not `excluded`, and that are farthest
+    /// from the other namespaces of the anti-affinity `group`.
+    pub(crate) async fn best_brokers<'b>(
+        &self,
+        namespace: &NamespaceName,
+        group: Option<&str>,
+        isolation: &Isolation,
+        brokers: &'b BTreeMap<String, WebAddress>,
+        excluded: &[String],
+    ) -> Result<Vec<&'b str>, BrokerError> {
+        let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
+        let is_left = |id: &&str| !excluded.iter().any(|other| other == id);
+        let mut allowed = isolation.allowed(namespace.as_str(), &running);
+        allowed.retain(is_left);
+        if allowed.is_empty() {
+            // The secondary brokers stand in for primary ones that are registered but cannot be used.
+            allowed = isolation.allowed(namespace.as_str(), &running.into_iter().filter(is_left).collect::<Vec<_>>());
+        }
+        if let Some(group) = group {
+            let load = self.anti_affinity_load(namespace, group, brokers).await?;
+            let fewest = allowed.iter().map(|id| load.count_near(id)).min();
+            allowed.retain(|id| Some(load.count_near(id)) == fewest);
+        }
+        Ok(allowed)
+    }
+
+    /// Returns whether the isolation policies let this broker own the bundle.
+    pub(crate) async fn is_allowed_here(&self, bundle: &Bundle) -> Result<bool, BrokerError> {
+        let (isolation, own_id) = (self.isolation().await?, self.config.broker_id.as_str());
+        if isolation.0.is_empty() {
+            return Ok(true);
+        }
+        let registered = with_metadata_timeout(self.tenancy.brokers()).await?;
+        let others = registered.iter().map(String::as_str).filter(|id| *id != own_id);
+        Ok(isolation.allowed(bundle.namespace(), &others.chain([own_id]).collect::<Vec<_>>()).contains(&own_id))
+    }
+
     /// Collects the brokers that own bundles of the namespaces in the anti-affinity `group`, except the namespace
     /// `excluded`.
     async fn anti_affinity_load(
@@ -29,7 +82,7 @@ impl Broker {
         group: &str,
         brokers: &BTreeMap<String, WebAddress>,
     ) -> Result<AntiAffinityLoad, BrokerError> {
-        let (tenancy, mut load) = (&self.inner().tenancy, AntiAffinityLoad::default());
+        let (tenancy, mut load) = (&self.tenancy, AntiAffinityLoad::default());
         for name in tenancy.all_namespaces().await? {
             let Some(other) = tenancy.namespace(&name).await? else { continue };
             if name == *excluded || other.local.anti_affinity_group().as_deref() != Some(group) {
@@ -42,8 +95,8 @@ impl Broker {
             }
             load.owners.extend(owners);
         }
-        if self.config().failure_domains {
-            load.domains = tenancy.failure_domains(&self.config().cluster).await?;
+        if self.config.failure_domains {
+            load.domains = tenancy.failure_domains(&self.config.cluster).await?;
         }
         Ok(load)
     }
@@ -52,8 +105,8 @@ impl Broker {
     /// read last are used.
     pub async fn isolation(&self) -> Result<Arc<Isolation>, BrokerError> {
         let read =
-            with_metadata_timeout(self.isolation_policies(&self.config().cluster)).await.map(Option::unwrap_or_default);
-        let mut last = self.inner().isolation.lock();
+            with_metadata_timeout(self.isolation_policies(&self.config.cluster)).await.map(Option::unwrap_or_default);
+        let mut last = self.isolation.lock();
         if let Some((stored, isolation)) = &*last
             && read.as_ref().ok().is_none_or(|now| now == stored)
         {
@@ -70,52 +123,41 @@ impl Broker {
 
     /// Returns a cluster's namespace isolation policies, or `None` if it has never had any.
     pub async fn isolation_policies(&self, cluster: &str) -> Result<Option<IsolationPolicies>, BrokerError> {
-        self.inner().tenancy.isolation_policies(cluster).await
+        self.tenancy.isolation_policies(cluster).await
     }
 
-    /// Stores an isolation policy and unloads the namespaces in its unload scope. Fails with `InvalidArgument` if the
-    /// policy is invalid.
-    pub async fn set_isolation_policy(
+    /// Stores an isolation policy, and returns the namespaces in its unload scope.
+    pub(crate) async fn store_isolation_policy(
         &self,
         cluster: &str,
         name: &str,
         policy: &IsolationPolicy,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<Vec<NamespaceName>, BrokerError> {
         Rule::new(name, policy)?;
         if policy.namespaces.is_empty() || policy.primary.is_empty() || policy.min_primaries().is_none() {
             let message = "an isolation policy needs `namespaces`, `primary`, and an `auto_failover_policy` of the type `min_available` with the parameters `min_limit` and `usage_threshold`";
             return Err(BrokerError::new(BrokerErrorKind::InvalidArgument, message));
         }
-        let tenancy = &self.inner().tenancy;
+        let tenancy = &self.tenancy;
         let before = tenancy.isolation_policies(cluster).await?.unwrap_or_default();
         tenancy.set_isolation_policy(cluster, name, Some(policy)).await?;
-        if cluster != self.config().cluster {
-            return Ok(());
+        if cluster != self.config.cluster {
+            return Ok(Vec::new());
         }
         let moved = Patterns::namespaces_to_unload(before.get(name), policy);
-        let mut not_unloaded = Vec::new();
-        for namespace in tenancy.all_namespaces().await?.iter().filter(|namespace| moved.matches(namespace.as_str())) {
-            let failed =
-                self.unload_namespace(namespace).await.err().filter(|error| error.kind != BrokerErrorKind::NotFound);
-            not_unloaded.extend(failed.map(|error| format!("{namespace} ({error})")));
-        }
-        if not_unloaded.is_empty() {
-            return Ok(());
-        }
-        Err(not_ready(format!(
-            "the policy is stored, but these namespaces have yet to be unloaded: {}",
-            not_unloaded.join(", ")
-        )))
+        let mut namespaces = tenancy.all_namespaces().await?;
+        namespaces.retain(|namespace| moved.matches(namespace.as_str()));
+        Ok(namespaces)
     }
 
     /// Deletes an isolation policy without moving any bundle. Idempotent.
     pub async fn delete_isolation_policy(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
-        self.inner().tenancy.set_isolation_policy(cluster, name, None).await
+        self.tenancy.set_isolation_policy(cluster, name, None).await
     }
 
     /// Returns a cluster's failure domains by name.
     pub async fn failure_domains(&self, cluster: &str) -> Result<BTreeMap<String, FailureDomain>, BrokerError> {
-        self.inner().tenancy.failure_domains(cluster).await
+        self.tenancy.failure_domains(cluster).await
     }
 
     /// Stores a failure domain. Fails with `AlreadyExists` if one of its brokers is in another domain.
@@ -132,32 +174,11 @@ impl Broker {
                 return Err(BrokerError::new(BrokerErrorKind::AlreadyExists, message));
             }
         }
-        self.inner().tenancy.set_failure_domain(cluster, name, Some(domain)).await
+        self.tenancy.set_failure_domain(cluster, name, Some(domain)).await
     }
 
     /// Fails with `NotFound` if the domain does not exist.
     pub async fn delete_failure_domain(&self, cluster: &str, name: &str) -> Result<(), BrokerError> {
-        self.inner().tenancy.set_failure_domain(cluster, name, None).await
-    }
-
-    /// Returns the policies that apply to a namespace in this cluster only. Fails with `NotFound` if the namespace
-    /// does not exist.
-    pub async fn local_policies(&self, namespace: &NamespaceName) -> Result<LocalPolicies, BrokerError> {
-        Ok(self.existing_namespace(namespace).await?.local.clone())
-    }
-
-    /// Updates the local policies by read-modify-write, retrying on a version conflict. Fails with `NotFound` if the
-    /// namespace does not exist.
-    pub async fn update_local_policies(
-        &self,
-        namespace: &NamespaceName,
-        change: impl Fn(&mut LocalPolicies) + Sync,
-    ) -> Result<(), BrokerError> {
-        self.existing_namespace(namespace).await?;
-        let change = |local: &mut LocalPolicies| {
-            change(local);
-            Ok(())
-        };
-        self.inner().tenancy.update_local_policies(namespace, &change).await
+        self.tenancy.set_failure_domain(cluster, name, None).await
     }
 }

@@ -5,22 +5,12 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use runtime::net::TcpStream;
-use tenancy::{Failover, NamespaceEphemeralData, Probe, Prober};
-
-use crate::serving::Broker;
+use tenancy::{NamespaceEphemeralData, Probe, Prober};
 
 /// Timeout for connecting to both ports. Lookups wait for it if the other machine is down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-impl Broker {
-    /// From now on, takes the bundles of a broker whose process has ended without waiting for its metadata session to
-    /// expire.
-    pub fn enable_fast_failover(&self) {
-        self.inner().failover.get_or_init(|| Failover::new(self.inner().ownership.clone(), Box::new(TcpProber)));
-    }
-}
-
-struct TcpProber;
+pub(crate) struct TcpProber;
 
 impl Prober for TcpProber {
     fn probe(&self, broker: &NamespaceEphemeralData) -> Pin<Box<dyn Future<Output = Probe> + Send>> {

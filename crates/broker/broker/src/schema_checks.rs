@@ -2,18 +2,51 @@
 //!
 //! The `schemas` crate stores and compares the schemas. This module applies each topic's policies to it.
 
+use std::sync::Arc;
+
 use broker_types::{BrokerError, BrokerErrorKind, Schema, SchemaCompatibility, SchemaLocation, SchemaVersion};
-use pulsar_proto::TopicName;
-use schemas::SchemaRules;
+use pulsar_proto::{NamespaceName, TopicName};
+use schemas::{SchemaRegistry, SchemaRules};
+use tenancy::Tenancy;
 use topics::{NewConsumer, NewProducer, TopicRequest};
 
-use crate::serving::{Broker, Creation};
+use crate::catalog::{Catalog, Creation};
+use crate::dynamic_settings::Settings;
+use crate::parts::Resources;
+use crate::routing::TopicRouter;
+use crate::topic_policies::FollowedNamespaces;
 
-impl Broker {
+/// The schema registry, under the policies of each topic.
+pub struct TopicSchemas {
+    schemas: SchemaRegistry,
+    settings: Arc<Settings>,
+    tenancy: Arc<Tenancy>,
+    catalog: Arc<Catalog>,
+    followed: Arc<FollowedNamespaces>,
+    router: Arc<TopicRouter>,
+}
+
+impl TopicSchemas {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        followed: &Arc<FollowedNamespaces>,
+        router: &Arc<TopicRouter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            schemas: SchemaRegistry::new(resources.storage.metadata.clone(), resources.storage.ledgers.clone()),
+            settings: resources.settings.clone(),
+            tenancy: resources.tenancy.clone(),
+            catalog: catalog.clone(),
+            followed: followed.clone(),
+            router: router.clone(),
+        })
+    }
+
     /// Returns the given schema version, or the newest one. Returns `None` once the schema is deleted. A shadow topic has
     /// the schemas of its source.
     pub async fn schema(&self, topic: &TopicName, version: Option<i64>) -> Result<Option<SchemaVersion>, BrokerError> {
-        let schemas = &self.inner().schemas;
+        let schemas = &self.schemas;
         match schemas.version(&topic.schema_id(), version).await? {
             None if let Some(source) = Box::pin(self.lender_of_schemas(topic)).await? => {
                 schemas.version(&source.schema_id(), version).await
@@ -25,17 +58,17 @@ impl Broker {
     /// Returns the versions since the last deletion, oldest first.
     pub async fn schemas(&self, topic: &TopicName) -> Result<Vec<SchemaVersion>, BrokerError> {
         let source = self.lender_of_schemas(topic).await?;
-        self.inner().schemas.versions(&source.as_ref().unwrap_or(topic).schema_id()).await
+        self.schemas.versions(&source.as_ref().unwrap_or(topic).schema_id()).await
     }
 
     /// Returns the storage locations of the versions, oldest first.
     pub async fn schema_locations(&self, topic: &TopicName) -> Result<Vec<SchemaLocation>, BrokerError> {
-        self.inner().schemas.locations(&topic.schema_id()).await
+        self.schemas.locations(&topic.schema_id()).await
     }
 
     /// Finds the version that has this definition. Fails with `InvalidSchema`.
     pub async fn schema_version(&self, topic: &TopicName, schema: &Schema) -> Result<Option<i64>, BrokerError> {
-        self.inner().schemas.find(&topic.schema_id(), schema).await
+        self.schemas.find(&topic.schema_id(), schema).await
     }
 
     /// Returns the topic's compatibility strategy, and whether the schema would be accepted as its next version. Fails
@@ -46,7 +79,7 @@ impl Broker {
         schema: &Schema,
     ) -> Result<(SchemaCompatibility, bool), BrokerError> {
         let strategy = self.schema_rules(topic).await?.compatibility;
-        Ok((strategy, self.inner().schemas.may_follow(&topic.schema_id(), schema, strategy).await?))
+        Ok((strategy, self.schemas.may_follow(&topic.schema_id(), schema, strategy).await?))
     }
 
     /// Registers a schema as an administrator: the topic need not exist, and the auto-update policy for producers does
@@ -57,11 +90,11 @@ impl Broker {
     /// a shadow topic, whose messages would be decoded with the wrong versions.
     pub async fn register_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
         let rules = SchemaRules { auto_update: true, ..self.schema_rules(topic).await? };
-        if let Some(source) = self.shadow_source(topic).await? {
+        if let Some(source) = self.catalog.shadow_source(topic).await? {
             let message = format!("topic {topic} is a shadow of {source} and has its schemas: upload the schema there");
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
-        self.inner().schemas.put(&topic.schema_id(), schema, rules).await
+        self.schemas.put(&topic.schema_id(), schema, rules).await
     }
 
     /// Returns the version of a schema that a client wants to use, registering it under the rules for producers. Raw
@@ -71,7 +104,7 @@ impl Broker {
         topic: &TopicName,
         schema: Option<&Schema>,
     ) -> Result<Option<i64>, BrokerError> {
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await?;
+        self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await?;
         self.version_for_producer(topic, schema).await.map_err(with_exception_name)
     }
 
@@ -79,20 +112,28 @@ impl Broker {
     /// entirely. Returns the version of the tombstone or (with `force`) the newest version, or `None` if there is no
     /// schema.
     pub async fn delete_schema(&self, topic: &TopicName, force: bool) -> Result<Option<i64>, BrokerError> {
-        let (schemas, id) = (&self.inner().schemas, topic.schema_id());
+        let (schemas, id) = (&self.schemas, topic.schema_id());
         if force { schemas.delete(&id).await } else { schemas.mark_deleted(&id).await }
+    }
+
+    /// Removes the schemas of a namespace, which may belong to topics that never existed.
+    pub(crate) async fn delete_all(&self, namespace: &NamespaceName) -> Result<(), BrokerError> {
+        for id in self.tenancy.schema_ids(namespace).await? {
+            self.schemas.delete(&id).await?;
+        }
+        Ok(())
     }
 
     async fn add_schema(&self, topic: &TopicName, schema: &Schema) -> Result<i64, BrokerError> {
         let rules = self.schema_rules(topic).await?;
-        self.inner().schemas.put(&topic.schema_id(), schema, rules).await
+        self.schemas.put(&topic.schema_id(), schema, rules).await
     }
 
     /// Checks or registers a producer's schema, and returns the version that its messages will have.
     pub(super) async fn schema_of_producer(&self, request: &NewProducer) -> Result<Option<i64>, BrokerError> {
         if request.schema.is_some() {
             // Open the topic first, so that a topic that may not be created leaves no schema behind.
-            self.ask_topic(&request.topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
+            self.router.ask_topic(&request.topic, Creation::IfAllowed, |reply| TopicRequest::Touch { reply }).await?;
         }
         self.version_for_producer(&request.topic, request.schema.as_ref()).await.map_err(with_exception_name)
     }
@@ -104,8 +145,8 @@ impl Broker {
     ) -> Result<Option<i64>, BrokerError> {
         if let Some(schema) = schema {
             // The producer would be refused, but its schema would stay and hide those of the source.
-            if self.inner().schemas.version(&topic.schema_id(), None).await?.is_none()
-                && let Some(source) = Box::pin(self.shadow_source(topic)).await?
+            if self.schemas.version(&topic.schema_id(), None).await?.is_none()
+                && let Some(source) = Box::pin(self.catalog.shadow_source(topic)).await?
             {
                 let message =
                     format!("topic {topic} is a shadow of {source} and takes no messages: publish to its source");
@@ -113,7 +154,7 @@ impl Broker {
             }
             return self.add_schema(topic, schema).await.map(Some);
         }
-        let policies = self.effective_policies(topic).await?;
+        let policies = self.followed.effective_policies(topic).await?;
         if policies.schema_validation_enforced && self.schema(topic, None).await?.is_some() {
             return Err(BrokerError::new(
                 BrokerErrorKind::IncompatibleSchema,
@@ -131,31 +172,39 @@ impl Broker {
         creation: Creation,
     ) -> Result<(), BrokerError> {
         let (topic, Some(schema)) = (&request.topic, &request.schema) else { return Ok(()) };
-        let is_idle = self.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
-        let has_schema = self.inner().schemas.version(&topic.schema_id(), None).await?.is_some();
-        if !has_schema && self.shadow_source(topic).await?.is_some() {
+        let is_idle = self.router.ask_topic(topic, creation, |reply| TopicRequest::IsIdle { reply }).await?;
+        let has_schema = self.schemas.version(&topic.schema_id(), None).await?.is_some();
+        if !has_schema && self.catalog.shadow_source(topic).await?.is_some() {
             // A schema registered here would hide those of the source.
             let Some(source) = self.lender_of_schemas(topic).await? else { return Ok(()) };
             if self.schema(&source, None).await?.is_none() {
                 return Ok(());
             }
             let strategy = self.schema_rules(topic).await?.compatibility;
-            return self.inner().schemas.check_consumer(&source.schema_id(), schema, strategy).await;
+            return self.schemas.check_consumer(&source.schema_id(), schema, strategy).await;
         }
         if is_idle && !has_schema {
             return self.add_schema(topic, schema).await.map(drop);
         }
         let strategy = self.schema_rules(topic).await?.compatibility;
-        self.inner().schemas.check_consumer(&topic.schema_id(), schema, strategy).await
+        self.schemas.check_consumer(&topic.schema_id(), schema, strategy).await
     }
 
     async fn schema_rules(&self, topic: &TopicName) -> Result<SchemaRules, BrokerError> {
-        let policies = self.effective_policies(topic).await?;
+        let policies = self.followed.effective_policies(topic).await?;
         let own = SchemaCompatibility::from_name(&policies.schema_compatibility);
         Ok(SchemaRules {
-            compatibility: own.unwrap_or(self.settings().schema_compatibility),
+            compatibility: own.unwrap_or(self.settings.current().schema_compatibility),
             auto_update: policies.schema_auto_update,
         })
+    }
+
+    /// Returns the topic whose schemas describe the messages of `topic`, if that is a shadow which its source lists.
+    async fn lender_of_schemas(&self, topic: &TopicName) -> Result<Option<TopicName>, BrokerError> {
+        let Some(source) = self.catalog.shadow_source(topic).await? else { return Ok(None) };
+        let (listed, shadow) = (self.followed.effective_policies(&source).await, topic.partitioned_topic());
+        let is_listed = listed.is_ok_and(|policies| policies.shadow_topics.iter().any(|one| one == shadow.as_str()));
+        Ok(is_listed.then_some(source))
     }
 }
 

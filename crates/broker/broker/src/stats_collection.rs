@@ -2,6 +2,7 @@
 //! caller can do other work in between.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use pulsar_proto::TopicName;
@@ -11,7 +12,9 @@ use topics::stats::{
     MetricsDetail, PublishLatencyStats, ShardInspector, TopicLoad, TopicMetrics, TopicSummary, TopicTraffic,
 };
 
-use crate::serving::Broker;
+use crate::catalog::Catalog;
+use crate::parts::Resources;
+use crate::shards::Shards;
 
 /// Number of topics per batch. A topic with a few clients costs its shard a few microseconds.
 const TOPICS_PER_BATCH: usize = 128;
@@ -40,11 +43,21 @@ impl TopicBatch {
     }
 }
 
-impl Broker {
+/// Reads the statistics of the open topics from the shards.
+pub struct StatsCollector {
+    shards: Arc<Shards>,
+    catalog: Arc<Catalog>,
+}
+
+impl StatsCollector {
+    pub(crate) fn new(resources: &Resources, catalog: &Arc<Catalog>) -> Arc<Self> {
+        Arc::new(Self { shards: resources.shards.clone(), catalog: catalog.clone() })
+    }
+
     /// Lists every open topic once, in batches and in no particular order.
     pub async fn open_topics(&self) -> Vec<TopicBatch> {
         let mut batches = Vec::new();
-        for (shard, mailbox) in self.all_shards().iter().enumerate() {
+        for (shard, mailbox) in self.shards.all().iter().enumerate() {
             let (reply, keys) = oneshot::channel();
             mailbox.post(Command::OpenTopics { reply });
             // A shard that has stopped has no topics.
@@ -60,7 +73,7 @@ impl Broker {
         for batch in self.open_topics().await {
             let shard = batch.shard;
             for (key, topic) in self.inspect_batch(batch, |inspector, key| Some((key, inspector.name(key)?))).await {
-                let bundle = match self.bundle_of(&topic).await {
+                let bundle = match self.catalog.bundle_of(&topic).await {
                     // The topic's namespace was deleted in the meantime.
                     Err(error) if error.kind == BrokerErrorKind::TopicNotFound => continue,
                     bundle => bundle?,
@@ -106,8 +119,10 @@ impl Broker {
     /// Returns the publish statistics, summed over all topics.
     pub async fn publishes(&self) -> PublishLatencyStats {
         let mut all = PublishLatencyStats::default();
-        for shard in
-            self.ask_shards(|reply| Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.publishes())))).await
+        for shard in self
+            .shards
+            .ask_all(|reply| Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.publishes()))))
+            .await
         {
             all.since_start.merge(&shard.since_start);
             all.recent.merge(&shard.recent);
@@ -118,7 +133,7 @@ impl Broker {
     /// Returns the statistics of the snapshots that replicated subscriptions take.
     pub async fn snapshots(&self) -> topics::stats::SnapshotStats {
         let (reply, answer) = oneshot::channel();
-        self.all_shards()[0].post(Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.snapshots()))));
+        self.shards.all()[0].post(Command::Inspect(Box::new(|inspector| _ = reply.send(inspector.snapshots()))));
         answer.await.unwrap_or_default()
     }
 
@@ -131,7 +146,7 @@ impl Broker {
         // never yield.
         tokio::task::yield_now().await;
         let (reply, answer) = oneshot::channel();
-        self.all_shards()[batch.shard].post(Command::Inspect(Box::new(move |inspector| {
+        self.shards.all()[batch.shard].post(Command::Inspect(Box::new(move |inspector| {
             let mut found = Vec::with_capacity(batch.count());
             found.extend(batch.keys.iter().filter_map(|key| inspect(inspector, *key)));
             drop(reply.send(found));

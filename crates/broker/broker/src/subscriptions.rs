@@ -13,8 +13,9 @@ use tenancy::StoredTopicInfo;
 use topics::{EntryChoice, Expiry, LastMessageId, Reply, SeekTo, SubscriptionRequest, SubscriptionStart, TopicRequest};
 use transactions::TxnId;
 
+use crate::catalog::Creation;
 use crate::peer_brokers::ForwardedRequest;
-use crate::serving::{Broker, Creation};
+use crate::serving::Broker;
 use crate::stored_message::StoredMessage;
 
 /// The target of a cursor reset.
@@ -32,14 +33,6 @@ pub struct ResetTo {
 const MAX_SCANNED_ENTRIES: u64 = 10_000;
 
 impl Broker {
-    /// Returns the partitions of a partitioned topic, or else the topic itself.
-    pub(super) async fn partitions_or_self(&self, topic: &TopicName) -> Result<Vec<TopicName>, BrokerError> {
-        Ok(match self.partitioned_metadata(topic).await? {
-            Some(metadata) => self.partition_names(topic, metadata.partitions)?,
-            None => vec![topic.clone()],
-        })
-    }
-
     /// Fails with `NotAllowed` and the message `refusal` if the topic is partitioned.
     pub(crate) async fn check_not_partitioned(&self, topic: &TopicName, refusal: &str) -> Result<(), BrokerError> {
         match self.partitioned_metadata(topic).await? {
@@ -54,21 +47,12 @@ impl Broker {
         subscription: &str,
         request: impl FnOnce(Reply<T>) -> SubscriptionRequest,
     ) -> Result<T, BrokerError> {
-        let name = subscription.to_owned();
-        let ask = |reply| TopicRequest::Subscription { name, request: request(reply) };
-        self.ask_topic(topic, Creation::Never, ask).await
+        self.inner().router.ask_subscription(topic, subscription, request).await
     }
 
     /// Lists the subscription names, sorted. For a partitioned topic this is the union over its partitions.
     pub async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
-        let mut names = Vec::new();
-        for part in self.partitions_or_self(topic).await? {
-            let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await;
-            names.extend(self.or_forward(&part, here, || ForwardedRequest::Subscriptions).await?);
-        }
-        names.sort_unstable();
-        names.dedup();
-        Ok(names)
+        self.inner().router.subscriptions(topic).await
     }
 
     /// Like [`Self::create_subscription_with`], without properties.
@@ -90,7 +74,7 @@ impl Broker {
         subscription: &str,
         start: SubscriptionStart,
     ) -> Result<(), BrokerError> {
-        let parts = self.partitions_or_self(topic).await?;
+        let parts = self.inner().catalog.partitions_or_self(topic).await?;
         let (mut exists, mut error) = (0, None);
         for part in &parts {
             let (name, start) = (subscription.to_owned(), start.clone());
@@ -118,7 +102,7 @@ impl Broker {
         subscription: &str,
     ) -> Result<BTreeMap<String, String>, BrokerError> {
         let mut properties = BTreeMap::new();
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Properties { reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             let request = || ForwardedRequest::SubscriptionProperties { name: subscription.to_owned() };
@@ -134,7 +118,7 @@ impl Broker {
         subscription: &str,
         properties: BTreeMap<String, String>,
     ) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::SetProperties { properties: properties.clone(), reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             let (name, properties) = (subscription.to_owned(), properties.clone());
@@ -151,7 +135,7 @@ impl Broker {
         subscription: &str,
         force: bool,
     ) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Delete { force, reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             let request = || ForwardedRequest::DeleteSubscription { name: subscription.to_owned(), force };
@@ -162,7 +146,7 @@ impl Broker {
 
     /// Acknowledges the whole backlog of a subscription.
     pub async fn skip_all(&self, topic: &TopicName, subscription: &str) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let here = self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::SkipAll { reply }).await;
             self.or_forward(&part, here, || ForwardedRequest::SkipAll { name: subscription.to_owned() }).await?;
         }
@@ -183,7 +167,7 @@ impl Broker {
         subscription: &str,
         time_ms: u64,
     ) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let to = SeekTo::PublishTime(time_ms);
             let here =
                 self.ask_subscription(&part, subscription, |reply| SubscriptionRequest::Seek { to, reply }).await;
@@ -239,7 +223,7 @@ impl Broker {
             self.check_not_partitioned(topic, "Expire message at position is not supported for partitioned-topic")
                 .await?;
         }
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| SubscriptionRequest::Expire { expiry, reply };
             let here = self.ask_subscription(&part, subscription, ask).await;
             // An expiry by position concerns a single topic, so the client is redirected instead of the request being
@@ -255,7 +239,7 @@ impl Broker {
     /// Runs [`Self::expire_messages`] on every subscription, and then returns the first error, if any.
     pub async fn expire_all_messages(&self, topic: &TopicName, expiry: Expiry) -> Result<(), BrokerError> {
         let mut error = None;
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             for name in self.subscriptions(&part).await? {
                 error = error.or(self.expire_messages(&part, &name, expiry).await.err());
             }
@@ -364,7 +348,7 @@ impl Broker {
             return tenancy.stored_info(topic).await?.ok_or_else(|| topic_not_found(topic));
         }
         let mut partitions = BTreeMap::new();
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             partitions.extend(tenancy.stored_info(&part).await?.map(|info| (part.to_string(), info)));
         }
         Ok(StoredTopicInfo { partitions: Some(partitions), ..StoredTopicInfo::default() })
@@ -379,7 +363,7 @@ impl Broker {
     /// Deletes consumed ledgers that retention does not keep, immediately rather than with the next periodic check
     /// (within a second).
     pub async fn trim_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let ask = |reply| TopicRequest::Trim { kept: TrimKeeps::Retained, reply };
             let here = self.ask_topic(&part, Creation::Never, ask).await;
             self.or_forward(&part, here, || ForwardedRequest::Trim).await?;
@@ -391,7 +375,7 @@ impl Broker {
     /// ledger that is being written is kept with its contents. A compacted ledger is deleted.
     pub async fn truncate_topic(&self, topic: &TopicName) -> Result<(), BrokerError> {
         check_not_system_topic(topic, "Truncation")?;
-        for part in self.partitions_or_self(topic).await? {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
             let here = self.truncate_here(&part).await;
             self.or_forward(&part, here, || ForwardedRequest::Truncate).await?;
         }
@@ -434,6 +418,22 @@ impl Broker {
             ends.push(Position::new(ledger_id, entry_id));
         }
         Ok(ends)
+    }
+
+    /// Sets whether a durable subscription is replicated. The change is durable on return.
+    pub async fn set_subscription_replicated(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        is_replicated: bool,
+    ) -> Result<(), BrokerError> {
+        for part in self.inner().catalog.partitions_or_self(topic).await? {
+            let ask = |reply| SubscriptionRequest::SetReplicated { is_replicated, reply };
+            let here = self.ask_subscription(&part, subscription, ask).await;
+            let request = || ForwardedRequest::SetReplicated { name: subscription.to_owned(), is_replicated };
+            self.or_forward(&part, here, request).await?;
+        }
+        Ok(())
     }
 }
 

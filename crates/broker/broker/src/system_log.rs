@@ -27,7 +27,8 @@ use topics::{
 };
 
 use self::entries::NextEntry;
-use crate::serving::{Broker, Creation};
+use crate::catalog::Creation;
+use crate::serving::Broker;
 
 /// The number of messages that may be on their way to a replay. A batch counts as its number of messages.
 const PERMITS: u32 = 1000;
@@ -91,7 +92,7 @@ impl Broker {
                 Ok(()) | Err(_) => {}
             }
         }
-        self.namespace_for_new_topic(topic).await?;
+        self.inner().catalog.namespace_for_new_topic(topic).await?;
         let metadata = PartitionedTopicMetadata { partitions: partitions.max(1), ..Default::default() };
         if tenancy.create_partitioned(topic, &metadata).await? {
             return Ok(metadata.partitions);

@@ -1,16 +1,22 @@
 //! Tiered storage for the admin API: offloading on request, checks of policies, and the checks of `hulse verify`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, BrokerErrorKind};
 use managed_ledger::audit::{self, LedgerCheck, OrphanLedger, ScannedObject};
-use managed_ledger::{OffloadStatus, Position, StorageError, StorageErrorKind, StoreSettings};
+use managed_ledger::{Context, OffloadStatus, Position, StorageError, StorageErrorKind, StoreSettings};
 use policies::Offload;
 use pulsar_proto::{NamespaceName, TopicName};
 use runtime::HashSet;
+use tenancy::Tenancy;
 use topics::TopicRequest;
 
-use crate::serving::{Broker, Creation};
+use crate::catalog::{Catalog, Creation};
+use crate::dynamic_settings::Settings;
+use crate::parts::Resources;
+use crate::routing::TopicRouter;
+use crate::topic_policies::FollowedNamespaces;
 
 /// Data counts as an orphan only if it still is one after this time, because it is unnamed for a moment while it is
 /// created or deleted.
@@ -31,18 +37,46 @@ fn broker_error(error: StorageError) -> BrokerError {
     BrokerError::new(kind, error.message)
 }
 
-impl Broker {
+/// Offloads topics on request, and audits their ledgers and offloaded objects.
+pub struct TieredStorage {
+    settings: Arc<Settings>,
+    storage: Context,
+    tenancy: Arc<Tenancy>,
+    catalog: Arc<Catalog>,
+    followed: Arc<FollowedNamespaces>,
+    router: Arc<TopicRouter>,
+}
+
+impl TieredStorage {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        followed: &Arc<FollowedNamespaces>,
+        router: &Arc<TopicRouter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: resources.settings.clone(),
+            storage: resources.storage.clone(),
+            tenancy: resources.tenancy.clone(),
+            catalog: catalog.clone(),
+            followed: followed.clone(),
+            router: router.clone(),
+        })
+    }
+
     /// Starts offloading the closed ledgers before that of `first_kept`.
     ///
     /// # Errors
     /// `AlreadyExists` while an earlier request runs; `PreconditionFailed` without an offload driver.
     pub async fn offload_topic(&self, topic: &TopicName, first_kept: Position) -> Result<(), BrokerError> {
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Offload { before: first_kept.ledger, reply }).await
+        self.router
+            .ask_topic(topic, Creation::Never, |reply| TopicRequest::Offload { before: first_kept.ledger, reply })
+            .await
     }
 
     /// Returns the status of the topic's current or most recent offload.
     pub async fn offload_status(&self, topic: &TopicName) -> Result<OffloadStatus, BrokerError> {
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::OffloadStatus { reply }).await
+        self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::OffloadStatus { reply }).await
     }
 
     /// Checks that the store of these effective settings is allowed, and writes, reads and deletes an object in it.
@@ -51,7 +85,7 @@ impl Broker {
     /// `PreconditionFailed`, with the reason.
     pub async fn check_offload_store(&self, settings: &Offload) -> Result<(), BrokerError> {
         let refused = |reason: String| BrokerError::new(BrokerErrorKind::PreconditionFailed, reason);
-        let tiered = self.inner().storage.tiered.as_ref();
+        let tiered = self.storage.tiered.as_ref();
         let tiered = tiered.ok_or_else(|| refused("this broker has no tiered storage".to_owned()))?;
         tiered.check(&StoreSettings(settings.store.clone())).await.map_err(|error| refused(error.message))
     }
@@ -60,22 +94,23 @@ impl Broker {
     /// need not be open, nor be owned by this broker.
     pub async fn check_ledger(&self, topic: &TopicName, ledger: i64, from: u64) -> Result<LedgerCheck, BrokerError> {
         let (name, store) = (topic.managed_ledger_name(), self.offload_store(topic).await?);
-        audit::check_ledger(&self.inner().storage, &name, &store, ledger, from).await.map_err(broker_error)
+        audit::check_ledger(&self.storage, &name, &store, ledger, from).await.map_err(broker_error)
     }
 
     async fn offload_store(&self, topic: &TopicName) -> Result<StoreSettings, BrokerError> {
-        Ok(StoreSettings(self.effective_policies(topic).await?.offload.store.clone()))
+        Ok(StoreSettings(self.followed.effective_policies(topic).await?.offload.store.clone()))
     }
 
     /// Lists the namespace's objects in tiered storage, and those there whose owner cannot be told.
     pub async fn offloaded_objects(&self, namespace: &NamespaceName) -> Result<Vec<ScannedObject>, BrokerError> {
-        let policies = self.existing_namespace(namespace).await?.effective_policies(&self.settings().policies());
+        let policies =
+            self.catalog.existing_namespace(namespace).await?.effective_policies(&self.settings.current().policies());
         let mut topics = Vec::new();
-        for topic in self.inner().tenancy.persistent_topics(namespace).await? {
+        for topic in self.tenancy.persistent_topics(namespace).await? {
             topics.push((topic.managed_ledger_name(), self.offload_store(&topic).await?));
         }
         let (prefix, store) = (prefix_of(namespace), StoreSettings(policies.offload.store));
-        audit::scan_objects(&self.inner().storage, &prefix, &store, &topics).await.map_err(broker_error)
+        audit::scan_objects(&self.storage, &prefix, &store, &topics).await.map_err(broker_error)
     }
 
     /// Finds the namespace's ledgers and objects that no topic names. This reads the metadata of every ledger of the
@@ -97,8 +132,7 @@ impl Broker {
     async fn unnamed_data(&self, namespace: &NamespaceName) -> Result<Orphans, BrokerError> {
         let mut objects = self.offloaded_objects(namespace).await?;
         objects.retain(|object| !object.is_named);
-        let ledgers =
-            audit::orphan_ledgers(&self.inner().storage, &prefix_of(namespace)).await.map_err(broker_error)?;
+        let ledgers = audit::orphan_ledgers(&self.storage, &prefix_of(namespace)).await.map_err(broker_error)?;
         Ok(Orphans { ledgers, objects })
     }
 }

@@ -15,20 +15,27 @@ mod stats;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind};
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind};
 use parking_lot::Mutex;
 use policies::PartitionedTopicMetadata;
 use pulsar_proto::TopicName;
 use pulsar_proto::transaction::TxnId;
 use runtime::{HashMap, HashSet, TaskKind};
-use tenancy::Owner;
+use tenancy::{Owner, Tenancy};
 use tokio::sync::{Notify, mpsc, oneshot};
 use topics::Command;
 use transactions::coordinator::{CoordinatorRefusal, Request};
 
 use self::driver::{CoordinatorCommand, CoordinatorDriver};
 use self::issued_ids::IssuedIds;
-use crate::serving::{Broker, served_elsewhere_error};
+use crate::catalog::Catalog;
+use crate::dynamic_settings::Settings;
+use crate::owners::{Owners, served_elsewhere_error};
+use crate::parts::Resources;
+use crate::peer_client::PeerClient;
+use crate::routing::TopicRouter;
+use crate::shards::Shards;
+use crate::system_events::EventPublisher;
 
 pub use self::external::ExternalCoordinator;
 pub use self::stats::{ActiveTransaction, CoordinatorStats};
@@ -43,9 +50,8 @@ const RESUME_ROUNDS: u64 = 3;
 /// Capacity of a coordinator's request queue. When it is full, callers wait.
 const MAX_WAITING: usize = 1000;
 
-/// The transaction coordinators that run on this broker, by id.
-#[derive(Default)]
-pub(crate) struct Coordinators {
+/// Runs the transaction coordinators of this broker, and ends transactions in topics and subscriptions.
+pub struct Transactions {
     /// The command queue of each coordinator. A closed queue means that the coordinator has stopped.
     running: Mutex<HashMap<u64, mpsc::Sender<CoordinatorCommand>>>,
     /// Ensures that only one coordinator starts at a time.
@@ -58,20 +64,15 @@ pub(crate) struct Coordinators {
     /// Clients for the other brokers that serve participants, keyed by their plaintext and TLS addresses.
     peer_clients: Mutex<HashMap<(String, Option<String>), client::Client>>,
     external: OnceLock<Box<dyn ExternalCoordinator>>,
-}
-
-impl Coordinators {
-    fn runs(&self, id: u64) -> bool {
-        self.running.lock().get(&id).is_some_and(|running| !running.is_closed())
-    }
-
-    /// Sends a command to a coordinator. Returns `None` if it does not run on this broker or stopped without answering.
-    async fn ask<T>(&self, id: u64, ask: impl FnOnce(oneshot::Sender<T>) -> CoordinatorCommand) -> Option<T> {
-        let running = self.running.lock().get(&id).cloned()?;
-        let (reply, answer) = oneshot::channel();
-        running.send(ask(reply)).await.ok()?;
-        answer.await.ok()
-    }
+    config: Arc<BrokerConfig>,
+    settings: Arc<Settings>,
+    tenancy: Arc<Tenancy>,
+    shards: Arc<Shards>,
+    peers: Arc<PeerClient>,
+    catalog: Arc<Catalog>,
+    owners: Arc<Owners>,
+    router: Arc<TopicRouter>,
+    events: Arc<EventPublisher>,
 }
 
 /// Returns the partitioned topic that has one partition for each transaction coordinator.
@@ -95,30 +96,62 @@ pub enum CoordinatorError {
     Refused(#[from] CoordinatorRefusal),
 }
 
-impl Broker {
-    /// Returns whether transactions are enabled on this broker.
-    pub fn has_transactions(&self) -> bool {
-        self.config().transactions.is_some()
+impl Transactions {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        owners: &Arc<Owners>,
+        router: &Arc<TopicRouter>,
+        events: &Arc<EventPublisher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            running: Mutex::default(),
+            start_lock: tokio::sync::Mutex::default(),
+            started: Notify::new(),
+            issued_ids: Mutex::default(),
+            announced: Mutex::default(),
+            peer_clients: Mutex::default(),
+            external: OnceLock::new(),
+            config: resources.config.clone(),
+            settings: resources.settings.clone(),
+            tenancy: resources.tenancy.clone(),
+            shards: resources.shards.clone(),
+            peers: resources.peers.clone(),
+            catalog: catalog.clone(),
+            owners: owners.clone(),
+            router: router.clone(),
+            events: events.clone(),
+        })
+    }
+
+    /// Starts the task that keeps coordinators running, if transactions are enabled.
+    pub(crate) fn start(self: &Arc<Self>) {
+        if self.config.transactions.is_some() {
+            let supervisor = self.clone();
+            self.shards.spawn_on(0, TaskKind::Duty("transaction coordinators"), move || {
+                runtime::restarting(move || supervisor.clone().supervise_coordinators())
+            });
+        }
     }
 
     /// Returns false if no coordinator has issued the id. Only a standalone broker can know that; any other returns
     /// true.
     pub fn may_have_transaction(&self, id: TxnId) -> bool {
-        !self.config().initializes_cluster || self.inner().coordinators.issued_ids.lock().may_be_issued(id)
+        !self.config.initializes_cluster || self.issued_ids.lock().may_be_issued(id)
     }
 
     /// Returns the number of transaction coordinators in the cluster.
     pub async fn coordinators(&self) -> Result<u32, BrokerError> {
-        Ok(self.partitioned_metadata(&coordinators_topic()).await?.map_or(0, |metadata| metadata.partitions))
+        Ok(self.tenancy.partitioned(&coordinators_topic()).await?.map_or(0, |metadata| metadata.partitions))
     }
 
     /// Raises the number of coordinators to at least `count`. Only clients that are created afterwards use the new
     /// ones.
     pub async fn add_coordinators(&self, count: u32) -> Result<(), BrokerError> {
-        self.check_partitions(count)?;
+        self.settings.check_partitions(count)?;
         let grow = |metadata: &mut PartitionedTopicMetadata| metadata.partitions = metadata.partitions.max(count);
         let topic = coordinators_topic();
-        let changed = self.inner().tenancy.change_partitioned(&topic, grow).await?;
+        let changed = self.tenancy.change_partitioned(&topic, grow).await?;
         changed.map(drop).ok_or_else(|| broker_types::topic_not_found(&topic))
     }
 
@@ -127,12 +160,11 @@ impl Broker {
     ///
     /// # Errors
     /// `NotFound`; `ServiceNotReady` if another broker owns the coordinator or its log cannot be read at the moment.
-    pub async fn connect_coordinator(&self, id: u64) -> Result<(), BrokerError> {
-        let Some(config) = &self.config().transactions else {
+    pub async fn connect_coordinator(self: &Arc<Self>, id: u64) -> Result<(), BrokerError> {
+        let Some(config) = &self.config.transactions else {
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, "this broker has no transactions"));
         };
-        let coordinators = &self.inner().coordinators;
-        if coordinators.runs(id) {
+        if self.runs(id) {
             return Ok(());
         }
         // Clients learn the number of coordinators from the topic's partitions. A higher id must not create a log.
@@ -140,19 +172,21 @@ impl Broker {
             return Err(BrokerError::new(BrokerErrorKind::NotFound, format!("there is no coordinator {id}")));
         }
         let log = log_topic(id);
-        if let (_, Owner::Other(other)) = self.owner(&log).await? {
+        if let (_, Owner::Other(other)) = self.owners.owner(&log).await? {
             return Err(served_elsewhere_error(&log, &other));
         }
-        let _start_guard = coordinators.start_lock.lock().await;
-        if coordinators.runs(id) {
+        let _start_guard = self.start_lock.lock().await;
+        if self.runs(id) {
             return Ok(());
         }
         let driver = CoordinatorDriver::start(self, id, config.max_active).await?;
         let (commands_tx, commands_rx) = mpsc::channel(MAX_WAITING);
-        coordinators.running.lock().insert(id, commands_tx);
-        coordinators.started.notify_one();
+        let previous = self.running.lock().insert(id, commands_tx);
+        // Two coordinators with one id would issue the same transaction ids.
+        assert!(previous.is_none_or(|previous| previous.is_closed()), "coordinator {id} is started while it runs");
+        self.started.notify_one();
         // The task ends when its log is closed, which happens with the broker's other topics.
-        self.spawn_on(self.shard_index(&log), TaskKind::Job("transaction coordinator"), move || {
+        self.shards.spawn_on(self.shards.index_of(&log), TaskKind::Job("transaction coordinator"), move || {
             driver.run(commands_rx)
         });
         Ok(())
@@ -165,19 +199,19 @@ impl Broker {
     /// [`CoordinatorError::NotHere`] means that the outcome is unknown.
     pub async fn ask_coordinator(&self, id: u64, what: Request) -> Result<TxnId, CoordinatorError> {
         let gone = || CoordinatorError::NotHere(format!("coordinator {id} does not run here"));
-        let answer = self.inner().coordinators.ask(id, |reply| CoordinatorCommand::Request { what, reply }).await;
+        let answer = self.ask(id, |reply| CoordinatorCommand::Request { what, reply }).await;
         Ok(answer.ok_or_else(gone)??)
     }
 
     /// Keeps coordinators running, so that transactions end even if no client returns for them. Runs until its shard
     /// stops.
-    pub(crate) async fn supervise_coordinators(self) {
+    async fn supervise_coordinators(self: Arc<Self>) {
         let mut rounds = 0u64;
         loop {
             if rounds.is_multiple_of(RESUME_ROUNDS) {
                 match self.resume_coordinators().await {
                     // No other broker creates a log for a standalone broker, so wait until a coordinator starts here.
-                    Ok(0) if self.config().initializes_cluster => self.inner().coordinators.started.notified().await,
+                    Ok(0) if self.config.initializes_cluster => self.started.notified().await,
                     Err(error) if error.kind != BrokerErrorKind::ServiceNotReady => {
                         tracing::warn!(%error, "cannot start a transaction coordinator, retrying");
                     }
@@ -188,23 +222,35 @@ impl Broker {
             let running = self.running_coordinators().await;
             let oldest: Arc<[TxnId]> = running.iter().map(|(id, stats)| TxnId::new(*id, stats.oldest)).collect();
             if !oldest.is_empty() {
-                self.all_shards().iter().for_each(|shard| shard.post(Command::OldestTransactions(oldest.clone())));
+                self.shards.all().iter().for_each(|shard| shard.post(Command::OldestTransactions(oldest.clone())));
             }
             tokio::time::sleep(LOW_WATER_MARK_INTERVAL).await;
         }
     }
 
     /// Starts the coordinators that have a log and that no other broker owns. Returns how many coordinators have a log.
-    async fn resume_coordinators(&self) -> Result<u32, BrokerError> {
+    async fn resume_coordinators(self: &Arc<Self>) -> Result<u32, BrokerError> {
         let (mut logs, mut failed) = (0, None);
         for id in (0..self.coordinators().await?).map(u64::from) {
-            if self.inner().coordinators.runs(id) || self.is_stored_or_open(&log_topic(id)).await? {
+            if self.runs(id) || self.catalog.is_stored_or_open(&log_topic(id)).await? {
                 logs += 1;
                 let begun = self.connect_coordinator(id).await;
                 failed = begun.err().filter(|error| error.redirect_to.is_none()).or(failed);
             }
         }
-        self.inner().coordinators.issued_ids.lock().is_complete |= failed.is_none();
+        self.issued_ids.lock().is_complete |= failed.is_none();
         failed.map_or(Ok(logs), Err)
+    }
+
+    fn runs(&self, id: u64) -> bool {
+        self.running.lock().get(&id).is_some_and(|running| !running.is_closed())
+    }
+
+    /// Sends a command to a coordinator. Returns `None` if it does not run on this broker or stopped without answering.
+    async fn ask<T>(&self, id: u64, ask: impl FnOnce(oneshot::Sender<T>) -> CoordinatorCommand) -> Option<T> {
+        let running = self.running.lock().get(&id).cloned()?;
+        let (reply, answer) = oneshot::channel();
+        running.send(ask(reply)).await.ok()?;
+        answer.await.ok()
     }
 }

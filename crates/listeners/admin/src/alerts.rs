@@ -75,7 +75,7 @@ impl Report {
             in_time(bookie_figures::under_replicated_ledgers(admin)),
         );
         let (mut report, own) = (Self { alerts: of_topics?, ..Self::default() }, &broker.config().broker_id);
-        let publishes = broker.publishes().await.recent;
+        let publishes = broker.stats_collector().publishes().await.recent;
         report.alerts.judge_publishes(own, &publishes, broker.config().stats_window);
 
         report.brokers = report.answered("The list of brokers", others).unwrap_or_default();
@@ -87,7 +87,7 @@ impl Report {
         report.figures = report.answered("The list of bookies", figures).unwrap_or_default();
         if let Some(states) = report.answered("The list of bookies", states) {
             report.bookies = states;
-            report.judge_bookies(broker.default_ensemble_size(), earlier);
+            report.judge_bookies(broker.bookie_cluster().default_ensemble_size(), earlier);
         }
         let lacking = report.answered("The list of under-replicated ledgers", lacking).unwrap_or(0);
         report.alerts.judge(&rules::UNDER_REPLICATED, lacking as f64, &[]);
@@ -132,10 +132,11 @@ impl Report {
 /// Returns for each other broker why it does not answer, or `None` if it does.
 async fn ping_other_brokers(admin: &Admin) -> Result<BTreeMap<String, Option<String>>, BrokerError> {
     let peers = &HttpPeerBrokers { options: admin.settings().broker_client.clone() };
-    let pinging = in_time(admin.broker.other_brokers()).await?.into_iter().map(|(id, address)| async move {
-        let ping = async { peers.ping(peer_url(peers, &address.url, address.url_tls.as_deref())?).await };
-        (id, in_time(ping).await.err().map(|error| error.message))
-    });
+    let pinging =
+        in_time(admin.broker.load_manager().other_brokers()).await?.into_iter().map(|(id, address)| async move {
+            let ping = async { peers.ping(peer_url(peers, &address.url, address.url_tls.as_deref())?).await };
+            (id, in_time(ping).await.err().map(|error| error.message))
+        });
     Ok(join_all(pinging).await.into_iter().collect())
 }
 

@@ -40,11 +40,12 @@ async fn set_state(
 ) -> Answer {
     check_cluster(&admin)?;
     let WantedState { read_only } = body.required(r#"{"readOnly": true} or {"readOnly": false}"#)?;
-    let root = admin.broker.bookie_admin_url(&bookie).await.map_err(|mut error| {
+    let root = admin.broker.bookie_cluster().bookie_admin_url(&bookie).await.map_err(|mut error| {
         error.message = format!("cannot reach bookie {bookie}: {}", error.message);
         error
     })?;
-    let ((writable, _), needed) = (admin.broker.running_bookies().await?, admin.broker.default_ensemble_size());
+    let ((writable, _), needed) =
+        (admin.broker.bookie_cluster().running_bookies().await?, admin.broker.bookie_cluster().default_ensemble_size());
     if read_only && writable.contains(&bookie) && writable.len() <= needed && !query.force() {
         return Err(Refusal::precondition(format!(
             "a new ledger needs {needed} writable bookies, and only {} would be left, so publishing would stop: add a \
@@ -59,7 +60,7 @@ async fn set_state(
     }
     // The bookie moves its registration a moment later. The change is made even if that takes longer.
     let _ = in_time(async {
-        while admin.broker.running_bookies().await?.0.contains(&bookie) == read_only {
+        while admin.broker.bookie_cluster().running_bookies().await?.0.contains(&bookie) == read_only {
             tokio::time::sleep(REGISTRATION_POLL).await;
         }
         Ok(())
@@ -87,7 +88,7 @@ async fn request_state(bookie: &str, root: &str, read_only: bool) -> Result<bool
 
 async fn survey(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answer {
     check_cluster(&admin)?;
-    let survey = admin.broker.survey_decommission(&bookie).await?;
+    let survey = admin.broker.bookie_cluster().survey_decommission(&bookie).await?;
     let obstacles: Vec<String> = survey.obstacles.iter().map(ToString::to_string).collect();
     reply::json(json!({ "running": survey.is_running, "ledgersLeft": survey.ledgers_left, "obstacles": obstacles }))
 }
@@ -95,7 +96,7 @@ async fn survey(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answe
 /// The caller repeats the request when no ledger is left, which removes the bookie.
 async fn decommission(State(admin): State<Admin>, Path(bookie): Path<String>) -> Answer {
     check_cluster(&admin)?;
-    let left = admin.broker.advance_decommission(&bookie).await?;
+    let left = admin.broker.bookie_cluster().advance_decommission(&bookie).await?;
     reply::json(json!({ "ledgersLeft": left, "removed": left == 0 }))
 }
 

@@ -58,8 +58,10 @@ pub(crate) async fn states_of_all(admin: &Admin) -> Result<BTreeMap<String, &'st
     let mut states: BTreeMap<String, &str> =
         admin.settings().bookies.iter().map(|id| (id.clone(), "running")).collect();
     if states.is_empty() {
-        let (writable, read_only) = admin.broker.running_bookies().await?;
-        for (ids, state) in [(admin.broker.bookies().await?, "down"), (writable, "writable"), (read_only, "readOnly")] {
+        let (writable, read_only) = admin.broker.bookie_cluster().running_bookies().await?;
+        for (ids, state) in
+            [(admin.broker.bookie_cluster().bookies().await?, "down"), (writable, "writable"), (read_only, "readOnly")]
+        {
             states.extend(ids.into_iter().map(|id| (id, state)));
         }
     }
@@ -73,7 +75,7 @@ pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String,
         page.samples(&(admin.inner.samples)());
         return Ok([(own.clone(), Figures::of(page.text()))].into());
     }
-    let (writable, read_only) = in_time(admin.broker.running_bookies()).await?;
+    let (writable, read_only) = in_time(admin.broker.bookie_cluster().running_bookies()).await?;
     let asking = writable.into_iter().chain(read_only).map(|id| async move {
         let failed = |error: BrokerError| Figures { error: Some(error.message), ..Figures::default() };
         let figures = in_time(ask(admin, &id)).await.unwrap_or_else(failed);
@@ -84,12 +86,16 @@ pub(crate) async fn figures_of_running(admin: &Admin) -> Result<BTreeMap<String,
 
 /// A standalone server has no auditor that would mark any.
 pub(crate) async fn under_replicated_ledgers(admin: &Admin) -> Result<usize, BrokerError> {
-    if admin.settings().bookies.is_empty() { admin.broker.under_replicated_ledgers().await } else { Ok(0) }
+    if admin.settings().bookies.is_empty() {
+        admin.broker.bookie_cluster().under_replicated_ledgers().await
+    } else {
+        Ok(0)
+    }
 }
 
 /// A bookie gets none of the broker's credentials.
 async fn ask(admin: &Admin, id: &str) -> Result<Figures, BrokerError> {
-    let url = format!("{}/metrics", admin.broker.bookie_admin_url(id).await?);
+    let url = format!("{}/metrics", admin.broker.bookie_cluster().bookie_admin_url(id).await?);
     let failed = |reason| BrokerError::new(BrokerErrorKind::ServiceNotReady, reason);
     match http_client::send(http_client::Request::get(&url), LIMITS, None).await {
         Ok(response) if response.status.is_success() => Ok(Figures::of(&String::from_utf8_lossy(&response.body))),

@@ -21,7 +21,7 @@ pub(crate) fn routes() -> Routes {
 
 async fn all(State(admin): State<Admin>) -> Answer {
     let registered = match admin.settings().bookies.as_slice() {
-        [] => admin.broker.bookies().await?,
+        [] => admin.broker.bookie_cluster().bookies().await?,
         known => known.to_vec(),
     };
     let bookies: Vec<Value> = registered.iter().map(|id| json!({ "bookieId": id })).collect();

@@ -28,18 +28,18 @@ pub(crate) fn routes() -> Routes {
 
 /// A standalone broker has no load report, as in Pulsar.
 async fn load_report(State(admin): State<Admin>) -> Answer {
-    admin.broker.load_report().map_or_else(reply::no_content, |report| reply::json(&*report))
+    admin.broker.load_manager().load_report().map_or_else(reply::no_content, |report| reply::json(&*report))
 }
 
 /// Explains the load of the cluster and the leader's decisions. Pulsar does not have this endpoint.
 async fn load_balancer(State(admin): State<Admin>) -> Answer {
-    reply::json(admin.broker.explain_load().await?)
+    reply::json(admin.broker.load_manager().explain_load().await?)
 }
 
 /// Streams the statistics of all open topics. It keeps only one key per topic and the JSON of one batch of topics in
 /// memory.
 async fn topics(State(admin): State<Admin>) -> Answer {
-    let groups = admin.broker.open_topics_in_groups().await?.into_iter();
+    let groups = admin.broker.stats_collector().open_topics_in_groups().await?.into_iter();
     let batches = groups.flat_map(|(group, portions)| std::iter::repeat(group).zip(portions)).collect();
     let writer = StatsWriter { broker: admin.broker.clone(), batches, last: None, ended: false };
     let chunks =
@@ -61,7 +61,7 @@ struct StatsWriter {
 impl StatsWriter {
     async fn next_chunk(&mut self) -> Option<serde_json::Result<Bytes>> {
         if let Some((group, batch)) = self.batches.pop_front() {
-            let loads = self.broker.loads_of(batch).await;
+            let loads = self.broker.stats_collector().loads_of(batch).await;
             return Some(self.text_of(&group, &loads));
         }
         let end = Bytes::from_static(if self.last.is_some() { b"}}}}" } else { b"{}" });

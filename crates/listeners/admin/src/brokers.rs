@@ -132,7 +132,7 @@ async fn leader(State(admin): State<Admin>) -> Answer {
 }
 
 async fn check_quotas(State(admin): State<Admin>) -> Answer {
-    admin.broker.check_backlog_quotas().await;
+    admin.broker.backlog_quotas().check_backlog_quotas().await;
     reply::no_content()
 }
 
@@ -184,7 +184,7 @@ async fn runtime_configuration(State(admin): State<Admin>) -> Answer {
 
 async fn owned(State(admin): State<Admin>, Path((_, broker)): Path<(String, String)>) -> Answer {
     check_broker(&admin, &broker).await?;
-    let (isolation, mut owned) = (admin.broker.isolation().await?, BTreeMap::new());
+    let (isolation, mut owned) = (admin.broker.placement().isolation().await?, BTreeMap::new());
     for bundle in admin.broker.owned_bundles() {
         let rule = bundle.rsplit_once('/').and_then(|(namespace, _)| isolation.rule_for(namespace));
         let assignment = match rule {
@@ -203,7 +203,7 @@ async fn owned(State(admin): State<Admin>, Path((_, broker)): Path<(String, Stri
 /// Hands all bundles of a broker over to the others, and responds when that is done. Pulsar does not have this.
 async fn drain(State(admin): State<Admin>, Path((_, broker)): Path<(String, String)>) -> Answer {
     check_broker(&admin, &broker).await?;
-    reply::json(json!({ "bundlesLeft": admin.broker.drain().await? }))
+    reply::json(json!({ "bundlesLeft": admin.broker.bundle_moves().drain().await? }))
 }
 
 async fn status(State(admin): State<Admin>) -> Answer {

@@ -38,7 +38,9 @@ async fn lookup(
     headers: HeaderMap,
 ) -> Answer {
     if let Some(asked) = &query.asked_broker {
-        return reply::json(json!({ "chosenBroker": admin.broker.choose_broker_for(&topic, asked).await? }));
+        return reply::json(
+            json!({ "chosenBroker": admin.broker.load_manager().choose_broker_for(&topic, asked).await? }),
+        );
     }
     let named = headers.get("X-Pulsar-ListenerName").and_then(|name| name.to_str().ok());
     let owner = match query.authoritative {

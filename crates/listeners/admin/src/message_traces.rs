@@ -112,7 +112,7 @@ async fn set_sampling(body: Body) -> Answer {
 async fn set_sampling_everywhere(State(admin): State<Admin>, body: Body) -> Answer {
     let mut gathering = Gathering::new(&admin, Method::PUT, "/sampling".to_owned(), json!(apply_sampling(body)?));
     gathering.ask_brokers().await;
-    let bookies = gathering.look_up(admin.broker.bookies()).await;
+    let bookies = gathering.look_up(admin.broker.bookie_cluster().bookies()).await;
     gathering.ask_bookies(bookies.into_iter().collect()).await;
     reply::json(json!({ "unanswered": gathering.unanswered }))
 }
@@ -209,7 +209,7 @@ impl<'a> Gathering<'a> {
 
     async fn ask_brokers(&mut self) {
         let admin = self.admin;
-        let brokers = self.look_up(admin.broker.other_brokers()).await;
+        let brokers = self.look_up(admin.broker.load_manager().other_brokers()).await;
         let (peers, this) = (&HttpPeerBrokers { options: admin.settings().broker_client.clone() }, &*self);
         let asking = brokers.iter().map(|(id, address)| async move {
             let answer = async {
@@ -234,7 +234,7 @@ impl<'a> Gathering<'a> {
 
     /// A bookie gets none of the broker's credentials.
     async fn ask_bookie(&self, id: &str) -> Result<Value, BrokerError> {
-        let root = self.admin.broker.bookie_admin_url(id).await?;
+        let root = self.admin.broker.bookie_cluster().bookie_admin_url(id).await?;
         let url = format!("{root}{BOOKIE_ROOT}{}", self.path);
         let body = if self.body.is_null() { String::new() } else { self.body.to_string() }.into();
         let mut request = http_client::Request { method: self.method.clone(), body, ..http_client::Request::get(&url) };

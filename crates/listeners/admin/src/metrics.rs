@@ -67,7 +67,7 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     };
     let (broker, mut scrape_permit) = (&admin.broker, None);
     if settings.topic_metrics {
-        let count: usize = broker.open_topics().await.iter().map(TopicBatch::count).sum();
+        let count: usize = broker.stats_collector().open_topics().await.iter().map(TopicBatch::count).sum();
         scrape_permit =
             admin.inner.scrape_permits.clone().acquire_many_owned(count.min(MAX_SCRAPED_TOPICS / 4) as u32).await.ok();
     }
@@ -76,11 +76,11 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     let mut rows = Vec::new();
     // The batches are listed shard by shard. Working on each part of the list at once keeps all shards busy, and asking
     // for a second batch keeps them busy while this thread handles the first.
-    let mut batches = broker.open_topics().await.into_iter();
+    let mut batches = broker.stats_collector().open_topics().await.into_iter();
     let per_shard = batches.len().div_ceil(broker.shards());
     let parts = (0..broker.shards()).map(|_| {
         let part: Vec<TopicBatch> = batches.by_ref().take(per_shard).collect();
-        stream::iter(part).map(|batch| broker.metrics_of(batch, detail)).buffered(2)
+        stream::iter(part).map(|batch| broker.stats_collector().metrics_of(batch, detail)).buffered(2)
     });
     let mut collected = stream::select_all(parts.collect::<Vec<_>>());
     while let Some(topics) = collected.next().await {
@@ -95,7 +95,12 @@ async fn scrape(State(admin): State<Admin>) -> Response {
             rows.push(Rows::new(topics.into_iter().map(Row::of_topic).collect()));
         }
     }
-    broker.running_coordinators().await.iter().for_each(|(id, stats)| transactions.coordinator(*id, stats));
+    broker
+        .transactions()
+        .running_coordinators()
+        .await
+        .iter()
+        .for_each(|(id, stats)| transactions.coordinator(*id, stats));
     page.samples(&(admin.inner.samples)());
     page.registered();
     let mut of_extension = String::new();
@@ -107,10 +112,10 @@ async fn scrape(State(admin): State<Admin>) -> Response {
     }
     page.broker(&sums.broker);
     page.cache(&sums.broker);
-    page.publishes(&broker.publishes().await);
-    page.quota_checks(&broker.backlog_quota_checks());
+    page.publishes(&broker.stats_collector().publishes().await);
+    page.quota_checks(&broker.backlog_quotas().backlog_quota_checks());
     page.load_balancer(broker);
-    page.snapshots(broker.snapshots().await);
+    page.snapshots(broker.stats_collector().snapshots().await);
     page.topics_of_namespaces(&sums);
     page.transactions(transactions);
     if settings.bundle_metrics {

@@ -43,7 +43,7 @@ fn no_cluster() -> Refusal {
 /// As in Pulsar, a cluster for which no migration was ever set is not found.
 async fn of_cluster(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
     admin.broker.cluster(&cluster).await?.ok_or_else(no_cluster)?;
-    reply::json(admin.broker.cluster_policies(&cluster).await?.ok_or_else(no_cluster)?)
+    reply::json(admin.broker.migration().cluster_policies(&cluster).await?.ok_or_else(no_cluster)?)
 }
 
 async fn set_cluster(
@@ -69,7 +69,7 @@ async fn set_cluster(
         }
     }
     admin.broker.cluster(&cluster).await?.ok_or_else(no_cluster)?;
-    admin.broker.set_migration(&cluster, migrated, to).await?;
+    admin.broker.migration().set_migration(&cluster, migrated, to).await?;
     reply::empty_ok()
 }
 

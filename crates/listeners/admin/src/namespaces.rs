@@ -210,7 +210,7 @@ async fn bundles(State(admin): State<Admin>, Path((tenant, namespace)): Names) -
 
 async fn unload(State(admin): State<Admin>, Path((tenant, namespace)): Names) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
-    let unloaded = admin.broker.unload_namespace(&name).await;
+    let unloaded = admin.broker.bundle_moves().unload_namespace(&name).await;
     unloaded.override_error(Kind::NotFound, StatusCode::NOT_FOUND, "Namespace not found")?;
     reply::no_content()
 }
@@ -229,8 +229,8 @@ async fn unload_bundle(
 ) -> Answer {
     let name = path::namespace(&tenant, &namespace)?;
     match query.destination_broker.trim().trim_start_matches("http://").trim_start_matches("https://") {
-        "" => admin.broker.unload_bundle(&name, &bundle).await?,
-        broker => admin.broker.unload_to(&name, &bundle, broker).await?,
+        "" => admin.broker.bundle_moves().unload_bundle(&name, &bundle).await?,
+        broker => admin.broker.rebalancer().unload_to(&name, &bundle, broker).await?,
     }
     reply::no_content()
 }

@@ -69,25 +69,29 @@ async fn check_cluster(admin: &Admin, cluster: &str) -> Result<(), Refusal> {
 }
 
 async fn domains(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
-    reply::json(admin.broker.failure_domains(&cluster).await?)
+    reply::json(admin.broker.placement().failure_domains(&cluster).await?)
 }
 
 async fn domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
     let missing = || Refusal::not_found(format!("Domain {name} for cluster {cluster} does not exist"));
-    reply::json(admin.broker.failure_domains(&cluster).await?.get(&name).ok_or_else(missing)?)
+    reply::json(admin.broker.placement().failure_domains(&cluster).await?.get(&name).ok_or_else(missing)?)
 }
 
 async fn set_domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath, body: Body) -> Answer {
     check_cluster(&admin, &cluster).await?;
-    admin.broker.set_failure_domain(&cluster, &name, &body.required("the `brokers` of the domain")?).await?;
+    admin
+        .broker
+        .placement()
+        .set_failure_domain(&cluster, &name, &body.required("the `brokers` of the domain")?)
+        .await?;
     reply::no_content()
 }
 
 async fn remove_domain(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
     let missing = format!("Domain-name {name} or cluster {cluster} does not exist");
-    admin.broker.delete_failure_domain(&cluster, &name).await.override_error(
+    admin.broker.placement().delete_failure_domain(&cluster, &name).await.override_error(
         Kind::NotFound,
         StatusCode::NOT_FOUND,
         missing,
@@ -98,7 +102,7 @@ async fn remove_domain(State(admin): State<Admin>, Path((cluster, name)): Cluste
 async fn policies_of(admin: &Admin, cluster: &str) -> Result<IsolationPolicies, Refusal> {
     check_cluster(admin, cluster).await?;
     let missing = || Refusal::not_found(format!("NamespaceIsolationPolicies for cluster {cluster} does not exist"));
-    admin.broker.isolation_policies(cluster).await?.ok_or_else(missing)
+    admin.broker.placement().isolation_policies(cluster).await?.ok_or_else(missing)
 }
 
 async fn policies(State(admin): State<Admin>, Path(cluster): Path<String>) -> Answer {
@@ -127,7 +131,7 @@ async fn set_policy(State(admin): State<Admin>, Path((cluster, name)): ClusterIt
 
 async fn remove_policy(State(admin): State<Admin>, Path((cluster, name)): ClusterItemPath) -> Answer {
     check_cluster(&admin, &cluster).await?;
-    admin.broker.delete_isolation_policy(&cluster, &name).await?;
+    admin.broker.placement().delete_isolation_policy(&cluster, &name).await?;
     reply::no_content()
 }
 
@@ -291,10 +295,10 @@ async fn split(
     };
     let namespace = path_params.namespace()?;
     let range = match path_params.param("bundle").unwrap_or_default() {
-        "LARGEST" => admin.broker.largest_bundle(&namespace).await?,
-        "HOT" => admin.broker.busiest_bundle(&namespace).await?,
+        "LARGEST" => admin.broker.bundle_moves().largest_bundle(&namespace).await?,
+        "HOT" => admin.broker.load_manager().busiest_bundle(&namespace).await?,
         range => range.to_owned(),
     };
-    admin.broker.split_bundle(&namespace, &range, split_point, query.unload == Some(true)).await?;
+    admin.broker.bundle_moves().split_bundle(&namespace, &range, split_point, query.unload == Some(true)).await?;
     reply::no_content()
 }

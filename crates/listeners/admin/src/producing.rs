@@ -103,7 +103,7 @@ async fn produce(
     }
     let schema = match publish.schema_version.filter(|version| *version >= 0) {
         Some(version) => {
-            let found = admin.broker.schema(&topic, Some(version)).await?;
+            let found = admin.broker.topic_schemas().schema(&topic, Some(version)).await?;
             found.ok_or_else(|| Refusal::not_found(format!("the topic has no schema of version {version}")))?.schema
         }
         None => values::schema(publish.key_schema.as_deref(), publish.value_schema.as_deref()).map_err(bad)?,

@@ -118,7 +118,7 @@ fn schema_not_found() -> Refusal {
 }
 
 async fn newest(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let found = admin.broker.schema(&topic, None).await?.ok_or_else(schema_not_found)?;
+    let found = admin.broker.topic_schemas().schema(&topic, None).await?.ok_or_else(schema_not_found)?;
     reply::json(schema_to_json(&found))
 }
 
@@ -131,7 +131,7 @@ async fn by_version(
     let Some(version) = path.get("version").and_then(|version| version.parse().ok()) else {
         return Err(reply::unknown());
     };
-    let found = admin.broker.schema(&topic, Some(version)).await.map_err(Refusal::from);
+    let found = admin.broker.topic_schemas().schema(&topic, Some(version)).await.map_err(Refusal::from);
     match found.and_then(|found| found.ok_or_else(schema_not_found)) {
         Ok(found) => reply::json(schema_to_json(&found)).map_err(|refusal| refusal.into_response()),
         Err(refusal) => Err(refusal.into_response()),
@@ -139,19 +139,19 @@ async fn by_version(
 }
 
 async fn all(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let found = admin.broker.schemas(&topic).await?;
+    let found = admin.broker.topic_schemas().schemas(&topic).await?;
     reply::json(json!({"getSchemaResponses": found.iter().map(schema_to_json).collect::<Vec<_>>()}))
 }
 
 async fn metadata(State(admin): State<Admin>, Topic(topic): Topic) -> Answer {
-    let locations = admin.broker.schema_locations(&topic).await?;
+    let locations = admin.broker.topic_schemas().schema_locations(&topic).await?;
     let to_json = |location: &SchemaLocation| json!({"version": location.version, "ledgerId": location.ledger, "entryId": location.entry});
     let newest = locations.last().ok_or_else(schema_not_found)?;
     reply::json(json!({"info": to_json(newest), "index": locations.iter().map(to_json).collect::<Vec<_>>()}))
 }
 
 async fn add(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
-    let version = admin.broker.register_schema(&topic, &schema_of(body)?).await?;
+    let version = admin.broker.topic_schemas().register_schema(&topic, &schema_of(body)?).await?;
     reply::json(json!({"version": {"version": version}}))
 }
 
@@ -160,16 +160,17 @@ async fn remove(
     Topic(topic): Topic,
     QueryParams(query): QueryParams<ForceQuery>,
 ) -> Answer {
-    let version = admin.broker.delete_schema(&topic, query.force()).await?.ok_or_else(schema_not_found)?;
+    let version =
+        admin.broker.topic_schemas().delete_schema(&topic, query.force()).await?.ok_or_else(schema_not_found)?;
     reply::json(json!({"version": version}))
 }
 
 async fn compatibility(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
-    let (strategy, allowed) = admin.broker.schema_compatibility(&topic, &schema_of(body)?).await?;
+    let (strategy, allowed) = admin.broker.topic_schemas().schema_compatibility(&topic, &schema_of(body)?).await?;
     reply::json(json!({"compatibility": allowed, "schemaCompatibilityStrategy": strategy.name()}))
 }
 
 async fn version(State(admin): State<Admin>, Topic(topic): Topic, body: Body) -> Answer {
-    let version = admin.broker.schema_version(&topic, &schema_of(body)?).await?;
+    let version = admin.broker.topic_schemas().schema_version(&topic, &schema_of(body)?).await?;
     reply::json(json!({"version": version}))
 }

@@ -41,7 +41,7 @@ async fn offload(State(admin): State<Admin>, ServedTopic(topic): ServedTopic, bo
     check_persistent(&topic)?;
     let missing = || Refusal::new(StatusCode::BAD_REQUEST, "messageId is null");
     let FirstKept { ledger_id } = body.parse()?.ok_or_else(missing)?;
-    admin.broker.offload_topic(&topic, Position::new(ledger_id, 0)).await?;
+    admin.broker.tiered_storage().offload_topic(&topic, Position::new(ledger_id, 0)).await?;
     reply::no_content()
 }
 
@@ -51,7 +51,7 @@ async fn status(State(admin): State<Admin>, ServedTopic(topic): ServedTopic) -> 
     if !topic.is_persistent() {
         return reply::json(answer);
     }
-    match admin.broker.offload_status(&topic).await? {
+    match admin.broker.tiered_storage().offload_status(&topic).await? {
         OffloadStatus::NotRun => {}
         OffloadStatus::Running(progress) => {
             answer["status"] = json!("RUNNING");
@@ -79,7 +79,7 @@ fn check_persistent(topic: &TopicName) -> Result<(), Refusal> {
 }
 
 async fn scan(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
-    let mut objects = admin.broker.offloaded_objects(&path::namespace(&tenant, &namespace)?).await?;
+    let mut objects = admin.broker.tiered_storage().offloaded_objects(&path::namespace(&tenant, &namespace)?).await?;
     // An object of unknown origin may be another tenant's.
     objects.retain(|scanned| scanned.managed_ledger.is_some() && !scanned.object.is_unfinished);
     let describe = |ScannedObject { object, managed_ledger, is_named }: &ScannedObject| {
@@ -113,7 +113,7 @@ async fn verify_ledger(
     QueryParams(query): QueryParams<VerifyQuery>,
 ) -> Answer {
     check_persistent(&topic)?;
-    let check = admin.broker.check_ledger(&topic, query.ledger_id, query.from_entry).await?;
+    let check = admin.broker.tiered_storage().check_ledger(&topic, query.ledger_id, query.from_entry).await?;
     reply::json(json!({
         "nextEntry": check.next_entry,
         "bookieBytes": check.bookie_bytes,
@@ -124,7 +124,7 @@ async fn verify_ledger(
 }
 
 async fn orphans(State(admin): State<Admin>, Path((tenant, namespace)): Path<(String, String)>) -> Answer {
-    let orphans = admin.broker.orphans(&path::namespace(&tenant, &namespace)?).await?;
+    let orphans = admin.broker.tiered_storage().orphans(&path::namespace(&tenant, &namespace)?).await?;
     let topic =
         |name: &str| TopicName::from_managed_ledger_name(name).map_or(name.to_owned(), |topic| topic.to_string());
     let ledgers = orphans

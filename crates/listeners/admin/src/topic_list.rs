@@ -165,7 +165,7 @@ async fn respond(admin: &Admin, mut page: Page<'_>, query: &PageQuery) -> Answer
 }
 
 async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), BrokerError> {
-    let mut known = admin.broker.bundle_owners();
+    let mut known = admin.broker.owners().bundle_owners();
     for ShownRow { row, owners } in rows {
         let Ok(topic) = TopicName::parse(row.name) else { continue };
         let metadata = if row.partitioned { admin.broker.partitioned_metadata(&topic).await? } else { None };
@@ -186,9 +186,10 @@ async fn add_owners(admin: &Admin, rows: &mut [ShownRow<'_>]) -> Result<(), Brok
 impl LoadedTopics {
     async fn get(admin: &Admin, accepted_ms: Option<u64>) -> Result<Arc<Self>, Refusal> {
         let collect = async {
-            let (unix_ms, batches) = (now_ms(), admin.broker.open_topics().await);
+            let (unix_ms, batches) = (now_ms(), admin.broker.stats_collector().open_topics().await);
             let mut topics = Vec::with_capacity(batches.iter().map(|batch| batch.count()).sum());
-            let asking = stream::iter(interleaved(batches)).map(|batch| admin.broker.summaries_of(batch));
+            let asking =
+                stream::iter(interleaved(batches)).map(|batch| admin.broker.stats_collector().summaries_of(batch));
             let mut answers = asking.buffer_unordered(BATCHES_IN_FLIGHT);
             let mut alerts = OpenAlerts::default();
             while let Some(batch) = answers.next().await {

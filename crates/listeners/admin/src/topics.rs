@@ -286,7 +286,7 @@ async fn update_partitions(
     let updated = admin.broker.update_partitions(&topic, count, force).await;
     updated.map_err(|error| with_code_for_count(error, StatusCode::UNPROCESSABLE_ENTITY))?;
     if query.update_local_topic_only != Some(true) {
-        admin.broker.update_remote_partitions(&topic, count, force).await?;
+        admin.broker.replication().update_remote_partitions(&topic, count, force).await?;
     }
     reply::no_content()
 }

@@ -131,7 +131,7 @@ async fn local_or_forward(admin: &Admin, local: Result<Value, BrokerError>, path
 
 async fn coordinators(TransactionsEnabled(admin): TransactionsEnabled) -> Answer {
     let mut all = Vec::new();
-    for id in 0..admin.broker.coordinators().await? {
+    for id in 0..admin.broker.transactions().coordinators().await? {
         let owner = admin.broker.lookup(&coordinators_topic().partition(id)).await?;
         all.push(json!({ "id": id, "brokerServiceUrl": owner.service_url }));
     }
@@ -146,7 +146,7 @@ async fn coordinator_stats(
         return reply::json(stats_of(&admin, id).await?);
     }
     let mut all = BTreeMap::new();
-    for id in 0..admin.broker.coordinators().await? {
+    for id in 0..admin.broker.transactions().coordinators().await? {
         let local = stats_of(&admin, id.into()).await;
         all.insert(id, local_or_forward(&admin, local, &format!("coordinatorStats?coordinatorId={id}")).await?);
     }
@@ -154,7 +154,7 @@ async fn coordinator_stats(
 }
 
 async fn stats_of(admin: &Admin, coordinator: u64) -> Result<Value, BrokerError> {
-    let stats = admin.broker.coordinator_stats(coordinator).await?;
+    let stats = admin.broker.transactions().coordinator_stats(coordinator).await?;
     Ok(json!({
         "state": "Ready",
         "leastSigBits": stats.newest.map_or(-1, |newest| newest as i64),
@@ -170,19 +170,19 @@ async fn coordinator_log(
     Path(id): Path<u64>,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let log = admin.broker.coordinator_log_stats(id).await?;
+    let log = admin.broker.transactions().coordinator_log_stats(id).await?;
     reply::json(json!({ "transactionLogStats": query.with_metadata(&admin, log).await? }))
 }
 
 async fn scale(TransactionsEnabled(admin): TransactionsEnabled, body: Body) -> Answer {
     let wanted = body.value().as_ref().and_then(whole_number).and_then(|count| i32::try_from(count).ok());
     let wanted = wanted.ok_or_else(|| Refusal::malformed("expected the number of coordinators"))?;
-    let present = admin.broker.coordinators().await?;
+    let present = admin.broker.transactions().coordinators().await?;
     let Some(wanted) = u32::try_from(wanted).ok().filter(|wanted| *wanted > present) else {
         let reason = format!("there are {present} coordinators, and their number can only grow");
         return Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, reason));
     };
-    admin.broker.add_coordinators(wanted).await?;
+    admin.broker.transactions().add_coordinators(wanted).await?;
     reply::no_content()
 }
 
@@ -195,7 +195,7 @@ async fn slow(
         return reply::json(older_than(&admin, id, age_ms).await?);
     }
     let mut all = Map::new();
-    for id in 0..admin.broker.coordinators().await? {
+    for id in 0..admin.broker.transactions().coordinators().await? {
         let local = older_than(&admin, id.into(), age_ms).await;
         let path = format!("slowTransactions/{age_ms}?coordinatorId={id}");
         if let Value::Object(found) = local_or_forward(&admin, local, &path).await? {
@@ -207,7 +207,7 @@ async fn slow(
 
 async fn older_than(admin: &Admin, coordinator: u64, age_ms: u64) -> Result<Value, BrokerError> {
     let mut found = Map::new();
-    for transaction in admin.broker.active_transactions(coordinator).await? {
+    for transaction in admin.broker.transactions().active_transactions(coordinator).await? {
         if transaction.age_ms >= age_ms {
             found.insert(transaction.id.to_string(), describe(admin, &transaction).await?);
         }
@@ -221,7 +221,8 @@ async fn metadata(
     Path(id): Path<Id>,
 ) -> Answer {
     let id = TxnId::from(id);
-    let found = admin.broker.active_transactions(id.coordinator).await?.into_iter().find(|one| one.id == id);
+    let found =
+        admin.broker.transactions().active_transactions(id.coordinator).await?.into_iter().find(|one| one.id == id);
     let mut transaction = found.ok_or_else(|| Refusal::not_found(Refused::NotFound { id }.to_string()))?;
     if !is_authorized(&admin, &caller, Permission::SuperUser, Resource::Cluster).await? {
         transaction.owner.take_if(|owner| caller.original_principal().or(caller.role()) != Some(&**owner));
@@ -286,9 +287,11 @@ async fn describe(admin: &Admin, transaction: &ActiveTransaction) -> Result<Valu
 
 async fn abort(TransactionsEnabled(admin): TransactionsEnabled, Path(id): Path<Id>) -> Answer {
     let id = TxnId::from(id);
-    admin.broker.connect_coordinator(id.coordinator).await?;
+    admin.broker.transactions().connect_coordinator(id.coordinator).await?;
     let what = CoordinatorRequest::End { id, caller: TransactionOwner::Unrestricted, outcome: Outcome::Aborted };
-    let Err(error) = admin.broker.ask_coordinator(id.coordinator, what).await else { return reply::no_content() };
+    let Err(error) = admin.broker.transactions().ask_coordinator(id.coordinator, what).await else {
+        return reply::no_content();
+    };
     let status = match error {
         CoordinatorError::Refused(Refused::NotFound { .. }) => StatusCode::NOT_FOUND,
         CoordinatorError::Refused(Refused::WrongStatus { .. }) => StatusCode::CONFLICT,
@@ -311,7 +314,7 @@ async fn buffer(
     ServedTopic(topic): ServedTopic,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let stats = admin.broker.buffer_stats(&topic, None).await?;
+    let stats = admin.broker.transactions().buffer_stats(&topic, None).await?;
     let response = json!({
         "state": "Ready",
         "maxReadPosition": stats.last_readable.to_string(),
@@ -340,7 +343,7 @@ async fn in_buffer(
 }
 
 async fn of_buffer(admin: &Admin, topic: &TopicName, id: TxnId) -> Result<Value, BrokerError> {
-    let stats = admin.broker.buffer_stats(topic, Some(id)).await?;
+    let stats = admin.broker.transactions().buffer_stats(topic, Some(id)).await?;
     Ok(json!({ "startPosition": stats.first_message.map(|first| first.to_string()), "aborted": stats.is_aborted }))
 }
 
@@ -351,7 +354,7 @@ async fn pending_acks(
     Subscription { topic, name }: Subscription,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let stats = admin.broker.pending_ack_stats(&topic, &name).await?;
+    let stats = admin.broker.transactions().pending_ack_stats(&topic, &name).await?;
     let response = json!({
         "state": stats.state,
         "ongoingTxnSize": stats.open,
@@ -366,7 +369,7 @@ async fn pending_ack_log(
     Subscription { topic, name }: Subscription,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let log = admin.broker.pending_ack_log_stats(&topic, &name).await?;
+    let log = admin.broker.transactions().pending_ack_log_stats(&topic, &name).await?;
     reply::json(json!({ "pendingAckLogStats": query.with_metadata(&admin, log).await? }))
 }
 
@@ -379,7 +382,7 @@ async fn in_pending_acks(
 }
 
 async fn of_pending_acks(admin: &Admin, topic: &TopicName, name: &str, id: TxnId) -> Result<Value, BrokerError> {
-    let held = admin.broker.pending_ack_stats(topic, name).await?.cumulative.filter(|(by, _)| *by == id);
+    let held = admin.broker.transactions().pending_ack_stats(topic, name).await?.cumulative.filter(|(by, _)| *by == id);
     Ok(json!({ "cumulativeAckPosition": held.map(|(_, through)| through.to_string()) }))
 }
 
@@ -389,6 +392,10 @@ async fn message_state(
     Path(EntryPath { ledger, entry }): Path<EntryPath>,
     QueryParams(query): QueryParams<Query>,
 ) -> Answer {
-    let state = admin.broker.message_state(&topic, &name, Position::new(ledger, entry), query.batch_index).await?;
+    let state = admin
+        .broker
+        .transactions()
+        .message_state(&topic, &name, Position::new(ledger, entry), query.batch_index)
+        .await?;
     reply::json(json!({ "state": state }))
 }

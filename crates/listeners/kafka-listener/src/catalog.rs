@@ -322,7 +322,7 @@ impl Shared {
             warn!(topic = %name, "topic-level policies are disabled, so the topic may be deleted when it is inactive");
             return Ok(());
         }
-        let stored = self.broker.change_topic_policies_here(name, |policies| {
+        let stored = self.broker.topic_policy_store().change_topic_policies_here(name, |policies| {
             policies.retention_policies = storage.retention;
             policies.compaction_threshold = storage.compaction_threshold;
             // The offsets of a partition would start again at 0.
@@ -360,7 +360,7 @@ impl Shared {
                 |name: &String| name.starts_with("retention.") && before.get(name) != configs.get(name);
             let is_retention_changed = old.retention != new.retention || configs.keys().any(sets_retention);
             if is_retention_changed || old != new {
-                let changed = self.broker.change_topic_policies_here(&topic.name, |policies| {
+                let changed = self.broker.topic_policy_store().change_topic_policies_here(&topic.name, |policies| {
                     if is_retention_changed {
                         policies.retention_policies = new.retention;
                     }

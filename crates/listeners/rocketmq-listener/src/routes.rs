@@ -143,7 +143,7 @@ async fn create(shared: &Shared, topic: &TopicName) -> Result<(), Refusal> {
     let retention = inherited.retention.as_ref().unwrap_or(&settings.default_retention);
     let keeps_nothing = retention.retention_time_in_minutes == 0 || retention.retention_size_in_mb == 0;
     if broker.config().topic_policies {
-        let stored = broker.change_topic_policies_here(topic, |policies| {
+        let stored = broker.topic_policy_store().change_topic_policies_here(topic, |policies| {
             policies.retention_policies = keeps_nothing.then_some(RETENTION);
             // The offsets of a partition would start again at 0.
             policies.inactive_topic_policies =

@@ -16,7 +16,6 @@ use topics::ClosedTopic;
 use tracing::debug;
 
 use super::store_failed;
-use crate::serving::Broker;
 
 /// The name has the version of the format.
 const ROOT: &str = "/hulse/ledger-deletions-1";
@@ -67,19 +66,16 @@ pub(super) async fn forget(storage: &Context, path: &str) {
     }
 }
 
-impl Broker {
-    /// Finishes the recorded deletions, now and periodically.
-    pub(crate) async fn delete_leftover_ledgers(self) {
-        let storage = &self.inner().storage;
-        loop {
-            // After a failure the next round tries again.
-            for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
-                if let Err(error) = finish(storage, &format!("{ROOT}/{name}")).await {
-                    debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
-                }
+/// Finishes the recorded deletions, now and periodically.
+pub(crate) async fn delete_leftover_ledgers(storage: Context) {
+    loop {
+        // After a failure the next round tries again.
+        for name in storage.metadata.children(ROOT).await.unwrap_or_default() {
+            if let Err(error) = finish(&storage, &format!("{ROOT}/{name}")).await {
+                debug!(name, %error, "cannot delete the ledgers of a deleted topic, will try again");
             }
-            tokio::time::sleep(INTERVAL).await;
         }
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 

@@ -9,9 +9,9 @@ use load_balancer::{Action, Decision, Reason};
 use serde::Serialize;
 use tokio::time::timeout;
 
+use super::LoadManager;
 use crate::peer_brokers::peer_url;
 use crate::registration::unix_ms;
-use crate::serving::Broker;
 
 /// The number of moves and splits that are remembered.
 const MAX_RECENT: usize = 100;
@@ -21,7 +21,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The decisions that this broker has made since its start.
 #[derive(Default)]
-pub(crate) struct Journal {
+pub(super) struct Journal {
     recent: VecDeque<ExplainedDecision>,
     /// The number of decisions by action, reason and success.
     counts: BTreeMap<(&'static str, &'static str, bool), u64>,
@@ -112,7 +112,7 @@ impl From<&Decision> for ExplainedDecision {
 }
 
 impl Journal {
-    pub(crate) fn record_placement(&mut self, bundle: &str, to: &str, reason: &Reason) {
+    pub(super) fn record_placement(&mut self, bundle: &str, to: &str, reason: &Reason) {
         tracing::info!(bundle, to, reason = reason.label, explanation = reason.text, "load balancer placed a bundle");
         *self.counts.entry(("place", reason.label, true)).or_default() += 1;
     }
@@ -136,11 +136,11 @@ impl Journal {
     }
 }
 
-impl Broker {
+impl LoadManager {
     /// Returns the load manager's values for `/metrics`, or `None` for a standalone broker.
     pub fn load_manager_stats(&self) -> Option<LoadManagerStats> {
-        self.inner().registration.election.as_ref()?;
-        let journal = self.load_manager().journal.lock();
+        self.registration.election.as_ref()?;
+        let journal = self.view().journal.lock();
         let count = |(&(action, reason, succeeded), &count)| DecisionCount { action, reason, succeeded, count };
         Some(LoadManagerStats {
             is_leader: self.role() == Role::Leader,
@@ -155,13 +155,13 @@ impl Broker {
     /// A redirect to the leader, if that is another Hulse broker that answers. `PreconditionFailed` for a standalone
     /// broker.
     pub async fn explain_load(&self) -> Result<LoadExplanation, BrokerError> {
-        if self.config().initializes_cluster {
+        if self.config.initializes_cluster {
             let message = "a standalone server is a single broker, so it has no load to balance";
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
-        let (manager, own_id) = (self.read_reports().await?, &self.config().broker_id);
+        let (view, own_id) = (self.read_reports().await?, &self.config.broker_id);
         let leader = if self.role() == Role::Leader { Some(own_id.clone()) } else { self.other_leader() };
-        let report = leader.as_ref().and_then(|leader| manager.balancer.lock().report(leader).cloned());
+        let report = leader.as_ref().and_then(|leader| view.balancer.lock().report(leader).cloned());
         let remark = match report {
             Some(_) if leader.as_ref() == Some(own_id) => None,
             Some(report) if report.is_hulse() => {
@@ -178,10 +178,10 @@ impl Broker {
             }
             None => Some("no broker is the leader at the moment"),
         };
-        let (rules, settings) = (self.balancing_rules().await?, self.settings());
+        let (rules, settings) = (self.balancing_rules().await?, self.settings.current());
         let (loads, plan) = {
-            let (mut balancer, config) = (manager.balancer.lock(), &settings.load_balancing);
-            (balancer.loads(config, manager.now()), balancer.preview(&rules, config, manager.now()))
+            let (mut balancer, config) = (view.balancer.lock(), &settings.load_balancing);
+            (balancer.loads(config, view.now()), balancer.preview(&rules, config, view.now()))
         };
         let average = loads.iter().map(|load| load.stats.traffic()).sum::<f64>() / loads.len() as f64;
         let brokers = loads.into_iter().map(|load| ExplainedBroker {
@@ -198,14 +198,14 @@ impl Broker {
         Ok(LoadExplanation {
             leader,
             brokers: brokers.collect(),
-            recent: manager.journal.lock().recent.iter().cloned().collect(),
+            recent: view.journal.lock().recent.iter().cloned().collect(),
             planned: plan.decisions.iter().map(ExplainedDecision::from).collect(),
             remarks: remark.map(str::to_owned).into_iter().chain(plan.remarks).collect(),
         })
     }
 
     async fn answers(&self, broker: &WebAddress) -> bool {
-        let Some(peers) = self.inner().peers.get() else { return true };
+        let Some(peers) = self.peers.get() else { return true };
         let Ok(url) = peer_url(&**peers, &broker.url, broker.url_tls.as_deref()) else { return true };
         matches!(timeout(PING_TIMEOUT, peers.ping(url)).await, Ok(Ok(())))
     }

@@ -10,8 +10,9 @@ use runtime::HashMap;
 use tokio::time::Instant;
 use topics::stats::TopicTraffic;
 
+use super::LoadManager;
+use crate::catalog::HEARTBEAT_TENANT;
 use crate::registration::unix_ms;
-use crate::serving::Broker;
 
 /// The pause between two measurements is at least this long for each open topic, which bounds their share of the CPU.
 const PAUSE_PER_TOPIC: Duration = Duration::from_micros(200);
@@ -51,16 +52,16 @@ impl HostSample {
     }
 }
 
-impl Broker {
+impl LoadManager {
     pub(super) async fn keep_reporting(&self, probe: impl Fn() -> HostSample) {
-        let (manager, registration) = (self.load_manager(), &self.inner().registration);
+        let (view, registration) = (self.view(), &self.registration);
         let (mut host, mut host_at, mut written_at) = (probe(), Instant::now(), Instant::now());
         // The report without bundles.
         let mut resources = LoadReport::clone(&registration.report());
-        host.fill_in(&mut resources, &host, Duration::ZERO, &self.settings().load_balancing.reporting);
+        host.fill_in(&mut resources, &host, Duration::ZERO, &self.settings.current().load_balancing.reporting);
         let mut topics = 0;
         loop {
-            let settings = self.settings();
+            let settings = self.settings.current();
             let config = &settings.load_balancing;
             tokio::time::sleep(config.reporting.min_interval.max(PAUSE_PER_TOPIC * topics)).await;
             if host_at.elapsed() >= config.reporting.host_interval {
@@ -73,7 +74,7 @@ impl Broker {
             let next = LoadReport { last_update: unix_ms(), bundles: written.bundles.clone(), ..resources.clone() };
             let report = Arc::new(next.with_bundles(bundles.collect()));
             topics = u32::try_from(report.num_topics).unwrap_or(u32::MAX);
-            *manager.measured.lock() = report.clone();
+            *view.measured.lock() = report.clone();
             if config.is_enabled && report.is_worth_writing(&written, written_at.elapsed(), config) {
                 match registration.write_report(report).await {
                     Ok(()) => written_at = Instant::now(),
@@ -86,19 +87,19 @@ impl Broker {
 
     /// Returns the last measurement of this broker's load. A standalone broker has none.
     pub fn load_report(&self) -> Option<Arc<LoadReport>> {
-        self.inner().registration.election.as_ref().map(|_| self.load_manager().measured.lock().clone())
+        self.registration.election.as_ref().map(|_| self.view().measured.lock().clone())
     }
 
     /// Returns the load of each bundle that this broker owns, except for that of its heartbeat namespace.
     async fn measure_bundles(&self) -> HashMap<Bundle, BundleStats> {
-        let heartbeat = format!("{}/{}", crate::serving::HEARTBEAT_TENANT, self.config().broker_id);
-        let owned = self.owned_bundles().into_iter().filter(|name| namespace_of(name) != heartbeat);
+        let heartbeat = format!("{HEARTBEAT_TENANT}/{}", self.config.broker_id);
+        let owned = self.ownership.owned_bundles().into_iter().filter(|name| namespace_of(name) != heartbeat);
         let mut bundles: HashMap<Bundle, BundleStats> =
             owned.filter_map(|name| Some((Bundle::parse(&name)?, BundleStats::default()))).collect();
-        for batch in self.open_topics().await {
-            for (topic, stats) in self.traffic_of(batch).await.into_iter().map(topic_stats) {
+        for batch in self.stats_collector.open_topics().await {
+            for (topic, stats) in self.stats_collector.traffic_of(batch).await.into_iter().map(topic_stats) {
                 // The namespace may have been deleted, or the bundle unloaded, in the meantime.
-                let Ok(namespace) = self.namespace_of(&topic).await else { continue };
+                let Ok(namespace) = self.catalog.namespace_of(&topic).await else { continue };
                 if let Some(sum) = bundles.get_mut(&namespace.bundles.of(topic.namespace_str(), topic.bundle_hash())) {
                     sum.add(&stats);
                 }
@@ -110,8 +111,8 @@ impl Broker {
     /// Returns the hash and the load of each open topic of a bundle.
     pub(crate) async fn measure_topics(&self, bundle: &Bundle) -> Vec<(u32, BundleStats)> {
         let mut found = Vec::new();
-        for batch in self.open_topics().await {
-            let topics = self.traffic_of(batch).await.into_iter().map(topic_stats);
+        for batch in self.stats_collector.open_topics().await {
+            let topics = self.stats_collector.traffic_of(batch).await.into_iter().map(topic_stats);
             found.extend(topics.filter(|(topic, _)| bundle.covers(topic)).map(|(it, stats)| (it.bundle_hash(), stats)));
         }
         found
@@ -119,8 +120,8 @@ impl Broker {
 
     /// Returns the range of the namespace's bundle with the highest throughput. Fails with `NotFound`.
     pub async fn busiest_bundle(&self, namespace: &NamespaceName) -> Result<String, BrokerError> {
-        let (known, mut loads) = (self.existing_namespace(namespace).await?, HashMap::default());
-        if !self.config().initializes_cluster {
+        let (known, mut loads) = (self.catalog.existing_namespace(namespace).await?, HashMap::default());
+        if !self.config.initializes_cluster {
             let balancer = self.read_reports().await?.balancer.lock();
             let reported = balancer.reports().flat_map(|(_, report)| &report.last_stats);
             let of_namespace = reported.filter(|(name, _)| namespace_of(name) == namespace.as_str());

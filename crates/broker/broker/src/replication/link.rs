@@ -1,5 +1,7 @@
 //! Serves one link: makes sure that the remote topic matches the local one, opens the producer, and passes frames to it.
 
+use std::sync::Arc;
+
 use broker_types::{Schema, is_system};
 use bytes::Bytes;
 use client::{Client, RawEvent, RawProducer, RequestError};
@@ -12,15 +14,15 @@ use replication::Event;
 use tokio::sync::mpsc;
 use topics::{LinkCommand, LinkEvents, LinkRequest};
 
+use super::Replication;
 use super::remote::Remote;
-use crate::serving::Broker;
 
 /// A longer reason is cut. Pulsar puts whole schemas and stack traces into some errors.
 const MAX_REASON_BYTES: usize = 1000;
 
-impl Broker {
+impl Replication {
     /// Runs until the link fails or its topic drops it.
-    pub(super) async fn serve_link(self, mut request: LinkRequest) {
+    pub(super) async fn serve_link(self: Arc<Self>, mut request: LinkRequest) {
         let mut commands = std::mem::replace(&mut request.commands, mpsc::unbounded_channel().1);
         // No command is sent before the link is open, so the second branch means that the topic has given it up.
         // Opening is cancel-safe.
@@ -67,7 +69,8 @@ impl Broker {
         let mut opened = open(None).await;
         // A topic that enforces schema validation takes no producer without a schema.
         if let Err(RequestError::Refused { code: ServerError::IncompatibleSchema, .. }) = opened
-            && let Some(newest) = self.schema(&request.topic, None).await.map_err(|error| error.message)?
+            && let Some(newest) =
+                self.topic_schemas.schema(&request.topic, None).await.map_err(|error| error.message)?
         {
             opened = open(Some(newest.schema)).await;
         }
@@ -86,7 +89,7 @@ impl Broker {
         remote: &Remote,
         client: &Client,
     ) -> Result<Option<String>, String> {
-        let local = self.partitioned_metadata(&request.topic.partitioned_topic()).await;
+        let local = self.tenancy.partitioned(&request.topic.partitioned_topic()).await;
         let here = local.map_err(|error| error.message)?.map_or(0, |metadata| metadata.partitions);
         let topic = if here > 0 { request.remote_topic.partitioned_topic() } else { request.remote_topic.clone() };
         let there = client.existing_partitions(topic.as_str()).await.map_err(|error| ErrorChain(&error).to_string())?;
@@ -105,7 +108,7 @@ impl Broker {
             }
             // Producers create these topics whatever the settings are.
             (0, None) if !topic.is_persistent() || is_system(&topic) => return Ok(None),
-            (_, None) if !self.config().replication.creates_remote_topics => {
+            (_, None) if !self.config.replication.creates_remote_topics => {
                 return Err(format!(
                     "{topic} does not exist there, and createTopicToRemoteClusterForReplication is off"
                 ));
@@ -136,7 +139,7 @@ impl Broker {
         producer: &RawProducer,
     ) -> Result<Option<Bytes>, String> {
         let Ok(version) = local.try_into().map(i64::from_be_bytes) else { return Ok(None) };
-        let found = self.schema(topic, Some(version)).await;
+        let found = self.topic_schemas.schema(topic, Some(version)).await;
         let Some(found) = found.map_err(|error| format!("cannot read schema version {version}: {error}"))? else {
             return Ok(None);
         };

@@ -21,7 +21,7 @@ use runtime::{HashMap, TaskKind};
 use serde_json::Value;
 use tls::{ClientSettings, ClientTls, Identity};
 
-use crate::serving::Broker;
+use super::Replication;
 
 /// How long a registration is used without reading it again, so that thousands of retrying links share one read.
 const FRESH_FOR: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const MAX_REDIRECTS: usize = 5;
 
 /// The remote clusters that are in use, each with the time at which its registration was last read.
 #[derive(Default)]
-pub(crate) struct RemoteClusters(Mutex<HashMap<String, (Arc<Remote>, Duration)>>);
+pub(super) struct RemoteClusters(Mutex<HashMap<String, (Arc<Remote>, Duration)>>);
 
 /// One version of a remote cluster's registration.
 pub(super) struct Remote {
@@ -50,19 +50,19 @@ pub(super) struct Remote {
     clients: Mutex<HashMap<(String, usize), Client>>,
 }
 
-impl Broker {
+impl Replication {
     /// Returns a cluster to which the topic may be replicated.
     pub(super) async fn remote_cluster(&self, cluster: &str, topic: &TopicName) -> Result<Arc<Remote>, String> {
         // Policies are checked when they are set, but a producer can write topic-level policies directly.
         let namespace = topic.namespace();
-        let tenant = self.inner().tenancy.cached_tenant(namespace.tenant()).await.map_err(|error| error.message)?;
+        let tenant = self.tenancy.cached_tenant(namespace.tenant()).await.map_err(|error| error.message)?;
         if !tenant.is_some_and(|tenant| tenant.allowed_clusters.iter().any(|allowed| allowed == cluster)) {
             return Err(format!(
                 "cluster {cluster} is not among the allowed clusters of tenant {}",
                 namespace.tenant()
             ));
         }
-        let known = self.inner().remote_clusters.0.lock().get(cluster).cloned();
+        let known = self.remote_clusters.0.lock().get(cluster).cloned();
         match known {
             Some((remote, read_at)) if since_start() < read_at + FRESH_FOR => Ok(remote),
             Some(_) | None => self.read_remote_cluster(cluster).await,
@@ -76,7 +76,7 @@ impl Broker {
 
     /// Closes the connections to this broker's own cluster, which would be reported as lost when its listeners stop.
     pub(crate) async fn close_own_cluster(&self) {
-        let own = self.inner().remote_clusters.0.lock().get(OWN).map(|(own, _)| own.clone());
+        let own = self.remote_clusters.0.lock().get(OWN).map(|(own, _)| own.clone());
         let clients: Vec<Client> = own.map_or_else(Vec::new, |own| own.clients.lock().values().cloned().collect());
         for client in clients {
             client.close().await;
@@ -85,7 +85,7 @@ impl Broker {
 
     /// Disconnects from the clusters whose registration has changed. Their links then use the new one.
     pub(super) async fn refresh_remote_clusters(&self) {
-        let names: Vec<String> = self.inner().remote_clusters.0.lock().keys().cloned().collect();
+        let names: Vec<String> = self.remote_clusters.0.lock().keys().cloned().collect();
         for name in names {
             // The links meet the same error and report it.
             let _ = self.read_remote_cluster(&name).await;
@@ -95,14 +95,14 @@ impl Broker {
     async fn read_remote_cluster(&self, cluster: &str) -> Result<Arc<Remote>, String> {
         let data = match cluster {
             OWN => Some(ClusterData {
-                broker_service_url: Some(self.config().service_url.clone()),
-                broker_service_url_tls: self.config().service_url_tls.clone(),
+                broker_service_url: Some(self.config.service_url.clone()),
+                broker_service_url_tls: self.config.service_url_tls.clone(),
                 ..ClusterData::default()
             }),
-            _ => self.inner().tenancy.cluster(cluster).await.map_err(|error| error.message)?,
+            _ => self.tenancy.cluster(cluster).await.map_err(|error| error.message)?,
         };
-        let own = self.inner().peers.get().map(|peers| peers.client_options());
-        let mut all = self.inner().remote_clusters.0.lock();
+        let own = self.peers.get().map(|peers| peers.client_options());
+        let mut all = self.remote_clusters.0.lock();
         if let Some((remote, read_at)) = all.get_mut(cluster)
             && Some(&remote.data) == data.as_ref()
             && remote.has_own_options == own.is_some()
@@ -112,15 +112,17 @@ impl Broker {
         }
         if let Some((outdated, _)) = all.remove(cluster) {
             for ((_, shard), client) in outdated.clients.lock().drain() {
-                self.spawn_on(shard, TaskKind::Connection("closing a remote cluster's client"), move || async move {
-                    client.close().await
-                });
+                self.shards.spawn_on(
+                    shard,
+                    TaskKind::Connection("closing a remote cluster's client"),
+                    move || async move { client.close().await },
+                );
             }
         }
         let data = data.ok_or_else(|| format!("cluster {cluster} is not registered: use `clusters create`"))?;
         let has_own_options = own.is_some();
         let options = ClientOptions {
-            connections_per_broker: self.config().replication.connections_per_broker.div_ceil(self.shards()),
+            connections_per_broker: self.config.replication.connections_per_broker.div_ceil(self.shards.all().len()),
             keep_alive: KEEP_ALIVE,
             ..client_options(&data, own.unwrap_or_default()).map_err(|why| format!("cluster {cluster}: {why}"))?
         };

@@ -4,6 +4,7 @@
 //! Each bundle is searched once whenever its owner or its namespace's clusters have changed. A bundle without an owner
 //! gets one only if it has such a topic. While only one cluster is registered, nothing runs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::{BrokerError, Bundle, Namespace};
@@ -15,7 +16,8 @@ use runtime::{Backoff, HashMap, TaskKind};
 use tenancy::Owner;
 use topics::TopicRequest;
 
-use crate::serving::{Broker, Creation};
+use super::Replication;
+use crate::catalog::Creation;
 
 /// How often ownership and the clusters' registrations are compared with what they were.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -37,19 +39,19 @@ struct Searched {
     clusters: Vec<String>,
 }
 
-impl Broker {
+impl Replication {
     /// Runs until shard 0 stops.
-    pub(crate) async fn resume_replication(self) {
+    pub(super) async fn resume_replication(self: Arc<Self>) {
         let mut searched = HashMap::default();
         let mut unowned_since = since_start();
         // Listing the namespaces reads all of them, so it is repeated only after a change.
         let mut listed: Option<(Vec<NamespaceName>, Watch)> = None;
         loop {
             // Watch before checking, so that a cluster created after the check is noticed.
-            let mut changes = self.inner().tenancy.watch_below("/admin/clusters");
+            let mut changes = self.tenancy.watch_below("/admin/clusters");
             self.refresh_remote_clusters().await;
-            let is_remote = |cluster: &String| *cluster != self.config().cluster && cluster != "global";
-            if self.inner().tenancy.clusters().await.is_ok_and(|clusters| !clusters.iter().any(is_remote)) {
+            let is_remote = |cluster: &String| *cluster != self.config.cluster && cluster != "global";
+            if self.tenancy.clusters().await.is_ok_and(|clusters| !clusters.iter().any(is_remote)) {
                 listed = None;
                 if changes.next().await.is_none() {
                     return;
@@ -57,7 +59,7 @@ impl Broker {
                 continue;
             }
             drop(changes);
-            if self.config().replication.check_interval.is_some_and(|every| since_start() > unowned_since + every) {
+            if self.config.replication.check_interval.is_some_and(|every| since_start() > unowned_since + every) {
                 // Another broker may have owned such a bundle between two looks.
                 searched.retain(|_, searched: &mut Searched| searched.ownership.is_some());
                 (unowned_since, listed) = (since_start(), None);
@@ -69,7 +71,7 @@ impl Broker {
             }
             let search = async {
                 if listed.is_none() {
-                    let changes = self.inner().tenancy.watch_below("/admin/policies");
+                    let changes = self.tenancy.watch_below("/admin/policies");
                     listed = Some((self.namespaces_with_remotes().await?, changes));
                 }
                 self.search_bundles(listed.as_ref().map_or(&[], |(names, _)| names), &searched).await
@@ -84,24 +86,20 @@ impl Broker {
 
     /// Searches the bundles for which `before` is out of date. Returns all bundles that are up to date.
     async fn search_bundles(
-        &self,
+        self: &Arc<Self>,
         names: &[NamespaceName],
         before: &HashMap<Bundle, Searched>,
     ) -> Result<HashMap<Bundle, Searched>, BrokerError> {
-        let (tenancy, mut current) = (&self.inner().tenancy, HashMap::default());
+        let (tenancy, mut current) = (&self.tenancy, HashMap::default());
         for name in names {
             let Some(namespace) = tenancy.namespace(name).await?.filter(|found| !found.policies.deleted) else {
                 continue;
             };
             let mut due = HashMap::default();
             for bundle in namespace.bundles.all(name.as_str()) {
-                let ownership = match self.inner().ownership.local_ownership(&bundle) {
+                let ownership = match self.ownership.local_ownership(&bundle) {
                     Ok(Some(Owner::Us { term, tenure })) => Some((term, tenure)),
-                    Ok(None)
-                        if self.inner().ownership.other_owner(&bundle).await.is_ok_and(|other| other.is_none()) =>
-                    {
-                        None
-                    }
+                    Ok(None) if self.ownership.other_owner(&bundle).await.is_ok_and(|other| other.is_none()) => None,
                     Ok(_) | Err(_) => continue,
                 };
                 let now = Searched { ownership, clusters: namespace.policies.replication_clusters.clone() };
@@ -118,8 +116,10 @@ impl Broker {
                 if let Err(error) = self.open_if_replicated(&topic, namespace).await {
                     tracing::debug!(%topic, %error, "cannot open a topic to replicate it, trying again");
                     // The topic is retried by itself, so that it does not hold up the others.
-                    let broker = self.clone();
-                    self.spawn_on(0, TaskKind::Job("reopening a replicated topic"), move || broker.reopen_soon(topic));
+                    let replication = self.clone();
+                    self.shards.spawn_on(0, TaskKind::Job("reopening a replicated topic"), move || {
+                        replication.reopen_soon(topic)
+                    });
                 }
             };
             stream::iter(topics).for_each_concurrent(CONCURRENT_OPENS, open).await;
@@ -130,10 +130,10 @@ impl Broker {
 
     /// The namespaces of the tenants that may use another cluster.
     async fn namespaces_with_remotes(&self) -> Result<Vec<NamespaceName>, BrokerError> {
-        let (tenancy, mut names) = (&self.inner().tenancy, Vec::new());
+        let (tenancy, mut names) = (&self.tenancy, Vec::new());
         for tenant in tenancy.tenants().await? {
             let info = tenancy.cached_tenant(&tenant).await?;
-            if info.is_some_and(|info| info.allowed_clusters.iter().any(|cluster| *cluster != self.config().cluster)) {
+            if info.is_some_and(|info| info.allowed_clusters.iter().any(|cluster| *cluster != self.config.cluster)) {
                 let all = tenancy.namespaces(&tenant).await?;
                 names.extend(all.iter().filter_map(|name| NamespaceName::parse(name).ok()));
             }
@@ -142,28 +142,27 @@ impl Broker {
     }
 
     async fn open_if_replicated(&self, topic: &TopicName, namespace: &Namespace) -> Result<(), BrokerError> {
-        let Some(stored) = self.inner().tenancy.stored_info(topic).await? else { return Ok(()) };
+        let Some(stored) = self.tenancy.stored_info(topic).await? else { return Ok(()) };
         let has_cursor = stored.cursors.iter().flatten().any(|(name, _)| name.starts_with(replication::PREFIX));
-        let is_remote = |cluster: &String| *cluster != self.config().cluster;
-        let copies_history = self.config().replication.starts_at_earliest
-            && namespace.policies.replication_clusters.iter().any(is_remote);
+        let is_remote = |cluster: &String| *cluster != self.config.cluster;
+        let copies_history =
+            self.config.replication.starts_at_earliest && namespace.policies.replication_clusters.iter().any(is_remote);
         if has_cursor || copies_history { self.open_if_ours(topic).await } else { Ok(()) }
     }
 
     /// Has the topic's bundle assigned, and opens the topic if that is to this broker. Any other owner searches the
     /// bundle itself.
     async fn open_if_ours(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        let is_gone =
-            self.inner().tenancy.namespace(&topic.namespace()).await?.is_none_or(|found| found.policies.deleted)
-                || !self.inner().tenancy.managed_ledger_exists(topic).await?;
-        if is_gone || matches!(self.owner(topic).await?, (_, Owner::Other(_))) {
+        let is_gone = self.tenancy.namespace(&topic.namespace()).await?.is_none_or(|found| found.policies.deleted)
+            || !self.tenancy.managed_ledger_exists(topic).await?;
+        if is_gone || matches!(self.owners.owner(topic).await?, (_, Owner::Other(_))) {
             return Ok(());
         }
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await
+        self.router.ask_topic(topic, Creation::Never, |reply| TopicRequest::Touch { reply }).await
     }
 
     /// Keeps trying until the topic is open, is gone, or belongs to another broker.
-    pub(super) async fn reopen_soon(self, topic: TopicName) {
+    pub(super) async fn reopen_soon(self: Arc<Self>, topic: TopicName) {
         let mut backoff = Backoff::new(REOPEN_AFTER, LONGEST_REOPEN_DELAY);
         loop {
             backoff.wait().await;

@@ -15,9 +15,10 @@ use pulsar_proto::{NamespaceName, TopicName};
 use tenancy::{NamespaceEphemeralData, Owner};
 use topics::{ConsumerHandle, InitialPosition, NewConsumer, Outbox, Outgoing, Peer, SubscriptionType};
 
-use super::events::{Schemas, StoredEvent, position};
-use super::{FollowedNamespace, Progress, change_events_topic};
-use crate::serving::Broker;
+use super::events::{Schemas, StoredEvent};
+use super::followed::{FollowedNamespace, Progress};
+use super::{TopicPolicyStore, change_events_topic};
+use crate::system_events::position;
 
 /// Base delay before reading again, which gives the topic's next owner time to take it over.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -28,9 +29,9 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of messages in flight to the reader.
 const PERMITS: u32 = 100;
 
-impl Broker {
+impl TopicPolicyStore {
     /// Reads and applies the namespace's policy events until the namespace is deleted.
-    pub(super) async fn follow(self, name: NamespaceName, followed: Arc<FollowedNamespace>) {
+    pub(super) async fn follow(self: Arc<Self>, name: NamespaceName, followed: Arc<FollowedNamespace>) {
         // Both branches may be cancelled at any time: the policies that were read stay in effect.
         runtime::select! {
             () = self.keep_following(&name, &followed) => {}
@@ -43,8 +44,8 @@ impl Broker {
         let mut failures = 0;
         loop {
             // Watch before checking, so that a creation of the topic after the check is noticed.
-            let mut changes = self.inner().tenancy.watch_topic(&topic);
-            let result = match self.inner().tenancy.managed_ledger_exists(&topic).await {
+            let mut changes = self.tenancy.watch_topic(&topic);
+            let result = match self.tenancy.managed_ledger_exists(&topic).await {
                 Ok(true) => self.read_events(&topic, followed).await,
                 Ok(false) => {
                     // No topic-level policy was ever set in this namespace, which is the usual case.
@@ -79,14 +80,14 @@ impl Broker {
         followed.progress.send_replace(Progress::ReadTo(read_to));
         if has_changed {
             // Topics that opened without waiting for the policies are all notified at once.
-            let _ = self.inner().followed.refresh_requests.send(name.clone());
+            self.followed.request_refresh(name);
         }
     }
 
     /// Reads and applies events until the topic moves to another owner.
     async fn read_events(&self, topic: &TopicName, followed: &FollowedNamespace) -> Result<(), BrokerError> {
         let name = topic.namespace();
-        let mut source = match self.owner(topic).await? {
+        let mut source = match self.owners.owner(topic).await? {
             (_, Owner::Us { .. }) => EventSource::local(self, topic).await?,
             (_, Owner::Other(owner)) => EventSource::remote(self, topic, owner).await?,
         };
@@ -133,20 +134,21 @@ enum EventSource {
 }
 
 impl EventSource {
-    async fn local(broker: &Broker, topic: &TopicName) -> Result<Self, BrokerError> {
-        let outbox = broker.new_outbox();
-        let consumer = broker.subscribe(reader(topic, &outbox)).await?;
+    async fn local(store: &TopicPolicyStore, topic: &TopicName) -> Result<Self, BrokerError> {
+        let outbox = store.shards.new_outbox();
+        let consumer = store.clients.subscribe(reader(topic, &outbox)).await?;
         consumer.flow(PERMITS);
         Ok(EventSource::Local { consumer, outbox, arrived: VecDeque::new() })
     }
 
     async fn remote(
-        broker: &Broker,
+        store: &TopicPolicyStore,
         topic: &TopicName,
         owner: Arc<NamespaceEphemeralData>,
     ) -> Result<Self, BrokerError> {
         let options = client::ReaderOptions { receiver_queue: PERMITS, read_compacted: true, ..Default::default() };
-        let opened = broker.client_of(&owner)?.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
+        let opened =
+            store.peers.client_of(&owner)?.reader(topic.as_str(), client::StartPosition::Earliest, options).await;
         Ok(EventSource::Remote { reader: opened.map_err(|error| cannot_read(&owner, &error))?, owner })
     }
 
@@ -164,7 +166,7 @@ impl EventSource {
     /// Returns the messages of the next entry, or `None` if the topic is moving.
     async fn next(
         &mut self,
-        broker: &Broker,
+        store: &TopicPolicyStore,
         topic: &TopicName,
     ) -> Result<Option<(Position, Vec<StoredEvent>)>, BrokerError> {
         match self {
@@ -172,7 +174,7 @@ impl EventSource {
                 match arrived.pop_front() {
                     Some(Outgoing::Message(message)) => {
                         consumer.flow(1);
-                        return Ok(Some((message.position, broker.events_in(topic, message.entry))));
+                        return Ok(Some((message.position, store.events_in(topic, message.entry))));
                     }
                     Some(Outgoing::CloseConsumer { .. }) => return Ok(None),
                     Some(_) => {}
@@ -197,7 +199,7 @@ impl EventSource {
                         return Ok(Some((at, event.into_iter().collect())));
                     }
                     // Check the owner, because the reader would look the topic up at a broker that may be gone.
-                    Err(_) => match broker.owner(topic).await? {
+                    Err(_) => match store.owners.owner(topic).await? {
                         (_, Owner::Other(now)) if now.native_url == owner.native_url => {}
                         _ => return Ok(None),
                     },

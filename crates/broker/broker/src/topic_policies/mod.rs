@@ -1,199 +1,161 @@
+//! Topic-level policies, which are stored as events in the `__change_events` topic of their namespace.
+//!
 //! To follow a namespace means to read these events and keep applying new ones. Opening a topic waits until its
 //! policies are known, but only for a limited time: a namespace must not become unavailable because its policies cannot
 //! be read.
 
 mod events;
+mod followed;
 mod following;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, EffectivePolicies, Namespace, SharedLimits, is_system};
-use managed_ledger::Position;
-use parking_lot::Mutex;
+use broker_types::{BrokerConfig, BrokerError, BrokerErrorKind, is_system};
 use policies::events::{CHANGE_EVENTS, Event};
-use policies::{Effective, Scope, TopicPolicies};
+use policies::{Scope, TopicPolicies};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
-use runtime::{HashMap, TaskKind};
-use tenancy::Owner;
-use tokio::sync::{Notify, mpsc, watch};
+use runtime::TaskKind;
+use tenancy::{ChangedNamespaces, Owner, Tenancy};
+use tokio::sync::mpsc;
 use topics::Command;
 
-use crate::serving::{Broker, HEARTBEAT_TENANT};
+use self::followed::{FollowedNamespace, Progress};
+use crate::attaching::TopicClients;
+use crate::catalog::{Catalog, HEARTBEAT_TENANT};
+use crate::dynamic_settings::Settings;
+use crate::owners::{Owners, served_elsewhere_error};
+use crate::parts::Resources;
+use crate::peer_client::PeerClient;
+use crate::schema_checks::TopicSchemas;
+use crate::shards::Shards;
+use crate::system_events::EventPublisher;
 
-/// How long the first topic of a namespace waits for the topic-level policies. Topics that are opened later do not wait
-/// again.
-const INITIAL_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) use self::followed::{FollowedNamespaces, PolicyQueues, PolicyRequests};
 
 /// Timeout for reading back a written change, which normally takes milliseconds.
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The namespaces whose topic-level policies this broker follows.
-pub(crate) struct FollowedNamespaces {
-    all: Mutex<HashMap<NamespaceName, Arc<FollowedNamespace>>>,
-    /// Queue of the namespaces whose policies are to be read again and pushed to their topics.
-    refresh_requests: mpsc::UnboundedSender<NamespaceName>,
-}
-
-/// The policy state of a namespace that has topics on this broker.
-pub(crate) struct FollowedNamespace {
-    /// The policies in effect for the namespace's topics.
-    pub(crate) effective: Arc<EffectivePolicies>,
-    progress: watch::Sender<Progress>,
-    /// Serializes policy changes, so that each one starts from the result of the previous one.
-    write_lock: tokio::sync::Mutex<()>,
-    /// Notified when the namespace has been deleted.
-    deleted: Notify,
-}
-
-/// How far the policy events of a namespace have been read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
-    /// The policies are being loaded, and topics wait for them.
-    Loading,
-    /// The policies are not loaded, but topics no longer wait for them.
-    NotWaiting,
-    /// All events up to this position are in effect.
-    ReadTo(Position),
-}
-
-impl FollowedNamespaces {
-    pub(crate) fn new(refresh_requests: mpsc::UnboundedSender<NamespaceName>) -> Self {
-        Self { all: Mutex::default(), refresh_requests }
-    }
-
-    pub(crate) fn get(&self, name: &NamespaceName) -> Option<Arc<FollowedNamespace>> {
-        self.all.lock().get(name).cloned()
-    }
-
-    pub(crate) fn names(&self) -> Vec<NamespaceName> {
-        self.all.lock().keys().cloned().collect()
-    }
-
-    pub(crate) fn forget(&self, name: &NamespaceName) {
-        let forgotten = self.all.lock().remove(name);
-        if let Some(followed) = forgotten {
-            followed.deleted.notify_one();
-        }
-    }
-}
-
-impl FollowedNamespace {
-    fn new(of_namespace: Effective, group: SharedLimits) -> Self {
-        Self {
-            effective: Arc::new(EffectivePolicies::new(of_namespace, group)),
-            progress: watch::Sender::new(Progress::Loading),
-            write_lock: tokio::sync::Mutex::default(),
-            deleted: Notify::new(),
-        }
-    }
-
-    /// Waits until the policies of all topics are known, or until [`INITIAL_LOAD_TIMEOUT`] has passed.
-    async fn wait_until_loaded(&self, name: &NamespaceName) {
-        if *self.progress.borrow() != Progress::Loading {
-            return;
-        }
-        let mut progress = self.progress.subscribe();
-        // The sender is part of `self`, so the channel cannot close during this wait.
-        let settled = progress.wait_for(|progress| *progress != Progress::Loading);
-        if tokio::time::timeout(INITIAL_LOAD_TIMEOUT, settled).await.is_err() {
-            self.effective.set_provisional();
-            let gives_up = self.progress.send_if_modified(|progress| {
-                let gives_up = *progress == Progress::Loading;
-                if gives_up {
-                    *progress = Progress::NotWaiting;
-                }
-                gives_up
-            });
-            if gives_up {
-                tracing::error!(namespace = %name, "timeout reading topic-level policies: topics open without them, and the policies take effect once they are read");
-            }
-        }
-    }
-}
 
 fn change_events_topic(namespace: &NamespaceName) -> Result<TopicName, BrokerError> {
     TopicName::of(Domain::Persistent, namespace, CHANGE_EVENTS)
         .map_err(|error| BrokerError::new(BrokerErrorKind::InvalidTopicName, error.to_string()))
 }
 
-impl Broker {
-    /// Returns the effective policies of a topic's namespace, including the topic-level ones.
-    pub(crate) async fn load_effective_policies(
-        &self,
-        topic: &TopicName,
-        namespace: &Namespace,
-    ) -> Arc<EffectivePolicies> {
-        let name = topic.namespace();
-        let followed = self.ensure_followed(&name, namespace);
-        // System topics do not wait, because the policies themselves are stored in one.
-        if !is_system(topic) {
-            followed.wait_until_loaded(&name).await;
-        }
-        followed.effective.clone()
+/// Reads and writes topic-level policies, and pushes every change of policies to the open topics.
+pub struct TopicPolicyStore {
+    config: Arc<BrokerConfig>,
+    settings: Arc<Settings>,
+    tenancy: Arc<Tenancy>,
+    shards: Arc<Shards>,
+    peers: Arc<PeerClient>,
+    catalog: Arc<Catalog>,
+    followed: Arc<FollowedNamespaces>,
+    owners: Arc<Owners>,
+    topic_schemas: Arc<TopicSchemas>,
+    clients: Arc<TopicClients>,
+    events: Arc<EventPublisher>,
+}
+
+impl TopicPolicyStore {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        followed: &Arc<FollowedNamespaces>,
+        owners: &Arc<Owners>,
+        topic_schemas: &Arc<TopicSchemas>,
+        clients: &Arc<TopicClients>,
+        events: &Arc<EventPublisher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: resources.config.clone(),
+            settings: resources.settings.clone(),
+            tenancy: resources.tenancy.clone(),
+            shards: resources.shards.clone(),
+            peers: resources.peers.clone(),
+            catalog: catalog.clone(),
+            followed: followed.clone(),
+            owners: owners.clone(),
+            topic_schemas: topic_schemas.clone(),
+            clients: clients.clone(),
+            events: events.clone(),
+        })
     }
 
-    /// Returns the policies that are in effect for the topic.
-    pub async fn effective_policies(&self, topic: &TopicName) -> Result<Arc<Effective>, BrokerError> {
-        let namespace = self.namespace_of(topic).await?;
-        Ok(self.load_effective_policies(topic, &namespace).await.for_topic(topic))
-    }
-
-    /// Returns whether topic-level policies apply in a namespace. The heartbeat namespace has none.
-    fn has_topic_policies(&self, name: &NamespaceName) -> bool {
-        self.config().topic_policies && !self.is_heartbeat(name)
-    }
-
-    /// Returns the namespace's policy state, and starts following the namespace if this broker does not do so yet.
-    fn ensure_followed(&self, name: &NamespaceName, namespace: &Namespace) -> Arc<FollowedNamespace> {
-        let followed = {
-            let mut all = self.inner().followed.all.lock();
-            if let Some(followed) = all.get(name) {
-                return followed.clone();
+    /// Starts the tasks that keep the policies up to date. They end when shard 0 stops.
+    pub(crate) fn start(self: &Arc<Self>, PolicyQueues { refresh, mut follow }: PolicyQueues) {
+        let pushing = self.clone().keep_pushing(refresh);
+        self.shards.spawn_on(0, TaskKind::Critical("namespace policies"), move || pushing);
+        let store = self.clone();
+        self.shards.spawn_on(0, TaskKind::Duty("following namespaces"), move || async move {
+            while let Some((name, followed)) = follow.recv().await {
+                let follower = store.clone();
+                store.shards.spawn_on(0, TaskKind::Critical("topic policies"), move || follower.follow(name, followed));
             }
-            let followed = Arc::new(FollowedNamespace::new(
-                namespace.effective_policies(&self.settings().policies()),
-                namespace.group.clone(),
-            ));
-            all.insert(name.clone(), followed.clone());
-            followed
-        };
-        // The namespace's policies may have changed since they were read, while there was no entry here to update.
-        let _ = self.inner().followed.refresh_requests.send(name.clone());
-        if !self.has_topic_policies(name) {
-            followed.progress.send_replace(Progress::NotWaiting);
-        } else {
-            let (broker, name, follows) = (self.clone(), name.clone(), followed.clone());
-            self.spawn_on(0, TaskKind::Critical("topic policies"), move || broker.follow(name, follows));
+        });
+    }
+
+    /// The watch starts with this call rather than with the first poll, so that a change in between is not missed.
+    fn keep_pushing(
+        self: Arc<Self>,
+        mut requested: mpsc::UnboundedReceiver<NamespaceName>,
+    ) -> impl Future<Output = ()> {
+        let mut watch = self.tenancy.watch_policies();
+        async move {
+            loop {
+                // Both branches are cancel-safe. A single task pushes all changes, so that no topic receives old
+                // policies after new ones.
+                let changed = runtime::select! {
+                    event = watch.next() => match event {
+                        Some(event) => self.tenancy.on_event(&event),
+                        None => break,
+                    },
+                    Some(name) = requested.recv() => ChangedNamespaces::Namespace(name),
+                };
+                let result = match changed {
+                    ChangedNamespaces::NoNamespace => Ok(()),
+                    ChangedNamespaces::Namespace(name) => self.push_namespace_policies(&[name]).await,
+                    ChangedNamespaces::AllNamespaces => match self.tenancy.all_namespaces().await {
+                        Ok(names) => self.push_namespace_policies(&names).await,
+                        Err(error) => Err(error),
+                    },
+                };
+                if let Err(error) = result {
+                    tracing::warn!(%error, "cannot read changed policies: open topics keep the old ones");
+                }
+            }
         }
-        followed
+    }
+
+    /// Pushes the current policies to all open topics.
+    pub(crate) async fn push_all(&self) -> Result<(), BrokerError> {
+        self.push_namespace_policies(&self.followed.names()).await
     }
 
     /// Pushes the current policies of these namespaces to their open topics.
-    pub(crate) async fn push_namespace_policies(&self, names: &[NamespaceName]) -> Result<(), BrokerError> {
+    async fn push_namespace_policies(&self, names: &[NamespaceName]) -> Result<(), BrokerError> {
         for name in names {
-            self.give_up_split_bundles(name).await?;
+            self.owners.give_up_split_bundles(name).await?;
             // If the namespace is not followed, none of its topics has been opened on this broker.
-            let Some(followed) = self.inner().followed.get(name) else { continue };
-            match self.served_namespace(name).await? {
+            let Some(followed) = self.followed.get(name) else { continue };
+            match self.catalog.served_namespace(name).await? {
                 Some(namespace) => {
-                    self.stop_serving(name, &namespace);
-                    let policies = namespace.effective_policies(&self.settings().policies());
+                    self.owners.stop_serving(name, &namespace);
+                    let policies = namespace.effective_policies(&self.settings.current().policies());
                     followed.effective.set_namespace(policies, namespace.group.clone());
-                    for shard in self.all_shards() {
+                    for shard in self.shards.all() {
                         let (namespace, policies) = (namespace.clone(), followed.effective.clone());
                         shard.post(Command::Policies { name: name.clone(), namespace, policies });
                     }
                 }
                 None if name.tenant() == HEARTBEAT_TENANT => {}
-                None => self.inner().followed.forget(name),
+                None => self.followed.forget(name),
             }
         }
         Ok(())
     }
 
     fn push_topic_policies(&self, topic: &TopicName, followed: &FollowedNamespace) {
-        for shard in self.all_shards() {
+        for shard in self.shards.all() {
             shard.post(Command::TopicPolicies { topic: topic.clone(), policies: followed.effective.clone() });
         }
     }
@@ -233,7 +195,7 @@ impl Broker {
         change: impl FnOnce(&mut TopicPolicies),
     ) -> Result<(), BrokerError> {
         self.check_topic_policies_enabled()?;
-        let followed = self.loaded_policy_state(topic, &*self.namespace_of(topic).await?).await?;
+        let followed = self.followed.loaded_policy_state(topic, &*self.catalog.namespace_of(topic).await?).await?;
         let change = |policies: &mut TopicPolicies| {
             change(policies);
             Ok(())
@@ -255,7 +217,7 @@ impl Broker {
         change(&mut changed)?;
         if changed != own {
             let event =
-                Event::set(topic, &changed, &self.config().cluster, policies::events::schema()).map_err(|error| {
+                Event::set(topic, &changed, &self.config.cluster, policies::events::schema()).map_err(|error| {
                     BrokerError::new(BrokerErrorKind::InvalidArgument, ledger::ErrorChain(&error).to_string())
                 })?;
             self.write_event(&topic.namespace(), event, followed).await?;
@@ -266,20 +228,19 @@ impl Broker {
         Ok(())
     }
 
-    /// Removes the grants and policies of a deleted topic, so that a later topic of that name starts without them.
+    /// Removes the policies of a deleted topic, so that a later topic of that name starts without them.
     pub(crate) async fn drop_topic_policies(&self, topic: &TopicName) -> Result<(), BrokerError> {
-        self.drop_grants(topic).await?;
-        if is_system(topic) || !self.has_topic_policies(&topic.namespace()) {
+        if is_system(topic) || !self.followed.has_topic_policies(&topic.namespace()) {
             return Ok(());
         }
-        let namespace = self.namespace_of(topic).await?;
+        let namespace = self.catalog.namespace_of(topic).await?;
         // All its policies are about to go.
         if namespace.policies.deleted {
             return Ok(());
         }
-        let followed = self.loaded_policy_state(topic, &namespace).await?;
+        let followed = self.followed.loaded_policy_state(topic, &namespace).await?;
         let _write_guard = followed.write_lock.lock().await;
-        let (name, cluster) = (topic.namespace(), &self.config().cluster);
+        let (name, cluster) = (topic.namespace(), &self.config.cluster);
         if followed.effective.topic_policies(topic, Scope::Local).is_some() {
             self.write_event(&name, Event::remove_local(topic, cluster), &followed).await?;
         }
@@ -297,7 +258,7 @@ impl Broker {
     }
 
     fn check_topic_policies_enabled(&self) -> Result<(), BrokerError> {
-        if !self.config().topic_policies {
+        if !self.config.topic_policies {
             let message = "Topic level policies is disabled, to enable the topic level policy and retry.";
             return Err(BrokerError::new(BrokerErrorKind::NotAllowed, message));
         }
@@ -310,28 +271,11 @@ impl Broker {
         self.check_topic_policies_enabled()?;
         // Pulsar's brokers also send all requests to the topic's owner, so that concurrent changes do not overwrite
         // each other.
-        let (namespace, owner) = self.owner(topic).await?;
+        let (namespace, owner) = self.owners.owner(topic).await?;
         if let Owner::Other(other) = owner {
-            return Err(crate::serving::served_elsewhere_error(topic, &other));
+            return Err(served_elsewhere_error(topic, &other));
         }
-        self.loaded_policy_state(topic, &namespace).await
-    }
-
-    /// Returns the policy state of the topic's namespace. Fails with `ServiceNotReady` unless all stored policies have
-    /// been read.
-    async fn loaded_policy_state(
-        &self,
-        topic: &TopicName,
-        namespace: &Namespace,
-    ) -> Result<Arc<FollowedNamespace>, BrokerError> {
-        let name = topic.namespace();
-        let followed = self.ensure_followed(&name, namespace);
-        followed.wait_until_loaded(&name).await;
-        if !matches!(*followed.progress.borrow(), Progress::ReadTo(_)) {
-            let message = format!("the topic-level policies of {name} cannot be read at the moment");
-            return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, message));
-        }
-        Ok(followed)
+        self.followed.loaded_policy_state(topic, &namespace).await
     }
 
     /// Publishes an event and waits until it has been read back, so that it is in effect on this broker.
@@ -341,8 +285,9 @@ impl Broker {
         event: Event,
         followed: &FollowedNamespace,
     ) -> Result<(), BrokerError> {
+        debug_assert!(followed.write_lock.try_lock().is_err(), "the policies of {name} are written without the lock");
         let topic = change_events_topic(name)?;
-        let position = self.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
+        let position = self.events.publish_event(&topic, policies::events::SCHEMA_TEXT, event).await?;
         let mut progress = followed.progress.subscribe();
         let read = progress.wait_for(|now| matches!(now, Progress::ReadTo(read_to) if *read_to >= position));
         match tokio::time::timeout(READ_BACK_TIMEOUT, read).await {

@@ -2,6 +2,7 @@
 //! or aborts. The driver provides the [`Coordinator`] state machine with the clock, its log and access to the
 //! participants (the topics and subscriptions that a transaction has used).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_types::BrokerError;
@@ -16,8 +17,9 @@ use transactions::formats::transaction_log;
 
 use super::record_log::RecordLog;
 use super::recovering::recover;
-use super::{ActiveTransaction, CoordinatorStats, log_topic};
-use crate::serving::{Broker, Creation};
+use super::{ActiveTransaction, CoordinatorStats, Transactions, log_topic};
+use crate::catalog::Creation;
+use crate::routing::TopicRouter;
 
 /// Number of transaction ids that are reserved at once. The log's metadata node stores the end of the reserved range,
 /// beyond which no id has been issued. That value survives when all records are deleted.
@@ -44,7 +46,7 @@ pub(super) enum CoordinatorCommand {
 
 /// The task that runs one coordinator.
 pub(super) struct CoordinatorDriver {
-    broker: Broker,
+    transactions: Arc<Transactions>,
     id: u64,
     state_machine: Coordinator,
     log: RecordLog,
@@ -66,21 +68,26 @@ pub(super) struct CoordinatorDriver {
 
 impl CoordinatorDriver {
     /// Recovers the coordinator from its log.
-    pub(super) async fn start(broker: &Broker, id: u64, max_active: Option<usize>) -> Result<Self, BrokerError> {
+    pub(super) async fn start(
+        transactions: &Arc<Transactions>,
+        id: u64,
+        max_active: Option<usize>,
+    ) -> Result<Self, BrokerError> {
         let (topic, began_ms) = (log_topic(id), clock::unix_ms());
-        let (log, mut state_machine, forgotten) = recover(broker, id, max_active).await?;
+        let (log, mut state_machine, forgotten) =
+            recover(&transactions.router, transactions.shards.new_outbox(), id, max_active).await?;
         let reserved = state_machine.newest().map_or(0, |newest| newest + 1) + ID_RESERVATION_SIZE;
-        reserve(broker, &topic, reserved).await?;
-        broker.inner().coordinators.issued_ids.lock().record(id, state_machine.newest());
+        reserve(&transactions.router, &topic, reserved).await?;
+        transactions.issued_ids.lock().record(id, state_machine.newest());
         let mut effects = Vec::new();
         state_machine.recovered(clock::unix_ms(), &mut effects);
         if !forgotten.is_empty() {
             log.forget(forgotten);
         }
         tracing::info!(coordinator = id, open = state_machine.active().count(), "transaction coordinator started");
-        let (broker, waiting) = (broker.clone(), HashMap::default());
+        let (transactions, waiting) = (transactions.clone(), HashMap::default());
         Ok(Self {
-            broker,
+            transactions,
             id,
             state_machine,
             log,
@@ -192,11 +199,11 @@ impl CoordinatorDriver {
         if is_enough || std::mem::replace(&mut self.is_reserving, true) {
             return;
         }
-        let (broker, topic, results_tx) = (self.broker.clone(), self.topic.clone(), results_tx.clone());
+        let (router, topic, results_tx) = (self.transactions.router.clone(), self.topic.clone(), results_tx.clone());
         let reserved = self.reserved + ID_RESERVATION_SIZE;
         // The task ends when the topic answers or closes.
         drop(runtime::spawn_local(TaskKind::Critical("reserving transaction ids"), async move {
-            let result = reserve(&broker, &topic, reserved).await;
+            let result = reserve(&router, &topic, reserved).await;
             let _ = results_tx.send(TaskResult::Reserved(result.is_ok().then_some(reserved)));
         }));
     }
@@ -215,17 +222,19 @@ impl CoordinatorDriver {
                 }
                 Effect::Forget(records) => self.log.forget(records.into_iter().map(from_txn_position)),
                 Effect::Answer { request, result } => {
-                    self.broker.inner().coordinators.issued_ids.lock().record(self.id, self.state_machine.newest());
+                    self.transactions.issued_ids.lock().record(self.id, self.state_machine.newest());
+                    let reply = self.waiting.remove(&request);
+                    debug_assert!(reply.is_some(), "coordinator {} answers a request twice", self.id);
                     // The requester may have gone away.
-                    self.waiting.remove(&request).map(|reply| reply.send(result));
+                    reply.map(|reply| reply.send(result));
                 }
                 Effect::Notify { id, participant, outcome, oldest } => {
                     // A participant aborts the open transactions below the low-water mark.
                     assert!(oldest <= id.sequence, "transaction {id} is ending below the low-water mark {oldest}");
-                    let (broker, results_tx) = (self.broker.clone(), results_tx.clone());
+                    let (transactions, results_tx) = (self.transactions.clone(), results_tx.clone());
                     // The task ends when the topic answers or closes.
                     drop(runtime::spawn_local(TaskKind::Critical("ending a transaction"), async move {
-                        let succeeded = broker.notify_participant(&participant, id, outcome, oldest).await;
+                        let succeeded = transactions.notify_participant(&participant, id, outcome, oldest).await;
                         // If this coordinator has stopped, its next run notifies the participant again.
                         let _ = results_tx.send(TaskResult::Notified(id, participant, succeeded));
                     }));
@@ -239,7 +248,7 @@ fn is_final_record(step: &Step) -> bool {
     matches!(step, Step::ChangeStatus { to: Status::Committed | Status::Aborted, .. })
 }
 
-async fn reserve(broker: &Broker, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {
+async fn reserve(router: &TopicRouter, log: &TopicName, reserved: u64) -> Result<(), BrokerError> {
     let changes = vec![(transaction_log::NEWEST_PROPERTY.to_owned(), Some(reserved.to_string()))];
-    broker.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
+    router.ask_topic(log, Creation::Never, |reply| TopicRequest::ChangeProperties { changes, reply }).await
 }

@@ -24,12 +24,12 @@ pub trait ExternalCoordinator: Send + Sync {
 impl Broker {
     /// Sets what answers other brokers. It must not keep the broker alive. Only the first call has an effect.
     pub fn set_external_coordinator(&self, coordinator: Box<dyn ExternalCoordinator>) {
-        self.inner().coordinators.external.get_or_init(|| coordinator);
+        self.inner().transactions.external.get_or_init(|| coordinator);
     }
 
     /// Passes another broker's request to the external coordinator.
     pub async fn serve_external_coordinator(&self, request: Value) -> Result<Value, BrokerError> {
-        match self.inner().coordinators.external.get() {
+        match self.inner().transactions.external.get() {
             Some(coordinator) => coordinator.serve(request).await,
             None => {
                 Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "no listener coordinates transactions here"))
@@ -44,7 +44,7 @@ impl Broker {
         topic: &TopicName,
         request: impl FnOnce() -> Value,
     ) -> Result<Option<Value>, BrokerError> {
-        let (_, Owner::Other(other)) = self.owner(topic).await? else { return Ok(None) };
+        let (_, Owner::Other(other)) = self.inner().owners.owner(topic).await? else { return Ok(None) };
         let Some(peers) = self.inner().peers.get() else {
             return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "this broker cannot reach others yet"));
         };
@@ -54,14 +54,17 @@ impl Broker {
 
     /// Returns whether the topic exists and this broker owns it. If it has no owner, it gets one.
     pub async fn owns_stored(&self, topic: &TopicName) -> Result<bool, BrokerError> {
-        Ok(self.redirect_to_owner(topic).await?.is_none()
-            && self.is_stored_or_open(topic).await?
-            && matches!(self.owner(topic).await?, (_, Owner::Us { .. })))
+        Ok(self.inner().owners.redirect_to_owner(topic).await?.is_none()
+            && self.inner().catalog.is_stored_or_open(topic).await?
+            && matches!(self.inner().owners.owner(topic).await?, (_, Owner::Us { .. })))
     }
 
     /// Ends a transaction in a topic on any broker. Returns false if that must be tried again. Every transaction of the
     /// same coordinator with a sequence below `oldest` has ended everywhere.
     pub async fn deliver_outcome(&self, topic: &TopicName, id: TxnId, outcome: Outcome, oldest: u64) -> bool {
-        self.notify_participant(&Participant::Topic(topic.as_str().into()), id, outcome, oldest).await
+        self.inner()
+            .transactions
+            .notify_participant(&Participant::Topic(topic.as_str().into()), id, outcome, oldest)
+            .await
     }
 }

@@ -11,9 +11,10 @@ use topics::{SubscriptionRequest, TopicRequest};
 use transactions::coordinator::Participant;
 use transactions::{Outcome, TxnId};
 
-use crate::serving::{Broker, Creation};
+use super::Transactions;
+use crate::catalog::Creation;
 
-impl Broker {
+impl Transactions {
     /// Ends a transaction in a topic. On return the outcome is durable, and readers either see its messages or never
     /// will. `oldest` is the oldest transaction that its coordinator still has.
     ///
@@ -28,7 +29,7 @@ impl Broker {
     ) -> Result<(), BrokerError> {
         self.announce_once(topic).await?;
         let ask = |reply| TopicRequest::EndTransaction { id, outcome, oldest, reply };
-        match self.ask_topic(topic, Creation::Never, ask).await {
+        match self.router.ask_topic(topic, Creation::Never, ask).await {
             // If the topic is gone, so are the transaction's messages.
             Err(error) if error.kind == BrokerErrorKind::TopicNotFound => Ok(()),
             result => result,
@@ -49,7 +50,7 @@ impl Broker {
         oldest: Option<u64>,
     ) -> Result<(), BrokerError> {
         let ask = |reply| SubscriptionRequest::EndTransaction { id, outcome, oldest, reply };
-        match self.ask_subscription(topic, subscription, ask).await {
+        match self.router.ask_subscription(topic, subscription, ask).await {
             Err(error)
                 if matches!(error.kind, BrokerErrorKind::TopicNotFound | BrokerErrorKind::SubscriptionNotFound) =>
             {
@@ -73,7 +74,7 @@ impl Broker {
             Participant::Subscription { name, .. } => Some(&**name),
         };
         let notified = async {
-            match (self.owner(&topic).await, subscription) {
+            match (self.owners.owner(&topic).await, subscription) {
                 (Ok((_, Owner::Other(other))), _) => {
                     let client = self.peer_client(&other)?;
                     // No refusal is final: it may be caused by this broker's permissions or the other broker's
@@ -101,9 +102,9 @@ impl Broker {
 
     fn peer_client(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
         let address = (owner.native_url.clone(), owner.native_url_tls.clone());
-        Ok(match self.inner().coordinators.peer_clients.lock().entry(address) {
+        Ok(match self.peer_clients.lock().entry(address) {
             Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(new) => new.insert(self.client_of(owner)?).clone(),
+            Entry::Vacant(new) => new.insert(self.peers.client_of(owner)?).clone(),
         })
     }
 }

@@ -13,7 +13,8 @@ use topics::{
     TopicRequest, Unacked,
 };
 
-use crate::serving::{Broker, Creation};
+use crate::catalog::Creation;
+use crate::routing::TopicRouter;
 
 /// A log with a single writer, which reads it back when it starts. The cursor tracks which records are still needed.
 pub(super) struct RecordLog {
@@ -25,6 +26,8 @@ pub(super) struct RecordLog {
     arrived: VecDeque<Outgoing>,
     /// Number of records sent so far, which provides their sequence ids.
     written: u64,
+    /// Number of records that are durable.
+    confirmed: u64,
     /// Records that are written together with the next record that a request waits for.
     held_back: Vec<Vec<u8>>,
     /// The Unix time, in milliseconds, at which the held-back records are written at the latest.
@@ -42,13 +45,17 @@ pub(super) struct OpenedLog {
 
 impl RecordLog {
     /// Opens the log and reads it. From here on there is no other writer.
-    pub(super) async fn open(broker: &Broker, topic: &TopicName, cursor: &str) -> Result<OpenedLog, BrokerError> {
-        let outbox = broker.new_outbox();
+    pub(super) async fn open(
+        router: &TopicRouter,
+        outbox: Arc<Outbox>,
+        topic: &TopicName,
+        cursor: &str,
+    ) -> Result<OpenedLog, BrokerError> {
         // Create the cursor first: without one, no entry is retained.
         let ask = |reply| TopicRequest::Subscribe { request: Box::new(reader(topic, cursor, &outbox)), reply };
-        let consumer = broker.ask_topic(topic, Creation::Always, ask).await?;
+        let consumer = router.ask_topic(topic, Creation::Always, ask).await?;
         let ask = |reply| TopicRequest::CreateProducer { request: Box::new(writer(topic, &outbox)), reply };
-        let producer = match broker.ask_topic(topic, Creation::Never, ask).await? {
+        let producer = match router.ask_topic(topic, Creation::Never, ask).await? {
             ProducerOutcome::Created(producer, _) => producer,
             ProducerOutcome::NameTaken { error, .. } => return Err(error),
         };
@@ -58,6 +65,7 @@ impl RecordLog {
             outbox,
             arrived: VecDeque::new(),
             written: 0,
+            confirmed: 0,
             held_back: Vec::new(),
             flush_ms: None,
         };
@@ -68,14 +76,14 @@ impl RecordLog {
                 name: cursor.to_owned(),
                 request: SubscriptionRequest::Unacked { from, reply },
             };
-            let next = broker.ask_topic(topic, Creation::Never, ask).await?;
+            let next = router.ask_topic(topic, Creation::Never, ask).await?;
             if next.is_empty() {
                 break;
             }
             needed.extend(next);
         }
         let ask = |reply| TopicRequest::Entry { which: EntryChoice::NthFromEnd(1), reply };
-        let last = broker.ask_topic(topic, Creation::Never, ask).await?;
+        let last = router.ask_topic(topic, Creation::Never, ask).await?;
         Ok(OpenedLog { log, needed, last: last.map(|entry| entry.payload()) })
     }
 
@@ -126,7 +134,15 @@ impl RecordLog {
     pub(super) async fn next(&mut self) -> Result<Position, BrokerError> {
         loop {
             match self.arrived.pop_front() {
-                Some(Outgoing::Receipt { position, .. }) => return Ok(position),
+                Some(Outgoing::Receipt { position, sequence_id, .. }) => {
+                    self.confirmed += 1;
+                    // The coordinator takes each receipt for that of its oldest unconfirmed record.
+                    assert_eq!(
+                        sequence_id, self.confirmed,
+                        "the records of a transaction log are confirmed out of order"
+                    );
+                    return Ok(position);
+                }
                 Some(Outgoing::SendError { kind, message, .. }) => return Err(BrokerError::new(kind, &*message)),
                 Some(Outgoing::CloseProducer { .. } | Outgoing::CloseConsumer { .. }) => {
                     return Err(BrokerError::new(BrokerErrorKind::ServiceNotReady, "the log was closed"));

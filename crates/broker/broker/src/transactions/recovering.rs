@@ -3,27 +3,31 @@
 //! Pulsar may have written several records in one entry. In that case the state is written again, with one record per
 //! entry.
 
+use std::sync::Arc;
+
 use broker_types::{BrokerError, BrokerErrorKind};
 use ledger::ErrorChain;
 use managed_ledger::Position;
-use topics::{TopicRequest, Unacked, from_txn_position, to_txn_position};
+use topics::{Outbox, TopicRequest, Unacked, from_txn_position, to_txn_position};
 use transactions::Coordinator;
 use transactions::coordinator::Record;
 use transactions::formats::transaction_log;
 
 use super::log_topic;
 use super::record_log::{OpenedLog, RecordLog};
-use crate::serving::{Broker, Creation};
+use crate::catalog::Creation;
+use crate::routing::TopicRouter;
 
 /// Returns the log, the recovered coordinator, and the entries that are no longer needed. On return each needed record
 /// has an entry of its own, because entries can only be acknowledged whole.
 pub(super) async fn recover(
-    broker: &Broker,
+    router: &TopicRouter,
+    outbox: Arc<Outbox>,
     id: u64,
     max_active: Option<usize>,
 ) -> Result<(RecordLog, Coordinator, Vec<Position>), BrokerError> {
     let topic = log_topic(id);
-    let OpenedLog { mut log, needed, last } = RecordLog::open(broker, &topic, transaction_log::CURSOR).await?;
+    let OpenedLog { mut log, needed, last } = RecordLog::open(router, outbox, &topic, transaction_log::CURSOR).await?;
     let read = |entry: &[u8], at: &dyn std::fmt::Display| {
         transaction_log::read(entry).map_err(|error| {
             let message = format!("cannot decode record {at} of {topic}: {}", ErrorChain(&error));
@@ -33,7 +37,7 @@ pub(super) async fn recover(
     let newest = match &last {
         Some(entry) => read(entry, &"at the end")?.iter().map(|record| record.newest).max(),
         None => {
-            let properties = broker.ask_topic(&topic, Creation::Never, |reply| TopicRequest::Properties { reply });
+            let properties = router.ask_topic(&topic, Creation::Never, |reply| TopicRequest::Properties { reply });
             properties.await?.get(transaction_log::NEWEST_PROPERTY).and_then(|newest| newest.parse().ok())
         }
     };

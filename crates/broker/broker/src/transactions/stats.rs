@@ -13,8 +13,8 @@ use transactions::TxnId;
 use transactions::coordinator::{Counters, Participant, Status};
 
 use super::driver::CoordinatorCommand;
-use super::log_topic;
-use crate::serving::{Broker, Creation};
+use super::{Transactions, log_topic};
+use crate::catalog::Creation;
 
 /// The state of one running transaction coordinator.
 #[derive(Clone, Debug)]
@@ -45,22 +45,22 @@ pub struct ActiveTransaction {
     pub participants: Vec<Participant>,
 }
 
-impl Broker {
+impl Transactions {
     /// Returns a coordinator's statistics, starting it if necessary. Fails like [`Self::connect_coordinator`].
-    pub async fn coordinator_stats(&self, id: u64) -> Result<CoordinatorStats, BrokerError> {
+    pub async fn coordinator_stats(self: &Arc<Self>, id: u64) -> Result<CoordinatorStats, BrokerError> {
         self.connect_coordinator(id).await?;
         self.query_coordinator(id, CoordinatorCommand::Stats).await
     }
 
     /// Lists a coordinator's active transactions, oldest first. Fails like [`Self::connect_coordinator`].
-    pub async fn active_transactions(&self, id: u64) -> Result<Vec<ActiveTransaction>, BrokerError> {
+    pub async fn active_transactions(self: &Arc<Self>, id: u64) -> Result<Vec<ActiveTransaction>, BrokerError> {
         self.connect_coordinator(id).await?;
         self.query_coordinator(id, CoordinatorCommand::Active).await
     }
 
     /// Returns the statistics of the coordinators that run on this broker, without starting any.
     pub async fn running_coordinators(&self) -> BTreeMap<u64, CoordinatorStats> {
-        let ids: Vec<u64> = self.inner().coordinators.running.lock().keys().copied().collect();
+        let ids: Vec<u64> = self.running.lock().keys().copied().collect();
         let mut all = BTreeMap::new();
         for id in ids {
             all.extend(self.query_coordinator(id, CoordinatorCommand::Stats).await.map(|stats| (id, stats)));
@@ -74,20 +74,22 @@ impl Broker {
         ask: fn(oneshot::Sender<T>) -> CoordinatorCommand,
     ) -> Result<T, BrokerError> {
         let gone = || BrokerError::new(BrokerErrorKind::ServiceNotReady, format!("coordinator {id} does not run here"));
-        self.inner().coordinators.ask(id, ask).await.ok_or_else(gone)
+        self.ask(id, ask).await.ok_or_else(gone)
     }
 
     /// Returns the statistics of a coordinator's log. Fails like [`Self::connect_coordinator`].
-    pub async fn coordinator_log_stats(&self, id: u64) -> Result<LogStats, BrokerError> {
+    pub async fn coordinator_log_stats(self: &Arc<Self>, id: u64) -> Result<LogStats, BrokerError> {
         self.connect_coordinator(id).await?;
         let log = log_topic(id);
-        let managed_ledger_internal_stats = self.topic_internal_stats(&log).await?;
+        let managed_ledger_internal_stats = self.router.topic_internal_stats(&log).await?;
         Ok(LogStats { managed_ledger_name: log.managed_ledger_name(), managed_ledger_internal_stats })
     }
 
     /// Returns the state of a topic's transaction buffer, with details of the transaction `about` if one is given.
     pub async fn buffer_stats(&self, topic: &TopicName, about: Option<TxnId>) -> Result<BufferStats, BrokerError> {
-        self.ask_topic(topic, Creation::Never, |reply| TopicRequest::Transactions { about, from: None, reply }).await
+        self.router
+            .ask_topic(topic, Creation::Never, |reply| TopicRequest::Transactions { about, from: None, reply })
+            .await
     }
 
     /// Returns the state of a subscription's transactional acknowledgements.
@@ -96,12 +98,12 @@ impl Broker {
         topic: &TopicName,
         subscription: &str,
     ) -> Result<PendingAckStats, BrokerError> {
-        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAcks { reply }).await
+        self.router.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAcks { reply }).await
     }
 
     /// Returns the statistics of a subscription's pending-ack log. Fails with `NotFound` while it has none.
     pub async fn pending_ack_log_stats(&self, topic: &TopicName, subscription: &str) -> Result<LogStats, BrokerError> {
-        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAckLog { reply }).await
+        self.router.ask_subscription(topic, subscription, |reply| SubscriptionRequest::PendingAckLog { reply }).await
     }
 
     /// Returns whether a transaction holds an acknowledgement of an entry, or of the message at `index` in it.
@@ -112,7 +114,8 @@ impl Broker {
         position: Position,
         index: Option<u32>,
     ) -> Result<MessageState, BrokerError> {
-        self.ask_subscription(topic, subscription, |reply| SubscriptionRequest::MessageState { position, index, reply })
+        self.router
+            .ask_subscription(topic, subscription, |reply| SubscriptionRequest::MessageState { position, index, reply })
             .await
     }
 }

@@ -29,12 +29,12 @@ async fn producers_get_their_receipts_before_being_closed_and_reconnect_below_th
     let (mut sender, mut reader) = (Client::new(&broker), Client::new(&broker));
     let consumer = reader.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = sender.produce_to(TOPIC).await.unwrap();
-    broker.check_backlog_quotas().await;
+    broker.backlog_quotas().check_backlog_quotas().await;
     let first = send(&mut sender, &producer, "a").await[0];
 
     env.bookie.hold_adds();
     producer.send(publish(1, b"b", None));
-    broker.check_backlog_quotas().await;
+    broker.backlog_quotas().check_backlog_quotas().await;
     producer.send(publish(2, b"too late", None));
     // This request is queued behind the message, so the message has reached the topic when it returns.
     broker.topic_stats(&topic(TOPIC)).await.unwrap();
@@ -128,14 +128,14 @@ async fn only_what_is_too_old_is_evicted() {
     send_old(&mut client).await;
     let backlog = async || broker.topic_stats(&topic(TOPIC)).await.unwrap().subscriptions["s"].msg_backlog;
     assert_eq!(backlog().await, 3);
-    broker.check_backlog_quotas().await;
+    broker.backlog_quotas().check_backlog_quotas().await;
     let evicted = async {
         while backlog().await == 3 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(20), evicted).await.expect("the old messages go");
-    broker.check_backlog_quotas().await;
+    broker.backlog_quotas().check_backlog_quotas().await;
     assert_eq!(backlog().await, 1);
     client.produce_to(TOPIC).await.unwrap();
     broker.shutdown().await;

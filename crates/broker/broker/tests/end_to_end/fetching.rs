@@ -248,10 +248,10 @@ async fn committed_reads_stop_at_the_oldest_open_transaction() {
         assert_eq!(read(&mut log, 0).await, "0:a 1:b/1 2:c/2 3:d 4:e/1");
     }
     let mut log = open(&broker).await;
-    broker.end_transaction_in_topic(&name, TxnId::new(0, 1), Outcome::Aborted, None).await.unwrap();
+    broker.transactions().end_transaction_in_topic(&name, TxnId::new(0, 1), Outcome::Aborted, None).await.unwrap();
     log.wait_beyond(1, ReadCommitted).await;
     assert_eq!(read_as(&mut log, 0, ReadCommitted).await.unwrap(), "0:a 1:b/1!");
-    broker.end_transaction_in_topic(&name, TxnId::new(0, 2), Outcome::Committed, None).await.unwrap();
+    broker.transactions().end_transaction_in_topic(&name, TxnId::new(0, 2), Outcome::Committed, None).await.unwrap();
     broker.unload_topic(&name).await.unwrap();
     let all = read_as(&mut open(&broker).await, 0, ReadCommitted).await.unwrap();
     assert_eq!(all, "0:a 1:b/1! 2:c/2 3:d 4:e/1! 5:# 6:#");

@@ -41,7 +41,7 @@ async fn a_topic_without_subscriptions_is_deleted_when_its_last_client_has_left(
         client.produce_to(name).await.unwrap().close().await;
     }
     let with_schema = topic("persistent://public/default/unused");
-    broker.register_schema(&with_schema, &crate::schemas::avro(&[("a", "int")])).await.unwrap();
+    broker.topic_schemas().register_schema(&with_schema, &crate::schemas::avro(&[("a", "int")])).await.unwrap();
     let _producer = client.produce_to("persistent://public/default/produced").await.unwrap();
     let consumer =
         client.subscribe("persistent://public/default/subscribed", "s", SubscriptionType::Shared).await.unwrap();
@@ -59,7 +59,7 @@ async fn a_topic_without_subscriptions_is_deleted_when_its_last_client_has_left(
         ],
     )
     .await;
-    assert!(broker.schemas(&with_schema).await.unwrap().is_empty(), "its schema goes with it");
+    assert!(broker.topic_schemas().schemas(&with_schema).await.unwrap().is_empty(), "its schema goes with it");
     broker.shutdown().await;
 }
 
@@ -126,7 +126,7 @@ async fn of_many_unused_topics_only_some_stay_open() {
     }
     let used = client.produce_to("persistent://public/default/used").await.unwrap();
     let closed = async {
-        while broker.open_topics().await.iter().map(|portion| portion.count()).sum::<usize>() > 3 {
+        while broker.stats_collector().open_topics().await.iter().map(|portion| portion.count()).sum::<usize>() > 3 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

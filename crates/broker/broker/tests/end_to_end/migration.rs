@@ -21,7 +21,7 @@ fn config() -> BrokerConfig {
 
 async fn set_migration(broker: &Broker, migrated: bool) {
     let to = ClusterUrl { broker_service_url: Some(GREEN.to_owned()), ..ClusterUrl::default() };
-    broker.set_migration("standalone", migrated, to).await.unwrap();
+    broker.migration().set_migration("standalone", migrated, to).await.unwrap();
 }
 
 /// Tries to connect a producer, which must be refused with an error that clients retry. Returns where it is sent.

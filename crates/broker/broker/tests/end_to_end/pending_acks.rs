@@ -115,6 +115,7 @@ impl Fixture {
     async fn end(&self, sequence: u64, outcome: Outcome) -> Result<(), BrokerErrorKind> {
         let ended = self
             .broker
+            .transactions()
             .end_transaction_on_subscription(&topic(TOPIC), "s", TxnId::new(0, sequence), outcome, None)
             .await;
         ended.map_err(|error| error.kind)
@@ -221,7 +222,13 @@ async fn records_are_released_with_their_transactions_but_the_last_only_when_all
     let mut fixture = Fixture::new(Shared).await;
     for (script, needed) in [("1a 2b +2", 2), ("3c -3", 2), ("unload +2", 2), ("+1", 0)] {
         fixture.play(script).await;
-        let log = fixture.broker.pending_ack_log_stats(&topic(TOPIC), "s").await.unwrap().managed_ledger_internal_stats;
+        let log = fixture
+            .broker
+            .transactions()
+            .pending_ack_log_stats(&topic(TOPIC), "s")
+            .await
+            .unwrap()
+            .managed_ledger_internal_stats;
         let cursor = &log.cursors["__pending_ack_state"];
         assert_eq!(cursor.number_of_entries_since_first_not_acked_message, needed, "{script}");
     }
@@ -233,7 +240,12 @@ async fn messages_of_a_transaction_forgotten_by_its_coordinator_are_redelivered(
     let mut fixture = Fixture::new(Shared).await;
     fixture.play("1a").await;
     let (name, id) = (topic(TOPIC), TxnId::new(0, 5));
-    fixture.broker.end_transaction_on_subscription(&name, "s", id, Outcome::Committed, Some(5)).await.unwrap();
+    fixture
+        .broker
+        .transactions()
+        .end_transaction_on_subscription(&name, "s", id, Outcome::Committed, Some(5))
+        .await
+        .unwrap();
     fixture.play("=a 4a!").await;
     fixture.broker.shutdown().await;
 }
@@ -259,7 +271,7 @@ async fn a_lost_record_stops_its_subscription_unless_losses_are_skipped() {
     fixture.join().await;
     assert_eq!(fixture.end(1, Outcome::Committed).await, Err(BrokerErrorKind::Persistence));
     assert_eq!(fixture.ack(2, "a").await, Some(BrokerErrorKind::Persistence), "and no message comes before");
-    assert_eq!(fixture.broker.pending_ack_stats(&topic(TOPIC), "s").await.unwrap().state, "Error");
+    assert_eq!(fixture.broker.transactions().pending_ack_stats(&topic(TOPIC), "s").await.unwrap().state, "Error");
     fixture.broker.shutdown().await;
 
     fixture.env.ledger_config.skips_lost_entries = true;
@@ -303,7 +315,7 @@ async fn two_subscriptions_never_share_a_log() {
     }
     broker.delete_topic(&topic("x-y"), true).await.unwrap();
     broker.unload_topic(&topic("x")).await.unwrap();
-    broker.pending_ack_log_stats(&topic("x"), "y-z").await.expect("it has not gone with the other");
+    broker.transactions().pending_ack_log_stats(&topic("x"), "y-z").await.expect("it has not gone with the other");
     broker.shutdown().await;
 }
 

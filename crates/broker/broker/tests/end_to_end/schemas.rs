@@ -43,7 +43,7 @@ async fn consume(client: &mut Client, name: &str, schema: Schema) -> Result<Cons
 }
 
 async fn numbers(broker: &Broker, name: &str) -> Vec<(i64, bool)> {
-    let all = broker.schemas(&topic(name)).await.unwrap();
+    let all = broker.topic_schemas().schemas(&topic(name)).await.unwrap();
     all.iter().map(|version| (version.version, version.deleted)).collect()
 }
 
@@ -76,13 +76,13 @@ async fn versions_are_given_once_and_outlive_the_broker() {
     let broker = env.start().await;
     let name = topic(TOPIC);
     assert_eq!(numbers(&broker, TOPIC).await, [(0, false), (1, false)]);
-    assert_eq!(broker.schema(&name, Some(0)).await.unwrap().unwrap().schema, one);
-    assert_eq!(broker.schema(&name, None).await.unwrap().unwrap().schema, optional("b"));
-    assert_eq!(broker.schema(&name, Some(2)).await.unwrap(), None);
-    assert_eq!(broker.schema_version(&name, &one).await.unwrap(), Some(0));
+    assert_eq!(broker.topic_schemas().schema(&name, Some(0)).await.unwrap().unwrap().schema, one);
+    assert_eq!(broker.topic_schemas().schema(&name, None).await.unwrap().unwrap().schema, optional("b"));
+    assert_eq!(broker.topic_schemas().schema(&name, Some(2)).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().schema_version(&name, &one).await.unwrap(), Some(0));
     // All partitions of a topic have one schema.
     let partition = format!("{TOPIC}-partition-3");
-    assert_eq!(broker.schema(&topic(&partition), None).await.unwrap().unwrap().version, 1);
+    assert_eq!(broker.topic_schemas().schema(&topic(&partition), None).await.unwrap().unwrap().version, 1);
     // Deleting the topic deletes all versions.
     broker.delete_topic(&name, false).await.unwrap();
     assert_eq!(numbers(&broker, TOPIC).await, []);
@@ -94,20 +94,20 @@ async fn a_deleted_schema_starts_again_with_the_next_version() {
     let env = TestEnv::new();
     let broker = env.start().await;
     let name = topic(TOPIC);
-    assert_eq!(broker.delete_schema(&name, false).await.unwrap(), None);
-    assert_eq!(broker.register_schema(&name, &avro(&[("a", "int")])).await.unwrap(), 0);
-    assert_eq!(broker.delete_schema(&name, false).await.unwrap(), Some(1));
-    assert_eq!(broker.schema(&name, None).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().delete_schema(&name, false).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().register_schema(&name, &avro(&[("a", "int")])).await.unwrap(), 0);
+    assert_eq!(broker.topic_schemas().delete_schema(&name, false).await.unwrap(), Some(1));
+    assert_eq!(broker.topic_schemas().schema(&name, None).await.unwrap(), None);
     // Versions from before the deletion are not visible.
-    assert_eq!(broker.schema(&name, Some(0)).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().schema(&name, Some(0)).await.unwrap(), None);
     assert_eq!(numbers(&broker, TOPIC).await, []);
-    assert_eq!(broker.register_schema(&name, &string()).await.unwrap(), 2);
-    assert_eq!(broker.schema(&name, Some(0)).await.unwrap(), None);
-    assert_eq!(broker.schema(&name, Some(1)).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().register_schema(&name, &string()).await.unwrap(), 2);
+    assert_eq!(broker.topic_schemas().schema(&name, Some(0)).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().schema(&name, Some(1)).await.unwrap(), None);
     assert_eq!(numbers(&broker, TOPIC).await, [(2, false)]);
-    assert_eq!(broker.delete_schema(&name, true).await.unwrap(), Some(2));
+    assert_eq!(broker.topic_schemas().delete_schema(&name, true).await.unwrap(), Some(2));
     assert_eq!(numbers(&broker, TOPIC).await, []);
-    assert_eq!(broker.register_schema(&name, &string()).await.unwrap(), 0);
+    assert_eq!(broker.topic_schemas().register_schema(&name, &string()).await.unwrap(), 0);
     broker.shutdown().await;
 }
 
@@ -167,7 +167,7 @@ async fn compatibility_strategies_and_policies_decide_which_schemas_are_accepted
         let broker = env.start_with(config).await;
         let mut client = Client::new(&broker);
         // An administrator may always register a schema.
-        broker.register_schema(&topic(TOPIC), &one).await.unwrap();
+        broker.topic_schemas().register_schema(&topic(TOPIC), &one).await.unwrap();
         let (_producer, created) = produce(&mut client, TOPIC, Some(one.clone())).await.unwrap();
         assert_eq!(created.schema_version, Some(0));
         assert_eq!(produce(&mut client, TOPIC, Some(two.clone())).await.is_ok(), may_follow, "{shown}");
@@ -185,7 +185,7 @@ async fn concurrent_registrations_of_one_schema_get_the_same_version() {
         let (broker, name) = (broker.clone(), name.clone());
         tokio::spawn(async move {
             let schema = if index % 2 == 0 { avro(&[("a", "int")]) } else { optional("b") };
-            (index % 2, broker.register_schema(&name, &schema).await.unwrap())
+            (index % 2, broker.topic_schemas().register_schema(&name, &schema).await.unwrap())
         })
     });
     let mut found = std::collections::BTreeSet::new();
@@ -195,7 +195,7 @@ async fn concurrent_registrations_of_one_schema_get_the_same_version() {
     assert_eq!(found.len(), 2, "{found:?}");
     assert_eq!(numbers(&broker, TOPIC).await.len(), 2);
     // Requests that lost the race left no ledger behind: there are two schema ledgers.
-    let locations = broker.schema_locations(&name).await.unwrap();
+    let locations = broker.topic_schemas().schema_locations(&name).await.unwrap();
     assert_eq!(
         locations.iter().map(|location| (location.version, location.entry)).collect::<Vec<_>>(),
         [(0, 0), (1, 0)]
@@ -209,16 +209,16 @@ async fn a_client_that_asks_for_a_version_needs_the_topic() {
     let broker = env.start().await;
     let mut client = Client::new(&broker);
     let name = topic(TOPIC);
-    let error = broker.get_or_create_schema(&name, Some(&string())).await.unwrap_err();
+    let error = broker.topic_schemas().get_or_create_schema(&name, Some(&string())).await.unwrap_err();
     assert_eq!(error.kind, BrokerErrorKind::TopicNotFound);
     let (_producer, _) = produce(&mut client, TOPIC, None).await.unwrap();
-    assert_eq!(broker.get_or_create_schema(&name, None).await.unwrap(), None);
-    assert_eq!(broker.get_or_create_schema(&name, Some(&string())).await.unwrap(), Some(0));
-    let error = broker.get_or_create_schema(&name, Some(&avro(&[]))).await.unwrap_err();
+    assert_eq!(broker.topic_schemas().get_or_create_schema(&name, None).await.unwrap(), None);
+    assert_eq!(broker.topic_schemas().get_or_create_schema(&name, Some(&string())).await.unwrap(), Some(0));
+    let error = broker.topic_schemas().get_or_create_schema(&name, Some(&avro(&[]))).await.unwrap_err();
     let expected = "org.apache.pulsar.broker.service.schema.exceptions.IncompatibleSchemaException: \
         Incompatible schema: exists schema type STRING, new schema type AVRO";
     assert_eq!(error.message, expected);
-    let (strategy, allowed) = broker.schema_compatibility(&name, &avro(&[])).await.unwrap();
+    let (strategy, allowed) = broker.topic_schemas().schema_compatibility(&name, &avro(&[])).await.unwrap();
     assert_eq!((strategy, allowed), (SchemaCompatibility::Full, false));
     broker.shutdown().await;
 }

@@ -20,7 +20,7 @@ async fn set(broker: &Broker, name: &str, change: impl FnOnce(&mut TopicPolicies
         change(policies);
         Ok::<(), BrokerError>(())
     };
-    broker.change_topic_policies(&topic(name), Scope::Local, change).await.unwrap();
+    broker.topic_policy_store().change_topic_policies(&topic(name), Scope::Local, change).await.unwrap();
 }
 
 /// Returns how many producers the topic accepts, by connecting up to 5.
@@ -55,9 +55,9 @@ async fn policies_apply_at_once_and_survive_the_broker_but_not_the_topic() {
 
     let broker = env.start().await;
     assert_eq!(producer_capacity(&broker, TOPIC).await, 2, "the policies are loaded before the topic accepts a client");
-    let own = broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap();
+    let own = broker.topic_policy_store().topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap();
     assert_eq!(own.max_producer_per_topic, Some(2));
-    assert!(broker.topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
+    assert!(broker.topic_policy_store().topic_policies(&topic(TOPIC), Scope::Global).await.unwrap().is_none());
 
     broker.delete_topic(&topic(TOPIC), false).await.unwrap();
     assert_eq!(producer_capacity(&broker, TOPIC).await, 5, "a new topic begins without them");
@@ -79,7 +79,7 @@ async fn partitions_have_the_policies_of_their_topic_and_local_ones_override_glo
         policies.max_producer_per_topic = Some(3);
         Ok::<(), BrokerError>(())
     };
-    broker.change_topic_policies(&parts, Scope::Global, change).await.unwrap();
+    broker.topic_policy_store().change_topic_policies(&parts, Scope::Global, change).await.unwrap();
     assert_eq!(producer_capacity(&broker, part).await, 3);
     set(&broker, parts.as_str(), |policies| policies.max_consumer_per_topic = Some(1)).await;
     assert_eq!(producer_capacity(&broker, part).await, 3);
@@ -88,7 +88,7 @@ async fn partitions_have_the_policies_of_their_topic_and_local_ones_override_glo
     set(&broker, parts.as_str(), |policies| policies.max_producer_per_topic = None).await;
     assert_eq!(producer_capacity(&broker, part).await, 3);
     broker.delete_partitioned_topic(&parts, true).await.unwrap();
-    assert!(broker.topic_policies(&parts, Scope::Local).await.unwrap().is_none());
+    assert!(broker.topic_policy_store().topic_policies(&parts, Scope::Local).await.unwrap().is_none());
     assert_eq!(producer_capacity(&broker, "persistent://public/default/parts").await, 5);
     broker.shutdown().await;
 }
@@ -109,7 +109,10 @@ async fn changes_in_quick_succession_lose_none() {
     tokio::join!(one, two, three, four, five, six);
     let mut expected = TopicPolicies::of(Scope::Local);
     steps.iter().for_each(|step| step(&mut expected));
-    assert_eq!(*broker.topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap(), expected);
+    assert_eq!(
+        *broker.topic_policy_store().topic_policies(&topic(TOPIC), Scope::Local).await.unwrap().unwrap(),
+        expected
+    );
     let refused = Client::new(&broker).subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.err().unwrap();
     assert_eq!(refused.kind, BrokerErrorKind::NotAllowed);
     broker.shutdown().await;
@@ -160,7 +163,10 @@ async fn a_corrupt_policy_topic_keeps_no_topic_from_opening() {
     let opened = tokio::time::timeout(Duration::from_secs(20), producer_capacity(&broker, TOPIC)).await.unwrap();
     assert_eq!(opened, 5, "without its own policies");
     // Policies that could not be read must not be overwritten.
-    let refused = broker.change_topic_policies(&topic(TOPIC), Scope::Local, |_| Ok::<(), BrokerError>(())).await;
+    let refused = broker
+        .topic_policy_store()
+        .change_topic_policies(&topic(TOPIC), Scope::Local, |_| Ok::<(), BrokerError>(()))
+        .await;
     assert_eq!(refused.unwrap_err().kind, BrokerErrorKind::ServiceNotReady);
     broker.shutdown().await;
 }

@@ -71,7 +71,7 @@ async fn consumer(client: &mut Client, subscription: &str) -> ConsumerHandle {
 }
 
 async fn end(broker: &Broker, sequence: u64, outcome: Outcome, oldest: Option<u64>) -> Result<(), BrokerErrorKind> {
-    let ended = broker.end_transaction_in_topic(&topic(TOPIC), id(sequence), outcome, oldest).await;
+    let ended = broker.transactions().end_transaction_in_topic(&topic(TOPIC), id(sequence), outcome, oldest).await;
     ended.map_err(|error| error.kind)
 }
 
@@ -300,7 +300,7 @@ async fn compaction_keeps_the_newest_that_is_committed() {
 /// Starts a broker with transactions enabled and coordinator 0 running.
 async fn start_with_coordinator(env: &TestEnv) -> Broker {
     let broker = env.start_with(with_coordinators()).await;
-    broker.connect_coordinator(0).await.unwrap();
+    broker.transactions().connect_coordinator(0).await.unwrap();
     broker
 }
 
@@ -314,18 +314,18 @@ fn with_coordinators() -> BrokerConfig {
 }
 
 async fn begin(broker: &Broker) -> Result<TxnId, CoordinatorError> {
-    broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 60_000, owner: None }).await
+    broker.transactions().ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 60_000, owner: None }).await
 }
 
 async fn join(broker: &Broker, id: TxnId, topics: &[&str]) -> Result<TxnId, CoordinatorError> {
     let participants = topics.iter().map(|topic| Participant::Topic((*topic).into())).collect();
     let what = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
-    broker.ask_coordinator(0, what).await
+    broker.transactions().ask_coordinator(0, what).await
 }
 
 async fn finish(broker: &Broker, id: TxnId, outcome: Outcome) -> Result<TxnId, CoordinatorError> {
     let what = CoordinatorRequest::End { id, caller: TransactionOwner::Unrestricted, outcome };
-    broker.ask_coordinator(0, what).await
+    broker.transactions().ask_coordinator(0, what).await
 }
 
 const OTHER: &str = "persistent://public/default/other";
@@ -399,7 +399,7 @@ async fn transactions_end_after_a_restart_although_no_client_comes_back() {
     writer.subscribe(TOPIC, "s", SubscriptionType::Exclusive).await.unwrap();
     let producer = writer.produce_to(TOPIC).await.unwrap();
     // The topic has not joined the transaction, so it is not even notified of the timeout.
-    broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 500, owner: None }).await.unwrap();
+    broker.transactions().ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 500, owner: None }).await.unwrap();
     write(&mut writer, &producer, "0a b").await;
     broker.shutdown().await;
 
@@ -416,7 +416,7 @@ async fn the_last_record_of_a_transaction_is_written_although_no_other_follows()
     let broker = start_with_coordinator(&env).await;
     let id = begin(&broker).await.unwrap();
     finish(&broker, id, Outcome::Committed).await.unwrap();
-    let is_over = async || (broker.running_coordinators().await[&0].oldest > id.sequence).then_some(());
+    let is_over = async || (broker.transactions().running_coordinators().await[&0].oldest > id.sequence).then_some(());
     eventually("the coordinator forgets it", is_over).await;
     broker.shutdown().await;
 }
@@ -461,7 +461,7 @@ async fn a_coordinator_goes_on_with_batched_records() {
 
     for _ in 0..2 {
         let broker = start_with_coordinator(&env).await;
-        let stats = &broker.running_coordinators().await[&0];
+        let stats = &broker.transactions().running_coordinators().await[&0];
         assert_eq!((stats.active, stats.oldest, stats.newest), (1, 0, Some(1)));
         broker.shutdown().await;
     }
@@ -470,10 +470,13 @@ async fn a_coordinator_goes_on_with_batched_records() {
     let mut client = Client::new(&broker);
     let _consumer = consumer(&mut client, "s").await;
     assert_eq!(client.messages(2).await, "a b");
-    eventually("it is forgotten", async || (broker.running_coordinators().await[&0].oldest == 2).then_some(())).await;
+    eventually("it is forgotten", async || {
+        (broker.transactions().running_coordinators().await[&0].oldest == 2).then_some(())
+    })
+    .await;
     broker.shutdown().await;
     let broker = start_with_coordinator(&env).await;
-    assert_eq!(broker.running_coordinators().await[&0].active, 0);
+    assert_eq!(broker.transactions().running_coordinators().await[&0].active, 0);
     broker.shutdown().await;
 }
 
@@ -482,7 +485,7 @@ async fn a_coordinator_reads_its_log_in_large_parts() {
     let env = TestEnv::new();
     let config = || BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..with_coordinators() };
     let broker = env.start_with(config()).await;
-    broker.connect_coordinator(0).await.unwrap();
+    broker.transactions().connect_coordinator(0).await.unwrap();
     for index in 0..900 {
         let id = begin(&broker).await.unwrap();
         if index % 3 == 1 {
@@ -492,8 +495,8 @@ async fn a_coordinator_reads_its_log_in_large_parts() {
     broker.shutdown().await;
     let reads_before = env.bookie.requests().reads;
     let broker = env.start_with(config()).await;
-    broker.connect_coordinator(0).await.unwrap();
-    assert_eq!(broker.running_coordinators().await[&0].active, 600);
+    broker.transactions().connect_coordinator(0).await.unwrap();
+    assert_eq!(broker.transactions().running_coordinators().await[&0].active, 600);
     let reads = env.bookie.requests().reads - reads_before;
     assert!(reads < 20, "{reads} reads");
     broker.shutdown().await;

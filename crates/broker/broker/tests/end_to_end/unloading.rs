@@ -27,7 +27,7 @@ async fn an_unloaded_namespace_has_no_owner_until_a_client_connects() {
     assert_eq!(client.ack_response().await, 1);
     assert!(owned().await > 0);
 
-    broker.unload_namespace(&namespace).await.unwrap();
+    broker.bundle_moves().unload_namespace(&namespace).await.unwrap();
     assert_eq!(owned().await, 0);
     let mut closed = [0, 0];
     for _ in 0..3 {
@@ -64,7 +64,7 @@ async fn only_the_topics_of_the_bundle_are_closed() {
     let lower = |name: &&String| topic(name).bundle_hash() < 0x4000_0000;
     let inside = names.iter().filter(lower).count();
     assert!((1..20).contains(&inside), "the names are on both sides");
-    broker.unload_bundle(&namespace, "0x00000000_0x40000000").await.unwrap();
+    broker.bundle_moves().unload_bundle(&namespace, "0x00000000_0x40000000").await.unwrap();
     for _ in 0..inside {
         assert!(matches!(client.next().await, Outgoing::CloseProducer { .. }));
     }
@@ -73,7 +73,7 @@ async fn only_the_topics_of_the_bundle_are_closed() {
         assert_eq!(send(&mut client, producer, "a").await.len(), 1, "{name}");
     }
     for wrong in ["0x00000000_0x40000001", "x"] {
-        let error = broker.unload_bundle(&namespace, wrong).await.err().unwrap();
+        let error = broker.bundle_moves().unload_bundle(&namespace, wrong).await.err().unwrap();
         assert_eq!(error.kind, BrokerErrorKind::InvalidArgument);
     }
     broker.shutdown().await;
@@ -88,7 +88,7 @@ async fn clients_that_connect_during_an_unload_wait_until_it_ends() {
         let (mut one, mut two) = (Client::new(&broker), Client::new(&broker));
         let producer = one.produce_to(TOPIC).await.unwrap();
         send(&mut one, &producer, "a").await;
-        let (unloaded, again) = tokio::join!(broker.unload_namespace(&namespace), two.produce_to(TOPIC));
+        let (unloaded, again) = tokio::join!(broker.bundle_moves().unload_namespace(&namespace), two.produce_to(TOPIC));
         unloaded.unwrap();
         // The producer attaches before or after the unload, or is told to look up again. It is never left in a closed
         // topic.

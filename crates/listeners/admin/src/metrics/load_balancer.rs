@@ -6,7 +6,11 @@ use super::Page;
 
 impl Page {
     pub(super) fn load_balancer(&mut self, broker: &Broker) {
-        let (Some(report), Some(stats)) = (broker.load_report(), broker.load_manager_stats()) else { return };
+        let (Some(report), Some(stats)) =
+            (broker.load_manager().load_report(), broker.load_manager().load_manager_stats())
+        else {
+            return;
+        };
         let (host, _) = broker.config().broker_id.rsplit_once(':').unwrap_or_default();
         for (name, resource) in [
             ("pulsar_lb_cpu_usage", report.cpu),

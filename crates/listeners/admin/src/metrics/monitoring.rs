@@ -16,8 +16,14 @@ const SIZE_BOUNDS: [f64; 9] = [0.0, 128.0, 512.0, 1024.0, 2048.0, 4096.0, 16_384
 /// storage).
 pub(crate) async fn monitoring(State(admin): State<Admin>) -> Answer {
     let mut sums = Sums::default();
-    for batch in admin.broker.open_topics().await {
-        admin.broker.metrics_of(batch, MetricsDetail::default()).await.iter().for_each(|topic| sums.add(topic));
+    for batch in admin.broker.stats_collector().open_topics().await {
+        admin
+            .broker
+            .stats_collector()
+            .metrics_of(batch, MetricsDetail::default())
+            .await
+            .iter()
+            .for_each(|topic| sums.add(topic));
     }
     let idle = StorageMetrics::default();
     let all = sums.broker.metrics.storage.as_deref().unwrap_or(&idle);

@@ -90,7 +90,7 @@ pub(crate) async fn check_for_namespace(admin: &Admin, policies: Option<&Value>)
         return Err(Refusal::precondition("The offloadPolicies must be specified for namespace offload."));
     };
     let settings = admin.broker.config().offload.overridden_by(&Offload::of_policies(policies));
-    Ok(admin.broker.check_offload_store(&settings).await?)
+    Ok(admin.broker.tiered_storage().check_offload_store(&settings).await?)
 }
 
 /// Checks the store that a topic would use with these policies. Thresholds alone need no store yet.
@@ -105,7 +105,7 @@ pub(crate) async fn check_for_topic(admin: &Admin, topic: &TopicName, policies: 
         return Ok(());
     }
     let settings = admin.broker.inherited_policies(topic).await?.offload.overridden_by(&own);
-    Ok(admin.broker.check_offload_store(&settings).await?)
+    Ok(admin.broker.tiered_storage().check_offload_store(&settings).await?)
 }
 
 /// Replaces the secrets in offload policies.

@@ -280,7 +280,7 @@ fn many_topics_are_collected_in_batches_and_each_once() {
             broker.create_topic(&format!("public/n/t{index}").parse().unwrap()).await.unwrap();
         }
         fixture.check("PUT /admin/v2/non-persistent/public/n/passing => 204").await;
-        assert!(broker.open_topics().await.len() > 2);
+        assert!(broker.stats_collector().open_topics().await.len() > 2);
         let text = async |answer: axum::response::Response| {
             String::from_utf8(axum::body::to_bytes(answer.into_body(), 16 << 20).await.unwrap().into()).unwrap()
         };

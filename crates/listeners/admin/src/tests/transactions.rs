@@ -18,11 +18,15 @@ fn a_transaction_is_inspected_and_aborted() {
         BrokerConfig { transactions: Some(TransactionsConfig { max_active: None }), ..BrokerConfig::default() };
     with_fixture(config, Settings::default(), async |fixture| {
         let broker = &fixture.admin.broker;
-        broker.connect_coordinator(0).await.unwrap();
-        let id = broker.ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 600_000, owner: None }).await.unwrap();
+        broker.transactions().connect_coordinator(0).await.unwrap();
+        let id = broker
+            .transactions()
+            .ask_coordinator(0, CoordinatorRequest::Begin { ttl_ms: 600_000, owner: None })
+            .await
+            .unwrap();
         let participants = ["x", "never-made"].map(|name| Participant::Topic(name.into())).into();
         let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
-        broker.ask_coordinator(0, join).await.unwrap();
+        broker.transactions().ask_coordinator(0, join).await.unwrap();
         let table = r#"
             GET {t}/transactionBufferStats/{x} => 404
             PUT /admin/v2/persistent/{x} => 204
@@ -63,12 +67,12 @@ fn transaction_metadata_shows_only_the_topics_the_caller_may_see() {
         let broker = &fixture.admin.broker;
         let (admin_roles, allowed_clusters) = (Some(vec!["admin".to_owned()]), vec![broker.config().cluster.clone()]);
         broker.create_tenant("t", TenantInfo { admin_roles, allowed_clusters, ..TenantInfo::default() }).await.unwrap();
-        broker.connect_coordinator(0).await.unwrap();
+        broker.transactions().connect_coordinator(0).await.unwrap();
         let begin = CoordinatorRequest::Begin { ttl_ms: 600_000, owner: Some("owner".into()) };
-        let id = broker.ask_coordinator(0, begin).await.unwrap();
+        let id = broker.transactions().ask_coordinator(0, begin).await.unwrap();
         let participants = ["t/n/x", "y"].map(|name| Participant::Topic(name.into())).into();
         let join = CoordinatorRequest::Join { id, caller: TransactionOwner::Unrestricted, participants };
-        broker.ask_coordinator(0, join).await.unwrap();
+        broker.transactions().ask_coordinator(0, join).await.unwrap();
         for (role, expected) in [
             ("root", json!(["owner", { "t/n/x": {}, "y": {} }])),
             ("admin", json!([null, { "t/n/x": {} }])),

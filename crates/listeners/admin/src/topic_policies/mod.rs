@@ -94,7 +94,7 @@ async fn check_topic(admin: &Admin, topic: &TopicName) -> Result<(), Refusal> {
 /// The topic's own policies as JSON, for access by field name. The map is empty if none was ever set.
 async fn own_policies(admin: &Admin, topic: &TopicName, scope: Scope) -> Result<Map<String, Value>, Refusal> {
     check_topic(admin, topic).await?;
-    match admin.broker.topic_policies(topic, scope).await? {
+    match admin.broker.topic_policy_store().topic_policies(topic, scope).await? {
         Some(policies) => fields(&policies),
         None => Ok(Map::new()),
     }
@@ -125,7 +125,7 @@ async fn change(
         *policies = changed;
         Ok::<(), Refusal>(())
     };
-    admin.broker.change_topic_policies(topic, scope, change).await?;
+    admin.broker.topic_policy_store().change_topic_policies(topic, scope, change).await?;
     let (mut answer, now) = (reply::no_content()?, admin.broker.effective_policies(topic).await?);
     add_removal_notices(admin, &in_force.replication_clusters, &now.replication_clusters, &mut answer);
     Ok(answer)

@@ -61,11 +61,16 @@ pub(crate) async fn transaction_of(
         // A producer begins its next transaction only when this one has its marker. So while the topic has it open, the
         // coordinator on another broker need not be asked again.
         if let Some(known) = verified.answer_to(partition, producer_id, &request).map(pulsar_id)
-            && shared.broker.buffer_stats(partition, Some(known)).await.is_ok_and(|stats| stats.first_message.is_some())
+            && shared
+                .broker
+                .transactions()
+                .buffer_stats(partition, Some(known))
+                .await
+                .is_ok_and(|stats| stats.first_message.is_some())
         {
             return Ok(known);
         }
-        shared.broker.announce_once(partition).await.map_err(unavailable)?;
+        shared.broker.transactions().announce_once(partition).await.map_err(unavailable)?;
         let Some(transaction) = peers::verify(shared, &log, &request).await? else {
             return verify_here(shared, &log, request).await.map(pulsar_id);
         };

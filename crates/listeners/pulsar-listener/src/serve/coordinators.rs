@@ -24,7 +24,7 @@ impl Connection {
         self.with_transactions(request_id, move |broker, caller| async move {
             let connected = async {
                 authorize_coordinator(&broker, &caller, tc_id).await?;
-                broker.connect_coordinator(tc_id).await
+                broker.transactions().connect_coordinator(tc_id).await
             };
             Some(replies::coordinator_connected(request_id, connected.await))
         });
@@ -39,7 +39,7 @@ impl Connection {
                 return answer(None, Some((replies::server_error(refused.kind), refused.message)));
             }
             let what = CoordinatorRequest::Begin { ttl_ms, owner: role_of(&caller) };
-            match broker.ask_coordinator(coordinator, what).await {
+            match broker.transactions().ask_coordinator(coordinator, what).await {
                 // Pulsar sends no response in this case, so clients wait and retry.
                 Err(CoordinatorError::Refused(CoordinatorRefusal::TooMany { .. })) => None,
                 result => answer(result.as_ref().ok().copied(), replies::transaction_error(&result)),
@@ -81,7 +81,7 @@ impl Connection {
         };
         self.with_transactions(request_id, move |broker, caller| async move {
             let what = CoordinatorRequest::End { id, caller: owner_of(&broker, &caller).await, outcome };
-            let result = broker.ask_coordinator(id.coordinator, what).await;
+            let result = broker.transactions().ask_coordinator(id.coordinator, what).await;
             Some(replies::transaction_ended(request_id, id, replies::transaction_error(&result)))
         });
     }
@@ -95,7 +95,10 @@ impl Connection {
                 let topic =
                     authorize_participant(&broker, &caller, Permission::SuperUser, request.topic(), None).await?;
                 let oldest = oldest_of(request.txnid_least_bits_of_low_watermark);
-                broker.end_transaction_in_topic(&topic, id, outcome_of(request.txn_action)?, oldest).await
+                broker
+                    .transactions()
+                    .end_transaction_in_topic(&topic, id, outcome_of(request.txn_action)?, oldest)
+                    .await
             };
             RequestOutcome::Answer(replies::transaction_ended_in_topic(request_id, id, ended.await))
         });
@@ -110,7 +113,7 @@ impl Connection {
         self.with_transactions(request_id, move |broker, caller| async move {
             let ended = async {
                 let topic = authorize_participant(&broker, &caller, Permission::SuperUser, &topic, None).await?;
-                broker.end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
+                broker.transactions().end_transaction_on_subscription(&topic, &subscription, id, outcome?, oldest).await
             };
             Some(replies::transaction_ended_on_subscription(request_id, id, ended.await))
         });
@@ -204,7 +207,7 @@ async fn join(broker: &Broker, caller: &Caller, id: TxnId, participants: Vec<Par
         }
     }
     let what = CoordinatorRequest::Join { id, caller: owner_of(broker, caller).await, participants };
-    replies::transaction_error(&broker.ask_coordinator(id.coordinator, what).await)
+    replies::transaction_error(&broker.transactions().ask_coordinator(id.coordinator, what).await)
 }
 
 /// Parses the topic name, and checks that the topic can take part in a transaction and that the caller has the

@@ -156,7 +156,7 @@ impl Connection {
                 if has_transactions {
                     // This creates a system topic, so the permission is checked first.
                     session.authorize(&Access::of_producer(&new)).await?;
-                    Box::pin(session.broker().announce_transactions(&new.topic)).await?;
+                    Box::pin(session.broker().transactions().announce_transactions(&new.topic)).await?;
                 }
                 session.create_producer(new).await
             };

@@ -33,7 +33,7 @@ impl Connection {
         let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
         self.start_large(async move {
             let found = match session.check(permission, Resource::Topic(&topic), "Get Schema").await {
-                Ok(()) => broker.schema(&topic, version).await,
+                Ok(()) => broker.topic_schemas().schema(&topic, version).await,
                 Err(refused) => Err(refused),
             };
             match found {
@@ -74,7 +74,7 @@ impl Connection {
         let (broker, session) = (self.shared.broker.clone(), self.broker_session.clone());
         self.start_large(async move {
             let registered = match session.check(permission, Resource::Topic(&topic), "Get or Create Schema").await {
-                Ok(()) => broker.get_or_create_schema(&topic, schema.as_ref()).await,
+                Ok(()) => broker.topic_schemas().get_or_create_schema(&topic, schema.as_ref()).await,
                 Err(refused) => Err(refused),
             };
             match registered {

@@ -21,7 +21,7 @@ impl Connection {
         if !self.shared.broker.has_transactions() {
             return Err(replies::NO_TRANSACTIONS);
         }
-        if self.last_transaction != Some(id) && !self.shared.broker.may_have_transaction(id) {
+        if self.last_transaction != Some(id) && !self.shared.broker.transactions().may_have_transaction(id) {
             return Err("no coordinator has begun a transaction with this id");
         }
         self.last_transaction = Some(id);

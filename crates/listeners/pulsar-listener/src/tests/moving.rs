@@ -21,9 +21,12 @@ fn a_producer_is_redirected_to_the_new_owner_once_the_topic_is_served_again() {
             let unloading = async {
                 match round % 2 {
                     0 => fixture.unload("t").await,
-                    _ => {
-                        fixture.broker.unload_namespace(&NamespaceName::parse("public/default").unwrap()).await.unwrap()
-                    }
+                    _ => fixture
+                        .broker
+                        .bundle_moves()
+                        .unload_namespace(&NamespaceName::parse("public/default").unwrap())
+                        .await
+                        .unwrap(),
                 }
             };
             let returning = async {

@@ -12,20 +12,18 @@
 //! The destination only answers lookups, so it may be a Pulsar broker.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broker_types::{BrokerError, BrokerErrorKind, Bundle, Namespace, WebAddress};
+use broker_types::{BrokerError, BrokerErrorKind, Bundle, WebAddress};
 use pulsar_proto::{Domain, NamespaceName, TopicName};
 use runtime::TaskKind;
-use tenancy::NamespaceEphemeralData;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use topics::MovingTopics;
 
+use super::BundleMoves;
 use crate::owners::{BrokerChoice, not_ready};
-use crate::serving::Broker;
 
 /// Attempts to move a bundle that a Pulsar broker, or a request that was already under way, has placed elsewhere.
 const MAX_MOVES: usize = 3;
@@ -36,39 +34,41 @@ const TAKE_DELAYS_MS: [u64; 7] = [0, 5, 10, 20, 50, 200, 1000];
 /// The number of bundles that a stopping or draining broker hands over at a time. More would only lengthen the pause of each.
 const CONCURRENT_HANDOVERS: usize = 4;
 
-/// The number of brokers to which such a broker offers a bundle.
-const MAX_OFFERS: usize = 3;
-
 /// The number of names that are tried to find one in a bundle without topics.
 const MAX_NAMES: u32 = 100_000;
 
-impl Broker {
+impl BundleMoves {
     /// Hands a bundle over to the broker with the id `to`, which owns it on return.
     ///
     /// # Errors
     /// Like [`Self::unload_bundle`]; `PreconditionFailed` if `to` is not running or is not allowed to own the bundle;
     /// `ServiceNotReady` if it does not answer, in which case the bundle usually stays where it is.
-    pub async fn move_bundle(&self, namespace: &NamespaceName, range: &str, to: &str) -> Result<(), BrokerError> {
-        let bundle = self.own_bundle(namespace, range).await?;
-        let brokers = self.read_reports().await?.addresses();
+    pub async fn move_bundle(
+        self: &Arc<Self>,
+        namespace: &NamespaceName,
+        range: &str,
+        to: &str,
+    ) -> Result<(), BrokerError> {
+        let bundle = self.owners.own_bundle(namespace, range).await?;
+        let brokers = self.load_manager.read_addresses().await?;
         let running: Vec<&str> = brokers.keys().map(String::as_str).collect();
-        let allowed = self.isolation().await?.allowed(namespace.as_str(), &running);
+        let allowed = self.placement.isolation().await?.allowed(namespace.as_str(), &running);
         if !allowed.contains(&to) {
             let message = format!("`{to}` is not one of the brokers that can take {bundle}: {}", allowed.join(", "));
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
         for _ in 0..MAX_MOVES {
-            let (broker, bundle, destination) = (self.clone(), bundle.clone(), brokers[to].clone());
+            let (moves, bundle, destination) = (self.clone(), bundle.clone(), brokers[to].clone());
             let (reply, has_arrived) = oneshot::channel();
             // This runs in its own task, because the caller may be cancelled half-way.
-            self.spawn_on(0, TaskKind::Job("bundle handover"), move || async move {
-                drop(reply.send(broker.hand_over(&bundle, &destination).await))
+            self.shards.spawn_on(0, TaskKind::Job("bundle handover"), move || async move {
+                drop(reply.send(moves.hand_over(&bundle, &destination).await))
             });
             if has_arrived.await.unwrap_or_else(|_| Err(BrokerError::stopping()))? {
                 return Ok(());
             }
             // If a third broker has the bundle, the caller is redirected there.
-            self.own_bundle(namespace, range).await?;
+            self.owners.own_bundle(namespace, range).await?;
         }
         Err(not_ready(format!("{bundle} was unloaded, but `{to}` has not taken it")))
     }
@@ -76,12 +76,13 @@ impl Broker {
     /// Performs one handover, and returns whether `to` owns the bundle afterwards. Must not be cancelled while the
     /// broker keeps running.
     async fn hand_over(&self, bundle: &Bundle, to: &WebAddress) -> Result<bool, BrokerError> {
-        let ownership = &self.inner().ownership;
+        let ownership = &self.ownership;
         let topic = self.name_in(bundle).await?;
-        let take = async || match self.is_own_address(to) {
-            true => self.resolve_owner(&topic, BrokerChoice::ThisBroker).await.map(drop),
-            false => self.ask_to_take_bundle(to, &topic).await,
+        let take = async || match self.owners.is_own_address(to) {
+            true => self.owners.resolve_owner(&topic, BrokerChoice::ThisBroker).await.map(drop),
+            false => self.owners.ask_to_take_bundle(to, &topic).await,
         };
+        debug_assert!(bundle.covers(&topic), "the lookup of {topic} would not move {bundle}");
         ownership.begin_handover(bundle, to).await?;
         let moved = async {
             take().await?;
@@ -94,7 +95,7 @@ impl Broker {
                 take().await?;
                 // The clients' connections look the owner up themselves, so they need not wait for the check below.
                 drop(clients_wait.take());
-                if let Some(owner) = self.inner().tenancy.address_of_owner(bundle).await? {
+                if let Some(owner) = self.tenancy.address_of_owner(bundle).await? {
                     return Ok(owner.url == to.url && (!owner.url.is_empty() || owner.url_tls == to.url_tls));
                 }
             }
@@ -113,7 +114,7 @@ impl Broker {
     async fn name_in(&self, bundle: &Bundle) -> Result<TopicName, BrokerError> {
         let invalid = |error: String| BrokerError::new(BrokerErrorKind::InvalidArgument, error);
         let namespace = NamespaceName::parse(bundle.namespace()).map_err(|error| invalid(error.to_string()))?;
-        let existing = self.all_topics(&namespace).await?.into_iter();
+        let existing = self.catalog.all_topics(&namespace).await?.into_iter();
         let invented =
             (0..MAX_NAMES).filter_map(|n| TopicName::of(Domain::Persistent, &namespace, &n.to_string()).ok());
         existing.chain(invented).find(|topic| bundle.covers(topic)).ok_or_else(|| {
@@ -121,37 +122,18 @@ impl Broker {
         })
     }
 
-    /// Loads what the topics of a bundle need, if the bundle is about to be handed over to this broker.
-    pub(crate) async fn prepare_for_handover(&self, topic: &TopicName, namespace: &Namespace, bundle: &Bundle) {
-        let prepare = async {
-            if matches!(self.inner().ownership.next_owner(bundle).await, Ok(Some(next)) if self.is_own_address(&next)) {
-                self.load_effective_policies(topic, namespace).await;
-                let topics = self.all_topics(&topic.namespace()).await.unwrap_or_default();
-                self.inner().ledgers.reserve_ids(topics.iter().filter(|topic| bundle.covers(topic)).count()).await;
-            }
-        };
-        // The owner must get its answer in time. What is not loaded by then is waited for when a topic is opened.
-        let _ = timeout(Duration::from_secs(2), prepare).await;
-    }
-
-    /// Whether this broker is stopping, and so acquires no more bundles.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.inner().is_leaving.load(Ordering::Relaxed)
-    }
-
     /// Withdraws this broker from the cluster and hands its bundles over, for at most half of the shutdown timeout.
     /// Bundles that no other broker takes stay here, and are released when their topics are closed.
-    pub(crate) async fn leave_cluster(&self) {
-        let inner = self.inner();
-        if self.config().initializes_cluster || inner.is_leaving.swap(true, Ordering::Relaxed) {
+    pub(crate) async fn leave_cluster(self: &Arc<Self>) {
+        if self.config.initializes_cluster || !self.owners.begin_leaving() {
             return;
         }
         let leave = async {
-            inner.registration.unregister().await;
+            self.registration.unregister().await;
             self.give_all_away().await;
         };
         // Without the metadata store, no other broker can take anything.
-        let mut session = inner.ownership.session();
+        let mut session = self.ownership.session();
         let is_cut_off = async {
             while session.current().state == metadata::SessionState::Alive {
                 session.changed().await;
@@ -159,7 +141,7 @@ impl Broker {
         };
         // Either branch may be dropped half-way: closing the session removes what an unfinished handover leaves.
         runtime::select! {
-            result = timeout(self.settings().shutdown_timeout / 2, leave) => if result.is_err() {
+            result = timeout(self.settings.current().shutdown_timeout / 2, leave) => if result.is_err() {
                 tracing::warn!("not all bundles were handed over in time; their clients look for the next owners themselves");
             },
             () = is_cut_off => {}
@@ -171,15 +153,15 @@ impl Broker {
     ///
     /// # Errors
     /// `PreconditionFailed` if no other broker is running.
-    pub async fn drain(&self) -> Result<Vec<String>, BrokerError> {
-        if self.other_brokers().await?.is_empty() {
+    pub async fn drain(self: &Arc<Self>) -> Result<Vec<String>, BrokerError> {
+        if self.load_manager.other_brokers().await?.is_empty() {
             let message = "no other broker is running that could take the bundles: start one first";
             return Err(BrokerError::new(BrokerErrorKind::PreconditionFailed, message));
         }
-        let (broker, (reply, done)) = (self.clone(), oneshot::channel());
+        let (moves, (reply, done)) = (self.clone(), oneshot::channel());
         // This runs in its own task, because the caller may be cancelled half-way.
-        self.spawn_on(0, TaskKind::Job("draining the broker"), move || async move {
-            broker.give_all_away().await;
+        self.shards.spawn_on(0, TaskKind::Job("draining the broker"), move || async move {
+            moves.give_all_away().await;
             let _ = reply.send(());
         });
         done.await.map_err(|_| BrokerError::stopping())?;
@@ -188,64 +170,36 @@ impl Broker {
 
     /// Returns the bundles of this broker, except that of its health check.
     fn movable_bundles(&self) -> Vec<Bundle> {
-        let mut bundles = self.inner().ownership.bundles();
-        bundles.retain(|bundle| !NamespaceName::parse(bundle.namespace()).is_ok_and(|it| self.is_heartbeat(&it)));
+        let mut bundles = self.ownership.bundles();
+        bundles
+            .retain(|bundle| !NamespaceName::parse(bundle.namespace()).is_ok_and(|it| self.catalog.is_heartbeat(&it)));
         bundles
     }
 
-    async fn give_all_away(&self) {
+    async fn give_all_away(self: &Arc<Self>) {
         let mut running = JoinSet::new();
         for bundle in self.movable_bundles() {
             if running.len() == CONCURRENT_HANDOVERS {
                 running.join_next().await;
             }
-            let broker = self.clone();
-            runtime::spawn_in(&mut running, TaskKind::Job("bundle handover"), async move {
-                broker.give_away(&bundle).await
-            });
+            let moves = self.clone();
+            runtime::spawn_in(
+                &mut running,
+                TaskKind::Job("bundle handover"),
+                async move { moves.give_away(&bundle).await },
+            );
         }
         running.join_all().await;
     }
 
     async fn give_away(&self, bundle: &Bundle) {
         let mut offered = Vec::new();
-        while matches!(self.inner().ownership.local_ownership(bundle), Ok(Some(_)))
-            && let Ok(Some(to)) = self.next_successor(bundle, &mut offered).await
+        while matches!(self.ownership.local_ownership(bundle), Ok(Some(_)))
+            && let Ok(Some(to)) = self.owners.next_successor(bundle, &mut offered).await
         {
             if let Err(error) = self.hand_over(bundle, &to).await {
                 tracing::info!(%bundle, to = to.url, %error, "cannot hand the bundle over");
             }
         }
-    }
-
-    /// Has another broker take an unowned bundle that a client has asked this stopping broker for.
-    pub(crate) async fn place_while_leaving(
-        &self,
-        topic: &TopicName,
-        bundle: &Bundle,
-    ) -> Result<Arc<NamespaceEphemeralData>, BrokerError> {
-        let mut offered = Vec::new();
-        while let Some(to) = self.next_successor(bundle, &mut offered).await? {
-            if self.ask_to_take_bundle(&to, topic).await.is_ok() {
-                return self.owner_that_was_asked(bundle).await;
-            }
-        }
-        Err(BrokerError::stopping())
-    }
-
-    /// Returns the best other broker to which the bundle has not been `offered` yet, and adds its id to that list.
-    async fn next_successor(
-        &self,
-        bundle: &Bundle,
-        offered: &mut Vec<String>,
-    ) -> Result<Option<WebAddress>, BrokerError> {
-        if offered.len() == MAX_OFFERS {
-            return Ok(None);
-        }
-        let excluded: Vec<String> = offered.iter().chain([&self.config().broker_id]).cloned().collect();
-        let Some(id) = self.choose_broker(bundle, &excluded).await? else { return Ok(None) };
-        let address = self.load_manager().address_of(&id);
-        offered.push(id);
-        Ok(address)
     }
 }

@@ -4,6 +4,8 @@
 //! The owner acquires the new bundles before any other broker knows of them, so no topic is ever open on two brokers.
 //! Storing the new boundaries commits the split. The parent bundle is unloaded afterwards.
 
+use std::sync::Arc;
+
 use broker_types::{BrokerError, BrokerErrorKind, Bundle, Bundles};
 use policies::{LocalPolicies, Policies};
 use pulsar_proto::{NamespaceName, TopicName};
@@ -12,7 +14,7 @@ use tenancy::Owner;
 use tokio::sync::oneshot;
 use topics::MovingTopics;
 
-use crate::serving::Broker;
+use super::BundleMoves;
 
 /// Selects where a bundle is split.
 #[derive(Clone, Debug)]
@@ -26,26 +28,26 @@ pub enum SplitPoint {
     At(Vec<u32>),
 }
 
-impl Broker {
+impl BundleMoves {
     /// Splits a bundle. Nothing changes if there is no valid split point. The new bundles stay on this broker unless
     /// `unload` is set. Fails like [`Self::unload_bundle`].
     pub async fn split_bundle(
-        &self,
+        self: &Arc<Self>,
         namespace: &NamespaceName,
         range: &str,
         cut: SplitPoint,
         unload: bool,
     ) -> Result<(), BrokerError> {
-        let bundle = self.own_bundle(namespace, range).await?;
+        let bundle = self.owners.own_bundle(namespace, range).await?;
         let cuts = match cut {
             SplitPoint::InTheMiddle => vec![bundle.middle()],
             SplitPoint::At(hashes) => hashes,
             SplitPoint::ByTraffic => {
-                let topics = self.measure_topics(&bundle).await;
-                load_balancer::boundaries_by_traffic(topics, &self.settings().load_balancing.splitting)
+                let topics = self.load_manager.measure_topics(&bundle).await;
+                load_balancer::boundaries_by_traffic(topics, &self.settings.current().load_balancing.splitting)
             }
             SplitPoint::BetweenTopics => {
-                let topics = self.all_topics(namespace).await?;
+                let topics = self.catalog.all_topics(namespace).await?;
                 let mut hashes: Vec<u32> =
                     topics.iter().filter(|topic| bundle.covers(topic)).map(TopicName::bundle_hash).collect();
                 hashes.sort_unstable();
@@ -57,16 +59,16 @@ impl Broker {
         if parts.len() < 2 {
             return Ok(());
         }
-        let present = self.existing_namespace(namespace).await?.bundles.all(namespace.as_str()).count();
+        let present = self.catalog.existing_namespace(namespace).await?.bundles.all(namespace.as_str()).count();
         Bundles::check_count(present + parts.len() - 1)?;
-        let (broker, namespace, (reply, done)) = (self.clone(), namespace.clone(), oneshot::channel());
+        let (moves, namespace, (reply, done)) = (self.clone(), namespace.clone(), oneshot::channel());
         // This runs in its own task, because the caller may be cancelled half-way.
-        self.spawn_on(0, TaskKind::Critical("bundle split"), move || async move {
-            let ownership = &broker.inner().ownership;
+        self.shards.spawn_on(0, TaskKind::Critical("bundle split"), move || async move {
+            let ownership = &moves.ownership;
             // If this broker did not own the parent, the parts are released and placed like any unowned bundle.
             let was_ours = matches!(ownership.local_ownership(&bundle), Ok(Some(_)));
-            let _move = (!unload).then(|| broker.begin_move(MovingTopics::Bundle(bundle.clone())));
-            let split = broker.commit_split(&namespace, &bundle, &parts).await;
+            let _move = (!unload).then(|| moves.begin_move(MovingTopics::Bundle(bundle.clone())));
+            let split = moves.commit_split(&namespace, &bundle, &parts).await;
             ownership.unload(&bundle).await;
             if unload || !was_ours || split.is_err() {
                 for part in &parts {
@@ -91,53 +93,36 @@ impl Broker {
             )
         };
         for one in std::iter::once(bundle).chain(parts) {
-            if let Owner::Other(_) = self.inner().ownership.owner(one).await? {
+            if let Owner::Other(_) = self.ownership.owner(one).await? {
                 return Err(changed());
             }
         }
-        let before = self.existing_namespace(namespace).await?.bundles.data();
+        let before = self.catalog.existing_namespace(namespace).await?.bundles.data();
         let split = |local: &mut LocalPolicies| {
             let bundles = Bundles::parse(local.bundles.as_ref().unwrap_or(&before)).ok();
             let bundles = bundles.filter(|bundles| !bundles.is_split(bundle)).ok_or_else(changed)?;
-            local.bundles = Some(bundles.with_split(parts).data());
+            let bundles = bundles.with_split(parts);
+            // Otherwise the parent and its parts could have owners at the same time.
+            assert!(bundles.is_split(bundle), "{bundle} still exists after its split");
+            local.bundles = Some(bundles.data());
             Ok(())
         };
-        self.inner().tenancy.update_local_policies(namespace, &split).await?;
+        self.tenancy.update_local_policies(namespace, &split).await?;
         tracing::info!(%bundle, parts = parts.len(), "bundle split");
         // Pulsar's tools and brokers read this copy of the boundaries.
-        let now = self.existing_namespace(namespace).await?.bundles.data();
+        let now = self.catalog.existing_namespace(namespace).await?.bundles.data();
         let copy = |policies: &mut Policies| {
             policies.bundles = Some(now.clone());
             Ok(())
         };
-        self.update_namespace(namespace, copy).await
-    }
-
-    /// Unloads owned bundles that have been split. A broker that learns of a split late may have acquired the parent
-    /// after its owner released it.
-    pub(crate) async fn give_up_split_bundles(&self, name: &NamespaceName) -> Result<(), BrokerError> {
-        for bundle in self.inner().ownership.owned_in(name.as_str()) {
-            if self.inner().tenancy.namespace(name).await?.is_some_and(|now| now.bundles.is_split(&bundle)) {
-                let ownership = self.inner().ownership.clone();
-                self.spawn_on(0, TaskKind::Critical("bundle unloading"), move || async move {
-                    ownership.unload(&bundle).await
-                });
-            }
-        }
-        Ok(())
+        self.tenancy.update_namespace(namespace, copy).await
     }
 
     /// Returns the range of the bundle with the most topics. Fails with `NotFound`.
     pub async fn largest_bundle(&self, namespace: &NamespaceName) -> Result<String, BrokerError> {
-        let (known, topics) = (self.existing_namespace(namespace).await?, self.all_topics(namespace).await?);
+        let (known, topics) =
+            (self.catalog.existing_namespace(namespace).await?, self.catalog.all_topics(namespace).await?);
         let size = |bundle: &Bundle| topics.iter().filter(|topic| bundle.covers(topic)).count();
         Ok(known.bundles.all(namespace.as_str()).max_by_key(size).expect("a namespace has a bundle").range())
-    }
-
-    /// Returns the stored topics of a namespace, and the non-persistent ones that are open on this broker.
-    pub(crate) async fn all_topics(&self, namespace: &NamespaceName) -> Result<Vec<TopicName>, BrokerError> {
-        let mut topics = self.inner().tenancy.persistent_topics(namespace).await?;
-        topics.extend(self.non_persistent_topics(namespace).await);
-        Ok(topics)
     }
 }

@@ -1,30 +1,29 @@
-//! What the metadata says about the other nodes of the cluster: their admin addresses, and the state of the bookies.
+//! What the metadata says about the bookies: which there are, their state, and their admin addresses.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bookkeeper_proto::service_info::BOOKIE_RPC;
 use bookkeeper_proto::{BookieId, LedgersRoot, ServiceInfo, UnderReplicationPaths};
-use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
+use broker_types::{BrokerError, BrokerErrorKind};
+use managed_ledger::Context;
 use metadata::MetadataStore;
 use tenancy::metadata_error;
 
-use crate::serving::Broker;
+use crate::parts::Resources;
 
-impl Broker {
-    /// Returns the admin REST addresses of the other registered brokers, by id.
-    pub async fn other_brokers(&self) -> Result<BTreeMap<String, WebAddress>, BrokerError> {
-        if self.config().initializes_cluster {
-            return Ok(BTreeMap::new());
-        }
-        let mut addresses = self.read_reports().await?.addresses();
-        addresses.remove(&self.config().broker_id);
-        Ok(addresses)
+/// The bookies that store this broker's ledgers, as an operator sees them.
+pub struct BookieCluster {
+    storage: Context,
+}
+
+impl BookieCluster {
+    pub(crate) fn new(resources: &Resources) -> Arc<Self> {
+        Arc::new(Self { storage: resources.storage.clone() })
     }
 
     /// Returns BookKeeper's metadata store, which may be another than the broker's (`bookkeeperMetadataServiceUri`).
     pub(crate) fn bookie_store(&self) -> &Arc<dyn MetadataStore> {
-        self.inner().storage.ledgers.store()
+        self.storage.ledgers.store()
     }
 
     /// Lists the ids of all bookies that have a cookie, whether they are running or not.
@@ -72,6 +71,11 @@ impl Broker {
             }
         }
         Err(not_found())
+    }
+
+    /// Returns the number of bookies that a new ledger needs, unless a policy says otherwise.
+    pub fn default_ensemble_size(&self) -> usize {
+        self.storage.ledgers.quorums().ensemble()
     }
 }
 

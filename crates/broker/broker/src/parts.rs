@@ -1,0 +1,114 @@
+//! What the parts of a broker are made from, and the parts that listeners may call.
+//!
+//! **Invariant:** no part holds or calls the [`Broker`]. It keeps its state private, and takes only the resources and
+//! the other parts that it uses.
+
+use std::sync::Arc;
+
+use broker_types::BrokerConfig;
+use managed_ledger::Context;
+use tenancy::{OwnershipDriver, Tenancy};
+
+use crate::backlog_quotas::BacklogQuotaChecker;
+use crate::bookie_cluster::BookieCluster;
+use crate::dynamic_settings::Settings;
+use crate::load_manager::{LoadManager, Rebalancer};
+use crate::migration::Migration;
+use crate::moves::BundleMoves;
+use crate::owners::Owners;
+use crate::peer_client::PeerClient;
+use crate::placement::Placement;
+use crate::registration::Registration;
+use crate::replication::Replication;
+use crate::schema_checks::TopicSchemas;
+use crate::serving::Broker;
+use crate::shards::Shards;
+use crate::stats_collection::StatsCollector;
+use crate::tiered_storage::TieredStorage;
+use crate::topic_policies::TopicPolicyStore;
+use crate::transactions::Transactions;
+
+/// The resources that the parts of a broker share. Each constructor clones those that it needs.
+pub(crate) struct Resources {
+    /// The configuration at startup. Values that may have changed since are in `settings`.
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) storage: Context,
+    pub(crate) tenancy: Arc<Tenancy>,
+    pub(crate) ownership: Arc<OwnershipDriver>,
+    pub(crate) registration: Arc<Registration>,
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) peers: Arc<PeerClient>,
+}
+
+impl Broker {
+    /// Returns the load manager.
+    pub fn load_manager(&self) -> &LoadManager {
+        &self.inner().load_manager
+    }
+
+    /// Returns the part that moves bundles as the leader.
+    pub fn rebalancer(&self) -> &Rebalancer {
+        &self.inner().rebalancer
+    }
+
+    /// Returns the policies that restrict where bundles are placed.
+    pub fn placement(&self) -> &Placement {
+        &self.inner().placement
+    }
+
+    /// Returns the part that finds the owners of bundles.
+    pub fn owners(&self) -> &Owners {
+        &self.inner().owners
+    }
+
+    /// Returns the part that unloads, moves and splits bundles.
+    pub fn bundle_moves(&self) -> &Arc<BundleMoves> {
+        &self.inner().bundle_moves
+    }
+
+    /// Returns the store of topic-level policies.
+    pub fn topic_policy_store(&self) -> &TopicPolicyStore {
+        &self.inner().topic_policy_store
+    }
+
+    /// Returns the schema registry.
+    pub fn topic_schemas(&self) -> &TopicSchemas {
+        &self.inner().topic_schemas
+    }
+
+    /// Returns the transaction coordinators and their participants.
+    pub fn transactions(&self) -> &Arc<Transactions> {
+        &self.inner().transactions
+    }
+
+    /// Returns the connections to other clusters.
+    pub fn replication(&self) -> &Replication {
+        &self.inner().replication
+    }
+
+    /// Returns the part that migrates topics to another cluster.
+    pub fn migration(&self) -> &Migration {
+        &self.inner().migration
+    }
+
+    /// Returns the operations on tiered storage.
+    pub fn tiered_storage(&self) -> &TieredStorage {
+        &self.inner().tiered_storage
+    }
+
+    /// Returns the operations on bookies.
+    pub fn bookie_cluster(&self) -> &BookieCluster {
+        &self.inner().bookie_cluster
+    }
+
+    /// Returns the checker of backlog quotas.
+    pub fn backlog_quotas(&self) -> &BacklogQuotaChecker {
+        &self.inner().backlog_quotas
+    }
+
+    /// Returns the collector of topic statistics.
+    pub fn stats_collector(&self) -> &StatsCollector {
+        &self.inner().stats_collector
+    }
+}

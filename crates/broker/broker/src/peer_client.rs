@@ -1,0 +1,70 @@
+//! The broker's client for the admin REST API and the binary protocol of other brokers.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use broker_types::{BrokerError, BrokerErrorKind, WebAddress};
+use pulsar_proto::TopicName;
+use serde::de::DeserializeOwned;
+use tenancy::NamespaceEphemeralData;
+
+use crate::owners::not_ready;
+use crate::peer_brokers::{ForwardedRequest, PeerBrokers, peer_url};
+
+/// Timeout for a request that a client from [`PeerClient::client_of`] sends.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Reaches other brokers, from the moment at which the server has provided the means.
+#[derive(Default)]
+pub(crate) struct PeerClient(OnceLock<Arc<dyn PeerBrokers>>);
+
+impl PeerClient {
+    /// If this is called twice, the first client is kept: both reach the same brokers.
+    pub(crate) fn set(&self, peers: Arc<dyn PeerBrokers>) {
+        let _ = self.0.set(peers);
+    }
+
+    /// Returns `None` while the broker is starting.
+    pub(crate) fn get(&self) -> Option<&Arc<dyn PeerBrokers>> {
+        self.0.get()
+    }
+
+    /// Returns the client for other brokers, and the URL at which it reaches this one.
+    pub(crate) fn reach<'a>(&self, broker: &'a WebAddress) -> Result<(&dyn PeerBrokers, &'a str), BrokerError> {
+        let peers = &**self.get().ok_or_else(|| not_ready("this broker is starting".to_owned()))?;
+        Ok((peers, peer_url(peers, &broker.url, broker.url_tls.as_deref())?))
+    }
+
+    /// Creates a client for topics that another broker serves.
+    pub(crate) fn client_of(&self, owner: &NamespaceEphemeralData) -> Result<client::Client, BrokerError> {
+        let peers = self.get();
+        let url = match peers {
+            Some(peers) => peer_url(&**peers, &owner.native_url, owner.native_url_tls.as_deref())?,
+            None => &owner.native_url,
+        };
+        let url = url.parse().map_err(|error: client::UrlError| {
+            BrokerError::new(BrokerErrorKind::Unknown, format!("cannot reach a broker: {error}"))
+        })?;
+        let ours = peers.map(|peer_brokers| peer_brokers.client_options()).unwrap_or_default();
+        Ok(client::Client::new(url, client::ClientOptions { operation_timeout: OPERATION_TIMEOUT, ..ours }))
+    }
+
+    /// Returns `here`, unless it is an error which says that another broker owns the topic. In that case, forwards the
+    /// request and returns that broker's result.
+    pub(crate) async fn or_forward<T: DeserializeOwned>(
+        &self,
+        topic: &TopicName,
+        here: Result<T, BrokerError>,
+        request: impl FnOnce() -> ForwardedRequest,
+    ) -> Result<T, BrokerError> {
+        let (Err(BrokerError { redirect_to: Some(there), .. }), Some(peers)) = (&here, self.get()) else {
+            return here;
+        };
+        let url = peer_url(&**peers, &there.url, there.url_tls.as_deref())?;
+        let answer = peers.send(url, topic, &request()).await?;
+        serde_json::from_value(answer).map_err(|error| {
+            let message = format!("cannot parse the response of the broker at {url} about {topic}: {error}");
+            BrokerError::new(BrokerErrorKind::Unknown, message)
+        })
+    }
+}

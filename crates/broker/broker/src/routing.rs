@@ -1,0 +1,136 @@
+//! Routes a request to the shard of its topic, together with the proof of ownership and the policies that the shard
+//! needs to open the topic.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use broker_types::{BrokerError, BrokerErrorKind, is_pending_ack_log};
+use policies::events::CHANGE_EVENTS;
+use pulsar_proto::TopicName;
+use tenancy::Owner;
+use tokio::sync::oneshot;
+use topics::stats::TopicInternalStats;
+use topics::{Command, OwnershipGrant, Reply, SubscriptionRequest, TopicRequest};
+use transactions::formats::snapshots::SNAPSHOTS;
+
+use crate::catalog::{Catalog, Creation, Existence};
+use crate::owners::{Owners, served_elsewhere_error};
+use crate::parts::Resources;
+use crate::peer_brokers::ForwardedRequest;
+use crate::peer_client::PeerClient;
+use crate::shards::Shards;
+use crate::topic_policies::FollowedNamespaces;
+
+/// Sends requests to the shards of the topics that this broker owns.
+pub(crate) struct TopicRouter {
+    /// Set when the broker stops accepting work.
+    stopping: AtomicBool,
+    shards: Arc<Shards>,
+    peers: Arc<PeerClient>,
+    catalog: Arc<Catalog>,
+    followed: Arc<FollowedNamespaces>,
+    owners: Arc<Owners>,
+}
+
+impl TopicRouter {
+    pub(crate) fn new(
+        resources: &Resources,
+        catalog: &Arc<Catalog>,
+        followed: &Arc<FollowedNamespaces>,
+        owners: &Arc<Owners>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            stopping: AtomicBool::new(false),
+            shards: resources.shards.clone(),
+            peers: resources.peers.clone(),
+            catalog: catalog.clone(),
+            followed: followed.clone(),
+            owners: owners.clone(),
+        })
+    }
+
+    /// Refuses all further requests.
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Ordering::SeqCst);
+    }
+
+    /// Sends a request to the shard of a topic that this broker owns, opening the topic if necessary.
+    pub(crate) async fn ask_topic<T>(
+        &self,
+        topic: &TopicName,
+        creation: Creation,
+        request: impl FnOnce(Reply<T>) -> TopicRequest,
+    ) -> Result<T, BrokerError> {
+        let grant = self.grant(topic, creation).await?;
+        let (reply, answer) = oneshot::channel();
+        let command = Command::Open { topic: topic.clone(), grant, request: request(reply) };
+        self.shards.of(topic).post(command);
+        answer.await.unwrap_or_else(|_| Err(BrokerError::stopping()))
+    }
+
+    pub(crate) async fn ask_subscription<T>(
+        &self,
+        topic: &TopicName,
+        subscription: &str,
+        request: impl FnOnce(Reply<T>) -> SubscriptionRequest,
+    ) -> Result<T, BrokerError> {
+        let name = subscription.to_owned();
+        let ask = |reply| TopicRequest::Subscription { name, request: request(reply) };
+        self.ask_topic(topic, Creation::Never, ask).await
+    }
+
+    /// Lists the subscription names of a topic or of all its partitions, sorted, asking other brokers if necessary.
+    pub(crate) async fn subscriptions(&self, topic: &TopicName) -> Result<Vec<String>, BrokerError> {
+        let mut names = Vec::new();
+        for part in self.catalog.partitions_or_self(topic).await? {
+            let here = self.ask_topic(&part, Creation::Never, |reply| TopicRequest::Subscriptions { reply }).await;
+            names.extend(self.peers.or_forward(&part, here, || ForwardedRequest::Subscriptions).await?);
+        }
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    /// Returns the state of a topic's ledgers and cursors, asking the owning broker if necessary.
+    pub(crate) async fn topic_internal_stats(&self, topic: &TopicName) -> Result<TopicInternalStats, BrokerError> {
+        let here = self.ask_topic(topic, Creation::Never, |reply| TopicRequest::InternalStats { reply }).await;
+        self.peers.or_forward(topic, here.map(|stats| *stats), || ForwardedRequest::InternalStats).await
+    }
+
+    /// Checks that this broker owns the topic, and collects what its shard needs to open it: proof of ownership, the
+    /// policies, and whether the topic may be created.
+    pub(crate) async fn grant(&self, topic: &TopicName, creation: Creation) -> Result<OwnershipGrant, BrokerError> {
+        if self.stopping.load(Ordering::Relaxed) {
+            return Err(BrokerError::stopping());
+        }
+        let (namespace, owner) = self.owners.owner(topic).await?;
+        let (term, tenure) = match owner {
+            Owner::Us { term, tenure } => (term, tenure),
+            Owner::Other(other) => return Err(served_elsewhere_error(topic, &other)),
+        };
+        // A pending-ack log is opened as a topic only so that the deletion of its namespace can remove what a crash
+        // left behind.
+        if is_pending_ack_log(topic) && !namespace.policies.deleted {
+            return Err(reserved_name_error(topic));
+        }
+        let may_create = match (creation, self.catalog.may_exist(topic, &namespace, creation).await?) {
+            (Creation::Always, _) => true,
+            (_, Existence::Partition) => true,
+            // Brokers need these system topics regardless of the auto-creation policy.
+            (Creation::IfAllowed, Existence::Unknown { auto }) => {
+                auto || [CHANGE_EVENTS, SNAPSHOTS].contains(&topic.local_name())
+            }
+            (Creation::Never, Existence::Unknown { .. }) => false,
+        };
+        let create = may_create && !namespace.policies.deleted;
+        if create {
+            self.catalog.check_topic_limit(topic, &namespace).await?;
+        }
+        let policies = self.followed.load_effective_policies(topic, &namespace).await;
+        Ok(OwnershipGrant { term, tenure, namespace, policies, create })
+    }
+}
+
+pub(crate) fn reserved_name_error(topic: &TopicName) -> BrokerError {
+    BrokerError::new(BrokerErrorKind::NotAllowed, format!("the name {topic} is reserved for a transaction log"))
+}
