@@ -260,7 +260,8 @@ impl Broker {
             long_search: Arc::default(),
             watcher_memory: WatcherMemory::new(config.max_publish_buffer_bytes),
             settings: resources.settings,
-use tenant_budget::TenantBudget;
+            // The publish buffer is three sixteenths of the limit, and this is the quarter that no cache gets.
+            memory: TenantBudget::new("--memory-limit", config.max_publish_buffer_bytes / 3 * 4),
             dynamic_settings: OnceLock::new(),
             settings_reload_lock: tokio::sync::Mutex::default(),
             config: resources.config,
